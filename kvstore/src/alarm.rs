@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 use prost::Message;
 
 use crate::{
-    backend::{BackendError, Batch, Bucket, View, WHOLE},
+    backend::{ALL_ROWS, BackendError, Batch, Bucket, View},
     error::ApplyError,
     operation::Operation,
     pb::etcdserverpb::{AlarmMember, AlarmType},
@@ -24,7 +24,7 @@ impl Alarms {
     /// Loads the alarms from the `alarm` bucket.
     pub(crate) fn load(view: &dyn View) -> Result<Self, BackendError> {
         let mut alarms = Alarms::default();
-        view.scan(Bucket::Alarm, WHOLE, &mut |key, _| {
+        view.scan(Bucket::Alarm, ALL_ROWS, &mut |key, _| {
             // Skip a corrupt row, because no request could clear that alarm. Upstream etcd, by contrast, refuses to
             // start.
             match AlarmMember::decode(key) {
@@ -58,9 +58,9 @@ impl Alarms {
     }
 
     /// Checks that no active alarm forbids the operation.
-    pub(crate) fn permit(&self, operation: &Operation<'_>) -> Result<(), ApplyError> {
+    pub(crate) fn check_allowed(&self, operation: &Operation<'_>) -> Result<(), ApplyError> {
         use Operation::*;
-        let (uses_keys, grows) = match operation {
+        let (uses_keys, adds_data) = match operation {
             Put(_) | LeaseGrant => (true, true),
             Txn(txn) => (true, cost_of_txn(txn) > 0),
             Range(_) | DeleteRange(_) | Compaction | LeaseRevoke(_) => (true, false),
@@ -68,7 +68,7 @@ impl Alarms {
         };
         if uses_keys && self.is_active(AlarmType::Corrupt) {
             Err(ApplyError::Corrupt)
-        } else if grows && self.is_active(AlarmType::Nospace) {
+        } else if adds_data && self.is_active(AlarmType::Nospace) {
             Err(ApplyError::NoSpace)
         } else {
             Ok(())

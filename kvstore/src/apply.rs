@@ -1,6 +1,6 @@
 //! The deterministic state machine: applies entries of the raft log to the replicated state.
 //!
-//! [`Machine`] holds that state, and uses no threads, wall clock or files. It returns a response for each entry and
+//! [`StateMachine`] holds that state, and uses no threads, wall clock or files. It returns a response for each entry and
 //! collects the rows to write to the backend in `batch`.
 //!
 //! Invariant: members that apply the same entries to the same state reach the same state, regardless of timing, disk
@@ -10,7 +10,7 @@ mod decode;
 mod dispatch;
 mod effect;
 mod nested;
-mod unread_ranges;
+mod strip_ranges;
 
 use std::{
     sync::Arc,
@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 
 pub use self::decode::changed_leases;
 pub(crate) use self::{
-    decode::{Decoded, concerns_cluster, decode, is_put},
+    decode::{Decoded, decode, is_put, may_affect_cluster},
     effect::Effect,
 };
 use crate::{
@@ -35,7 +35,7 @@ use crate::{
     membership::Membership,
     metrics::StoreMetrics,
     mvcc::{
-        compact::Job,
+        compact::CompactionJob,
         deferred::SharedKeyspace,
         keyspace::{Keyspace, NEVER_COMPACTED, Restored},
         restore::check_compactions,
@@ -59,7 +59,7 @@ pub(crate) type IsAwaited = dyn Fn(u64) -> bool + Send + Sync;
 pub(crate) struct State {
     pub keyspace: Arc<Keyspace>,
     /// A second handle to `keyspace`, for responses that are streamed in chunks. The store can revoke this handle.
-    pub answered: Arc<SharedKeyspace>,
+    pub response_keyspace: Arc<SharedKeyspace>,
     pub leases: Arc<RwLock<Leases>>,
     pub auth: Arc<AuthStore>,
     pub membership: Arc<Membership>,
@@ -69,12 +69,12 @@ pub(crate) struct State {
 impl State {
     /// Checks whether a request may be executed: first alarms, then permissions. The order decides which error a client
     /// gets if both fail (etcd: server/etcdserver/apply/uber_applier.go).
-    pub(crate) fn permit(
+    pub(crate) fn check_allowed(
         &self,
         user: &Identity,
         operation: &Operation<'_>,
     ) -> Result<(), ApplyError> {
-        self.alarms.permit(operation)?;
+        self.alarms.check_allowed(operation)?;
         let keys = |lease| self.leases.read().keys(lease);
         self.auth.check(user, operation, &keys)
     }
@@ -83,30 +83,30 @@ impl State {
 /// Measures how long each entry takes to apply, for metrics and logging. Within a batch, the end time of one entry
 /// serves as the start time of the next, so the clock is read only once per entry.
 #[derive(Default)]
-pub(crate) struct Clock {
+pub(crate) struct ApplyTimer {
     last: Option<Instant>,
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-impl Clock {
+impl ApplyTimer {
     /// Marks the start of an entry.
-    fn begin(&mut self) {
+    fn start_entry(&mut self) {
         self.last.get_or_insert_with(Instant::now);
-        self.took = Duration::ZERO;
+        self.elapsed = Duration::ZERO;
     }
 
     /// Marks the end of an entry and returns how long it took.
-    fn end(&mut self) -> Duration {
+    fn finish_entry(&mut self) -> Duration {
         let now = Instant::now();
-        self.took = self
+        self.elapsed = self
             .last
             .replace(now)
             .map_or(Duration::ZERO, |last| now - last);
-        self.took
+        self.elapsed
     }
 
     /// Marks the end of a batch.
-    pub(crate) fn pause(&mut self) {
+    pub(crate) fn finish_batch(&mut self) {
         self.last = None;
     }
 }
@@ -117,7 +117,7 @@ pub struct EntryOutcome {
     /// The store's revision after the entry.
     pub revision: i64,
     /// Whether the request was rejected. A request that merely exceeds this member's quota is still executed.
-    pub is_refused: bool,
+    pub is_rejected: bool,
     /// Number of keys that the entry deleted.
     pub deleted: u32,
     /// Whether each transaction took its success branch. The top-level transaction comes first, followed by each nested
@@ -127,16 +127,16 @@ pub struct EntryOutcome {
 
 impl EntryOutcome {
     /// Resets the outcome to that of an entry that changed no keys.
-    pub(crate) fn reset(&mut self, revision: i64, is_refused: bool) {
+    pub(crate) fn reset(&mut self, revision: i64, is_rejected: bool) {
         self.revision = revision;
-        self.is_refused = is_refused;
+        self.is_rejected = is_rejected;
         self.deleted = 0;
         self.branches.clear();
     }
 }
 
 /// Applies entries to the state.
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     pub state: State,
     pub writer: Writer,
     pub quota: Quota,
@@ -144,12 +144,12 @@ pub(crate) struct Machine {
     /// Rows that have not been passed to the backend yet.
     pub batch: Batch,
     /// Compaction jobs that have not been passed to the background thread yet.
-    pub jobs: Vec<Job>,
+    pub jobs: Vec<CompactionJob>,
     /// Whether auth, membership or alarms have changed since the state was last published.
     pub metadata_changed: bool,
     /// Puts and deletes since the state was last published, for metrics.
     pub changes: Changes,
-    pub clock: Clock,
+    pub timer: ApplyTimer,
     /// The outcome of the last entry.
     pub outcome: EntryOutcome,
     /// Maximum number of bytes of key-value records to read while the current entry is applied. Further reads are
@@ -160,7 +160,7 @@ pub(crate) struct Machine {
     v2_data_dropped: bool,
 }
 
-impl Machine {
+impl StateMachine {
     /// Loads the state from a backend view, whose keys and leases have already been read.
     pub(crate) fn load(
         view: Arc<dyn View>,
@@ -168,23 +168,23 @@ impl Machine {
         leases: Leases,
         config: &StoreConfig,
         metrics: Arc<StoreMetrics>,
-    ) -> Result<Machine, RestoreError> {
+    ) -> Result<StateMachine, RestoreError> {
         let mut batch = Batch::default();
         let mut auth = AuthStore::load(&*view)?;
         auth.ensure_initialised(&mut batch);
         let membership = Membership::load(&*view)?;
         // The stored storage version may be out of date, because etcd writes it later than the cluster version.
         let stored = view.get(Bucket::Meta, STORAGE_VERSION)?;
-        let due = schema_row(membership.cluster_version());
-        if stored != due {
-            write_schema(due, &mut batch);
+        let expected = storage_version_row(membership.cluster_version());
+        if stored != expected {
+            write_storage_version(expected, &mut batch);
         }
         let mut jobs = Vec::new();
-        if restored.compacted > restored.finished {
+        if restored.compacted > restored.finished_compaction {
             // A compaction was applied, but did not finish before the store was closed.
-            jobs.push(Job {
-                at: restored.compacted,
-                previous: restored.finished.max(NEVER_COMPACTED),
+            jobs.push(CompactionJob {
+                revision: restored.compacted,
+                previous: restored.finished_compaction.max(NEVER_COMPACTED),
                 hash: false,
             });
         }
@@ -198,14 +198,14 @@ impl Machine {
             view.clone(),
             config.row_cache_bytes,
         ));
-        Ok(Machine {
+        Ok(StateMachine {
             writer,
             state: State {
                 auth: Arc::new(auth),
                 membership: Arc::new(membership),
                 alarms: Arc::new(Alarms::load(&*view)?),
                 leases: Arc::new(RwLock::new(leases)),
-                answered: SharedKeyspace::new(keyspace.clone()),
+                response_keyspace: SharedKeyspace::new(keyspace.clone()),
                 keyspace,
             },
             quota: Quota::new(config.quota_bytes),
@@ -214,7 +214,7 @@ impl Machine {
             jobs,
             metadata_changed: true,
             changes: Changes::default(),
-            clock: Clock::default(),
+            timer: ApplyTimer::default(),
             outcome: EntryOutcome::default(),
             read_bytes_max: None,
             persist_checkpoints: config.persist_lease_checkpoints,
@@ -230,19 +230,19 @@ impl Machine {
         data: &Bytes,
         is_awaited: Option<&IsAwaited>,
     ) -> Result<Applied, FatalError> {
-        self.clock.begin();
+        self.timer.start_entry();
         self.outcome.reset(self.writer.current, false);
         let unknown = |reason| FatalError::UnknownRequest { index, reason };
         let decoded = decode(data).map_err(|error| unknown(error.to_string()))?;
-        let mut applied = Applied::nothing(index, 0);
+        let mut applied = Applied::noop(index, 0);
         match decoded {
             Decoded::Empty => {}
             Decoded::V2(request) => {
                 applied.request_id = Some(request.id).filter(|id| *id != 0);
                 let effect = request.effect().map_err(|error| error.to_string());
                 let effect = effect.map_err(|reason| FatalError::Impossible { index, reason })?;
-                self.take_effect(&mut applied, effect)?;
-                self.clock.end();
+                self.apply_effect(&mut applied, effect)?;
+                self.timer.finish_entry();
             }
             Decoded::V3 { id, user, request } => {
                 applied.request_id = Some(id).filter(|id| *id != 0);
@@ -252,7 +252,7 @@ impl Machine {
                 // etcd's metric counts reads of compacted revisions as successes.
                 let success = matches!(applied.outcome, Ok(_) | Err(ApplyError::Compacted));
                 self.metrics
-                    .applied(request.name(), success, self.clock.end());
+                    .record_apply(request.name(), success, self.timer.finish_entry());
                 if let Err(ApplyError::Backend(reason)) = applied.outcome {
                     return Err(FatalError::Read(reason));
                 }
@@ -264,7 +264,7 @@ impl Machine {
     }
 }
 
-/// Checks that [`Machine::load`] would accept a view, without reading the key rows.
+/// Checks that [`StateMachine::load`] would accept a view, without reading the key rows.
 pub(crate) fn check_rows(view: &dyn View) -> Result<(), RestoreError> {
     Leases::load(view, 0)?;
     AuthStore::load(view)?;
@@ -277,11 +277,11 @@ pub(crate) fn check_rows(view: &dyn View) -> Result<(), RestoreError> {
 pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
 
 /// Returns the storage version row for a cluster version, or `None` if the row must be absent.
-pub(crate) fn schema_row(cluster_version: Option<Version>) -> Option<Vec<u8>> {
+pub(crate) fn storage_version_row(cluster_version: Option<Version>) -> Option<Vec<u8>> {
     storage_version(cluster_version).map(|version| version.to_string().into_bytes())
 }
 
-pub(crate) fn write_schema(row: Option<Vec<u8>>, batch: &mut Batch) {
+pub(crate) fn write_storage_version(row: Option<Vec<u8>>, batch: &mut Batch) {
     match row {
         Some(row) => batch.put(Bucket::Meta, STORAGE_VERSION, row),
         None => batch.delete(Bucket::Meta, STORAGE_VERSION),

@@ -26,7 +26,7 @@ use prost::Message;
 pub use self::check::{Access, Identity, LeaseKeys};
 use self::ranges::UserRanges;
 use crate::{
-    backend::{BackendError, Batch, Bucket, View, WHOLE},
+    backend::{ALL_ROWS, BackendError, Batch, Bucket, View},
     pb::authpb::{Role, User},
 };
 
@@ -35,8 +35,8 @@ const ROOT_USER: &str = "root";
 /// The role with all permissions.
 const ROOT_ROLE: &str = "root";
 
-const ENABLED: &[u8] = b"authEnabled";
-const REVISION: &[u8] = b"authRevision";
+const ENABLED_KEY: &[u8] = b"authEnabled";
+const REVISION_KEY: &[u8] = b"authRevision";
 
 /// The replicated auth state. Clones share their data and copy it on write.
 #[derive(Clone, Debug, Default)]
@@ -53,8 +53,8 @@ impl AuthStore {
     /// Loads the state from the `auth`, `authUsers` and `authRoles` buckets.
     pub fn load(view: &dyn View) -> Result<AuthStore, BackendError> {
         let mut store = AuthStore {
-            enabled: view.get(Bucket::Auth, ENABLED)?.as_deref() == Some(&[1]),
-            revision: match view.get(Bucket::Auth, REVISION)? {
+            enabled: view.get(Bucket::Auth, ENABLED_KEY)?.as_deref() == Some(&[1]),
+            revision: match view.get(Bucket::Auth, REVISION_KEY)? {
                 Some(row) => u64::from_be_bytes(row.as_slice().try_into().map_err(|_| {
                     BackendError::Damaged(format!("invalid auth revision {row:02x?}"))
                 })?),
@@ -64,7 +64,7 @@ impl AuthStore {
             roles: Arc::new(load_rows(view, Bucket::AuthRoles)?),
             ranges: Arc::default(),
         };
-        store.refresh();
+        store.refresh_range_permissions();
         Ok(store)
     }
 
@@ -98,12 +98,16 @@ impl AuthStore {
 
     fn commit_revision(&mut self, batch: &mut Batch) {
         self.revision += 1;
-        batch.put(Bucket::Auth, REVISION, self.revision.to_be_bytes().to_vec());
+        batch.put(
+            Bucket::Auth,
+            REVISION_KEY,
+            self.revision.to_be_bytes().to_vec(),
+        );
     }
 
     fn set_enabled(&mut self, enabled: bool, batch: &mut Batch) {
         self.enabled = enabled;
-        batch.put(Bucket::Auth, ENABLED, vec![u8::from(enabled)]);
+        batch.put(Bucket::Auth, ENABLED_KEY, vec![u8::from(enabled)]);
     }
 
     fn put_user(&mut self, user: User, batch: &mut Batch) {
@@ -117,16 +121,16 @@ impl AuthStore {
     }
 
     /// Recomputes the permitted ranges of all users.
-    fn refresh(&mut self) {
+    fn refresh_range_permissions(&mut self) {
         let ranges = |user: &User| {
             let roles = user.roles.iter().filter_map(|role| self.role(role));
             UserRanges::new(roles.flat_map(|role| &role.key_permission))
         };
-        let all = self
+        let user_ranges = self
             .users
             .iter()
             .map(|(name, user)| (name.clone(), ranges(user)));
-        self.ranges = Arc::new(all.collect());
+        self.ranges = Arc::new(user_ranges.collect());
     }
 }
 
@@ -144,7 +148,7 @@ fn load_rows<M: Message + Default>(
     bucket: Bucket,
 ) -> Result<BTreeMap<Bytes, M>, BackendError> {
     let mut rows = BTreeMap::new();
-    view.each_row(bucket, WHOLE, |key, value| {
+    view.try_for_each_row(bucket, ALL_ROWS, |key, value| {
         let row = M::decode(value).map_err(|error| {
             let key = String::from_utf8_lossy(key);
             BackendError::Damaged(format!("{}/{key}: {error}", bucket.name()))

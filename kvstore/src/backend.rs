@@ -18,7 +18,9 @@ use std::{
 use bytes::Bytes;
 
 use crate::bolt::VisitFound;
-pub use crate::bolt::{Defragmentation, Fit, Visit};
+pub use crate::bolt::{CommitOutcome, Defragmentation, Visit};
+#[doc(hidden)]
+pub use crate::compat::{Fit, WHOLE};
 
 pub mod bolt;
 pub mod memory;
@@ -179,8 +181,8 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Like [`commit`](Self::commit), but for changes that can be postponed or split. The commit is declined if it
     /// would bring the [`size`](Self::size) too close to `limit` bytes. The default implementation always commits.
-    fn commit_below(&self, batch: &Batch, _limit: u64) -> Result<Fit, BackendError> {
-        self.commit(batch).map(|()| Fit::Committed)
+    fn commit_below(&self, batch: &Batch, _limit: u64) -> Result<CommitOutcome, BackendError> {
+        self.commit(batch).map(|()| CommitOutcome::Committed)
     }
 
     /// Commits `batch`, followed by the batches that `part` builds for `0..parts`, in one atomic commit. A backend can
@@ -192,11 +194,11 @@ pub trait Backend: Send + Sync + 'static {
         parts: usize,
         part: &dyn Fn(usize) -> Batch,
     ) -> Result<(), BackendError> {
-        let mut whole = batch.clone();
-        whole
+        let mut combined = batch.clone();
+        combined
             .ops
             .extend((0..parts).flat_map(|index| part(index).ops));
-        self.commit(&whole)
+        self.commit(&combined)
     }
 
     /// Returns a view of the most recently committed state, without copying any data. As long as the view exists, its
@@ -258,14 +260,14 @@ pub trait View: Send + Sync {
     /// in the view.
     fn image_len(&self) -> u64;
 
-    /// Fills `buffer` from offset `at` of the image. The entire range must be within the image's length. Pages are
+    /// Fills `buffer` from offset `offset` of the image. The entire range must be within the image's length. Pages are
     /// validated as they are read, and free pages read as zeros.
-    fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BackendError>;
+    fn read_image(&self, offset: u64, buffer: &mut [u8]) -> Result<(), BackendError>;
 }
 
 impl dyn View + '_ {
     /// Visits the rows of a range in ascending order. Stops at the first error from `visit` and returns it.
-    pub(crate) fn each_row<E: From<BackendError>>(
+    pub(crate) fn try_for_each_row<E: From<BackendError>>(
         &self,
         bucket: Bucket,
         range: (Bound<&[u8]>, Bound<&[u8]>),
@@ -294,7 +296,7 @@ pub(crate) struct Sizes {
 
 impl Sizes {
     /// Copies the sizes from the backend.
-    pub(crate) fn measure(&self, backend: &dyn Backend) {
+    pub(crate) fn refresh(&self, backend: &dyn Backend) {
         self.total.store(backend.size(), Relaxed);
         self.in_use.store(backend.size_in_use(), Relaxed);
     }
@@ -311,7 +313,7 @@ impl Sizes {
 }
 
 /// The range that covers all rows of a bucket.
-pub const WHOLE: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Unbounded);
+pub const ALL_ROWS: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Unbounded);
 
 #[cfg(test)]
 mod tests {
@@ -379,12 +381,12 @@ mod tests {
         /// Scans return the same rows as a sorted map after the same changes. Earlier views do not change. After
         /// reopening, the file holds the newest state.
         #[test]
-        fn rows_are_those_of_a_sorted_map(batches in ops(), range in (bound(), bound())) {
+        fn rows_match_a_sorted_map_model(batches in ops(), range in (bound(), bound())) {
             let dir = tempfile::tempdir().unwrap();
             let open = || BoltBackend::open(&dir.path().join("db"), 1 << 20).unwrap();
             let backend = open();
             let mut model: BTreeMap<(Bucket, Bytes), Bytes> = BTreeMap::new();
-            let mut seen = Vec::new();
+            let mut views = Vec::new();
             for ops in batches {
                 for op in &ops {
                     match op.clone() {
@@ -393,9 +395,9 @@ mod tests {
                     };
                 }
                 backend.commit(&Batch { ops }).unwrap();
-                seen.push((backend.view().unwrap(), model.clone()));
+                views.push((backend.view().unwrap(), model.clone()));
             }
-            for (view, model) in &seen {
+            for (view, model) in &views {
                 for bucket in [Bucket::Key, Bucket::Meta] {
                     let expected = model_rows(model, bucket, slices(&range));
                     prop_assert_eq!(rows(&**view, bucket, slices(&range)), expected);
@@ -403,7 +405,7 @@ mod tests {
             }
             let size = backend.size();
             prop_assert!(size >= backend.size_in_use());
-            seen.clear();
+            views.clear();
             drop(backend);
             let backend = open();
             prop_assert_eq!(backend.size(), size);
@@ -419,25 +421,25 @@ mod tests {
         bucket: Bucket,
         range: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> Rows {
-        let rows = model.iter().filter(|((of, key), _)| {
-            *of == bucket && std::ops::RangeBounds::<[u8]>::contains(&range, &key[..])
+        let rows = model.iter().filter(|((row_bucket, key), _)| {
+            *row_bucket == bucket && std::ops::RangeBounds::<[u8]>::contains(&range, &key[..])
         });
         rows.map(|((_, key), value)| (key.to_vec(), value.to_vec()))
             .collect()
     }
 
     #[test]
-    fn a_scan_stops_when_told() {
+    fn a_scan_stops_when_the_visitor_breaks() {
         let memory = MemoryBackend::default();
         let mut batch = Batch::default();
         for key in 0..10u8 {
             batch.put(Bucket::Key, vec![key], Vec::new());
         }
         memory.commit(&batch).unwrap();
-        let mut seen = 0;
+        let mut visited = 0;
         let mut visit = |_: &[u8], _: &[u8]| {
-            seen += 1;
-            if seen == 3 {
+            visited += 1;
+            if visited == 3 {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
@@ -446,8 +448,8 @@ mod tests {
         memory
             .view()
             .unwrap()
-            .scan(Bucket::Key, WHOLE, &mut visit)
+            .scan(Bucket::Key, ALL_ROWS, &mut visit)
             .unwrap();
-        assert_eq!(seen, 3);
+        assert_eq!(visited, 3);
     }
 }

@@ -13,29 +13,28 @@ use crate::error::ApplyError;
 /// since the previous invocation. If the callback returns `false`, the read fails with [`ApplyError::Interrupted`]. The
 /// default value never cancels.
 #[derive(Clone, Default)]
-#[doc(alias = "Cancellation")]
-pub struct Pace {
-    goes_on: Option<Arc<dyn Fn(usize) -> bool + Send + Sync>>,
+pub struct Cancellation {
+    should_continue: Option<Arc<dyn Fn(usize) -> bool + Send + Sync>>,
 }
 
-impl Pace {
-    /// Creates a hook that cancels the read when `goes_on` returns `false`. The callback must return quickly.
-    pub fn new(goes_on: impl Fn(usize) -> bool + Send + Sync + 'static) -> Pace {
-        Pace {
-            goes_on: Some(Arc::new(goes_on)),
+impl Cancellation {
+    /// Creates a hook that cancels the read when `should_continue` returns `false`. The callback must return quickly.
+    pub fn new(should_continue: impl Fn(usize) -> bool + Send + Sync + 'static) -> Cancellation {
+        Cancellation {
+            should_continue: Some(Arc::new(should_continue)),
         }
     }
 
     /// Creates a hook that cancels its reads once they have read more than `bytes_max` in total.
-    pub(crate) fn within(bytes_max: usize) -> Pace {
-        let seen = AtomicUsize::new(0);
-        Pace::new(move |bytes| seen.fetch_add(bytes, Relaxed) + bytes <= bytes_max)
+    pub(crate) fn with_byte_limit(bytes_max: usize) -> Cancellation {
+        let bytes_read = AtomicUsize::new(0);
+        Cancellation::new(move |bytes| bytes_read.fetch_add(bytes, Relaxed) + bytes <= bytes_max)
     }
 
     /// Reports progress and checks for cancellation. Long-running reads call this periodically.
     pub(crate) fn advance(&self, bytes: usize) -> Result<(), ApplyError> {
-        match &self.goes_on {
-            Some(goes_on) if !goes_on(bytes) => Err(ApplyError::Interrupted),
+        match &self.should_continue {
+            Some(should_continue) if !should_continue(bytes) => Err(ApplyError::Interrupted),
             _ => Ok(()),
         }
     }

@@ -12,53 +12,58 @@ use std::time::{Duration, Instant};
 use transport_core::failpoint;
 
 use crate::{
-    backend::{Batch, Fit},
-    cancellation::Pace,
+    backend::{Batch, CommitOutcome},
+    cancellation::Cancellation,
     error::{ApplyError, FatalError},
-    flush::{Background, Deletes, Obstacle},
+    flush::{Background, BlockReason, Deletes},
     mvcc::{
         GrowthLimit,
-        compact::{Job, compact},
-        hash::hash_of_compaction,
+        compact::{CompactionJob, compact},
+        hash::compaction_hash,
         keyspace::Keyspace,
     },
 };
 
 /// Retry interval while a reader has pinned an older revision.
-const READER_POLL: Duration = Duration::from_millis(10);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Retry interval while a backup prevents the reuse of pages that are needed to commit the deletes.
-const ROOM_POLL: Duration = Duration::from_millis(250);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of retries before the first warning, and between subsequent warnings.
-const ROOM_POLLS_QUIET: u64 = 20;
+const POLLS_BEFORE_FIRST_WARNING: u64 = 20;
 const POLLS_PER_WARNING: u64 = 240;
 
 impl Background {
     /// Runs compactions until the backlog is closed or the backend fails.
     pub(crate) fn compact(&self) -> Result<(), FatalError> {
         let backlog = self.backlog.clone();
-        let until_closed = Pace::new(move |_| !backlog.is_closing());
+        let cancel_on_close = Cancellation::new(move |_| !backlog.is_closing());
         while let Some(job) = self.backlog.next_compaction() {
-            let began = Instant::now();
-            match self.carry_out(job, &until_closed) {
+            let started = Instant::now();
+            match self.run_compaction(job, &cancel_on_close) {
                 Ok(()) => {}
                 // Either the store is closing, or the flush thread has failed and will report the error itself.
                 Err(ApplyError::Interrupted) => return Ok(()),
                 Err(error) => return Err(FatalError::Read(error.to_string())),
             }
-            let took = began.elapsed();
-            self.metrics.compaction_finished(took);
+            let elapsed = started.elapsed();
+            self.metrics.compaction_finished(elapsed);
             tracing::info!(
-                "compact-revision" = job.at,
-                ?took,
+                "compact-revision" = job.revision,
+                took = ?elapsed,
                 "finished scheduled compaction"
             );
         }
         Ok(())
     }
 
-    fn carry_out(&self, job: Job, until_closed: &Pace) -> Result<(), ApplyError> {
-        if self.config.hash_compactions && job.hash && !self.is_damaged() {
-            let hash = hash_of_compaction(&self.keyspace, job.previous, job.at, until_closed)?;
+    fn run_compaction(
+        &self,
+        job: CompactionJob,
+        cancel_on_close: &Cancellation,
+    ) -> Result<(), ApplyError> {
+        if self.config.hash_compactions && job.hash && !self.is_corrupt() {
+            let hash =
+                compaction_hash(&self.keyspace, job.previous, job.revision, cancel_on_close)?;
             tracing::info!(
                 hash = hash.hash,
                 revision = hash.revision,
@@ -69,29 +74,36 @@ impl Background {
         }
         let Keyspace { index, sizes, .. } = &*self.keyspace;
         let growth = GrowthLimit::new(sizes.in_use(), self.quota());
-        while !index.raise_floor_at(job.at, Instant::now(), growth.allows(sizes.in_use())) {
-            self.note(Some(Obstacle::OldRevision));
-            self.pause(READER_POLL)?;
+        while !index.raise_floor_at(job.revision, Instant::now(), growth.allows(sizes.in_use())) {
+            self.set_blocker(Some(BlockReason::OldRevision));
+            self.sleep(READER_POLL_INTERVAL)?;
         }
-        self.note(None);
+        self.set_blocker(None);
         let rows_per_batch = self.config.compaction_batch_rows;
-        let mut began = Instant::now();
+        let mut started = Instant::now();
         let delete = |batch, rows, is_last: bool| {
             failpoint!("compactAfterAcquiredBatchTxLock");
-            self.metrics.compacted(rows, began.elapsed());
-            let finished = is_last.then_some(job.at);
+            self.metrics
+                .record_compaction_batch(rows, started.elapsed());
+            let finished = is_last.then_some(job.revision);
             failpoint!("compactBeforeCommitBatch");
             failpoint!("compactBeforeSetFinishedCompact", if is_last);
             self.delete(&batch, finished)?;
             failpoint!("compactAfterSetFinishedCompact", if is_last);
             failpoint!("compactAfterCommitBatch");
             if !is_last {
-                self.pause(self.config.compaction_pause)?;
+                self.sleep(self.config.compaction_pause)?;
             }
-            began = Instant::now();
+            started = Instant::now();
             Ok(())
         };
-        compact(&self.keyspace, job.at, rows_per_batch, until_closed, delete)
+        compact(
+            &self.keyspace,
+            job.revision,
+            rows_per_batch,
+            cancel_on_close,
+            delete,
+        )
     }
 
     /// Commits the deletes, splitting them into smaller batches if there is little space left below the quota.
@@ -100,26 +112,28 @@ impl Background {
         let mut rows_max = batch.len();
         let mut polls = 0;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(rows_max.min(rest.len()));
+            let (chunk, remaining) = rest.split_at(rows_max.min(rest.len()));
             let deletes = Deletes {
-                batch: Batch { ops: now.to_vec() },
-                finished: finished.filter(|_| later.is_empty()),
+                batch: Batch {
+                    ops: chunk.to_vec(),
+                },
+                finished_revision: finished.filter(|_| remaining.is_empty()),
             };
-            let fit = self.backlog.delete(deletes);
-            let fit = fit.map_err(|_| ApplyError::Interrupted)?;
-            self.note((fit == Fit::Held).then_some(Obstacle::OldPages));
-            match fit {
-                Fit::Committed => (rest, rows_max) = (later, now.len() * 2),
-                Fit::TooLarge => rows_max = now.len().div_ceil(2),
-                Fit::Held => {
+            let outcome = self.backlog.delete(deletes);
+            let outcome = outcome.map_err(|_| ApplyError::Interrupted)?;
+            self.set_blocker((outcome == CommitOutcome::Held).then_some(BlockReason::OldPages));
+            match outcome {
+                CommitOutcome::Committed => (rest, rows_max) = (remaining, chunk.len() * 2),
+                CommitOutcome::TooLarge => rows_max = chunk.len().div_ceil(2),
+                CommitOutcome::Held => {
                     polls += 1;
-                    if polls % POLLS_PER_WARNING == ROOM_POLLS_QUIET {
+                    if polls % POLLS_PER_WARNING == POLLS_BEFORE_FIRST_WARNING {
                         tracing::warn!(
                             "compaction is waiting for a snapshot transfer, because continuing would grow the \
                              database beyond its quota; to continue now, cancel that transfer"
                         );
                     }
-                    self.pause(ROOM_POLL)?;
+                    self.sleep(SPACE_POLL_INTERVAL)?;
                 }
             }
         }
@@ -127,12 +141,12 @@ impl Background {
     }
 
     /// Records what the compaction is waiting for, so that a defragmentation can report it.
-    fn note(&self, obstacle: Option<Obstacle>) {
-        *self.backlog.obstacles.of_compaction.lock() = obstacle;
+    fn set_blocker(&self, blocker: Option<BlockReason>) {
+        *self.backlog.blockers.compaction.lock() = blocker;
     }
 
-    fn pause(&self, time: Duration) -> Result<(), ApplyError> {
-        match self.backlog.pause(time) {
+    fn sleep(&self, duration: Duration) -> Result<(), ApplyError> {
+        match self.backlog.sleep(duration) {
             true => Ok(()),
             false => Err(ApplyError::Interrupted),
         }

@@ -98,7 +98,7 @@ impl StoreConfig {
 
     /// Scales down the caches and the backlog of uncommitted changes in proportion to `memory_bytes`, if that limit is
     /// below 2 GiB. Starting from the default sizes, they then use at most a ninth of the limit.
-    pub fn fit_into(&mut self, memory_bytes: u64) {
+    pub fn scale_to_memory_limit(&mut self, memory_bytes: u64) {
         let memory = memory_bytes.clamp(SCARCE_MEMORY_BYTES, AMPLE_MEMORY_BYTES);
         let shrink = |bytes: &mut usize| {
             *bytes =
@@ -117,13 +117,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn caches_and_backlog_follow_a_memory_limit() {
+    fn caches_and_backlog_scale_with_the_memory_limit() {
         let mebibytes = |memory: u64| {
             let mut config = StoreConfig::new("unused");
-            config.fit_into(memory << 20);
+            config.scale_to_memory_limit(memory << 20);
             let caches = [config.backend_cache_bytes, config.row_cache_bytes];
             [caches, [config.backlog_bytes_max, config.flush_bytes]]
-                .map(|two| two.map(|bytes| bytes >> 20))
+                .map(|pair| pair.map(|bytes| bytes >> 20))
         };
         assert_eq!(mebibytes(64 << 10), [[64, 32], [128, 8]]);
         assert_eq!(mebibytes(512), [[16, 8], [32, 8]]);

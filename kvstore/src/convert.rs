@@ -14,7 +14,7 @@ use redb::{Builder, ReadableDatabase, TableDefinition};
 
 use crate::{
     backend::{Backend, Batch, Bucket, bolt::BoltBackend},
-    files::{beside, exists, remove_if_there, rename, sync_parent},
+    files::{exists, remove_if_exists, rename, sync_parent, with_suffix},
 };
 
 /// Page cache size for each of the two files. Rows are copied in order, so few pages are needed twice.
@@ -33,15 +33,15 @@ pub fn convert_store(from: &Path, to: &Path) -> io::Result<()> {
     }
     if !exists(to)? {
         tracing::info!(from = %from.display(), to = %to.display(), "converting the store to etcd's format");
-        let unfinished = beside(to, ".tmp.converted");
-        remove_if_there(&unfinished)?;
+        let temp_path = with_suffix(to, ".tmp.converted");
+        remove_if_exists(&temp_path)?;
         // redb panics on some corrupt files. Catching the panic is safe, because its state is not used afterwards.
-        catch_unwind(AssertUnwindSafe(|| copy(from, &unfinished)))
+        catch_unwind(AssertUnwindSafe(|| copy(from, &temp_path)))
             .unwrap_or_else(|_| Err(io::Error::other("the store is damaged")))?;
-        rename(&unfinished, to)?;
+        rename(&temp_path, to)?;
         sync_parent(to)?;
     }
-    remove_if_there(from)
+    remove_if_exists(from)
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_store_is_left_alone() {
+    fn a_corrupt_store_is_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("store.redb");
         let to = dir.path().join("db");

@@ -17,10 +17,10 @@ use crate::{backend::BackendError, error::ApplyError};
 
 /// The corruption flag for one database. Clones share the same flag.
 #[derive(Clone, Default)]
-pub(crate) struct Corruption(Arc<AtomicBool>);
+pub(crate) struct CorruptionFlag(Arc<AtomicBool>);
 
-impl Corruption {
-    pub(crate) fn is_found(&self) -> bool {
+impl CorruptionFlag {
+    pub(crate) fn is_set(&self) -> bool {
         self.0.load(Relaxed)
     }
 
@@ -31,7 +31,7 @@ impl Corruption {
     }
 
     /// Sets the flag if the backend error indicates corruption, and returns the error unchanged.
-    pub(crate) fn note(&self, error: BackendError) -> BackendError {
+    pub(crate) fn observe_error(&self, error: BackendError) -> BackendError {
         if matches!(error, BackendError::Damaged(_)) {
             self.set(&error);
         }
@@ -39,7 +39,7 @@ impl Corruption {
     }
 
     /// Sets the flag, and returns the error for a row that cannot be decoded.
-    pub(crate) fn row(&self, reason: String) -> ApplyError {
+    pub(crate) fn corrupt_row(&self, reason: String) -> ApplyError {
         self.set(&reason);
         ApplyError::Backend(reason)
     }
@@ -50,12 +50,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_damaged_page_sets_the_flag_and_an_error_of_the_disk_does_not() {
-        let corruption = Corruption::default();
-        corruption.note(std::io::Error::other("the file is damaged").into());
-        corruption.note(BackendError::Full);
-        assert!(!corruption.is_found());
-        corruption.note(BackendError::Damaged("page 7".into()));
-        assert!(corruption.is_found());
+    fn a_corrupt_page_sets_the_flag_but_an_io_error_does_not() {
+        let corruption = CorruptionFlag::default();
+        corruption.observe_error(std::io::Error::other("the file is damaged").into());
+        corruption.observe_error(BackendError::Full);
+        assert!(!corruption.is_set());
+        corruption.observe_error(BackendError::Damaged("page 7".into()));
+        assert!(corruption.is_set());
     }
 }

@@ -346,14 +346,14 @@ pub(crate) enum RestoreError {
     #[error(transparent)]
     Backend(#[from] BackendError),
     #[error("{}/{reason}", bucket.name())]
-    Damaged { bucket: Bucket, reason: String },
+    Corrupt { bucket: Bucket, reason: String },
 }
 
 impl RestoreError {
     /// Creates the error for a row whose value is malformed.
-    pub(crate) fn row(bucket: Bucket, name: &str, row: &[u8]) -> RestoreError {
+    pub(crate) fn malformed_row(bucket: Bucket, name: &str, row: &[u8]) -> RestoreError {
         let reason = format!("{name} is {row:02x?}");
-        RestoreError::Damaged { bucket, reason }
+        RestoreError::Corrupt { bucket, reason }
     }
 }
 
@@ -361,7 +361,7 @@ impl From<RestoreError> for ImageError {
     fn from(error: RestoreError) -> Self {
         match error {
             RestoreError::Backend(error) => error.into(),
-            damaged => ImageError::Damaged(damaged.to_string()),
+            corrupt => ImageError::Damaged(corrupt.to_string()),
         }
     }
 }

@@ -34,11 +34,11 @@ pub(crate) fn fields(data: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Malf
         if rest.is_empty() {
             return None;
         }
-        let begin = rest;
-        let field = next(&mut rest).map(|(number, value)| Field {
+        let start = rest;
+        let field = next_field(&mut rest).map(|(number, value)| Field {
             number,
             value,
-            raw: &begin[..begin.len() - rest.len()],
+            raw: &start[..start.len() - rest.len()],
         });
         if field.is_none() {
             rest = &[];
@@ -49,7 +49,7 @@ pub(crate) fn fields(data: &[u8]) -> impl Iterator<Item = Result<Field<'_>, Malf
 
 /// Consumes the next field and returns its number and value, or `None` if it is malformed.
 #[inline]
-pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+pub(crate) fn next_field<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
     let tag = decode_varint(rest).ok()?;
     let fixed = |rest: &mut &'a [u8], bytes: usize| {
         *rest = rest.get(bytes..)?;
@@ -60,8 +60,8 @@ pub(crate) fn next<'a>(rest: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
         1 => fixed(rest, 8)?,
         2 => {
             let len = usize::try_from(decode_varint(rest).ok()?).ok()?;
-            let (bytes, behind) = rest.split_at_checked(len)?;
-            *rest = behind;
+            let (bytes, remaining) = rest.split_at_checked(len)?;
+            *rest = remaining;
             Value::Bytes(bytes)
         }
         5 => fixed(rest, 4)?,

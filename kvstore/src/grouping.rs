@@ -47,11 +47,11 @@ fn is_id(name: &[u8]) -> bool {
 /// Returns a key's group in a report that is limited to the key's first `prefix_len` bytes. The group extends at least
 /// to the [`first_level`].
 pub fn group_below(key: &[u8], prefix_len: usize) -> &[u8] {
-    let usual = group(key);
+    let default_group = group(key);
     if prefix_len == 0 {
-        return usual;
+        return default_group;
     }
-    &key[..usual.len().max(first_level(key, prefix_len).len())]
+    &key[..default_group.len().max(first_level(key, prefix_len).len())]
 }
 
 /// Cuts a key or a group's name after the first directory that follows `prefix_len` bytes or, if there is none, after the
@@ -84,8 +84,9 @@ fn directory_end(key: &[u8], from: usize) -> Option<usize> {
 
 /// Returns the length of the first word, including the punctuation mark that ends it, if any.
 fn word_end(key: &[u8]) -> usize {
-    let end = (1..key.len()).find(|at| key[*at].is_ascii() && !key[*at].is_ascii_alphabetic());
-    end.map_or(key.len(), |at| {
-        at + usize::from(key[at].is_ascii_punctuation())
+    let end =
+        (1..key.len()).find(|index| key[*index].is_ascii() && !key[*index].is_ascii_alphabetic());
+    end.map_or(key.len(), |index| {
+        index + usize::from(key[index].is_ascii_punctuation())
     })
 }

@@ -14,7 +14,7 @@ use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 
 use crate::{
     backend::{BackendError, View},
-    corruption::Corruption,
+    corruption::CorruptionFlag,
     error::ImageError,
     membership::Membership,
     metrics::StoreMetrics,
@@ -30,7 +30,7 @@ const COPY_BYTES: usize = 256 << 10;
 ///
 /// # Errors
 /// Returns [`ImageError::Empty`] if no entry has been applied.
-pub(crate) fn snapshot_of(view: &dyn View) -> Result<Snapshot, ImageError> {
+pub(crate) fn build_snapshot(view: &dyn View) -> Result<Snapshot, ImageError> {
     let position = Position::read(view)?;
     if position.index == 0 {
         return Err(ImageError::Empty);
@@ -56,26 +56,26 @@ pub(crate) fn snapshot_at(position: &Position, membership: &Membership) -> Snaps
 pub struct Image {
     view: Arc<dyn View>,
     snapshot: Snapshot,
-    began: Instant,
-    corruption: Corruption,
+    started_at: Instant,
+    corruption: CorruptionFlag,
     metrics: Arc<StoreMetrics>,
 }
 
 impl Image {
     pub(crate) fn new(
         view: Arc<dyn View>,
-        corruption: Corruption,
+        corruption: CorruptionFlag,
         metrics: Arc<StoreMetrics>,
     ) -> Result<Image, ImageError> {
-        let snapshot = snapshot_of(&*view).map_err(|error| match error {
-            ImageError::Backend(error) => ImageError::Backend(corruption.note(error)),
+        let snapshot = build_snapshot(&*view).map_err(|error| match error {
+            ImageError::Backend(error) => ImageError::Backend(corruption.observe_error(error)),
             other => other,
         })?;
-        metrics.snapshot_began();
+        metrics.snapshot_started();
         Ok(Image {
             view,
             snapshot,
-            began: Instant::now(),
+            started_at: Instant::now(),
             corruption,
             metrics,
         })
@@ -100,33 +100,33 @@ impl Image {
         self.view.image_len()
     }
 
-    /// Reads the database file from offset `at` and returns the number of bytes read. A short read only happens at the
+    /// Reads the database file from offset `offset` and returns the number of bytes read. A short read only happens at the
     /// end of the file. Free pages read as zeros.
     ///
     /// # Errors
     /// Returns an error instead of a corrupt page. The store keeps running, and
     /// [`Reader::has_found_corruption`](crate::Reader::has_found_corruption) reports the corruption.
-    pub fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.bytes().saturating_sub(at);
-        let len = left.min(buffer.len() as u64) as usize;
-        let read = self.view.read_image(at, &mut buffer[..len]);
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<usize> {
+        let remaining = self.bytes().saturating_sub(offset);
+        let len = remaining.min(buffer.len() as u64) as usize;
+        let read = self.view.read_image(offset, &mut buffer[..len]);
         read.map(|()| len)
-            .map_err(|error| match self.corruption.note(error) {
+            .map_err(|error| match self.corruption.observe_error(error) {
                 BackendError::Io(error) => error,
                 other => io::Error::new(io::ErrorKind::InvalidData, other),
             })
     }
 
-    /// Writes the database file to `to` and returns its length. The caller must sync it.
-    pub fn write_to(&self, to: &mut impl Write) -> io::Result<u64> {
+    /// Writes the database file to `writer` and returns its length. The caller must sync it.
+    pub fn write_to(&self, writer: &mut impl Write) -> io::Result<u64> {
         let mut buffer = vec![0; COPY_BYTES];
-        let mut at = 0;
+        let mut offset = 0;
         loop {
-            match self.read(at, &mut buffer)? {
-                0 => return Ok(at),
+            match self.read(offset, &mut buffer)? {
+                0 => return Ok(offset),
                 read => {
-                    to.write_all(&buffer[..read])?;
-                    at += read as u64;
+                    writer.write_all(&buffer[..read])?;
+                    offset += read as u64;
                 }
             }
         }
@@ -135,6 +135,6 @@ impl Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        self.metrics.snapshot_ended(self.began.elapsed());
+        self.metrics.snapshot_finished(self.started_at.elapsed());
     }
 }

@@ -15,7 +15,7 @@ use prost::Message;
 
 pub use self::lessor::{EXPIRED_MAX, Lessor, Renewal, SCAN_INTERVAL};
 use crate::{
-    backend::{BackendError, Batch, Bucket, View, WHOLE},
+    backend::{ALL_ROWS, BackendError, Batch, Bucket, View},
     error::ApplyError,
     pb::leasepb,
 };
@@ -28,7 +28,7 @@ pub const TTL_MAX_S: i64 = 9_000_000_000;
 pub struct Leases {
     leases: HashMap<i64, Lease>,
     /// The lease of each attached key.
-    lease_of: HashMap<Bytes, i64>,
+    lease_by_key: HashMap<Bytes, i64>,
     min_ttl_s: i64,
 }
 
@@ -66,7 +66,7 @@ impl Leases {
             min_ttl_s,
             ..Default::default()
         };
-        view.each_row(Bucket::Lease, WHOLE, |key, row| {
+        view.try_for_each_row(Bucket::Lease, ALL_ROWS, |key, row| {
             let lease = leasepb::Lease::decode(row)
                 .map_err(|error| BackendError::Damaged(format!("lease row {key:02x?}: {error}")))?;
             let times = LeaseTimes {
@@ -108,7 +108,7 @@ impl Leases {
     pub fn revoke(&mut self, id: i64, batch: &mut Batch) -> Result<Vec<Bytes>, ApplyError> {
         let lease = self.leases.remove(&id).ok_or(ApplyError::LeaseNotFound)?;
         for key in &lease.keys {
-            self.lease_of.remove(key);
+            self.lease_by_key.remove(key);
         }
         batch.delete(Bucket::Lease, row_key(id));
         Ok(lease.keys.into_iter().collect())
@@ -141,7 +141,7 @@ impl Leases {
         self.detach(old, &key);
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.keys.insert(key.clone());
-            self.lease_of.insert(key, id);
+            self.lease_by_key.insert(key, id);
         }
     }
 
@@ -163,7 +163,7 @@ impl Leases {
         if let Some(lease) = self.leases.get_mut(&id)
             && lease.keys.remove(key)
         {
-            self.lease_of.remove(key);
+            self.lease_by_key.remove(key);
         }
     }
 
@@ -174,7 +174,7 @@ impl Leases {
 
     /// Returns the ID of the lease that a key is attached to, or 0 if there is none.
     pub fn lease_of(&self, key: &[u8]) -> i64 {
-        self.lease_of.get(key).copied().unwrap_or(0)
+        self.lease_by_key.get(key).copied().unwrap_or(0)
     }
 
     /// Returns the TTLs of a lease.
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
     use crate::backend::{Backend, Op, memory::MemoryBackend};
 
-    fn two_seconds() -> Leases {
+    fn leases_with_min_ttl_2s() -> Leases {
         Leases {
             min_ttl_s: 2,
             ..Default::default()
@@ -235,8 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn granting() {
-        let mut leases = two_seconds();
+    fn grant_validates_the_id_and_ttl() {
+        let mut leases = leases_with_min_ttl_2s();
         let mut batch = Batch::default();
         // (id, ttl, outcome)
         let cases = [
@@ -264,8 +264,8 @@ mod tests {
     }
 
     #[test]
-    fn revoking_yields_the_keys_in_order_and_forgets_them() {
-        let mut leases = two_seconds();
+    fn revoke_returns_the_keys_in_order_and_detaches_them() {
+        let mut leases = leases_with_min_ttl_2s();
         let mut batch = Batch::default();
         leases.grant(5, 10, &mut batch).unwrap();
         for key in ["b", "c", "a", "aa"] {
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_key_moves_between_leases_and_ignores_missing_ones() {
-        let mut leases = two_seconds();
+        let mut leases = leases_with_min_ttl_2s();
         let mut batch = Batch::default();
         leases.grant(1, 10, &mut batch).unwrap();
         leases.grant(2, 10, &mut batch).unwrap();
@@ -302,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn checkpoints_are_remembered_and_written_when_asked() {
-        let mut leases = two_seconds();
+    fn checkpoints_are_recorded_and_persisted_on_request() {
+        let mut leases = leases_with_min_ttl_2s();
         let mut batch = Batch::default();
         leases.grant(1, 100, &mut batch).unwrap();
         leases.checkpoint(1, 40, false, &mut batch).unwrap();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_row_is_an_error() {
+    fn a_corrupt_row_is_an_error() {
         let backend = MemoryBackend::default();
         let mut batch = Batch::default();
         batch.put(Bucket::Lease, vec![0; 8], vec![0xff; 3]);
@@ -337,10 +337,10 @@ mod tests {
     }
 
     proptest! {
-        /// After any steps both maps agree, and the rows match the table.
+        /// After any sequence of operations, both maps agree and the backend rows match the table.
         #[test]
-        fn both_directions_agree(steps in proptest::collection::vec((0u8..5, 1i64..4, 0u8..4), 0..60)) {
-            let mut leases = two_seconds();
+        fn lease_and_key_maps_stay_consistent(steps in proptest::collection::vec((0u8..5, 1i64..4, 0u8..4), 0..60)) {
+            let mut leases = leases_with_min_ttl_2s();
             let mut batch = Batch::default();
             for (step, id, key) in steps {
                 let key = Bytes::from(vec![key]);
@@ -351,7 +351,7 @@ mod tests {
                     _ => leases.detach(id, &key),
                 }
                 let attached: usize = (1..4).map(|id| leases.keys(id).len()).sum();
-                prop_assert_eq!(attached, leases.lease_of.len());
+                prop_assert_eq!(attached, leases.lease_by_key.len());
                 for id in 1..4 {
                     prop_assert!(leases.keys(id).iter().all(|key| leases.lease_of(key) == id));
                 }

@@ -7,11 +7,13 @@ pub mod auth;
 pub mod backend;
 mod cancellation;
 mod compaction;
+mod compat;
 mod config;
 mod convert;
 mod corruption;
 mod error;
 mod fields;
+mod file_identity;
 mod flush;
 #[doc(hidden)]
 pub mod grouping;
@@ -22,7 +24,6 @@ mod metrics;
 pub mod mvcc;
 pub mod offline;
 mod operation;
-mod own_file;
 mod position;
 pub mod quota;
 mod reader;
@@ -40,13 +41,15 @@ pub mod watch;
 
 use kvstore_bolt::{cache, files};
 
+#[doc(hidden)]
+pub use crate::compat::{Answer, Duty, Obstacle, Pace};
 pub use alarm::Alarms;
 pub use apply::changed_leases;
-pub use cancellation::Pace;
+pub use cancellation::Cancellation;
 pub use config::StoreConfig;
 pub use convert::convert_store;
 pub use error::{ApplyError, Code, FatalError, ImageError, OpenError};
-pub use flush::{Obstacle, PendingCommit};
+pub use flush::{BlockReason, PendingCommit};
 pub use image::Image;
 #[doc(inline)]
 pub use kvstore_bolt as bolt;
@@ -58,13 +61,13 @@ pub use metrics::declared::declared_metrics;
 #[doc(hidden)]
 pub use mvcc::LocatedRows;
 pub use mvcc::{
-    Answer, Deferred, Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey,
-    is_read_only, is_valid_sort,
+    Deferred, Event, EventKind, KeyInterval, KeySet, KeyValueHash, Revision, RowKey,
+    StreamedResponse, is_read_only, is_valid_sort,
 };
 pub use operation::Operation;
 pub use reader::Reader;
 pub use received::{ReceivedError, prepare_received};
 pub use request::Request;
-pub use response::{Applied, Duty, LeaseChange, Response};
+pub use response::{Applied, LeaseChange, Response, SideEffect};
 pub use store::{Store, Stored};
 pub use transport_core::metrics::{Metric, SharedRecorder};

@@ -19,7 +19,7 @@ use transport_core::{
 use self::json::Context;
 pub use self::member::Member;
 use crate::{
-    backend::{BackendError, Batch, Bucket, View, WHOLE},
+    backend::{ALL_ROWS, BackendError, Batch, Bucket, View},
     error::ApplyError,
     version::{BACKEND_MEMBERSHIP_SINCE, Version},
 };
@@ -70,7 +70,7 @@ pub enum MembershipError {
 
 impl MembershipError {
     /// Returns the equivalent [`ApplyError`] for the proposer, or `None` if this error should be reported as it is.
-    pub fn refusal(&self) -> Option<ApplyError> {
+    pub fn to_apply_error(&self) -> Option<ApplyError> {
         Some(match self {
             MembershipError::IdRemoved | MembershipError::IdNotFound => ApplyError::MemberNotFound,
             MembershipError::IdExists => ApplyError::MemberExists,
@@ -123,7 +123,7 @@ impl Membership {
     /// Loads the membership from the `members`, `members_removed` and `cluster` buckets.
     pub fn load(view: &dyn View) -> Result<Membership, BackendError> {
         let mut membership = Membership::default();
-        each_row(view, Bucket::Members, |id, row| {
+        for_each_member_row(view, Bucket::Members, |id, row| {
             let member = Member {
                 id,
                 ..json::parse_member(row)?
@@ -131,18 +131,18 @@ impl Membership {
             membership.members.insert(id, member);
             Ok(())
         })?;
-        each_row(view, Bucket::MembersRemoved, |id, _| {
+        for_each_member_row(view, Bucket::MembersRemoved, |id, _| {
             membership.removed.insert(id);
             Ok(())
         })?;
         if let Some(row) = view.get(Bucket::Cluster, CLUSTER_VERSION)? {
             let version = String::from_utf8_lossy(&row).parse();
             membership.cluster_version =
-                Some(version.map_err(|error| damaged(CLUSTER_VERSION, error))?);
+                Some(version.map_err(|error| corrupt_row_error(CLUSTER_VERSION, error))?);
         }
         if let Some(row) = view.get(Bucket::Cluster, DOWNGRADE)? {
             membership.downgrade =
-                json::parse_downgrade(&row).map_err(|error| damaged(DOWNGRADE, error))?;
+                json::parse_downgrade(&row).map_err(|error| corrupt_row_error(DOWNGRADE, error))?;
         }
         Ok(membership)
     }
@@ -156,10 +156,10 @@ impl Membership {
         let Some(document) = document else {
             return database;
         };
-        let by_document = database
+        let is_document_authoritative = database
             .cluster_version
             .is_none_or(|version| version < BACKEND_MEMBERSHIP_SINCE);
-        if !by_document {
+        if !is_document_authoritative {
             let mut merged = database;
             for (id, member) in &mut merged.members {
                 member.is_learner &= document.member(*id).is_none_or(|member| member.is_learner);
@@ -186,14 +186,14 @@ impl Membership {
 
     /// Derives the raft configuration from the members. This is needed because etcd 3.4 does not store it.
     pub(crate) fn conf_state(&self) -> ConfState {
-        let of_kind = |is_learner| {
+        let member_ids = |is_learner| {
             let members = self.members.values();
-            let found = members.filter(|member| member.is_learner == is_learner);
-            found.map(|member| member.id.0).collect()
+            let matching = members.filter(|member| member.is_learner == is_learner);
+            matching.map(|member| member.id.0).collect()
         };
         ConfState {
-            voters: of_kind(false),
-            learners: of_kind(true),
+            voters: member_ids(false),
+            learners: member_ids(true),
             ..ConfState::default()
         }
     }
@@ -224,7 +224,7 @@ impl Membership {
     }
 
     /// Adds to `batch` the changes that turn the backend rows of `self` into those of `target`.
-    pub(crate) fn write_difference(&self, target: &Membership, batch: &mut Batch) {
+    pub(crate) fn write_diff(&self, target: &Membership, batch: &mut Batch) {
         for id in self
             .members
             .keys()
@@ -258,7 +258,7 @@ impl Membership {
         change: &ConfChange,
         max_learners: usize,
     ) -> Result<(), MembershipError> {
-        self.decide(change, max_learners).map(drop)
+        self.evaluate(change, max_learners).map(drop)
     }
 
     /// Applies a change that [`Self::validate`] has accepted.
@@ -268,17 +268,17 @@ impl Membership {
         batch: &mut Batch,
     ) -> Result<MembershipEvent, MembershipError> {
         // `validate` has checked the number of learners.
-        let (event, context) = self.decide(change, usize::MAX)?;
+        let (event, context) = self.evaluate(change, usize::MAX)?;
         match &event {
             MembershipEvent::Added { id, .. } => {
                 write_member(&context, batch);
                 self.members.insert(*id, context);
             }
             MembershipEvent::Promoted { id } => {
-                self.alter(*id, batch, |member| member.is_learner = false);
+                self.update_member(*id, batch, |member| member.is_learner = false);
             }
             MembershipEvent::Updated { id, urls } => {
-                self.alter(*id, batch, |member| member.peer_urls.clone_from(urls));
+                self.update_member(*id, batch, |member| member.peer_urls.clone_from(urls));
             }
             MembershipEvent::Removed { id } => {
                 self.members.remove(id);
@@ -292,7 +292,7 @@ impl Membership {
 
     /// Validates a change, checking the rules in the same order as etcd. Returns the resulting event and the member
     /// described by the change's context.
-    fn decide(
+    fn evaluate(
         &self,
         change: &ConfChange,
         max_learners: usize,
@@ -308,26 +308,26 @@ impl Membership {
             ))
         })?;
         if kind == ConfChangeType::RemoveNode {
-            let votes = !self.existing(id)?.is_learner;
+            let is_voter = !self.require_member(id)?.is_learner;
             let mut others = self.members.values().filter(|member| member.id != id);
-            if votes && others.all(|member| member.is_learner) {
+            if is_voter && others.all(|member| member.is_learner) {
                 return Err(MembershipError::LastVoter);
             }
             return Ok((MembershipEvent::Removed { id }, Member::default()));
         }
-        let updates = kind == ConfChangeType::UpdateNode;
-        if updates {
-            self.existing(id)?;
+        let is_update = kind == ConfChangeType::UpdateNode;
+        if is_update {
+            self.require_member(id)?;
         }
         let Context { member, is_promote } =
             json::parse_context(&change.context).map_err(|error| malformed(error.to_string()))?;
         let urls = member.peer_urls.clone();
         let learner = member.is_learner;
-        let event = if updates {
-            self.free_urls(id, &urls)?;
+        let event = if is_update {
+            self.check_urls_unused(id, &urls)?;
             MembershipEvent::Updated { id, urls }
         } else if is_promote {
-            if !self.existing(id)?.is_learner {
+            if !self.require_member(id)?.is_learner {
                 return Err(MembershipError::NotLearner);
             }
             MembershipEvent::Promoted { id }
@@ -335,7 +335,7 @@ impl Membership {
             if self.members.contains_key(&id) {
                 return Err(MembershipError::IdExists);
             }
-            self.free_urls(id, &urls)?;
+            self.check_urls_unused(id, &urls)?;
             let learners = self.members.values().filter(|member| member.is_learner);
             let adds_learner = kind == ConfChangeType::AddLearnerNode && learner;
             if adds_learner && learners.count() >= max_learners {
@@ -352,12 +352,12 @@ impl Membership {
         Ok((event, member))
     }
 
-    fn existing(&self, id: MemberId) -> Result<&Member, MembershipError> {
+    fn require_member(&self, id: MemberId) -> Result<&Member, MembershipError> {
         self.member(id).ok_or(MembershipError::IdNotFound)
     }
 
     /// Checks that no member other than `id` uses any of the URLs.
-    fn free_urls(&self, id: MemberId, urls: &[String]) -> Result<(), MembershipError> {
+    fn check_urls_unused(&self, id: MemberId, urls: &[String]) -> Result<(), MembershipError> {
         let mut others = self.members.values().filter(|member| member.id != id);
         if others.any(|member| member.peer_urls.iter().any(|url| urls.contains(url))) {
             return Err(MembershipError::PeerUrlExists);
@@ -365,7 +365,7 @@ impl Membership {
         Ok(())
     }
 
-    fn alter(&mut self, id: MemberId, batch: &mut Batch, alter: impl FnOnce(&mut Member)) {
+    fn update_member(&mut self, id: MemberId, batch: &mut Batch, alter: impl FnOnce(&mut Member)) {
         if let Some(member) = self.members.get_mut(&id) {
             alter(member);
             write_member(member, batch);
@@ -386,7 +386,7 @@ impl Membership {
         if !self.members.contains_key(&id) && !self.is_removed(id) {
             return Err(UnknownMember(id));
         }
-        self.alter(id, batch, |member| {
+        self.update_member(id, batch, |member| {
             member.name = name;
             member.client_urls = client_urls;
         });
@@ -394,7 +394,7 @@ impl Membership {
     }
 
     /// Allows a removed member to be added again. Returns whether the member had been removed.
-    pub(crate) fn forget_removal(&mut self, id: MemberId, batch: &mut Batch) -> bool {
+    pub(crate) fn clear_removal(&mut self, id: MemberId, batch: &mut Batch) -> bool {
         let was_removed = self.removed.remove(&id);
         if was_removed {
             batch.delete(Bucket::MembersRemoved, row_key(id));
@@ -413,7 +413,7 @@ impl Membership {
         batch.put(
             Bucket::Cluster,
             DOWNGRADE,
-            json::downgrade(target.as_deref()),
+            json::encode_downgrade(target.as_deref()),
         );
         self.downgrade = target;
     }
@@ -453,7 +453,7 @@ fn malformed(reason: String) -> MembershipError {
     MembershipError::Malformed(reason)
 }
 
-fn damaged(row: &[u8], error: impl std::fmt::Display) -> BackendError {
+fn corrupt_row_error(row: &[u8], error: impl std::fmt::Display) -> BackendError {
     BackendError::Damaged(format!("row {}: {error}", String::from_utf8_lossy(row)))
 }
 
@@ -470,14 +470,15 @@ fn write_version(version: Version, batch: &mut Batch) {
 }
 
 /// Visits the rows of a bucket whose keys are member IDs.
-fn each_row(
+fn for_each_member_row(
     view: &dyn View,
     bucket: Bucket,
     mut visit: impl FnMut(MemberId, &[u8]) -> Result<(), serde_json::Error>,
 ) -> Result<(), BackendError> {
-    view.each_row(bucket, WHOLE, |key, row| {
+    view.try_for_each_row(bucket, ALL_ROWS, |key, row| {
         let id = String::from_utf8_lossy(key).parse();
-        visit(id.map_err(|error| damaged(key, error))?, row).map_err(|error| damaged(key, error))
+        visit(id.map_err(|error| corrupt_row_error(key, error))?, row)
+            .map_err(|error| corrupt_row_error(key, error))
     })
 }
 

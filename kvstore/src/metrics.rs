@@ -26,10 +26,10 @@ pub(crate) struct StoreMetrics {
     /// exported. Their number is bounded by the number of request types.
     apply: Mutex<Vec<((&'static str, bool), Histogram)>>,
     /// An apply that takes longer than this is counted as slow.
-    slow_after: Duration,
+    slow_apply_threshold: Duration,
     slow_apply: Counter,
     range_time: [Histogram; 2],
-    labelled: Mutex<GaugeLabels>,
+    gauge_labels: Mutex<GaugeLabels>,
     auth_revision: Gauge,
     backlog_bytes: Gauge,
     backlog_waits: Counter,
@@ -80,7 +80,7 @@ struct GaugeLabels {
 
 impl StoreMetrics {
     /// Registers all metrics.
-    pub(crate) fn new(recorder: SharedRecorder, slow_after: Duration) -> Self {
+    pub(crate) fn new(recorder: SharedRecorder, slow_apply_threshold: Duration) -> Self {
         let counter = |metric: Metric| metric.counter(&recorder, &[]);
         let gauge = |metric: Metric| metric.gauge(&recorder, &[]);
         let histogram = |metric: Metric| metric.histogram(&recorder, &[]);
@@ -89,11 +89,11 @@ impl StoreMetrics {
         counter(LEASES_EXPIRED).absolute(0);
         StoreMetrics {
             apply: Mutex::default(),
-            slow_after,
+            slow_apply_threshold,
             slow_apply: counter(SLOW_APPLY),
             range_time: ["false", "true"]
                 .map(|success| RANGE.histogram(&recorder, &[("success", success)])),
-            labelled: Mutex::default(),
+            gauge_labels: Mutex::default(),
             auth_revision: gauge(AUTH_REVISION),
             backlog_bytes: gauge(BACKLOG_BYTES),
             backlog_waits: counter(BACKLOG_WAITS),
@@ -137,17 +137,17 @@ impl StoreMetrics {
         }
     }
 
-    pub(crate) fn applied(&self, op: &'static str, success: bool, took: Duration) {
+    pub(crate) fn record_apply(&self, op: &'static str, success: bool, elapsed: Duration) {
         let mut histograms = self.apply.lock();
         match histograms.iter().find(|(key, _)| *key == (op, success)) {
-            Some((_, histogram)) => histogram.record(took),
+            Some((_, histogram)) => histogram.record(elapsed),
             None => {
                 let histogram = self.apply_histogram(op, success);
-                histogram.record(took);
+                histogram.record(elapsed);
                 histograms.push(((op, success), histogram));
             }
         }
-        if took > self.slow_after {
+        if elapsed > self.slow_apply_threshold {
             self.slow_apply.increment(1);
         }
     }
@@ -158,7 +158,7 @@ impl StoreMetrics {
         APPLY.histogram(&self.recorder, &labels)
     }
 
-    pub(crate) fn changed(&self, changes: &Changes) {
+    pub(crate) fn record_changes(&self, changes: &Changes) {
         if changes.puts > 0 {
             self.puts.increment(u64::from(changes.puts));
             self.put_bytes.increment(changes.put_bytes as f64);
@@ -171,47 +171,47 @@ impl StoreMetrics {
         }
     }
 
-    pub(crate) fn published(&self, current: i64, compacted: i64, keys: usize) {
+    pub(crate) fn record_publish(&self, current: i64, compacted: i64, keys: usize) {
         self.current_revision.set(current as f64);
         self.compact_revision.set(compacted as f64);
         self.keys.set(keys as f64);
     }
 
-    pub(crate) fn backlog(&self, bytes: usize) {
+    pub(crate) fn set_backlog_bytes(&self, bytes: usize) {
         self.backlog_bytes.set(bytes as f64);
     }
 
-    pub(crate) fn ranged(&self, success: bool, took: Duration) {
+    pub(crate) fn record_range(&self, success: bool, elapsed: Duration) {
         self.ranges.increment(1);
-        self.range_time[usize::from(success)].record(took);
+        self.range_time[usize::from(success)].record(elapsed);
     }
 
-    pub(crate) fn committed(&self, took: Duration) {
-        self.commit.record(took);
-        self.commit_write.record(took);
+    pub(crate) fn record_commit(&self, elapsed: Duration) {
+        self.commit.record(elapsed);
+        self.commit_write.record(elapsed);
         self.commit_rebalance.record(0.0);
         self.commit_spill.record(0.0);
     }
 
-    pub(crate) fn sized(&self, sizes: &Sizes) {
+    pub(crate) fn set_db_sizes(&self, sizes: &Sizes) {
         self.db_size.set(sizes.total() as f64);
         self.db_in_use.set(sizes.in_use() as f64);
     }
 
-    pub(crate) fn waited(&self, took: Duration) {
+    pub(crate) fn record_backlog_wait(&self, elapsed: Duration) {
         self.backlog_waits.increment(1);
-        self.backlog_wait.record(took);
+        self.backlog_wait.record(elapsed);
     }
 
-    pub(crate) fn compacted(&self, rows: usize, took: Duration) {
+    pub(crate) fn record_compaction_batch(&self, rows: usize, elapsed: Duration) {
         self.compaction_keys.increment(rows as u64);
-        let ms = took.as_secs_f64() * 1e3;
+        let ms = elapsed.as_secs_f64() * 1e3;
         self.compaction_pause.record(ms);
         self.index_pause.record(ms);
     }
 
-    pub(crate) fn compaction_finished(&self, took: Duration) {
-        self.compaction_total.record(took.as_secs_f64() * 1e3);
+    pub(crate) fn compaction_finished(&self, elapsed: Duration) {
+        self.compaction_total.record(elapsed.as_secs_f64() * 1e3);
         // The wall clock is allowed here, because it only affects the metric.
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -224,16 +224,16 @@ impl StoreMetrics {
         self.lease_ttl.record(ttl_s as f64);
     }
 
-    pub(crate) fn snapshot_began(&self) {
+    pub(crate) fn snapshot_started(&self) {
         self.open_reads.increment(1.0);
     }
 
-    pub(crate) fn snapshot_ended(&self, took: Duration) {
+    pub(crate) fn snapshot_finished(&self, elapsed: Duration) {
         self.open_reads.decrement(1.0);
-        self.snapshot.record(took);
+        self.snapshot.record(elapsed);
     }
 
-    pub(crate) fn watching(&self, streams: usize, watchers: usize, unsynced: usize) {
+    pub(crate) fn set_watch_counts(&self, streams: usize, watchers: usize, unsynced: usize) {
         self.watch_streams.set(streams as f64);
         self.watchers.set(watchers as f64);
         self.slow_watchers.set(unsynced as f64);
@@ -256,11 +256,11 @@ impl StoreMetrics {
         self.watch_pending.decrement(events as f64);
     }
 
-    pub(crate) fn quota(&self, bytes: Option<u64>) {
+    pub(crate) fn set_quota(&self, bytes: Option<u64>) {
         self.quota.set(bytes.map_or(-1.0, |bytes| bytes as f64));
     }
 
-    pub(crate) fn alarm(&self, member: u64, alarm: &str, raised: bool) {
+    pub(crate) fn set_alarm(&self, member: u64, alarm: &str, raised: bool) {
         let gauge = ALARMS.gauge(
             &self.recorder,
             &[
@@ -272,38 +272,43 @@ impl StoreMetrics {
     }
 
     /// Updates the gauges after a change to the membership, the cluster version or auth.
-    pub(crate) fn metadata(&self, local: MemberId, membership: &Membership, auth: &AuthStore) {
+    pub(crate) fn update_metadata(
+        &self,
+        local: MemberId,
+        membership: &Membership,
+        auth: &AuthStore,
+    ) {
         self.auth_revision.set(auth.revision() as f64);
         let member = membership.member(local);
         let is_learner = member.is_some_and(|member| member.is_learner);
         self.is_learner.set(f64::from(is_learner));
-        let mut labelled = self.labelled.lock();
+        let mut gauge_labels = self.gauge_labels.lock();
         let peers = membership.members().map(|member| member.id.0).collect();
-        let known = |remote: u64| {
+        let known_peer_gauge = |remote: u64| {
             let local = local.to_string();
             let remote = MemberId(remote).to_string();
             let labels = [("Local", &local[..]), ("Remote", &remote)];
             KNOWN_PEERS.gauge(&self.recorder, &labels)
         };
-        for gone in labelled.peers.difference(&peers) {
-            known(*gone).set(0.0);
+        for removed in gauge_labels.peers.difference(&peers) {
+            known_peer_gauge(*removed).set(0.0);
         }
-        for new in peers.difference(&labelled.peers) {
-            known(*new).set(1.0);
+        for added in peers.difference(&gauge_labels.peers) {
+            known_peer_gauge(*added).set(1.0);
         }
-        labelled.peers = peers;
+        gauge_labels.peers = peers;
         let version = membership.cluster_version();
         let version = version.map(|version| format!("{}.{}", version.major, version.minor));
-        if labelled.version != version {
-            let runs_at = |version: &Option<String>, value| {
+        if gauge_labels.version != version {
+            let set_version_gauge = |version: &Option<String>, value| {
                 if let Some(version) = version {
                     let labels = [("cluster_version", &version[..])];
                     CLUSTER_VERSION.gauge(&self.recorder, &labels).set(value);
                 }
             };
-            runs_at(&labelled.version, 0.0);
-            runs_at(&version, 1.0);
-            labelled.version = version;
+            set_version_gauge(&gauge_labels.version, 0.0);
+            set_version_gauge(&version, 1.0);
+            gauge_labels.version = version;
         }
     }
 }

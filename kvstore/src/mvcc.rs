@@ -7,12 +7,10 @@
 //! - `range`, `txn`, `hash` and `compact` implement etcd's operations on top of these modules.
 //! - `sizes` measures the keys and their histories.
 //! - `restore` rebuilds the index from a backend.
-//! - `deferred` postpones large reads, and `answer` later streams their results in chunks.
+//! - `deferred` postpones large reads, and `streaming` later streams their results in chunks.
 //!
 //! Invariant: there is a single writer thread. Readers see each revision atomically, and never wait for a commit.
 
-pub(crate) mod answer;
-pub(crate) mod answer_pins;
 pub(crate) mod block;
 pub(crate) mod compact;
 pub(crate) mod deferred;
@@ -27,24 +25,28 @@ mod live_count;
 pub(crate) mod names;
 pub(crate) mod pending;
 pub(crate) mod range;
+pub(crate) mod response_pins;
 pub(crate) mod restore;
 pub mod revision;
 pub(crate) mod row;
 pub(crate) mod sizes;
 pub(crate) mod stored_hashes;
+pub(crate) mod streaming;
 pub(crate) mod tombstones;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod view;
 pub(crate) mod write;
 
-pub use answer::{Answer, LocatedRows};
-pub(crate) use answer_pins::GrowthLimit;
+#[doc(hidden)]
+pub use crate::compat::Answer;
 pub use deferred::Deferred;
 pub use event::{Event, EventKind};
 pub use interval::KeyInterval;
 pub use intervals::KeySet;
 pub use range::is_valid_sort;
+pub(crate) use response_pins::GrowthLimit;
 pub use revision::{Revision, RowKey};
 pub use stored_hashes::KeyValueHash;
+pub use streaming::{LocatedRows, StreamedResponse};
 pub use txn::is_read_only;

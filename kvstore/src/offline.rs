@@ -31,7 +31,7 @@ pub use self::{
 use crate::{
     backend::{Backend, BackendError, bolt::BoltBackend},
     bolt::{Defragmentation, FileView},
-    cancellation::Pace,
+    cancellation::Cancellation,
     error::{ApplyError, RestoreError},
     lease::Leases,
     mvcc::{KeyValueHash, hash, keyspace::Keyspace, restore::restore as restore_keys},
@@ -99,37 +99,37 @@ pub enum OfflineError {
 }
 
 /// Adds the file's path to an error.
-fn about<E: Into<BackendError>>(path: &Path) -> impl Fn(E) -> OfflineError {
+fn backend_error<E: Into<BackendError>>(path: &Path) -> impl Fn(E) -> OfflineError {
     move |source| OfflineError::Backend {
         path: path.into(),
         source: source.into(),
     }
 }
 
-fn io_error(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> OfflineError {
+fn io_error(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> OfflineError {
     move |source| OfflineError::Io {
-        doing,
+        doing: operation,
         path: path.into(),
         source,
     }
 }
 
-fn damaged(path: &Path) -> impl Fn(RestoreError) -> OfflineError {
+fn corrupt_error(path: &Path) -> impl Fn(RestoreError) -> OfflineError {
     move |error| match error {
-        RestoreError::Backend(source) => about(path)(source),
-        damaged => OfflineError::Damaged {
+        RestoreError::Backend(source) => backend_error(path)(source),
+        other => OfflineError::Damaged {
             path: path.into(),
-            reason: damaged.to_string(),
+            reason: other.to_string(),
         },
     }
 }
 
 /// Computes a file's HashKV at `revision`, where 0 means the newest revision.
 pub fn hash_kv(path: &Path, revision: i64) -> Result<KeyValueHash, OfflineError> {
-    let view = Arc::new(FileView::open(path, CACHE_BYTES).map_err(about(path))?);
-    let restored = restore_keys(&*view, &mut Leases::default()).map_err(damaged(path))?;
+    let view = Arc::new(FileView::open(path, CACHE_BYTES).map_err(backend_error(path))?);
+    let restored = restore_keys(&*view, &mut Leases::default()).map_err(corrupt_error(path))?;
     let keyspace = Keyspace::new(restored, view, 0);
-    match hash::hash_kv(&keyspace, revision, &Pace::default()) {
+    match hash::hash_kv(&keyspace, revision, &Cancellation::default()) {
         Ok((hash, _)) => Ok(hash),
         Err(error) => Err(OfflineError::Hash(error)),
     }
@@ -137,9 +137,12 @@ pub fn hash_kv(path: &Path, revision: i64) -> Result<KeyValueHash, OfflineError>
 
 /// Frees the unused space of a file. Returns its size before and after, in bytes.
 pub fn defragment(path: &Path) -> Result<(u64, u64), OfflineError> {
-    let backend = BoltBackend::open_existing(path, CACHE_BYTES).map_err(about(path))?;
+    let backend = BoltBackend::open_existing(path, CACHE_BYTES).map_err(backend_error(path))?;
     let before = backend.size();
     let mut progress = Defragmentation::default();
-    while !backend.defragment(&mut progress).map_err(about(path))? {}
+    while !backend
+        .defragment(&mut progress)
+        .map_err(backend_error(path))?
+    {}
     Ok((before, backend.size()))
 }

@@ -50,25 +50,25 @@ struct Fields {
 impl Position {
     /// Reads the position from the `meta` bucket.
     pub(crate) fn read(view: &dyn View) -> Result<Position, RestoreError> {
-        let number = |name: &str| -> Result<u64, RestoreError> {
+        let read_u64 = |name: &str| -> Result<u64, RestoreError> {
             let Some(row) = view.get(Bucket::Meta, name.as_bytes())? else {
                 return Ok(0);
             };
             let bytes = row[..].try_into();
-            let bytes = bytes.map_err(|_| RestoreError::row(Bucket::Meta, name, &row))?;
+            let bytes = bytes.map_err(|_| RestoreError::malformed_row(Bucket::Meta, name, &row))?;
             Ok(u64::from_be_bytes(bytes))
         };
         let conf_state = match view.get(Bucket::Meta, CONF_STATE.as_bytes())? {
             Some(json) => {
                 let Row(state) = serde_json::from_slice(&json)
-                    .map_err(|_| RestoreError::row(Bucket::Meta, CONF_STATE, &json))?;
+                    .map_err(|_| RestoreError::malformed_row(Bucket::Meta, CONF_STATE, &json))?;
                 Some(state.into())
             }
             None => None,
         };
         Ok(Position {
-            index: number(CONSISTENT_INDEX)?,
-            term: number(TERM)?,
+            index: read_u64(CONSISTENT_INDEX)?,
+            term: read_u64(TERM)?,
             conf_state,
         })
     }
@@ -109,7 +109,7 @@ mod tests {
         );
         let decode = |json: &str| serde_json::from_str(json).map(|Row(state)| state);
         assert_eq!(decode(&json).unwrap(), state);
-        // 3.7 leaves auto_leave out.
+        // etcd 3.7 omits `auto_leave`.
         assert_eq!(decode(r#"{"voters":[1]}"#).unwrap().voters, [1]);
         assert!(decode("[").is_err());
     }

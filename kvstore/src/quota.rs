@@ -70,11 +70,11 @@ mod tests {
     use super::*;
     use crate::pb::etcdserverpb::RangeRequest;
 
-    fn put(value: usize) -> RequestOp {
+    fn put(value_len: usize) -> RequestOp {
         RequestOp {
             request: Some(Request::RequestPut(PutRequest {
                 key: "k".into(),
-                value: vec![0; value].into(),
+                value: vec![0; value_len].into(),
                 ..Default::default()
             })),
         }

@@ -16,15 +16,16 @@ use crate::{
     apply::State,
     auth::{AuthStore, Identity},
     backend::{BackendError, View},
-    cancellation::Pace,
+    cancellation::Cancellation,
     error::{ApplyError, FatalError, ImageError},
-    flush::{Backlog, Obstacle, PendingCommit},
+    file_identity::FileIdentity,
+    flush::{Backlog, BlockReason, PendingCommit},
     image::Image,
     lease::Leases,
     membership::{Member, Membership},
     metrics::StoreMetrics,
     mvcc::{
-        Answer, Deferred, KeyInterval, KeyValueHash, Revision,
+        Deferred, KeyInterval, KeyValueHash, Revision, StreamedResponse,
         deferred::Reads,
         hash::{hash_backend, hash_kv},
         keyspace::Keyspace,
@@ -33,7 +34,6 @@ use crate::{
         view::ReadView,
     },
     operation::Operation,
-    own_file::OwnFile,
     pb::etcdserverpb::{
         AlarmMember, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
         response_op::Response as Op,
@@ -53,11 +53,15 @@ pub(crate) struct Published {
 pub(crate) struct Shared {
     published: ArcSwap<Published>,
     pub metrics: Arc<StoreMetrics>,
-    pub file: OwnFile,
+    pub file: FileIdentity,
 }
 
 impl Shared {
-    pub(crate) fn new(published: Published, metrics: Arc<StoreMetrics>, file: OwnFile) -> Self {
+    pub(crate) fn new(
+        published: Published,
+        metrics: Arc<StoreMetrics>,
+        file: FileIdentity,
+    ) -> Self {
         Shared {
             published: ArcSwap::from_pointee(published),
             metrics,
@@ -68,7 +72,8 @@ impl Shared {
     /// Publishes a new auth, membership and alarm state. `local` is this member's ID, for metrics.
     pub(crate) fn replace(&self, published: Published, local: MemberId) {
         let state = &published.state;
-        self.metrics.metadata(local, &state.membership, &state.auth);
+        self.metrics
+            .update_metadata(local, &state.membership, &state.auth);
         self.published.store(Arc::new(published));
     }
 
@@ -82,20 +87,19 @@ impl Shared {
 #[derive(Clone)]
 pub struct Reader {
     shared: Arc<Shared>,
-    pub(crate) cancellation: Pace,
+    pub(crate) cancellation: Cancellation,
 }
 
 impl Reader {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Reader {
             shared,
-            cancellation: Pace::default(),
+            cancellation: Cancellation::default(),
         }
     }
 
     /// Returns a handle whose ranges, transactions and hashes can be cancelled through `cancellation`.
-    #[doc(alias = "with_cancellation")]
-    pub fn paced(&self, cancellation: Pace) -> Reader {
+    pub fn with_cancellation(&self, cancellation: Cancellation) -> Reader {
         Reader {
             shared: self.shared.clone(),
             cancellation,
@@ -107,7 +111,7 @@ impl Reader {
     /// # Errors
     /// Returns `FutureRevision`, `Compacted` or `Interrupted`, or `Backend` if the store is corrupt.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
-        self.timed(|| self.range_in(request, |view| view))
+        self.timed(|| self.range_with_view(request, |view| view))
     }
 
     /// A fast path for [`range`](Self::range) that finishes within microseconds. Returns `None` if the request needs
@@ -116,54 +120,59 @@ impl Reader {
         &self,
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, ApplyError>> {
-        uninterrupted(self.timed(|| self.range_in(request, |view| view.in_memory())))
+        unless_interrupted(self.timed(|| self.range_with_view(request, |view| view.in_memory())))
     }
 
     /// Runs a range and records it in the metrics.
     fn timed<T>(&self, range: impl FnOnce() -> Result<T, ApplyError>) -> Result<T, ApplyError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = range();
         // Interrupted reads would distort the metric.
         if !matches!(outcome, Err(ApplyError::Interrupted)) {
-            self.shared.metrics.ranged(outcome.is_ok(), began.elapsed());
+            self.shared
+                .metrics
+                .record_range(outcome.is_ok(), started.elapsed());
         }
         outcome
     }
 
-    fn range_in(
+    fn range_with_view(
         &self,
         request: &RangeRequest,
-        limited: impl Fn(ReadView<'_>) -> ReadView<'_>,
+        restrict: impl Fn(ReadView<'_>) -> ReadView<'_>,
     ) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         if request.range_end.is_empty() {
             // A single-key lookup does not need to block compaction. If it races with one, retry with a view that does.
-            match range(&limited(published.state.keyspace.unpinned_view()), request) {
+            match range(&restrict(published.state.keyspace.unpinned_view()), request) {
                 Err(ApplyError::Compacted) => {}
                 other => return other,
             }
         }
         let view = published.state.keyspace.view(request.revision);
         range(
-            &limited(view.with_cancellation(&self.cancellation)),
+            &restrict(view.with_cancellation(&self.cancellation)),
             request,
         )
     }
 
     /// Determines the revision at which a range will be read, without reading any records. Pass the result to
-    /// [`answer`](Self::answer).
+    /// [`stream_response`](Self::stream_response).
     ///
     /// # Errors
     /// Returns `FutureRevision` or `Compacted` if the requested revision cannot be read.
     pub fn defer_range(&self, request: &RangeRequest) -> Result<Deferred, ApplyError> {
         let published = self.shared.load();
-        let mut reads = Reads::within(0);
+        let mut reads = Reads::with_budget(0);
         let mut view = published.state.keyspace.view(request.revision);
         let end = Revision::after(view.current);
         let response = reads.range(&mut view, end, request);
         let response =
-            response.inspect_err(|_| self.shared.metrics.ranged(false, Duration::ZERO))?;
-        Ok(reads.defer(Op::ResponseRange(response), &published.state.answered))
+            response.inspect_err(|_| self.shared.metrics.record_range(false, Duration::ZERO))?;
+        Ok(reads.defer(
+            Op::ResponseRange(response),
+            &published.state.response_keyspace,
+        ))
     }
 
     /// Like [`range`](Self::range), but stops at the limit, which is useful for paginating. `count` is the number of
@@ -171,20 +180,20 @@ impl Reader {
     ///
     /// # Errors
     /// See [`range`](Self::range).
-    pub fn range_part(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
+    pub fn range_page(&self, request: &RangeRequest) -> Result<RangeResponse, ApplyError> {
         let published = self.shared.load();
         let view = published.state.keyspace.view(request.revision);
         range(
-            &view.within_limit().with_cancellation(&self.cancellation),
+            &view.stop_at_limit().with_cancellation(&self.cancellation),
             request,
         )
     }
 
-    /// Like [`range_part`](Self::range_part), but also stops after the record that brings the total size to `bytes`.
+    /// Like [`range_page`](Self::range_page), but also stops after the record that brings the total size to `bytes`.
     ///
     /// # Errors
     /// See [`range`](Self::range).
-    pub fn range_part_within(
+    pub fn range_page_within(
         &self,
         request: &RangeRequest,
         bytes: usize,
@@ -199,7 +208,7 @@ impl Reader {
             ..request.clone()
         };
         range(
-            &view.within_limit().with_cancellation(&self.cancellation),
+            &view.stop_at_limit().with_cancellation(&self.cancellation),
             &request,
         )
     }
@@ -213,39 +222,42 @@ impl Reader {
             .keyspace
             .view(0)
             .with_cancellation(&self.cancellation);
-        txn_read_only(&mut view, request, &mut Reads::at_once())
+        txn_read_only(&mut view, request, &mut Reads::immediate())
     }
 
     /// Like [`txn_read_only`](Self::txn_read_only), but returns `None` if it needs disk I/O or a long key scan.
     pub fn txn_in_memory(&self, request: &TxnRequest) -> Option<Result<TxnResponse, ApplyError>> {
         let published = self.shared.load();
         let mut view = published.state.keyspace.view(0).in_memory();
-        uninterrupted(txn_read_only(&mut view, request, &mut Reads::at_once()))
+        unless_interrupted(txn_read_only(&mut view, request, &mut Reads::immediate()))
     }
 
     /// Evaluates the comparisons of a read-only transaction without executing its ranges. Pass the result to
-    /// [`answer`](Self::answer).
+    /// [`stream_response`](Self::stream_response).
     ///
     /// # Errors
     /// See [`range`](Self::range).
     pub fn defer_txn(&self, request: &TxnRequest) -> Result<Deferred, ApplyError> {
         let published = self.shared.load();
-        let mut reads = Reads::within(0);
+        let mut reads = Reads::with_budget(0);
         let mut view = published
             .state
             .keyspace
             .view(0)
             .with_cancellation(&self.cancellation);
         let response = txn_read_only(&mut view, request, &mut reads)?;
-        Ok(reads.defer(Op::ResponseTxn(response), &published.state.answered))
+        Ok(reads.defer(
+            Op::ResponseTxn(response),
+            &published.state.response_keyspace,
+        ))
     }
 
-    /// Returns the maximum memory in bytes that [`answer`](Self::answer) needs for sorting, or 0 if no range is sorted.
+    /// Returns the maximum memory in bytes that [`stream_response`](Self::stream_response) needs for sorting, or 0 if no range is sorted.
     ///
     /// # Errors
-    /// See [`answer`](Self::answer).
+    /// See [`stream_response`](Self::stream_response).
     pub fn bytes_to_sort(&self, deferred: &Deferred) -> Result<usize, ApplyError> {
-        Answer::bytes_to_sort(deferred, &self.cancellation)
+        StreamedResponse::bytes_to_sort(deferred, &self.cancellation)
     }
 
     /// Computes the length of a deferred response and prepares to stream it in chunks. This only needs the key index,
@@ -253,8 +265,8 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `Compacted` or `Interrupted`, or `Backend` if the store is corrupt.
-    pub fn answer(&self, deferred: &Deferred) -> Result<Answer, ApplyError> {
-        let plan = || Answer::plan(deferred, &self.cancellation);
+    pub fn stream_response(&self, deferred: &Deferred) -> Result<StreamedResponse, ApplyError> {
+        let plan = || StreamedResponse::plan(deferred, &self.cancellation);
         match deferred.is_range() {
             true => self.timed(plan),
             false => plan(),
@@ -283,13 +295,13 @@ impl Reader {
     /// # Errors
     /// Returns `FutureRevision` or `Compacted`, or `Backend` if the store is corrupt.
     pub fn hash_kv(&self, revision: i64) -> Result<(KeyValueHash, i64), ApplyError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let outcome = hash_kv(
             &self.shared.load().state.keyspace,
             revision,
             &self.cancellation,
         );
-        self.shared.metrics.hash_revision.record(began.elapsed());
+        self.shared.metrics.hash_revision.record(started.elapsed());
         outcome
     }
 
@@ -298,7 +310,7 @@ impl Reader {
     ///
     /// # Errors
     /// Returns `Interrupted` if the read is cancelled.
-    pub fn each_size(
+    pub fn for_each_size(
         &self,
         interval: KeyInterval<'_>,
         visit: &mut dyn FnMut(&[u8], u64),
@@ -309,7 +321,7 @@ impl Reader {
             .keyspace
             .view(0)
             .with_cancellation(&self.cancellation);
-        view.each_size(interval, visit)
+        view.for_each_size(interval, visit)
     }
 
     /// Returns the hashes recorded by recent compactions, newest first. The list is empty if
@@ -321,7 +333,7 @@ impl Reader {
     /// Returns a hash of the backend as of its last commit, together with the current revision. The hash can differ
     /// between members.
     pub fn hash(&self) -> Result<(u32, i64), ApplyError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let published = self.shared.load();
         let read_state = published.state.keyspace.read_states.load();
         let hash = hash_backend(
@@ -329,7 +341,7 @@ impl Reader {
             &read_state.corruption,
             &self.cancellation,
         )?;
-        self.shared.metrics.hash.record(began.elapsed());
+        self.shared.metrics.hash.record(started.elapsed());
         Ok((hash, published.state.keyspace.current()))
     }
 
@@ -345,7 +357,7 @@ impl Reader {
 
     /// Returns the revision of the last compaction whose rows have been deleted, or -1 if there has been none.
     pub fn finished_compaction(&self) -> i64 {
-        self.shared.load().state.keyspace.finished()
+        self.shared.load().state.keyspace.finished_compaction()
     }
 
     /// Returns the replicated membership.
@@ -391,7 +403,7 @@ impl Reader {
 
     /// Checks a request as if it were applied now: first alarms, then permissions.
     pub fn permit(&self, user: &Identity, operation: &Operation<'_>) -> Result<(), ApplyError> {
-        self.shared.load().state.permit(user, operation)
+        self.shared.load().state.check_allowed(user, operation)
     }
 
     /// Returns the lease table. Hold its lock only briefly, because the apply thread needs it.
@@ -434,7 +446,7 @@ impl Reader {
     /// Returns whether a read or commit has found a corrupt page or row. I/O errors do not count as corruption.
     pub fn has_found_corruption(&self) -> bool {
         let read_state = self.shared.load().state.keyspace.read_states.load();
-        read_state.corruption.is_found()
+        read_state.corruption.is_set()
     }
 
     /// Returns whether the database file was deleted, moved or replaced while the store had it open. Reads and commits
@@ -465,31 +477,31 @@ impl Reader {
     }
 
     /// Starts committing all published changes and returns immediately.
-    pub fn begin_flush(&self) -> PendingCommit {
-        PendingCommit::begin(self.shared.load().backlog.clone())
+    pub fn start_flush(&self) -> PendingCommit {
+        PendingCommit::start(self.shared.load().backlog.clone())
     }
 
     /// Like [`image`](Self::image), but includes all published changes. Blocks until they are committed, even if the
-    /// disk is full. Use [`begin_flush`](Self::begin_flush) to avoid blocking.
+    /// disk is full. Use [`start_flush`](Self::start_flush) to avoid blocking.
     pub fn flushed_image(&self) -> Result<Image, ImageError> {
         let flushed = self.shared.load().backlog.flush();
         flushed.map_err(|error| ImageError::Backend(BackendError::Other(error.to_string())))?;
         self.image()
     }
 
-    /// Defragments the backend while reads and writes continue, and calls `ended` with the result on a store thread. On
+    /// Defragments the backend while reads and writes continue, and calls `on_done` with the result on a store thread. On
     /// success, the file contains no row that was compacted before this call.
     ///
-    /// Defragmentation waits for the last compaction to finish, and for any [`Image`] or [`Answer`] that still needs
+    /// Defragmentation waits for the last compaction to finish, and for any [`Image`] or [`StreamedResponse`] that still needs
     /// compacted rows. It fails if those readers block it for over a minute.
-    pub fn defragment(&self, ended: impl FnOnce(Result<(), FatalError>) + Send + 'static) {
-        self.shared.load().backlog.defragment(Box::new(ended));
+    pub fn defragment(&self, on_done: impl FnOnce(Result<(), FatalError>) + Send + 'static) {
+        self.shared.load().backlog.defragment(Box::new(on_done));
     }
 
     /// Returns what the running defragmentation is blocked on, if anything.
-    pub fn defragmentation_obstacle(&self) -> Option<Obstacle> {
+    pub fn defragmentation_block_reason(&self) -> Option<BlockReason> {
         let published = self.shared.load();
-        *published.backlog.obstacles.of_defragmentation.lock()
+        *published.backlog.blockers.defragmentation.lock()
     }
 
     pub(crate) fn keyspace(&self) -> Arc<Keyspace> {
@@ -503,6 +515,6 @@ impl Reader {
     }
 }
 
-fn uninterrupted<T>(outcome: Result<T, ApplyError>) -> Option<Result<T, ApplyError>> {
+fn unless_interrupted<T>(outcome: Result<T, ApplyError>) -> Option<Result<T, ApplyError>> {
     Some(outcome).filter(|outcome| !matches!(outcome, Err(ApplyError::Interrupted)))
 }

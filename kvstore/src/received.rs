@@ -82,7 +82,7 @@ pub fn prepare_received(path: &Path, snapshot: &Snapshot) -> Result<(), Received
     let mut corrected = Membership::merge(database.clone(), document);
     corrected.promote(sent.unwrap_or(&ConfState::default()));
     let mut batch = Batch::default();
-    database.write_difference(&corrected, &mut batch);
+    database.write_diff(&corrected, &mut batch);
     if position.index < expected {
         write_index(expected, &mut batch);
     }
@@ -121,7 +121,7 @@ impl From<RestoreError> for ReceivedError {
         match error {
             RestoreError::Backend(BackendError::Damaged(reason)) => ReceivedError::Damaged(reason),
             RestoreError::Backend(error) => ReceivedError::Backend(error),
-            damaged => ReceivedError::Damaged(damaged.to_string()),
+            other => ReceivedError::Damaged(other.to_string()),
         }
     }
 }

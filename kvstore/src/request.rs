@@ -91,17 +91,17 @@ fn encode(field: u32, request: &impl Message, header: &RequestHeader) -> Bytes {
     let header_length = header.encoded_len();
     let mut data = BytesMut::with_capacity(length + header_length + 2 * PREFIX_MAX);
     if field < HEADER {
-        embed(field, request, length, &mut data);
+        append_field(field, request, length, &mut data);
     }
-    embed(HEADER, header, header_length, &mut data);
+    append_field(HEADER, header, header_length, &mut data);
     if field > HEADER {
-        embed(field, request, length, &mut data);
+        append_field(field, request, length, &mut data);
     }
     data.freeze()
 }
 
 /// Appends a message as a length-delimited field.
-fn embed(field: u32, message: &impl Message, length: usize, data: &mut BytesMut) {
+fn append_field(field: u32, message: &impl Message, length: usize, data: &mut BytesMut) {
     const LENGTH_DELIMITED: u32 = 2;
     for varint in [(field << 3 | LENGTH_DELIMITED) as usize, length] {
         // This cannot fail, because a `BytesMut` grows as needed.
@@ -179,7 +179,7 @@ mod tests {
                     ..base.clone()
                 },
             ),
-            // Go also writes a message that is present but empty.
+            // etcd also encodes a message that is present but empty.
             (
                 Request::Alarm(AlarmRequest::default()),
                 InternalRaftRequest {
@@ -193,11 +193,11 @@ mod tests {
         }
     }
 
-    /// So permissions are checked for the same operation before a proposal and when it is applied.
+    /// This ensures that permissions are checked for the same operation before it is proposed and when it is applied.
     #[test]
-    fn the_entry_of_a_request_has_the_same_request() {
+    fn requests_round_trip_through_an_entry() {
         use Request::*;
-        let all = [
+        let requests = [
             Put(Default::default()),
             DeleteRange(Default::default()),
             Txn(Default::default()),
@@ -222,7 +222,7 @@ mod tests {
             ClusterVersionSet(Default::default()),
             ClusterMemberAttrSet(Default::default()),
         ];
-        for request in all {
+        for request in requests {
             let header = RequestHeader {
                 id: 7,
                 ..Default::default()

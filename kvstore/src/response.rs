@@ -56,14 +56,14 @@ pub struct Applied {
     /// The store's revision after the entry.
     pub revision: i64,
     /// An action that this member must take.
-    pub duty: Option<Duty>,
+    pub duty: Option<SideEffect>,
     /// The lease change to report to the [`Lessor`](crate::lease::Lessor). May be set even if `outcome` is an error.
     pub leases: Option<LeaseChange>,
 }
 
 impl Applied {
     /// Creates the result of an entry that changes nothing.
-    pub(crate) fn nothing(index: u64, revision: i64) -> Applied {
+    pub(crate) fn noop(index: u64, revision: i64) -> Applied {
         Applied {
             index,
             request_id: None,
@@ -93,8 +93,7 @@ pub enum LeaseChange {
 
 /// A side effect that the member must carry out after applying an entry, in addition to sending the response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(alias = "SideEffect")]
-pub enum Duty {
+pub enum SideEffect {
     /// Propose the NOSPACE alarm, because this member has exceeded its quota.
     RaiseNoSpace,
     /// A compaction was scheduled at this revision. This only matters if a client is waiting for it to finish. Its rows

@@ -1,10 +1,10 @@
 //! Inspects a possibly corrupt database file, for `etcdutl repair`. A bbolt file can hold the contents of more than one
 //! commit, each of which is called a *state* here.
 //!
-//! [`survey`] reports the problems in each state. [`Rebuilt`] checks a state against the raft log, applies further
+//! [`inspect`] reports the problems in each state. [`Rebuilt`] checks a state against the raft log, applies further
 //! entries to it, and saves the result. It is also used to replay continuous backups.
 //!
-//! Invariant: the file is never modified. A state with no [`Flaw`] passes all startup checks.
+//! Invariant: the file is never modified. A state with no [`Defect`] passes all startup checks.
 
 mod audit;
 mod offline_disk;
@@ -19,13 +19,15 @@ use transport_core::raftpb::Entry;
 pub use self::{
     audit::{Audit, Mismatch},
     rebuild::Rebuilt,
-    replay::{ApplyRules, Fingerprint, check_copy, request_of},
+    replay::{ApplyRules, Fingerprint, check_copy, decode_request},
 };
 pub use crate::apply::EntryOutcome;
+#[doc(hidden)]
+pub use crate::compat::{Flaw, Survey, keys_of, survey};
 use crate::{
     apply::{Decoded, check_rows, decode},
     backend::{Backend, Batch, Bucket, View, memory::MemoryBackend},
-    bolt::salvage::{Gap, Remains, Walk},
+    bolt::salvage::{Gap, SalvageFile, Walk},
     error::RestoreError,
     membership::Membership,
     mvcc::{
@@ -44,14 +46,14 @@ use crate::{
 };
 
 /// The result of inspecting one state of a database file, that is, its contents as of one commit.
-pub struct Survey {
-    remains: Remains,
-    list: u64,
+pub struct Inspection {
+    file: SalvageFile,
+    root_page: u64,
     walk: Walk,
     /// Total size of all rows in bytes.
     bytes: u64,
     /// The rows of every bucket except `key`. Buckets that fail to parse are omitted.
-    small_rows: Batch,
+    metadata_rows: Batch,
     /// The last put in the `key` bucket.
     last_put: Option<KeyValue>,
     /// The raft log position and membership recorded by this commit.
@@ -59,12 +61,12 @@ pub struct Survey {
     /// The newest MVCC revision as of this commit.
     pub revision: i64,
     /// The problems found. Empty if the commit's contents are intact.
-    pub flaws: Vec<Flaw>,
+    pub flaws: Vec<Defect>,
 }
 
 /// A problem found in the contents of a database file as of one commit.
 #[derive(Clone, Debug)]
-pub enum Flaw {
+pub enum Defect {
     /// Neither of bbolt's meta pages refers to this commit. It was found by scanning the pages, and may be stale or
     /// partly written.
     Unnamed,
@@ -84,24 +86,27 @@ pub enum Flaw {
 
 /// Inspects the commits that the file's meta pages refer to, newest first. If none of them is readable, this scans all
 /// pages for the newest commit that it can find. `progress` is called with the length of each row.
-pub fn survey(remains: &Remains, progress: &mut dyn FnMut(u64)) -> Vec<Survey> {
-    let mut lists = remains.lists().to_vec();
-    lists.dedup();
-    let of = |list| Survey::of(remains, list, progress);
-    let mut surveys: Vec<Survey> = lists.into_iter().map(of).collect();
-    if surveys.iter().all(|survey| survey.walk.buckets.is_empty()) {
-        let mut found = Survey::of(remains, newest_list(remains), progress);
-        found.flaws.insert(0, Flaw::Unnamed);
-        surveys.push(found);
+pub fn inspect(file: &SalvageFile, progress: &mut dyn FnMut(u64)) -> Vec<Inspection> {
+    let mut root_pages = file.bucket_list_roots().to_vec();
+    root_pages.dedup();
+    let inspect_root = |root_page| Inspection::new(file, root_page, progress);
+    let mut inspections: Vec<Inspection> = root_pages.into_iter().map(inspect_root).collect();
+    if inspections
+        .iter()
+        .all(|inspection| inspection.walk.buckets.is_empty())
+    {
+        let mut found = Inspection::new(file, find_newest_root_page(file), progress);
+        found.flaws.insert(0, Defect::Unnamed);
+        inspections.push(found);
     }
-    surveys
+    inspections
 }
 
 /// Scans the file for the page that lists the buckets of the commit with the highest consistent index. Returns a
 /// nonexistent page number if there is none.
-fn newest_list(remains: &Remains) -> u64 {
+fn find_newest_root_page(file: &SalvageFile) -> u64 {
     let mut newest = (0, u64::MAX);
-    remains.walk().strays(&mut |page, bucket, key, value| {
+    file.walk().visit_orphans(&mut |page, bucket, key, value| {
         if bucket == Some(Bucket::Meta.name().as_bytes()) && key == CONSISTENT_INDEX.as_bytes() {
             let index = value.try_into().map_or(0, u64::from_be_bytes);
             newest = newest.max((index, page));
@@ -111,54 +116,55 @@ fn newest_list(remains: &Remains) -> u64 {
 }
 
 /// Parses a row of the `key` bucket. Returns `None` if its key and value are malformed or inconsistent with each other.
-fn key_row(key: &[u8], value: &[u8]) -> Option<(RowKey, KeyValue)> {
-    let at = RowKey::parse(key)?;
+fn parse_key_row(key: &[u8], value: &[u8]) -> Option<(RowKey, KeyValue)> {
+    let row_key = RowKey::parse(key)?;
     row::RowHead::parse(value)?;
     let record = row::decode(Bytes::copy_from_slice(value)).ok()?;
     // A restore that bumps the revision writes an empty row.
-    let fits = value.is_empty() || at.tombstone || record.mod_revision == at.revision.main;
-    fits.then_some((at, record))
+    let is_consistent =
+        value.is_empty() || row_key.tombstone || record.mod_revision == row_key.revision.main;
+    is_consistent.then_some((row_key, record))
 }
 
 /// A summary of the rows in the `key` bucket.
 struct History {
     last: Revision,
     /// The last pair of consecutive rows with a revision missing between them.
-    jump: Option<(Revision, Revision)>,
+    last_gap: Option<(Revision, Revision)>,
     last_put: Option<KeyValue>,
     malformed: Option<(u64, i64)>,
 }
 
 impl History {
     fn add(&mut self, key: &[u8], value: &[u8]) {
-        let Some((at, record)) = key_row(key, value) else {
+        let Some((row_key, record)) = parse_key_row(key, value) else {
             self.malformed.get_or_insert((0, self.last.main)).0 += 1;
             return;
         };
         let next = Revision::new(self.last.main, self.last.sub + 1);
-        if at.revision != next && at.revision != Revision::after(self.last.main) {
-            self.jump = Some((self.last, at.revision));
+        if row_key.revision != next && row_key.revision != Revision::after(self.last.main) {
+            self.last_gap = Some((self.last, row_key.revision));
         }
-        self.last = at.revision;
-        if !at.tombstone && !value.is_empty() {
+        self.last = row_key.revision;
+        if !row_key.tombstone && !value.is_empty() {
             self.last_put = Some(record);
         }
     }
 }
 
-impl Survey {
-    fn of(remains: &Remains, list: u64, progress: &mut dyn FnMut(u64)) -> Survey {
-        let mut walk = remains.walk();
-        let mut small: BTreeMap<Bucket, Batch> = BTreeMap::new();
+impl Inspection {
+    fn new(file: &SalvageFile, root_page: u64, progress: &mut dyn FnMut(u64)) -> Inspection {
+        let mut walk = file.walk();
+        let mut metadata_buckets: BTreeMap<Bucket, Batch> = BTreeMap::new();
         let mut compacted = 0;
         let mut bytes = 0;
         let mut history = History {
             last: Revision::new(FIRST_REVISION, 0),
-            jump: None,
+            last_gap: None,
             last_put: None,
             malformed: None,
         };
-        walk.state(list, &mut |bucket, key, value| {
+        walk.visit_rows(root_page, &mut |bucket, key, value| {
             bytes += (key.len() + value.len()) as u64;
             progress((key.len() + value.len()) as u64);
             let Some(bucket) = Bucket::from_name(bucket) else {
@@ -169,55 +175,61 @@ impl Survey {
             }
             let names = [SCHEDULED_COMPACT, FINISHED_COMPACT].map(str::as_bytes);
             if bucket == Bucket::Meta && names.contains(&key) {
-                compacted = compacted.max(RowKey::parse(value).map_or(0, |at| at.revision.main));
+                compacted =
+                    compacted.max(RowKey::parse(value).map_or(0, |row_key| row_key.revision.main));
             }
-            let rows = small.entry(bucket).or_default();
+            let rows = metadata_buckets.entry(bucket).or_default();
             rows.put(bucket, key.to_vec(), value.to_vec());
         });
-        let mut flaws: Vec<Flaw> = walk.gaps.iter().cloned().map(Flaw::Missing).collect();
-        flaws.extend(
+        let mut defects: Vec<Defect> = walk.gaps.iter().cloned().map(Defect::Missing).collect();
+        defects.extend(
             history
                 .malformed
-                .map(|(rows, after)| Flaw::Malformed(rows, after)),
+                .map(|(rows, after)| Defect::Malformed(rows, after)),
         );
         let is_skipped = |(_, next): &(Revision, Revision)| {
-            flaws.is_empty() && next.main - i64::from(next.sub == 0) > compacted
+            defects.is_empty() && next.main - i64::from(next.sub == 0) > compacted
         };
-        let skipped = history.jump.filter(is_skipped);
-        flaws.extend(skipped.map(|(last, next)| Flaw::Skipped(last.main, next.main)));
-        flaws.extend(walk.doubts.iter().cloned().map(Flaw::Doubtful));
-        let mut small_rows = Batch::default();
-        for (bucket, mut rows) in small {
+        let skipped = history.last_gap.filter(is_skipped);
+        defects.extend(skipped.map(|(last, next)| Defect::Skipped(last.main, next.main)));
+        defects.extend(walk.doubts.iter().cloned().map(Defect::Doubtful));
+        let mut metadata_rows = Batch::default();
+        for (bucket, mut rows) in metadata_buckets {
             match parse(&rows) {
-                Ok(_) => small_rows.ops.append(&mut rows.ops),
-                Err(error) => flaws.push(Flaw::Unparsed(bucket, error.to_string())),
+                Ok(_) => metadata_rows.ops.append(&mut rows.ops),
+                Err(error) => defects.push(Defect::Unparsed(bucket, error.to_string())),
             }
         }
         // Each of these buckets has already been parsed successfully on its own.
-        let (position, membership) = parse(&small_rows).unwrap_or_default();
-        let is_list_whole = walk.gaps.iter().all(|gap| gap.bucket.is_some());
+        let (position, membership) = parse(&metadata_rows).unwrap_or_default();
+        let is_bucket_list_intact = walk.gaps.iter().all(|gap| gap.bucket.is_some());
         // Every server creates all buckets before it applies an entry.
-        if is_list_whole && (position.index > 0 || history.last.main > FIRST_REVISION) {
+        if is_bucket_list_intact && (position.index > 0 || history.last.main > FIRST_REVISION) {
             let is_absent =
                 |bucket: &Bucket| !walk.buckets.iter().any(|name| name == bucket.name());
-            flaws.extend(Bucket::ALL.into_iter().filter(is_absent).map(Flaw::Absent));
+            defects.extend(
+                Bucket::ALL
+                    .into_iter()
+                    .filter(is_absent)
+                    .map(Defect::Absent),
+            );
         }
-        Survey {
-            remains: remains.clone(),
-            list,
+        Inspection {
+            file: file.clone(),
+            root_page,
             walk,
             bytes,
-            small_rows,
+            metadata_rows,
             stored: Stored::new(position, membership, history.last.main > FIRST_REVISION),
             revision: history.last.main.max(compacted),
             last_put: history.last_put,
-            flaws,
+            flaws: defects,
         }
     }
 
     /// Returns whether this commit was found by scanning the pages, rather than through a meta page.
-    pub fn is_unnamed(&self) -> bool {
-        matches!(self.flaws.first(), Some(Flaw::Unnamed))
+    pub fn is_unreferenced(&self) -> bool {
+        matches!(self.flaws.first(), Some(Defect::Unnamed))
     }
 
     /// Returns the number of bytes of rows that [`Rebuilt::open`] will copy.
@@ -240,8 +252,8 @@ impl Survey {
         };
         let mut writers = entries.filter(|entry| match decode(&entry.data) {
             Ok(Decoded::V3 { request, .. }) => match &request {
-                Request::Put(put) => is_put_of(put, last),
-                Request::Txn(txn) => has_put_of(txn, last),
+                Request::Put(put) => put_matches(put, last),
+                Request::Txn(txn) => has_matching_put(txn, last),
                 _ => false,
             },
             _ => false,
@@ -252,13 +264,13 @@ impl Survey {
 
 /// Returns the keys that an entry may modify. For a key range, only its start key is returned. For a transaction, the
 /// keys of both branches are returned.
-pub fn keys_of(entry: &Entry) -> Vec<Bytes> {
-    fn of_txn(txn: &TxnRequest) -> Vec<Bytes> {
+pub fn modified_keys(entry: &Entry) -> Vec<Bytes> {
+    fn txn_keys(txn: &TxnRequest) -> Vec<Bytes> {
         let operations = txn.success.iter().chain(&txn.failure);
         let keys = operations.flat_map(|operation| match &operation.request {
             Some(request_op::Request::RequestPut(put)) => vec![put.key.clone()],
             Some(request_op::Request::RequestDeleteRange(delete)) => vec![delete.key.clone()],
-            Some(request_op::Request::RequestTxn(txn)) => of_txn(txn),
+            Some(request_op::Request::RequestTxn(txn)) => txn_keys(txn),
             _ => Vec::new(),
         });
         keys.collect()
@@ -269,20 +281,20 @@ pub fn keys_of(entry: &Entry) -> Vec<Bytes> {
     match request {
         Request::Put(put) => vec![put.key],
         Request::DeleteRange(delete) => vec![delete.key],
-        Request::Txn(txn) => of_txn(&txn),
+        Request::Txn(txn) => txn_keys(&txn),
         _ => Vec::new(),
     }
 }
 
-fn is_put_of(put: &PutRequest, record: &KeyValue) -> bool {
+fn put_matches(put: &PutRequest, record: &KeyValue) -> bool {
     put.key == record.key && put.value == record.value
 }
 
-fn has_put_of(txn: &TxnRequest, record: &KeyValue) -> bool {
+fn has_matching_put(txn: &TxnRequest, record: &KeyValue) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure);
     operations.any(|operation| match &operation.request {
-        Some(request_op::Request::RequestPut(put)) => is_put_of(put, record),
-        Some(request_op::Request::RequestTxn(txn)) => has_put_of(txn, record),
+        Some(request_op::Request::RequestPut(put)) => put_matches(put, record),
+        Some(request_op::Request::RequestTxn(txn)) => has_matching_put(txn, record),
         _ => false,
     })
 }
@@ -297,36 +309,36 @@ fn parse(rows: &Batch) -> Result<(Position, Membership), RestoreError> {
     Ok((Position::read(view)?, Membership::load(view)?))
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for Defect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Flaw::Unnamed => f.write_str(
+            Defect::Unnamed => f.write_str(
                 "no meta page is usable; the data was found by scanning the file, and may be outdated or partly \
                  written",
             ),
-            Flaw::Missing(gap) if gap.page == u64::MAX => write!(f, "missing: {}", rows_in(gap)),
-            Flaw::Missing(gap) => {
-                write!(f, "page {}: {}; missing: {}", gap.page, gap.reason, rows_in(gap))
+            Defect::Missing(gap) if gap.page == u64::MAX => write!(f, "missing: {}", describe_gap(gap)),
+            Defect::Missing(gap) => {
+                write!(f, "page {}: {}; missing: {}", gap.page, gap.reason, describe_gap(gap))
             }
-            Flaw::Doubtful(gap) => write!(
+            Defect::Doubtful(gap) => write!(
                 f,
                 "page {} has no checksum, and {}; possibly corrupt: {}",
                 gap.page,
                 gap.reason,
-                rows_in(gap)
+                describe_gap(gap)
             ),
-            Flaw::Skipped(last, next) => {
+            Defect::Skipped(last, next) => {
                 write!(f, "missing: changes between revisions {last} and {next}")
             }
-            Flaw::Malformed(rows, after) => write!(
+            Defect::Malformed(rows, after) => write!(
                 f,
                 "missing: {rows} malformed key-value record(s), the first after revision {after}"
             ),
-            Flaw::Absent(bucket) => {
-                write!(f, "there is no bucket `{}`; missing: {}", bucket.name(), content(*bucket))
+            Defect::Absent(bucket) => {
+                write!(f, "there is no bucket `{}`; missing: {}", bucket.name(), describe_bucket(*bucket))
             }
-            Flaw::Unparsed(bucket, reason) => {
-                write!(f, "{}; missing: {}", reason.escape_debug(), content(*bucket))
+            Defect::Unparsed(bucket, reason) => {
+                write!(f, "{}; missing: {}", reason.escape_debug(), describe_bucket(*bucket))
             }
         }
     }
@@ -343,7 +355,7 @@ fn revisions_in(gap: &Gap) -> (i64, Option<i64>) {
     )
 }
 
-fn rows_in(gap: &Gap) -> String {
+fn describe_gap(gap: &Gap) -> String {
     let Some(name) = &gap.bucket else {
         return "the bucket list, and with it the leases, members, users, roles and auth status"
             .into();
@@ -352,19 +364,21 @@ fn rows_in(gap: &Gap) -> String {
         (Some(Bucket::Key), (first, Some(last))) => format!("revisions {first} to {last}"),
         (Some(Bucket::Key), (first, None)) => format!("revisions from {first} on"),
         (Some(bucket), _) => {
-            let bound = |key: &Option<Bytes>, open: &str| {
+            let bound = |key: &Option<Bytes>, unbounded: &str| {
                 let key = key.as_ref();
-                key.map_or(open.into(), |key| format!("\"{}\"", key.escape_ascii()))
+                key.map_or(unbounded.into(), |key| {
+                    format!("\"{}\"", key.escape_ascii())
+                })
             };
             let from = bound(&gap.from, "the first");
             let to = bound(&gap.to, "the end");
-            format!("{}, from {from} to {to}", content(bucket))
+            format!("{}, from {from} to {to}", describe_bucket(bucket))
         }
         (None, _) => format!("records in bucket \"{}\"", name.escape_ascii()),
     }
 }
 
-fn content(bucket: Bucket) -> &'static str {
+fn describe_bucket(bucket: Bucket) -> &'static str {
     match bucket {
         Bucket::Alarm => "alarms",
         Bucket::Auth => "the auth status (authentication will be disabled)",

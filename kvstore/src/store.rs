@@ -7,12 +7,12 @@
 //! The store's owner reapplies the later entries. Entries that the backend already contains are detected and skipped.
 
 mod corrections;
-mod forced;
+mod force_new_cluster;
 mod install;
 mod load;
-mod logged;
+mod logged_state;
 mod pacing;
-mod stored;
+mod stored_state;
 mod threads;
 
 use std::{
@@ -29,22 +29,22 @@ use transport_core::{
     raftpb::{ConfChange, ConfState, Snapshot},
 };
 
-pub use self::stored::Stored;
+pub use self::stored_state::Stored;
 use self::{
     load::{IndexedBackend, load, open_error},
     threads::Threads,
 };
 use crate::{
-    apply::{EntryOutcome, IsAwaited, Machine, is_put},
+    apply::{EntryOutcome, IsAwaited, StateMachine, is_put},
     backend::{Backend, BackendError, Batch},
     bolt::UncheckedDatabase,
     config::StoreConfig,
     error::{FatalError, ImageError, OpenError},
-    image::{Image, snapshot_at, snapshot_of},
+    file_identity::FileIdentity,
+    image::{Image, build_snapshot, snapshot_at},
     membership::{Membership, MembershipError, MembershipEvent},
     metrics::StoreMetrics,
     mvcc::deferred::RetiredKeyspace,
-    own_file::OwnFile,
     position::Position,
     reader::{Published, Reader, Shared},
     response::Applied,
@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// Within a batch of entries, changes are passed to the flush thread each time this many bytes have been applied.
-const HAND_OVER_BYTES: usize = 1 << 20;
+const SUBMIT_BYTES: usize = 1 << 20;
 /// Each deleted key counts as this many applied bytes, because a short entry can delete any number of keys.
 const DELETED_KEY_BYTES: usize = 256;
 
@@ -75,24 +75,24 @@ const DELETED_KEY_BYTES: usize = 256;
 /// ```
 pub struct Store {
     config: Arc<StoreConfig>,
-    machine: Machine,
+    machine: StateMachine,
     threads: Threads,
     shared: Arc<Shared>,
     watch: WatchHub,
-    durable: Arc<AtomicU64>,
+    durable_index: Arc<AtomicU64>,
     /// The last entry applied.
     position: Position,
     /// Index of the last entry whose changes have been passed to the flush thread.
-    handed_over: u64,
+    submitted_index: u64,
     pending_bytes: usize,
     /// Intermediate states to publish for the current batch. One is recorded whenever a key changes after a change to
     /// auth, membership or alarms.
-    steps: Vec<Step>,
+    intermediate_states: Vec<IntermediateState>,
     /// Rows of a configuration change that is waiting for `set_conf_state`. They are held back so that they are not
     /// committed with the previous entry's index.
     staged: Batch,
     /// The membership during a replay; see [`Store::begin_replay`].
-    replayed: Membership,
+    replay_membership: Membership,
     /// See [`Store::defer_reads`].
     is_awaited: Option<Box<IsAwaited>>,
     /// See [`Store::hash_compactions_up_to`].
@@ -100,15 +100,15 @@ pub struct Store {
     /// See [`Store::admit_late_entries`].
     ahead_of_compaction_bytes: u64,
     /// The keyspace that the last snapshot replaced.
-    replaced: Option<RetiredKeyspace>,
+    retired_keyspace: Option<RetiredKeyspace>,
 }
 
 /// An intermediate state within a batch. Readers load keys and permissions separately, so [`Store::publish`] publishes
 /// the states of a batch in order. Otherwise a reader could combine new keys with old permissions, or old keys with new
 /// permissions.
-struct Step {
-    current: i64,
-    compacted: i64,
+struct IntermediateState {
+    current_revision: i64,
+    compact_revision: i64,
     published: Published,
 }
 
@@ -117,9 +117,9 @@ impl Store {
     /// build the index.
     pub fn open(config: StoreConfig) -> Result<Store, OpenError> {
         let unchecked = UncheckedDatabase::open(&config.path, config.backend_cache_bytes);
-        let backend = IndexedBackend::of_file(&config, unchecked)?;
-        let file = OwnFile::default();
-        let adopted = file.adopt(&config.path);
+        let backend = IndexedBackend::from_file(&config, unchecked)?;
+        let file = FileIdentity::default();
+        let adopted = file.track(&config.path);
         adopted.map_err(|error| open_error(&config.path, BackendError::from(error).into()))?;
         Store::open_with(config, backend, file)
     }
@@ -127,41 +127,41 @@ impl Store {
     /// Opens a store on the given backend.
     pub fn open_on(config: StoreConfig, backend: Arc<dyn Backend>) -> Result<Store, OpenError> {
         let backend = IndexedBackend::new(&config, backend)?;
-        Store::open_with(config, backend, OwnFile::default())
+        Store::open_with(config, backend, FileIdentity::default())
     }
 
     fn open_with(
         config: StoreConfig,
         backend: IndexedBackend,
-        file: OwnFile,
+        file: FileIdentity,
     ) -> Result<Store, OpenError> {
         let config = Arc::new(config);
         let metrics = Arc::new(StoreMetrics::new(
             config.recorder.clone(),
             config.slow_apply,
         ));
-        let durable = Arc::new(AtomicU64::new(0));
-        let (machine, threads, position) = load(&config, backend, &metrics, &durable)?;
-        durable.store(position.index, Release);
-        let published = published(&machine, &threads, &position);
-        metrics.quota(machine.quota.limit());
+        let durable_index = Arc::new(AtomicU64::new(0));
+        let (machine, threads, position) = load(&config, backend, &metrics, &durable_index)?;
+        durable_index.store(position.index, Release);
+        let published = published_state(&machine, &threads, &position);
+        metrics.set_quota(machine.quota.limit());
         let shared = Arc::new(Shared::new(published, metrics, file));
         let mut store = Store {
             machine,
             threads,
             watch: WatchHub::new(shared.clone()),
             shared,
-            durable,
-            handed_over: position.index,
+            durable_index,
+            submitted_index: position.index,
             position,
             pending_bytes: 0,
-            steps: Vec::new(),
+            intermediate_states: Vec::new(),
             staged: Batch::default(),
-            replayed: Membership::default(),
+            replay_membership: Membership::default(),
             is_awaited: None,
             hashed_bytes_max: u64::MAX,
             ahead_of_compaction_bytes: 0,
-            replaced: None,
+            retired_keyspace: None,
             config,
         };
         store.publish()?;
@@ -176,7 +176,7 @@ impl Store {
     /// Returns a shared counter holding the index of the last entry whose changes are durable. It advances in the
     /// background. Do not take a snapshot, release a WAL segment or compact the raft log beyond this index.
     pub fn durable(&self) -> Arc<AtomicU64> {
-        self.durable.clone()
+        self.durable_index.clone()
     }
 
     /// Returns a handle for reads.
@@ -209,20 +209,20 @@ impl Store {
     /// Any error is fatal: the member cannot continue, and the process must exit.
     pub fn apply(&mut self, index: u64, term: u64, data: &Bytes) -> Result<Applied, FatalError> {
         if index <= self.position.index {
-            return Ok(Applied::nothing(index, self.machine.writer.current));
+            return Ok(Applied::noop(index, self.machine.writer.current));
         }
         self.expect_next(index)?;
-        let current = self.machine.writer.current;
-        let compacted = self.machine.writer.compacted;
+        let current_revision = self.machine.writer.current;
+        let compact_revision = self.machine.writer.compacted;
         let applied = self
             .machine
             .apply(index, data, self.is_awaited.as_deref())?;
-        if self.machine.metadata_changed && self.machine.writer.current != current {
+        if self.machine.metadata_changed && self.machine.writer.current != current_revision {
             self.machine.metadata_changed = false;
-            let published = published(&self.machine, &self.threads, &self.position);
-            self.steps.push(Step {
-                current,
-                compacted,
+            let published = published_state(&self.machine, &self.threads, &self.position);
+            self.intermediate_states.push(IntermediateState {
+                current_revision,
+                compact_revision,
                 published,
             });
         }
@@ -230,20 +230,20 @@ impl Store {
         self.position.term = term;
         self.pending_bytes +=
             data.len() + self.machine.outcome.deleted as usize * DELETED_KEY_BYTES;
-        if self.pending_bytes >= HAND_OVER_BYTES {
+        if self.pending_bytes >= SUBMIT_BYTES {
             // Hold back compactions until `publish`, because readers must see a compaction before it removes any rows.
             let jobs = std::mem::take(&mut self.machine.jobs);
-            self.hand_over();
+            self.submit_to_backlog();
             self.machine.jobs = jobs;
-            self.wait_for_room()?;
-            self.machine.clock.pause();
+            self.wait_for_capacity()?;
+            self.machine.timer.finish_batch();
         }
         Ok(applied)
     }
 
     /// Returns how long the last [`Store::apply`] of a request took.
-    pub fn took(&self) -> Duration {
-        self.machine.clock.took
+    pub fn last_apply_duration(&self) -> Duration {
+        self.machine.timer.elapsed
     }
 
     /// Returns the outcome of the last newly applied entry or configuration change.
@@ -256,8 +256,7 @@ impl Store {
     /// This is true for a put, as long as the backlog of uncommitted changes is not full.
     #[deprecated(note = "a put may read the database; apply entries on a thread that may wait")]
     pub fn applies_quickly(&self, data: &[u8]) -> bool {
-        is_put(data)
-            && self.threads.backlog.bytes() + HAND_OVER_BYTES <= self.config.backlog_bytes_max
+        is_put(data) && self.threads.backlog.bytes() + SUBMIT_BYTES <= self.config.backlog_bytes_max
     }
 
     fn expect_next(&self, index: u64) -> Result<(), FatalError> {
@@ -279,17 +278,17 @@ impl Store {
     ) -> Result<MembershipEvent, MembershipError> {
         let max_learners = self.config.max_learners;
         if index <= self.position.index {
-            self.replayed.validate(change, max_learners)?;
-            return self.replayed.apply(change, &mut Batch::default());
+            self.replay_membership.validate(change, max_learners)?;
+            return self.replay_membership.apply(change, &mut Batch::default());
         }
         let machine = &mut self.machine;
         let membership = &mut machine.state.membership;
-        let verdict = membership.validate(change, max_learners).and_then(|_| {
+        let result = membership.validate(change, max_learners).and_then(|_| {
             machine.metadata_changed = true;
             Arc::make_mut(membership).apply(change, &mut self.staged)
         });
-        (machine.outcome).reset(machine.writer.current, verdict.is_err());
-        verdict
+        (machine.outcome).reset(machine.writer.current, result.is_err());
+        result
     }
 
     /// Completes the configuration change at `index` by recording the new raft configuration.
@@ -318,37 +317,44 @@ impl Store {
     pub fn publish(&mut self) -> Result<(), FatalError> {
         let machine = &mut self.machine;
         let metrics = &self.shared.metrics;
-        machine.clock.pause();
-        metrics.changed(&std::mem::take(&mut machine.changes));
-        let current = machine.writer.current;
-        let compacted = machine.writer.compacted;
+        machine.timer.finish_batch();
+        metrics.record_changes(&std::mem::take(&mut machine.changes));
+        let current_revision = machine.writer.current;
+        let compact_revision = machine.writer.compacted;
         failpoint!("beforeWritebackBuf");
-        for step in self.steps.drain(..) {
-            machine.state.keyspace.publish(step.current, step.compacted);
-            self.shared.replace(step.published, self.config.member_id);
+        for state in self.intermediate_states.drain(..) {
+            machine
+                .state
+                .keyspace
+                .publish(state.current_revision, state.compact_revision);
+            self.shared.replace(state.published, self.config.member_id);
         }
-        machine.state.keyspace.publish(current, compacted);
+        machine
+            .state
+            .keyspace
+            .publish(current_revision, compact_revision);
         failpoint!("afterWritebackBuf");
         if machine.metadata_changed {
             machine.metadata_changed = false;
-            let published = published(machine, &self.threads, &self.position);
+            let published = published_state(machine, &self.threads, &self.position);
             self.shared.replace(published, self.config.member_id);
         }
         self.watch.publish();
-        self.replaced.take_if(|replaced| replaced.is_overdue());
-        self.hand_over();
-        self.wait_for_room()?;
-        let keys = self.machine.state.keyspace.index.alive();
+        self.retired_keyspace
+            .take_if(|retired| retired.is_expired());
+        self.submit_to_backlog();
+        self.wait_for_capacity()?;
+        let keys = self.machine.state.keyspace.index.live_keys();
         let metrics = &self.shared.metrics;
-        metrics.published(current, compacted, keys);
-        self.threads.backlog.measure(metrics);
+        metrics.record_publish(current_revision, compact_revision, keys);
+        self.threads.backlog.update_metrics(metrics);
         Ok(())
     }
 
-    fn hand_over(&mut self) {
+    fn submit_to_backlog(&mut self) {
         let batch = &mut self.machine.batch;
         let jobs = &mut self.machine.jobs;
-        if self.handed_over == self.position.index && batch.is_empty() && jobs.is_empty() {
+        if self.submitted_index == self.position.index && batch.is_empty() && jobs.is_empty() {
             return;
         }
         for job in jobs.iter_mut() {
@@ -357,15 +363,15 @@ impl Store {
         let position = (self.position.clone(), self.machine.writer.current);
         let backlog = &self.threads.backlog;
         let tombstones = &mut self.machine.writer.tombstones;
-        backlog.hand_over(batch, tombstones, position, jobs);
-        self.handed_over = self.position.index;
+        backlog.enqueue(batch, tombstones, position, jobs);
+        self.submitted_index = self.position.index;
         self.pending_bytes = 0;
     }
 
-    fn wait_for_room(&self) -> Result<(), FatalError> {
+    fn wait_for_capacity(&self) -> Result<(), FatalError> {
         let bytes_max = self.config.backlog_bytes_max;
-        if let Some(waited) = self.threads.backlog.wait_for_room(bytes_max)? {
-            self.shared.metrics.waited(waited);
+        if let Some(waited) = self.threads.backlog.wait_for_capacity(bytes_max)? {
+            self.shared.metrics.record_backlog_wait(waited);
         }
         Ok(())
     }
@@ -390,7 +396,7 @@ impl Store {
 
     /// Returns the raft snapshot message for the last commit, or `None` if there is none yet.
     pub fn durable_snapshot(&self) -> Result<Option<Snapshot>, ImageError> {
-        match snapshot_of(&*self.reader().last_commit()) {
+        match build_snapshot(&*self.reader().last_commit()) {
             // A database from etcd 3.4 has no raft configuration until the first commit.
             Ok(snapshot) => Ok(Some(snapshot).filter(has_configuration)),
             Err(ImageError::Empty) => Ok(None),
@@ -410,7 +416,7 @@ fn has_configuration(snapshot: &Snapshot) -> bool {
     metadata.is_some_and(|metadata| metadata.conf_state.is_some())
 }
 
-fn published(machine: &Machine, threads: &Threads, position: &Position) -> Published {
+fn published_state(machine: &StateMachine, threads: &Threads, position: &Position) -> Published {
     Published {
         state: machine.state.clone(),
         conf_state: position.conf_state.clone().unwrap_or_default(),

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::{
     error::ApplyError,
     grouping::{GROUP_BYTES_MAX, first_level, group_below},
-    mvcc::sizes::each_key,
+    mvcc::sizes::for_each_key,
     offline::{
         OfflineError,
         sizes::{SizesByName, measure},
@@ -32,22 +32,22 @@ pub const PREFIX_BYTES_MAX: usize = 1024;
 /// Names are truncated to this length. No group's name reaches it.
 pub const NAME_BYTES_MAX: usize = PREFIX_BYTES_MAX + GROUP_BYTES_MAX + 1;
 /// Number of individual keys in a report.
-const KEYS: usize = 5;
+const LARGEST_KEYS: usize = 5;
 
 /// Reports on the keys under `prefix`, with at most `groups` groups. Reads no rows.
 ///
 /// # Errors
 /// Returns `Interrupted` if the read is cancelled.
-pub fn of_store(
+pub fn report_store(
     reader: &Reader,
     prefix: &[u8],
     groups: usize,
 ) -> Result<SpaceResponse, ApplyError> {
-    of_store_by(reader, prefix, groups, Sizes::bytes)
+    report_store_by(reader, prefix, groups, Sizes::bytes)
 }
 
-/// Like [`of_store`], but ranks by `size` instead of by the sum of live data and history.
-pub fn of_store_by(
+/// Like [`report_store`], but ranks by `size` instead of by the sum of live data and history.
+pub fn report_store_by(
     reader: &Reader,
     prefix: &[u8],
     groups: usize,
@@ -56,7 +56,7 @@ pub fn of_store_by(
     let keyspace = reader.keyspace();
     let pinned = keyspace.view(0);
     let mut report = Report::new(prefix.len(), groups, size);
-    let mut open = OpenGroups::default();
+    let mut open_groups = OpenGroups::default();
     // The groups of one directory are closed consecutively.
     let mut directory = Vec::new();
     let mut sum = Sizes::default();
@@ -68,24 +68,28 @@ pub fn of_store_by(
         }
         sum += sizes;
     };
-    each_key(
+    for_each_key(
         &keyspace.index,
         (prefix, pinned.current),
         &reader.cancellation,
         |key, sizes| {
             report.add_key(key, sizes);
-            open.close_except(key, |name, sizes| close(&mut report, name, sizes));
-            open.add(group_below(key, prefix.len()), sizes);
+            open_groups.close_except(key, |name, sizes| close(&mut report, name, sizes));
+            open_groups.add(group_below(key, prefix.len()), sizes);
         },
     )?;
-    open.close_except(b"", |name, sizes| close(&mut report, name, sizes));
+    open_groups.close_except(b"", |name, sizes| close(&mut report, name, sizes));
     report.directories.offer(&directory, sum);
     Ok(report.finish(pinned.current, reader.size()))
 }
 
-/// Like [`of_store`], for a snapshot or the database of a stopped member. Does not modify the file. Keeps the names of
+/// Like [`report_store`], for a snapshot or the database of a stopped member. Does not modify the file. Keeps the names of
 /// all matching keys in memory.
-pub fn of_file(path: &Path, prefix: &[u8], groups: usize) -> Result<SpaceResponse, OfflineError> {
+pub fn report_file(
+    path: &Path,
+    prefix: &[u8],
+    groups: usize,
+) -> Result<SpaceResponse, OfflineError> {
     let file = measure(path, prefix)?;
     let mut report = Report::new(prefix.len(), groups, Sizes::bytes);
     let mut sums = SizesByName::default();
@@ -107,10 +111,10 @@ struct Report {
     prefix_len: usize,
     total: Sizes,
     /// The totals at the first level.
-    directories: Largest,
+    directories: TopN,
     /// The groups below the first level.
-    groups: Largest,
-    keys: Largest,
+    groups: TopN,
+    keys: TopN,
 }
 
 impl Report {
@@ -120,9 +124,9 @@ impl Report {
             prefix_len,
             total: Sizes::default(),
             // Each listed group reduces only one directory, so the largest remainders are among these.
-            directories: Largest::new(2 * rows, size),
-            groups: Largest::new(rows, size),
-            keys: Largest::new(KEYS, size),
+            directories: TopN::new(2 * rows, size),
+            groups: TopN::new(rows, size),
+            keys: TopN::new(LARGEST_KEYS, size),
         }
     }
 
@@ -136,29 +140,30 @@ impl Report {
     }
 
     /// Splits the largest groups off their directories, for as long as that displaces no larger row.
-    fn rows(&self) -> Largest {
-        let Largest { limit, size, .. } = self.groups;
-        let mut rows = Largest::new(limit, size);
-        let mut rests: BTreeMap<Bytes, Sizes> = self.directories.items.iter().cloned().collect();
+    fn rows(&self) -> TopN {
+        let TopN { limit, size, .. } = self.groups;
+        let mut rows = TopN::new(limit, size);
+        let mut remainders: BTreeMap<Bytes, Sizes> =
+            self.directories.items.iter().cloned().collect();
         for (name, sizes) in &self.groups.items {
             let directory = first_level(name, self.prefix_len);
-            let Some(&before) = rests.get(directory) else {
+            let Some(&before) = remainders.get(directory) else {
                 break;
             };
             let is_larger = |rest: &Sizes| size(rest) > size(sizes);
-            let larger = rests.values().filter(|rest| is_larger(rest)).count()
+            let larger = remainders.values().filter(|rest| is_larger(rest)).count()
                 - usize::from(is_larger(&before) && !is_larger(&(before - *sizes)));
             if rows.items.len() + larger >= limit {
                 break;
             }
-            rests.insert(name.slice_ref(directory), before - *sizes);
+            remainders.insert(name.slice_ref(directory), before - *sizes);
             rows.offer(name, *sizes);
         }
-        let mut largest_rests = Largest::new(limit - rows.items.len(), size);
-        for (name, sizes) in rests {
-            largest_rests.offer(&name, sizes);
+        let mut largest_remainders = TopN::new(limit - rows.items.len(), size);
+        for (name, sizes) in remainders {
+            largest_remainders.offer(&name, sizes);
         }
-        for (name, sizes) in largest_rests.items {
+        for (name, sizes) in largest_remainders.items {
             rows.offer(&name, sizes);
         }
         rows
@@ -197,38 +202,38 @@ struct OpenGroups {
 impl OpenGroups {
     fn add(&mut self, name: &[u8], sizes: Sizes) {
         match self.open.binary_search_by_key(&name.len(), |(len, _)| *len) {
-            Ok(at) => self.open[at].1 += sizes,
-            Err(at) => {
-                if at == self.open.len() {
+            Ok(index) => self.open[index].1 += sizes,
+            Err(index) => {
+                if index == self.open.len() {
                     name.clone_into(&mut self.name);
                 }
-                self.open.insert(at, (name.len(), sizes));
+                self.open.insert(index, (name.len(), sizes));
             }
         }
     }
 
     /// Closes the groups whose names are not prefixes of `key`.
-    fn close_except(&mut self, key: &[u8], mut closed: impl FnMut(&[u8], Sizes)) {
+    fn close_except(&mut self, key: &[u8], mut on_close: impl FnMut(&[u8], Sizes)) {
         while let Some((len, sizes)) = self
             .open
             .pop_if(|(len, _)| !key.starts_with(&self.name[..*len]))
         {
-            closed(&self.name[..len], sizes);
+            on_close(&self.name[..len], sizes);
         }
     }
 }
 
 /// Keeps the largest of the items that it is offered. Ties are ordered by name.
-struct Largest {
+struct TopN {
     limit: usize,
     size: fn(&Sizes) -> u64,
     /// In descending order.
     items: Vec<(Bytes, Sizes)>,
 }
 
-impl Largest {
-    fn new(limit: usize, size: fn(&Sizes) -> u64) -> Largest {
-        Largest {
+impl TopN {
+    fn new(limit: usize, size: fn(&Sizes) -> u64) -> TopN {
+        TopN {
             limit,
             size,
             items: Vec::new(),
@@ -240,8 +245,9 @@ impl Largest {
             return;
         }
         let size = self.size;
-        let precedes =
-            |(other, kept): &(Bytes, Sizes)| (size(&sizes), &other[..]) <= (size(kept), name);
+        let precedes = |(other, other_sizes): &(Bytes, Sizes)| {
+            (size(&sizes), &other[..]) <= (size(other_sizes), name)
+        };
         if self.items.len() < self.limit || !self.items.last().is_none_or(precedes) {
             let rank = self.items.partition_point(precedes);
             let name = Bytes::copy_from_slice(&name[..name.len().min(NAME_BYTES_MAX)]);

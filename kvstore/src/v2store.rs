@@ -19,7 +19,7 @@ use transport_core::{
 };
 
 use crate::{
-    apply::{Effect, concerns_cluster, decode},
+    apply::{Effect, decode, may_affect_cluster},
     membership::{Member, Membership, json},
 };
 
@@ -67,10 +67,13 @@ pub fn parse(document: &[u8]) -> Result<Membership, V2StoreError> {
     let tree = children(children(Some(document.root)).cluster);
     let mut members = Vec::new();
     for (name, node) in children(tree.members).0 {
-        members.push(member(id(name)?, node.children.unwrap_or_default())?);
+        members.push(parse_member(
+            parse_id(name)?,
+            node.children.unwrap_or_default(),
+        )?);
     }
     let removed = children(tree.removed_members).0.into_iter();
-    let removed: Result<Vec<MemberId>, _> = removed.map(|(name, _)| id(name)).collect();
+    let removed: Result<Vec<MemberId>, _> = removed.map(|(name, _)| parse_id(name)).collect();
     let version = match tree.version {
         Some(node) => {
             let text = node.value.unwrap_or_default();
@@ -87,9 +90,9 @@ pub fn holds_client_keys(document: &[u8]) -> Result<bool, V2StoreError> {
     let document: Document = serde_json::from_slice(document)?;
     let root = children(Some(document.root));
     let mut auth = children(root.auth).0.into_iter();
-    let holds_any = |directory: Option<Node<AnyNode>>| !children(directory).0.is_empty();
+    let has_children = |directory: Option<Node<AnyNode>>| !children(directory).0.is_empty();
     // etcd creates the user and role directories itself, so only their contents count.
-    Ok(holds_any(root.clients) || auth.any(|(_, directory)| holds_any(Some(directory))))
+    Ok(has_children(root.clients) || auth.any(|(_, directory)| has_children(Some(directory))))
 }
 
 /// Returns whether a raft log contains v2 client data, either in its initial snapshot or in the `entries` after it.
@@ -107,7 +110,7 @@ pub fn log_holds_client_keys(
 fn is_client_data(entry: &Entry) -> bool {
     let effect = || decode(&entry.data).and_then(|decoded| decoded.effect());
     entry.kind() == Some(EntryType::Normal)
-        && concerns_cluster(&entry.data)
+        && may_affect_cluster(&entry.data)
         && matches!(effect(), Ok(Effect::ClientData(_)))
 }
 
@@ -115,15 +118,16 @@ fn children<C: Default>(node: Option<Node<C>>) -> C {
     node.and_then(|node| node.children).unwrap_or_default()
 }
 
-fn id(name: String) -> Result<MemberId, V2StoreError> {
+fn parse_id(name: String) -> Result<MemberId, V2StoreError> {
     name.parse().map_err(|_| V2StoreError::Id(name))
 }
 
-fn member(id: MemberId, files: MemberFiles) -> Result<Member, V2StoreError> {
+fn parse_member(id: MemberId, files: MemberFiles) -> Result<Member, V2StoreError> {
     let read = |file: &'static str, node: Option<File>| -> Result<Option<Member>, V2StoreError> {
         let text = node.map(|node| node.value.unwrap_or_default());
-        let read = text.map(|text| json::parse_member(text.as_bytes()));
-        read.transpose()
+        let parsed = text.map(|text| json::parse_member(text.as_bytes()));
+        parsed
+            .transpose()
             .map_err(|_| V2StoreError::Member { id, file })
     };
     let raft = read(RAFT_ATTRIBUTES, files.raft_attributes)?.ok_or(V2StoreError::Member {
@@ -131,13 +135,13 @@ fn member(id: MemberId, files: MemberFiles) -> Result<Member, V2StoreError> {
         file: RAFT_ATTRIBUTES,
     })?;
     // The attributes file is missing until the member has published its attributes.
-    let own = read(ATTRIBUTES, files.attributes)?.unwrap_or_default();
+    let attributes = read(ATTRIBUTES, files.attributes)?.unwrap_or_default();
     Ok(Member {
         id,
         peer_urls: raft.peer_urls,
         is_learner: raft.is_learner,
-        name: own.name,
-        client_urls: own.client_urls,
+        name: attributes.name,
+        client_urls: attributes.client_urls,
     })
 }
 
@@ -239,8 +243,8 @@ pub fn render(membership: &Membership) -> Vec<u8> {
         let raft = text(json::raft_attributes(member));
         let mut files = vec![Element::file(format!("{path}/{RAFT_ATTRIBUTES}"), raft)];
         if member.has_published() {
-            let own = text(json::attributes(member));
-            files.push(Element::file(format!("{path}/{ATTRIBUTES}"), own));
+            let attributes = text(json::attributes(member));
+            files.push(Element::file(format!("{path}/{ATTRIBUTES}"), attributes));
         }
         Element::directory(path, files)
     });
@@ -258,7 +262,7 @@ pub fn render(membership: &Membership) -> Vec<u8> {
         Element::directory("/0", cluster),
         Element::directory("/1", []),
     ];
-    json::encode(&Rendered {
+    json::encode(&EncodedDocument {
         root: Element::directory("/", root),
         current_index: CURRENT_INDEX,
         current_version: CURRENT_VERSION,
@@ -267,7 +271,7 @@ pub fn render(membership: &Membership) -> Vec<u8> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Rendered {
+struct EncodedDocument {
     root: Element,
     current_index: u64,
     current_version: u64,

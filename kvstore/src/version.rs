@@ -49,7 +49,7 @@ pub fn decide_cluster_version(
     members: impl IntoIterator<Item = Option<Version>>,
     downgrade: Option<Version>,
 ) -> Result<Option<Version>, InvalidDowngrade> {
-    let lowest = lowest(members);
+    let lowest = lowest_version(members);
     let Some(current) = current else {
         return Ok(Some(lowest.unwrap_or(MIN_CLUSTER_VERSION).to_minor()));
     };
@@ -68,8 +68,8 @@ pub fn decide_cluster_version(
         return Ok(Some(target));
     }
     let lowest = lowest.to_minor();
-    let rises = current.major == lowest.major && current.to_minor() < lowest;
-    Ok(rises.then_some(lowest))
+    let is_upgrade = current.major == lowest.major && current.to_minor() < lowest;
+    Ok(is_upgrade.then_some(lowest))
 }
 
 /// Returns whether a downgrade can be marked as finished because all members run the target version.
@@ -117,18 +117,24 @@ pub struct Downgraded {
     pub cluster: Version,
 }
 
-/// Checks whether a member of version `own` may run in a cluster at `cluster_version`.
+/// Checks whether a member of version `local` may run in a cluster at `cluster_version`.
 ///
 /// etcd: server/etcdserver/version/downgrade.go, `MustDetectDowngrade`.
-pub fn detect_downgrade(own: Version, cluster_version: Option<Version>) -> Result<(), Downgraded> {
+pub fn detect_downgrade(
+    local: Version,
+    cluster_version: Option<Version>,
+) -> Result<(), Downgraded> {
     match cluster_version {
-        Some(cluster) if own.to_minor() < cluster => Err(Downgraded { own, cluster }),
+        Some(cluster) if local.to_minor() < cluster => Err(Downgraded {
+            own: local,
+            cluster,
+        }),
         _ => Ok(()),
     }
 }
 
 /// Returns the lowest version, or `None` if one is unknown or there are no members.
-fn lowest(members: impl IntoIterator<Item = Option<Version>>) -> Option<Version> {
+fn lowest_version(members: impl IntoIterator<Item = Option<Version>>) -> Option<Version> {
     let known: Option<Vec<Version>> = members.into_iter().collect();
     known?.into_iter().min()
 }
@@ -143,7 +149,7 @@ mod tests {
 
     #[test]
     fn cluster_version_table() {
-        // (current, members, outcome)
+        // (current version, member versions, expected result)
         type Case<'a> = (Option<&'a str>, &'a [Option<&'a str>], Option<&'a str>);
         let cases: &[Case<'_>] = &[
             // Not set yet: the lowest of all members, or the minimum if one is unknown.
@@ -155,7 +161,7 @@ mod tests {
             ),
             (None, &[Some("3.6.16"), None], Some("3.0.0")),
             (None, &[], Some("3.0.0")),
-            // Set: it rises if all members are known.
+            // Already set: it is raised if the versions of all members are known.
             (
                 Some("3.0.0"),
                 &[Some("3.6.16"), Some("3.5.1")],
@@ -172,7 +178,7 @@ mod tests {
                 Some("3.7.0"),
             ),
             (Some("3.5.0"), &[Some("3.6.16"), None], None),
-            // Patch versions do not matter, and the version never falls.
+            // Patch versions do not matter, and the version never decreases.
             (Some("3.6.0"), &[Some("3.6.16")], None),
             (Some("3.6.0"), &[Some("3.5.1"), Some("3.6.0")], None),
             (Some("3.6.0"), &[Some("4.0.0")], None),
@@ -185,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn downgrades() {
+    fn downgrade_lowers_the_cluster_version_and_completes_at_the_target() {
         let decide = |current, members: &[&str], target| {
             let members = members.iter().map(|member| Some(v(member)));
             decide_cluster_version(Some(v(current)), members, Some(v(target)))
@@ -197,8 +203,8 @@ mod tests {
         assert_eq!(decide("3.5.0", &["3.6.16"], "3.5.0"), Ok(None));
         assert!(decide("3.6.0", &["3.6.16"], "3.4.0").is_err());
         assert!(decide("3.6.0", &["3.7.0"], "3.5.0").is_err());
-        let silent = decide_cluster_version(Some(v("3.6.0")), [None], Some(v("3.5.0")));
-        assert_eq!(silent, Ok(None));
+        let without_response = decide_cluster_version(Some(v("3.6.0")), [None], Some(v("3.5.0")));
+        assert_eq!(without_response, Ok(None));
         assert!(downgrade_is_done(
             v("3.5.0"),
             [Some(v("3.5.9")), Some(v("3.5.1"))]
@@ -212,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_downgrade_goes_back_one_minor_version() {
+    fn a_downgrade_must_target_the_previous_minor_version() {
         for (cluster, target, may_start) in [
             ("3.6.0", "3.5.0", true),
             ("3.7.0", "3.6.0", true),
@@ -221,13 +227,13 @@ mod tests {
             ("3.5.0", "3.4.0", false),
             ("4.0.0", "3.7.0", false),
         ] {
-            let may = may_start_downgrade(v(cluster), v(target));
-            assert_eq!(may, may_start, "{cluster} to {target}");
+            let actual = may_start_downgrade(v(cluster), v(target));
+            assert_eq!(actual, may_start, "{cluster} to {target}");
         }
     }
 
     #[test]
-    fn storage_follows_the_cluster_from_3_6() {
+    fn storage_version_follows_the_cluster_version_since_3_6() {
         assert_eq!(storage_version(None), None);
         assert_eq!(storage_version(Some(v("3.5.0"))), None);
         assert_eq!(storage_version(Some(v("3.6.0"))), Some(v("3.6.0")));
@@ -241,7 +247,8 @@ mod tests {
 
     #[test]
     fn a_member_older_than_the_cluster_may_not_run() {
-        let detect = |own: &str, cluster: Option<&str>| detect_downgrade(v(own), cluster.map(v));
+        let detect =
+            |local: &str, cluster: Option<&str>| detect_downgrade(v(local), cluster.map(v));
         assert_eq!(detect("3.6.2", None), Ok(()));
         assert_eq!(detect("3.6.2", Some("3.6.0")), Ok(()));
         assert_eq!(detect("3.6.0", Some("3.5.0")), Ok(()));

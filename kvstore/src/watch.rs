@@ -35,16 +35,16 @@
 //! duplicates.
 
 mod catch_up;
-mod census;
+mod chunk;
 mod delivery;
 mod encoding;
 mod follow;
 mod interval_index;
 mod limits;
+mod listing;
 mod notification;
 mod options;
 mod oversized;
-mod piece;
 mod progress;
 mod queue;
 mod ranges;
@@ -63,12 +63,12 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     catch_up::catch_up,
+    chunk::RowSource,
     follow::follow,
     interval_index::Interval,
     notification::BatchedBytes,
     options::Options,
-    piece::RowSource,
-    queue::{Queue, Taken},
+    queue::{Dequeued, Queue},
     registry::{Registry, Stream},
     signal::Signal,
 };
@@ -92,7 +92,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 ///
 /// - Wait for [`published`](Self::published), then call [`deliver`](Self::deliver) to send new events to synced
 ///   watchers, one step at a time. A thread that must not block should call [`try_deliver`](Self::try_deliver) first.
-/// - Wait for [`behind`](Self::behind), then call [`catch_up`](Self::catch_up) to read history for unsynced watchers.
+/// - Wait for [`unsynced`](Self::behind), then call [`catch_up`](Self::catch_up) to read history for unsynced watchers.
 ///   This may block on disk I/O.
 ///
 /// Applying entries never waits for a watcher; it only signals the hub.
@@ -106,21 +106,21 @@ struct Hub {
     registry: Mutex<Registry>,
     /// Fires when new revisions are published. It is muted while there are no watchers.
     published: Signal,
-    behind: Arc<Signal>,
+    unsynced: Arc<Signal>,
 }
 
 impl WatchHub {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        let behind = Arc::<Signal>::default();
+        let unsynced = Arc::<Signal>::default();
         let registry = Registry {
-            batched_large: BatchedBytes::for_large_revisions(behind.clone()),
+            large_batched_bytes: BatchedBytes::for_large_revisions(unsynced.clone()),
             ..Registry::default()
         };
         let hub = Hub {
             shared,
             registry: Mutex::new(registry),
             published: Signal::default(),
-            behind,
+            unsynced,
         };
         hub.published.mute(true);
         WatchHub {
@@ -149,7 +149,7 @@ impl WatchHub {
 
     /// Opens a stream without watchers.
     pub fn open(&self) -> WatchStream {
-        let (queue, key) = self.inner.with(|registry, _, _| {
+        let (queue, key) = self.inner.with_registry(|registry, _, _| {
             let queue = Arc::new(Queue::new(registry.limits.queue_bytes));
             (queue.clone(), registry.streams.insert(Stream::new(queue)))
         });
@@ -186,25 +186,25 @@ impl WatchHub {
     }
 
     fn follow(&self, source: RowSource) -> Result<Option<bool>, ApplyError> {
-        let step = self.inner.with(|registry, keyspace, wakers| {
+        let step = self.inner.with_registry(|registry, keyspace, wakers| {
             follow(registry, keyspace, wakers, source).inspect_err(|_| {
                 // The affected watchers become unsynced, so that `catch_up` can determine which of them need the
                 // unreadable rows.
                 if let Some(old) = registry.head.take() {
                     registry.restart_head(&old, keyspace);
-                    registry.answer_progress(wakers);
+                    registry.respond_to_progress_requests(wakers);
                 }
             })
         })?;
         Ok(step.map(|step| {
             self.inner.shared.metrics.watch_events_queued(step.queued);
-            step.more
+            step.has_more
         }))
     }
 
     /// Waits until [`catch_up`](Self::catch_up) may have work. Only one task may wait.
-    pub async fn behind(&self) {
-        self.inner.behind.wait().await;
+    pub async fn wait_unsynced(&self) {
+        self.inner.unsynced.wait().await;
     }
 
     /// Reads one chunk of history for unsynced watchers, and returns whether more remains. This may block on disk I/O.
@@ -213,7 +213,7 @@ impl WatchHub {
     /// Returns an error if the store cannot be read. The hub remains usable: it identifies the streams that need the
     /// unreadable rows and marks only those as [broken](WatchStream::next_or_broken).
     pub fn catch_up(&self) -> Result<bool, ApplyError> {
-        let round = self.inner.with(catch_up)?;
+        let round = self.inner.with_registry(catch_up)?;
         self.inner
             .shared
             .metrics
@@ -226,7 +226,7 @@ impl Hub {
     /// Calls `change` with the locked watcher registry and the published keyspace. `change` can push the wakers of
     /// sender tasks onto its third argument, and they are woken after the lock is released. The hub's delivery and
     /// catch-up tasks are also woken if they may have new work.
-    fn with<T>(
+    fn with_registry<T>(
         &self,
         change: impl FnOnce(&mut MutexGuard<'_, Registry>, &Arc<Keyspace>, &mut Vec<Waker>) -> T,
     ) -> T {
@@ -242,20 +242,20 @@ impl Hub {
         registry.retry_deferred(&keyspace);
         let is_idle = registry.watchers.is_empty();
         if is_idle {
-            registry.release();
+            registry.release_head();
         }
         if is_idle != was_idle {
             self.published.mute(is_idle);
         }
-        let behind = !registry.ready.is_empty();
-        self.shared.metrics.watching(
+        let has_unsynced = !registry.ready.is_empty();
+        self.shared.metrics.set_watch_counts(
             registry.streams.len(),
             registry.watchers.len(),
             registry.unsynced,
         );
         drop(registry);
-        if behind {
-            self.behind.notify();
+        if has_unsynced {
+            self.unsynced.notify();
         }
         wakers.into_iter().for_each(Waker::wake);
         outcome
@@ -271,14 +271,14 @@ pub struct WatchStream {
 
 impl WatchStream {
     /// Creates a watcher. The stream then yields [`Content::Created`], or [`Content::Refused`] with a reason.
-    /// `permitted` checks whether the client may read the range from `key` to `range_end`. If it returns an error, the
+    /// `check_permission` checks whether the client may read the range from `key` to `range_end`. If it returns an error, the
     /// watcher is refused with that error as the reason.
     pub fn create(
         &self,
         request: WatchCreateRequest,
-        permitted: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
+        check_permission: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
     ) {
-        self.try_create(request, permitted);
+        self.try_create(request, check_permission);
     }
 
     /// Like [`create`](Self::create), but returns `false` if the watcher is rejected or its revision is compacted.
@@ -286,28 +286,28 @@ impl WatchStream {
     pub fn try_create(
         &self,
         request: WatchCreateRequest,
-        permitted: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
+        check_permission: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
     ) -> bool {
         let mut is_created = false;
-        let outcome = watched(&request, permitted);
-        self.hub.with(|registry, keyspace, wakers| {
-            let delivered = registry.head_on(keyspace).delivered;
+        let outcome = validate_create_request(&request, check_permission);
+        self.hub.with_registry(|registry, keyspace, wakers| {
+            let delivered = registry.head_for(keyspace).delivered;
             let revision = keyspace.current().max(delivered);
-            let chosen = outcome.and_then(|interval| {
+            let accepted = outcome.and_then(|interval| {
                 let id = registry.choose_id(self.key, request.watch_id);
                 id.map(|id| (id, interval))
                     .ok_or_else(|| DUPLICATE_ID.into())
             });
-            let (watch_id, content) = match &chosen {
+            let (watch_id, content) = match &accepted {
                 Ok((id, _)) => (*id, Content::Created),
                 Err(reason) => (NO_WATCHER, Content::Refused(reason.clone())),
             };
             self.push(watch_id, revision, content, wakers);
-            if let Ok((id, interval)) = chosen {
+            if let Ok((id, interval)) = accepted {
                 let start = request.start_revision;
                 let compacted = keyspace.compacted();
                 if (1..compacted).contains(&start) {
-                    registry.streams[self.key as usize].end_compacted(id, compacted, wakers);
+                    registry.streams[self.key as usize].cancel_compacted(id, compacted, wakers);
                 } else {
                     registry.add(
                         (self.key, id),
@@ -324,11 +324,11 @@ impl WatchStream {
 
     /// Cancels a watcher. An unknown ID is ignored and produces no response.
     pub fn cancel(&self, watch_id: i64) {
-        self.hub.with(|registry, keyspace, wakers| {
+        self.hub.with_registry(|registry, keyspace, wakers| {
             let stream = &mut registry.streams[self.key as usize];
             if let Some(key) = stream.watchers.get(&watch_id).copied() {
                 registry.remove(key);
-            } else if !stream.take_ended(watch_id) {
+            } else if !stream.take_canceled(watch_id) {
                 return;
             }
             self.push(watch_id, keyspace.current(), Content::Canceled, wakers);
@@ -338,7 +338,7 @@ impl WatchStream {
     /// Handles a client's progress request. The stream yields a single [`Content::Progress`] that covers all its
     /// watchers, or nothing if any of them is unsynced.
     pub fn request_progress(&self) {
-        self.hub.with(|registry, keyspace, wakers| {
+        self.hub.with_registry(|registry, keyspace, wakers| {
             registry.request_progress(self.key, keyspace.current(), wakers)
         });
     }
@@ -347,7 +347,7 @@ impl WatchStream {
     /// the last call. Call this every `--watch-progress-notify-interval`.
     pub fn report_progress(&self) {
         self.hub
-            .with(|registry, _, wakers| registry.report_progress(self.key, wakers));
+            .with_registry(|registry, _, wakers| registry.report_progress(self.key, wakers));
     }
 
     /// Prepares the client for resuming its watches elsewhere. Queues a progress notification for each synced watcher
@@ -355,7 +355,7 @@ impl WatchStream {
     /// stream with [`try_next`](Self::try_next) afterwards.
     #[doc(hidden)]
     pub fn finish(&self) {
-        self.hub.with(|registry, keyspace, wakers| {
+        self.hub.with_registry(|registry, keyspace, wakers| {
             registry.report_final_progress(self.key, keyspace.compacted(), wakers);
             registry.remove_watchers(self.key);
         });
@@ -399,15 +399,16 @@ impl WatchStream {
     }
 
     fn take(&self, waker: Option<&Waker>) -> Option<Notification> {
-        let Taken {
+        let Dequeued {
             notification,
-            refill,
+            should_refill: refill,
         } = self.queue.take(waker);
         if refill {
-            self.hub.with(|registry, _, _| registry.unblock(self.key));
+            self.hub
+                .with_registry(|registry, _, _| registry.unblock(self.key));
         }
         let metrics = &self.hub.shared.metrics;
-        notification.inspect(|taken| metrics.watch_events_sent(taken.event_count()))
+        notification.inspect(|notification| metrics.watch_events_sent(notification.event_count()))
     }
 
     fn push(&self, watch_id: i64, revision: i64, content: Content, wakers: &mut Vec<Waker>) {
@@ -420,7 +421,7 @@ impl Drop for WatchStream {
     fn drop(&mut self) {
         let stream = self
             .hub
-            .with(|registry, _, _| registry.remove_stream(self.key));
+            .with_registry(|registry, _, _| registry.remove_stream(self.key));
         self.hub
             .shared
             .metrics
@@ -429,9 +430,9 @@ impl Drop for WatchStream {
 }
 
 /// Validates a create request and returns its interval, or the reason for rejecting it. The checks run in etcd's order.
-fn watched(
+fn validate_create_request(
     request: &WatchCreateRequest,
-    permitted: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
+    check_permission: impl FnOnce(&[u8], &[u8]) -> Result<(), String>,
 ) -> Result<Interval, String> {
     if request.start_revision < 0 {
         return Err(ApplyError::Compacted.to_string());
@@ -441,6 +442,6 @@ fn watched(
     } else {
         &request.key[..]
     };
-    permitted(key, &request.range_end)?;
+    check_permission(key, &request.range_end)?;
     Interval::new(key, &request.range_end).ok_or_else(|| EMPTY_RANGE.into())
 }

@@ -1,6 +1,6 @@
-//! A large delete takes little memory per key, from the apply to the following compaction.
+//! Checks that a large delete uses little memory per key, from applying it until the next compaction.
 //!
-//! This binary has only one test, because the allocator counts for the whole process.
+//! This binary has only one test, because the allocator counts the allocations of the whole process.
 
 #![allow(unsafe_code)]
 
@@ -15,27 +15,27 @@ use kvstore::{
     pb::etcdserverpb::{InternalRaftRequest, LeaseRevokeRequest},
 };
 use prost::Message;
-use testkit::{internal, request, wait::within};
+use testkit::{internal, request, wait::eventually_within};
 
 const KEYS: usize = 150_000;
 const LEASE: i64 = 7;
 
-struct Counting;
+struct CountingAllocator;
 
-static LIVE: AtomicUsize = AtomicUsize::new(0);
-static PEAK: AtomicUsize = AtomicUsize::new(0);
+static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
+static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let live = LIVE.fetch_add(layout.size(), Relaxed) + layout.size();
-        PEAK.fetch_max(live, Relaxed);
+        let live = LIVE_BYTES.fetch_add(layout.size(), Relaxed) + layout.size();
+        PEAK_BYTES.fetch_max(live, Relaxed);
         // SAFETY: the caller fulfils the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE.fetch_sub(layout.size(), Relaxed);
+        LIVE_BYTES.fetch_sub(layout.size(), Relaxed);
         // SAFETY: the caller fulfils the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
@@ -43,7 +43,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 fn apply(store: &mut Store, mut entry: InternalRaftRequest) {
     let index = store.applied().0 + 1;
@@ -53,17 +53,18 @@ fn apply(store: &mut Store, mut entry: InternalRaftRequest) {
     store.publish().unwrap();
 }
 
-/// Returns the peak of additional bytes per key for `delete`, and the number of events for a watcher of `watched..z`.
+/// Returns the peak additional bytes per key that `delete` uses, and the number of events for a watcher of
+/// `watch_key..z`.
 fn measure(
     delete: InternalRaftRequest,
-    watched: &str,
+    watch_key: &str,
     prev_kv: bool,
     revision_bytes: usize,
 ) -> (usize, usize) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     // With small caches, evictions cannot offset the cost of the delete.
-    config.fit_into(0);
+    config.scale_to_memory_limit(0);
     config.compaction_batch_rows = 5000;
     let mut store = Store::open(config).unwrap();
     store.defer_reads(|_| false);
@@ -82,22 +83,22 @@ fn measure(
     let reader = store.reader();
     hub.limit_revisions(revision_bytes);
     let stream = hub.open();
-    let mut watch = request::watch(watched, "z", 0);
+    let mut watch = request::watch(watch_key, "z", 0);
     watch.prev_kv = prev_kv;
     stream.create(watch, |_, _| Ok(()));
 
-    let before = LIVE.load(Relaxed);
-    PEAK.store(before, Relaxed);
+    let before = LIVE_BYTES.load(Relaxed);
+    PEAK_BYTES.store(before, Relaxed);
     apply(&mut store, delete);
     assert_eq!(store.outcome().deleted as usize, KEYS);
     while hub.deliver().unwrap() {}
     while hub.catch_up().unwrap() {}
     let events = std::iter::from_fn(|| stream.try_next())
-        .map(|sent| sent.event_count())
+        .map(|notification| notification.event_count())
         .sum();
     drop(stream);
     store.flush().unwrap();
-    let bytes = (PEAK.swap(before, Relaxed) - before) / KEYS;
+    let bytes = (PEAK_BYTES.swap(before, Relaxed) - before) / KEYS;
 
     apply(&mut store, internal!(put = request::put("later", "")));
     apply(
@@ -105,10 +106,13 @@ fn measure(
         internal!(compaction = request::compaction(reader.revision())),
     );
     let is_compacted = || reader.finished_compaction() >= reader.revision();
-    within(Duration::from_secs(600), "compacted", is_compacted);
+    eventually_within(Duration::from_secs(600), "compacted", is_compacted);
     // At this number of keys, the compaction's list of rows has just doubled, which is its worst case.
-    let compacting = (PEAK.load(Relaxed) - before) / KEYS;
-    assert!(compacting <= 120, "compaction: {compacting} bytes per key");
+    let compaction_bytes = (PEAK_BYTES.load(Relaxed) - before) / KEYS;
+    assert!(
+        compaction_bytes <= 120,
+        "compaction: {compaction_bytes} bytes per key"
+    );
     (bytes, events)
 }
 
@@ -117,14 +121,14 @@ fn a_large_delete_takes_little_memory_per_key() {
     let range = || internal!(delete_range = request::delete("/", "0"));
     let txn = internal!(txn = request::txn([request::with_prev_kv(request::delete("/", "0"))]));
     let revoke = internal!(lease_revoke = LeaseRevokeRequest { id: LEASE });
-    for (name, delete, watched, prev_kv, expected, bytes_max) in [
+    for (name, delete, watch_key, prev_kv, expected, bytes_max) in [
         ("range", range(), "other", false, 0, 100),
         ("transaction", txn, "other", false, 0, 100),
         ("lease", revoke, "other", false, 0, 100),
         ("watched range", range(), "/", false, KEYS, 232),
         ("watched with prev_kv", range(), "/", true, KEYS, 310),
     ] {
-        let (bytes, events) = measure(delete, watched, prev_kv, usize::MAX);
+        let (bytes, events) = measure(delete, watch_key, prev_kv, usize::MAX);
         println!("{name}: {bytes} bytes per key");
         assert!(bytes <= bytes_max, "{name}: {bytes} bytes per key");
         assert_eq!(events, expected, "{name}");

@@ -6,34 +6,39 @@
 use std::{env, fs, path::Path, process::Command};
 
 /// Builds without git can set the commit in this environment variable.
-const VARIABLE: &str = "NODE_BIN_COMMIT";
+const COMMIT_ENV_VAR: &str = "NODE_BIN_COMMIT";
 /// Length of the abbreviated commit hash.
 const DIGITS: usize = 10;
 
 fn main() {
-    println!("cargo::rerun-if-env-changed={VARIABLE}");
-    let commit = given().or_else(of_package).or_else(of_clone);
-    println!("cargo::rustc-env={VARIABLE}={}", commit.unwrap_or_default());
+    println!("cargo::rerun-if-env-changed={COMMIT_ENV_VAR}");
+    let commit = commit_from_env()
+        .or_else(commit_from_package)
+        .or_else(commit_from_git);
+    println!(
+        "cargo::rustc-env={COMMIT_ENV_VAR}={}",
+        commit.unwrap_or_default()
+    );
 }
 
-fn given() -> Option<String> {
-    let commit = env::var(VARIABLE).ok()?;
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || ".-".contains(letter);
+fn commit_from_env() -> Option<String> {
+    let commit = env::var(COMMIT_ENV_VAR).ok()?;
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-".contains(c);
     if !commit.chars().all(is_plain) {
-        println!("cargo::error={VARIABLE} may have only letters, digits, dots and dashes");
+        println!("cargo::error={COMMIT_ENV_VAR} may have only letters, digits, dots and dashes");
         return None;
     }
     Some(commit).filter(|commit| !commit.is_empty())
 }
 
 /// `cargo package` records the commit in this file.
-fn of_package() -> Option<String> {
+fn commit_from_package() -> Option<String> {
     let json = fs::read_to_string(".cargo_vcs_info.json").ok()?;
     let (_, rest) = json.split_once("\"sha1\"")?;
     Some(rest.split('"').nth(1)?.get(..DIGITS)?.into())
 }
 
-fn of_clone() -> Option<String> {
+fn commit_from_git() -> Option<String> {
     // Otherwise git would report the commit of an unrelated repository that contains a copy of the sources.
     if !Path::new("../../.git").exists() {
         return None;
@@ -49,8 +54,8 @@ fn of_clone() -> Option<String> {
     Some(commit)
 }
 
-fn rev_parse(words: &[&str]) -> Option<String> {
-    let output = Command::new("git").arg("rev-parse").args(words).output();
+fn rev_parse(args: &[&str]) -> Option<String> {
+    let output = Command::new("git").arg("rev-parse").args(args).output();
     let output = output.ok().filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim_end().into())
 }

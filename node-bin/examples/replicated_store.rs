@@ -24,16 +24,16 @@ use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 use transport_core::{ClusterId, MemberId};
 use transport_http::{SnapDir, SnapshotSource, TransportConfig};
 
-type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
+type AppResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 type KvNode = Arc<Node<Result<(), ApplyError>>>;
 
 #[tokio::main]
-async fn main() -> Outcome<()> {
+async fn main() -> AppResult<()> {
     run(&Vec::from_iter(std::env::args().skip(1))).await
 }
 
 /// Runs one member until it fails. It may be killed at any time.
-pub(crate) async fn run(arguments: &[String]) -> Outcome<()> {
+pub(crate) async fn run(arguments: &[String]) -> AppResult<()> {
     let [id, dir, address, members @ ..] = arguments else {
         return Err("usage: ID DIRECTORY CLIENT_ADDRESS PEER_ADDRESS_1 PEER_ADDRESS_2 …".into());
     };
@@ -43,16 +43,19 @@ pub(crate) async fn run(arguments: &[String]) -> Outcome<()> {
     let starting = start(MemberId(id.parse()?), dir.into(), members.to_vec());
     let (node, reader) = raft.handle().spawn(starting).await??;
 
-    let writing = node.clone();
-    let reading = node.clone();
-    let scraped = metrics.clone();
+    let write_node = node.clone();
+    let read_node = node.clone();
+    let scrape_handle = metrics.clone();
     let routes = Router::new()
         .route(
             "/kv/{key}",
-            put(|key, value| answer(write(writing, key, value))),
+            put(|key, value| respond(write(write_node, key, value))),
         )
-        .route("/kv/{key}", get(|key| answer(read(reading, reader, key))))
-        .route("/metrics", get(async move || scraped.render()));
+        .route(
+            "/kv/{key}",
+            get(|key| respond(read(read_node, reader, key))),
+        )
+        .route("/metrics", get(async move || scrape_handle.render()));
     let listener = tokio::net::TcpListener::bind(address).await?;
     tokio::spawn(axum::serve(listener, routes).into_future());
     loop {
@@ -63,12 +66,12 @@ pub(crate) async fn run(arguments: &[String]) -> Outcome<()> {
     }
 }
 
-async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvNode, Reader)> {
+async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> AppResult<(KvNode, Reader)> {
     let node_id = id;
     let cluster_id = ClusterId(1);
-    let snap = dir.join("snap");
-    std::fs::create_dir_all(&snap)?;
-    let options = DurableLogOptions::new(Arc::new(RealDisk), dir.join("wal"), snap.clone());
+    let snap_dir = dir.join("snap");
+    std::fs::create_dir_all(&snap_dir)?;
+    let options = DurableLogOptions::new(Arc::new(RealDisk), dir.join("wal"), snap_dir.clone());
     let mut log = DurableLog::open_or_create(
         &options,
         Metadata {
@@ -76,16 +79,16 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvN
             cluster_id,
         },
     )?;
-    let store = Store::open(StoreConfig::new(snap.join("db")))?;
+    let store = Store::open(StoreConfig::new(snap_dir.join("db")))?;
 
     let mut config = TransportConfig::new(id, cluster_id);
-    let received = snap.clone();
-    config.snapshot_sink = Arc::new(SnapDir::new(&snap, &config.recorder));
+    let received_dir = snap_dir.clone();
+    config.snapshot_sink = Arc::new(SnapDir::new(&snap_dir, &config.recorder));
     let transport = NodeTransport::start(config, move |snapshot| {
-        let file = received.join(SnapDir::file_name(snapshot.index()));
+        let file = received_dir.join(SnapDir::file_name(snapshot.index()));
         kvstore::prepare_received(&file, snapshot)
     })?;
-    let mut first_members = Vec::new();
+    let mut initial_members = Vec::new();
     for (number, address) in (1..).zip(members) {
         let mut member = membership::Member::default();
         member.id = MemberId(number);
@@ -94,21 +97,21 @@ async fn start(id: MemberId, dir: PathBuf, members: Vec<String>) -> Outcome<(KvN
             true => _ = transport.peers().listen(address).await?,
             false => transport.peers().add_peer(member.id, &member.peer_urls)?,
         }
-        first_members.push((member.id, membership::json::member(&member).into()));
+        initial_members.push((member.id, membership::json::member(&member).into()));
     }
     if log.is_empty() {
-        log.bootstrap(&first_members)?;
+        log.bootstrap(&initial_members)?;
     }
     let mut config = NodeConfig::new(id, cluster_id);
     let reader = store.reader();
     // Deliberately low, so that you can see snapshots happen.
     config.snapshot_count = 100;
     config.catch_up_entries = 10;
-    let node = transport.start_node(config, log, Machine { store, snap })?;
+    let node = transport.start_node(config, log, StoreStateMachine { store, snap_dir })?;
     Ok((node, reader))
 }
 
-async fn write(node: KvNode, Path(key): Path<String>, value: Bytes) -> Outcome<Bytes> {
+async fn write(node: KvNode, Path(key): Path<String>, value: Bytes) -> AppResult<Bytes> {
     let mut header = RequestHeader::default();
     let mut put = PutRequest::default();
     header.id = raft_node::request_id();
@@ -121,29 +124,31 @@ async fn write(node: KvNode, Path(key): Path<String>, value: Bytes) -> Outcome<B
 }
 
 /// Performs a linearizable read. A missing key returns an empty value.
-async fn read(node: KvNode, reader: Reader, Path(key): Path<String>) -> Outcome<Bytes> {
+async fn read(node: KvNode, reader: Reader, Path(key): Path<String>) -> AppResult<Bytes> {
     node.read_index().await?;
     let range = RangeRequest {
         key: key.into(),
         ..Default::default()
     };
-    let mut found = tokio::task::spawn_blocking(move || reader.range(&range)).await??;
-    Ok(found.kvs.pop().unwrap_or_default().value)
+    let mut response = tokio::task::spawn_blocking(move || reader.range(&range)).await??;
+    Ok(response.kvs.pop().unwrap_or_default().value)
 }
 
-async fn answer(call: impl Future<Output = Outcome<Bytes>>) -> Result<Bytes, (StatusCode, String)> {
-    let outcome = async { tokio::time::timeout(Duration::from_secs(5), call).await? }.await;
+async fn respond(
+    request: impl Future<Output = AppResult<Bytes>>,
+) -> Result<Bytes, (StatusCode, String)> {
+    let outcome = async { tokio::time::timeout(Duration::from_secs(5), request).await? }.await;
     outcome.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
 }
 
 /// Adapts the store to Raft's state machine trait. A panic here stops the node, because a committed entry must not be
 /// skipped.
-struct Machine {
+struct StoreStateMachine {
     store: Store,
-    snap: PathBuf,
+    snap_dir: PathBuf,
 }
 
-impl StateMachine for Machine {
+impl StateMachine for StoreStateMachine {
     type Response = Result<(), ApplyError>;
     type Image = Database;
 
@@ -152,8 +157,12 @@ impl StateMachine for Machine {
         let applied = applied.expect("applying an entry");
         Some((applied.request_id?, applied.outcome.map(drop)))
     }
-    fn conf_change(&mut self, at: &Entry, new: &ConfChange) -> ConfChangeVerdict<Self::Response> {
-        let accepted = self.store.conf_change(at.index, new).is_ok();
+    fn conf_change(
+        &mut self,
+        entry: &Entry,
+        change: &ConfChange,
+    ) -> ConfChangeVerdict<Self::Response> {
+        let accepted = self.store.conf_change(entry.index, change).is_ok();
         let response = Ok(());
         ConfChangeVerdict { accepted, response }
     }
@@ -181,7 +190,7 @@ impl StateMachine for Machine {
         Ok((image.snapshot().clone(), Database(image, 0)))
     }
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
-        let file = self.snap.join(SnapDir::file_name(snapshot.index()));
+        let file = self.snap_dir.join(SnapDir::file_name(snapshot.index()));
         let installed = (self.store).install(&file, &snapshot.metadata.clone().unwrap_or_default());
         installed.map_err(|error| SnapshotError::new("installing", error))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Interval at which freed memory is returned to the OS. Reusing returned memory costs a page fault per page.
-const RETURN_INTERVAL: Duration = Duration::from_secs(4);
+const PURGE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Below this memory limit, freed memory is returned to the OS promptly.
 const SMALL_LIMIT_BYTES: u64 = 512 << 20;
@@ -16,7 +16,7 @@ const SMALL_PURGE_DELAY_MS: std::ffi::c_long = 10;
 
 /// Makes the allocator fit into a small memory limit. By default, it keeps freed memory for a second, in which a follower
 /// that is catching up frees more than 100 MiB. `MIMALLOC_PURGE_DELAY` still takes precedence.
-pub(crate) fn fit_into(limit_bytes: Option<u64>) {
+pub(crate) fn tune_for_memory_limit(limit_bytes: Option<u64>) {
     let is_small = limit_bytes.is_some_and(|bytes| bytes < SMALL_LIMIT_BYTES);
     if is_small && std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         // SAFETY: the function takes no pointer. It is not thread-safe, but no other thread has been started yet.
@@ -29,7 +29,7 @@ pub(crate) fn fit_into(limit_bytes: Option<u64>) {
 
 /// Disables transparent huge pages, which double a small member's memory use. mimalloc does not request them, but some
 /// systems enable them by default. If this fails, the member just uses more memory.
-pub(crate) fn refuse_huge_pages() {
+pub(crate) fn disable_huge_pages() {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
@@ -41,7 +41,7 @@ pub(crate) fn refuse_huge_pages() {
 /// other thread keeps a few MB for its next allocations.
 pub(crate) async fn return_freed_memory() {
     loop {
-        tokio::time::sleep(RETURN_INTERVAL).await;
+        tokio::time::sleep(PURGE_INTERVAL).await;
         // SAFETY: the function takes no pointer, and any thread may call it at any time.
         #[expect(unsafe_code, reason = "the crate `mimalloc` does not wrap this call")]
         unsafe {

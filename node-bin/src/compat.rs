@@ -1,5 +1,9 @@
 //! Re-exports that keep the module paths of earlier releases working, now that the modules live in nested crates.
 
+#[doc(hidden)]
+pub use crate::life::ExitReason as End;
+#[doc(hidden)]
+pub use crate::start::SHUTDOWN_TIMEOUT as STOP_MAX;
 pub use node_api::{client_port, grpc, http, local_client};
 pub use node_config::version;
 #[cfg(feature = "failpoints")]

@@ -1,21 +1,23 @@
 //! The server process lifecycle, for `main` and the simulator.
 
+#[doc(hidden)]
+pub use crate::compat::End;
 use futures_util::future::BoxFuture;
 use node_config::Config;
-pub use node_embed::internal::{End, Failure};
+pub use node_embed::internal::{ExitReason, Failure};
 use node_embed::{PeerNetwork, internal::Running};
 
 /// Runs the member, restarting it as needed, until `signal` resolves with a signal name or the member terminates
 /// permanently.
 ///
-/// `network` is called each time the peer port is opened. `beside` is a companion task that runs concurrently with the
+/// `network` is called each time the peer port is opened. `companion` is a companion task that runs concurrently with the
 /// member, and is started again after each restart.
 pub async fn live(
     config: Config,
     network: impl Fn() -> PeerNetwork,
     signal: impl Future<Output = &'static str>,
-    beside: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
-) -> Result<End, Failure> {
+    companion: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
+) -> Result<ExitReason, Failure> {
     let restore = node_tools::restore_for_server;
-    node_embed::internal::live(config, network, signal, beside, restore).await
+    node_embed::internal::run_process(config, network, signal, companion, restore).await
 }

@@ -9,13 +9,13 @@ use node_bin::{
     config::{self, Config, Outcome},
     embed::PeerNetwork,
     life::{self, Failure},
-    start::{EmbedError, STOP_MAX, StartError},
+    start::{EmbedError, SHUTDOWN_TIMEOUT, StartError},
     tools,
 };
 use node_host::{open_files, systemd, threads};
 use node_member_core::bootstrap::{boot::BootError, join::JoinError};
 use node_telemetry::log;
-use raft_node::wal::WAY_OUT;
+use raft_node::wal::RECOVERY_ADVICE;
 use tokio::{
     runtime::{Builder, Runtime},
     signal::unix::{SignalKind, signal},
@@ -24,12 +24,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 fn main() -> ExitCode {
     config::version::set_commit(node_embed::internal::COMMIT);
-    let code = run_program();
+    let code = run_binary();
     log::flush();
     code
 }
 
-fn run_program() -> ExitCode {
+fn run_binary() -> ExitCode {
     let mut args: Vec<_> = env::args_os().collect();
     // Containers often repeat the program name after the image's entry point, as in `run IMAGE /usr/local/bin/etcd`.
     let repeats_name = (args.get(1)).is_some_and(|first| node_tools::names_program(first, "etcd"));
@@ -39,11 +39,11 @@ fn run_program() -> ExitCode {
     if let Some(code) = tools::run(&args) {
         return code;
     }
-    allocator::refuse_huge_pages();
-    allocator::fit_into(node_host::memory::limit());
-    let text = |word: OsString| word.to_string_lossy().into_owned();
-    let args: Vec<String> = args.into_iter().map(text).collect();
-    let variables = env::vars_os().map(|(name, value)| (text(name), text(value)));
+    allocator::disable_huge_pages();
+    allocator::tune_for_memory_limit(node_host::memory::limit());
+    let to_string = |arg: OsString| arg.to_string_lossy().into_owned();
+    let args: Vec<String> = args.into_iter().map(to_string).collect();
+    let variables = env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));
     let variables: Vec<(String, String)> = variables.collect();
     let mut notes = Vec::new();
     let flags = args.get(1..).unwrap_or_default();
@@ -66,49 +66,49 @@ fn run_program() -> ExitCode {
     }
     log::log_panics();
     log::announce(&notes, &args);
-    log::warn_of_file(&config);
+    log::warn_about_config_file(&config);
     #[cfg(feature = "failpoints")]
     let _listener = match node_failpoints::start() {
         Ok(listener) => listener,
-        Err(error) => return failed("cannot set up the failpoints", error),
+        Err(error) => return report_fatal("cannot set up the failpoints", error),
     };
     open_files::raise_limit();
-    match clients_runtime() {
+    match build_client_runtime() {
         Ok(runtime) => {
             let code = runtime.block_on(run(config));
             // Any threads that are still blocked have exceeded their deadline, so do not wait for them.
             runtime.shutdown_background();
             code
         }
-        Err(error) => failed("cannot start the runtime", error),
+        Err(error) => report_fatal("cannot start the runtime", error),
     }
 }
 
 /// Builds the runtime that serves clients. It leaves one core for the Raft, WAL and apply threads.
-fn clients_runtime() -> io::Result<Runtime> {
-    let wanted = env::var("TOKIO_WORKER_THREADS").ok();
-    let wanted = wanted.and_then(|threads| threads.parse().ok());
+fn build_client_runtime() -> io::Result<Runtime> {
+    let worker_threads = env::var("TOKIO_WORKER_THREADS").ok();
+    let worker_threads = worker_threads.and_then(|threads| threads.parse().ok());
     Builder::new_multi_thread()
         .thread_name("clients")
-        .worker_threads(wanted.unwrap_or(threads::cores() - 1).max(1))
+        .worker_threads(worker_threads.unwrap_or(threads::cores() - 1).max(1))
         .enable_all()
         .build()
 }
 
 async fn run(config: Config) -> ExitCode {
-    let signal = match end_signal() {
+    let signal = match shutdown_signal() {
         Ok(signal) => signal,
-        Err(error) => return failed("cannot install signal handlers", error),
+        Err(error) => return report_fatal("cannot install signal handlers", error),
     };
-    let ended = life::live(config, PeerNetwork::default, signal, |running| {
-        Box::pin(notify::ready(running))
+    let lifecycle = life::live(config, PeerNetwork::default, signal, |running| {
+        Box::pin(notify::when_ready(running))
     });
-    let _returning = AbortOnDropHandle::new(tokio::spawn(allocator::return_freed_memory()));
-    let Err(error) = ended.await else {
+    let _purge_task = AbortOnDropHandle::new(tokio::spawn(allocator::return_freed_memory()));
+    let Err(error) = lifecycle.await else {
         return ExitCode::SUCCESS;
     };
     let (reason, help) = explain(&error);
-    log::begin_exit();
+    log::mark_exiting();
     match error {
         Failure::Start(_) | Failure::Healing(_) => {
             tracing::error!(
@@ -125,7 +125,7 @@ async fn run(config: Config) -> ExitCode {
             tracing::error!(fatal = true, reason, "the member failed while stopping");
         }
         Failure::StopTimedOut => {
-            tracing::error!(fatal = true, deadline = ?STOP_MAX, "stopping took too long");
+            tracing::error!(fatal = true, deadline = ?SHUTDOWN_TIMEOUT, "stopping took too long");
         }
     }
     ExitCode::FAILURE
@@ -151,17 +151,20 @@ fn explain(failure: &Failure) -> (String, Option<&'static str>) {
             "check that --initial-cluster lists the peer URLs of running members; the preceding warnings give the \
              error for each URL. Runbook: node-bin/docs/runbooks/cannot-join.md",
         ),
-        _ => failure.help(),
+        _ => failure.recovery_advice(),
     };
     if let Some(help) = help {
         // The libraries append generic advice, because they do not know about the server's recovery tools.
-        return (reason.replace(&format!("; {WAY_OUT}"), ""), Some(help));
+        return (
+            reason.replace(&format!("; {RECOVERY_ADVICE}"), ""),
+            Some(help),
+        );
     }
     (reason, systemd::sandbox_advice(failure))
 }
 
 /// Returns a future that resolves to the name of the first termination signal.
-fn end_signal() -> io::Result<impl Future<Output = &'static str>> {
+fn shutdown_signal() -> io::Result<impl Future<Output = &'static str>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
@@ -172,7 +175,7 @@ fn end_signal() -> io::Result<impl Future<Output = &'static str>> {
     })
 }
 
-fn failed(what: &str, error: impl Display) -> ExitCode {
-    tracing::error!(fatal = true, %error, "{what}");
+fn report_fatal(message: &str, error: impl Display) -> ExitCode {
+    tracing::error!(fatal = true, %error, "{message}");
     ExitCode::FAILURE
 }

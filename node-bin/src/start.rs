@@ -1,6 +1,8 @@
 //! Starts a member from a [`Config`](crate::config::Config), and stops it.
 
+#[doc(hidden)]
+pub use crate::compat::STOP_MAX;
 pub use node_embed::{
     EmbedError, StartError,
-    internal::{Running, STOP_MAX, start, start_on},
+    internal::{Running, SHUTDOWN_TIMEOUT, start, start_on},
 };

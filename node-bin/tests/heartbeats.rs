@@ -1,5 +1,5 @@
 //! Tests that client requests do not delay raft. They measure the gaps between the leader's messages to a follower
-//! while clients send the most expensive requests of each type. They need the cores for themselves.
+//! while clients send the most expensive requests of each type. They need otherwise idle CPU cores.
 
 #[allow(unused, reason = "each test uses its part")]
 #[path = "process/member.rs"]
@@ -26,7 +26,7 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use member::{DEADLINE, MemberProcess, Ports, command, url};
+use member::{MemberProcess, Ports, WAIT_TIMEOUT, command, url};
 
 /// Heartbeat interval.
 const HEARTBEAT_MS: u64 = 10;
@@ -38,34 +38,34 @@ const ATTEMPTS: usize = 4;
 /// A proxy in front of a member's peer port that measures the gaps in raft's messages.
 struct GapMeter {
     relay: Relay,
-    silence: Arc<Mutex<Silence>>,
+    tracker: Arc<Mutex<GapTracker>>,
 }
 
-struct Silence {
-    last: Instant,
-    longest: Duration,
+struct GapTracker {
+    last_message_at: Instant,
+    max_gap: Duration,
 }
 
-impl Silence {
-    fn new() -> Silence {
-        Silence {
-            last: Instant::now(),
-            longest: Duration::ZERO,
+impl GapTracker {
+    fn new() -> GapTracker {
+        GapTracker {
+            last_message_at: Instant::now(),
+            max_gap: Duration::ZERO,
         }
     }
 
-    fn heard(&mut self) {
-        self.longest = self.longest.max(self.last.elapsed());
-        self.last = Instant::now();
+    fn record_message(&mut self) {
+        self.max_gap = self.max_gap.max(self.last_message_at.elapsed());
+        self.last_message_at = Instant::now();
     }
 }
 
 impl GapMeter {
-    fn before(to: u16) -> GapMeter {
-        let silence = Arc::new(Mutex::new(Silence::new()));
-        let shared = Arc::clone(&silence);
+    fn in_front_of(peer_port: u16) -> GapMeter {
+        let tracker = Arc::new(Mutex::new(GapTracker::new()));
+        let shared = Arc::clone(&tracker);
         let gate = move |_| {
-            let silence = Arc::clone(&shared);
+            let tracker = Arc::clone(&shared);
             let is_watched = Cell::new(false);
             async move |step: Step<'_>| {
                 match step {
@@ -73,46 +73,46 @@ impl GapMeter {
                     Step::Request(head) if head.starts_with(b"GET /raft/stream/message/") => {
                         is_watched.set(true)
                     }
-                    Step::Response([_, ..]) if is_watched.get() => silence.lock().heard(),
+                    Step::Response([_, ..]) if is_watched.get() => tracker.lock().record_message(),
                     _ => {}
                 }
                 true
             }
         };
-        let relay = Relay::start(0, to, gate).unwrap();
-        GapMeter { relay, silence }
+        let relay = Relay::start(0, peer_port, gate).unwrap();
+        GapMeter { relay, tracker }
     }
 
     /// The longest gap during `work`.
-    fn longest_silence(&self, work: impl FnOnce()) -> Duration {
-        *self.silence.lock() = Silence::new();
+    fn max_gap_during(&self, work: impl FnOnce()) -> Duration {
+        *self.tracker.lock() = GapTracker::new();
         work();
-        let mut silence = self.silence.lock();
-        silence.heard();
-        silence.longest
+        let mut tracker = self.tracker.lock();
+        tracker.record_message();
+        tracker.max_gap
     }
 }
 
-/// A codec for requests that are encoded already. It discards the responses.
+/// A codec for pre-encoded requests. It discards the responses.
 #[derive(Clone, Copy, Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = ();
-    type Encoder = Raw;
-    type Decoder = Raw;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Raw {
-        Raw
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -122,7 +122,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = ();
     type Error = Status;
 
@@ -152,7 +152,7 @@ impl Load {
 
     /// Sends all requests at once and waits for the results.
     async fn send(&self, port: u16) {
-        let mut calls = tokio::task::JoinSet::new();
+        let mut rpcs = tokio::task::JoinSet::new();
         for _ in 0..self.count.min(CONNECTIONS) {
             let endpoint = tonic::transport::Endpoint::from_shared(url(port)).unwrap();
             let channel = endpoint.connect().await.unwrap();
@@ -160,16 +160,18 @@ impl Load {
                 let channel = channel.clone();
                 let request = self.request.clone();
                 let path = self.method.parse().unwrap();
-                calls.spawn(async move {
+                rpcs.spawn(async move {
                     let mut client =
                         tonic::client::Grpc::new(channel).max_decoding_message_size(usize::MAX);
                     client.ready().await.unwrap();
-                    let _ = client.unary(tonic::Request::new(request), path, Raw).await;
+                    let _ = client
+                        .unary(tonic::Request::new(request), path, RawCodec)
+                        .await;
                 });
             }
         }
-        let done = tokio::time::timeout(4 * DEADLINE, calls.join_all());
-        done.await.expect("requests are not answered");
+        let all_responses = tokio::time::timeout(4 * WAIT_TIMEOUT, rpcs.join_all());
+        all_responses.await.expect("requests are not answered");
     }
 }
 
@@ -178,7 +180,7 @@ const CONNECTIONS: usize = 10;
 
 /// A transaction with `levels` nested levels, followed by four branches of `width` levels. The innermost transactions
 /// put one key each.
-fn nested(levels: usize, width: usize) -> TxnRequest {
+fn nested_txn(levels: usize, width: usize) -> TxnRequest {
     let mut keys = 0..;
     let mut level: Vec<Request> = (0..width.pow(4))
         .map(|_| {
@@ -196,12 +198,12 @@ fn nested(levels: usize, width: usize) -> TxnRequest {
     (0..levels).fold(txn(level), |inner, _| txn([inner]))
 }
 
-fn whole_store() -> RangeRequest {
+fn range_all_keys() -> RangeRequest {
     request::serializable(request::all_keys())
 }
 
 /// Number of keys in the store, and the size of each value in bytes.
-const KEYS: (usize, usize) = (5_000, 1_000);
+const DATASET: (usize, usize) = (5_000, 1_000);
 
 fn loads() -> Vec<Load> {
     const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -209,22 +211,24 @@ fn loads() -> Vec<Load> {
     let by_value = RangeRequest {
         sort_target: 4,
         sort_order: 2,
-        ..whole_store()
+        ..range_all_keys()
     };
-    let ranges = txn(vec![whole_store(); 4]);
-    let values = request::serializable(request::get("large"));
-    let urls = MemberAddRequest {
-        peer_urls: (0..2_000).map(|at| format!("http://m{at}:2380")).collect(),
+    let ranges = txn(vec![range_all_keys(); 4]);
+    let large_read = request::serializable(request::get("large"));
+    let member_add = MemberAddRequest {
+        peer_urls: (0..2_000)
+            .map(|index| format!("http://m{index}:2380"))
+            .collect(),
         is_learner: true,
     };
-    let too_large = nested(40, 20);
+    let too_large = nested_txn(40, 20);
     // Above the request limit, but below the message limit.
     assert!((1_572_865..=2_097_152).contains(&too_large.encoded_len()));
     vec![
         Load::new("txns that are too large", TXN, &too_large, 2),
-        Load::new("deep txns", TXN, &nested(40, 13), 2),
-        Load::new("large txns", TXN, &nested(40, 7), 30),
-        Load::new("small txns", TXN, &nested(40, 3), 300),
+        Load::new("deep txns", TXN, &nested_txn(40, 13), 2),
+        Load::new("large txns", TXN, &nested_txn(40, 7), 30),
+        Load::new("small txns", TXN, &nested_txn(40, 3), 300),
         Load::new(
             "txns of nothing",
             TXN,
@@ -237,14 +241,14 @@ fn loads() -> Vec<Load> {
             &request::put("large", vec![7; 1_500_000]),
             20,
         ),
-        Load::new("large reads of one key", RANGE, &values, 40),
-        Load::new("ranges", RANGE, &whole_store(), 20),
+        Load::new("large reads of one key", RANGE, &large_read, 40),
+        Load::new("ranges", RANGE, &range_all_keys(), 20),
         Load::new("sorted ranges", RANGE, &by_value, 20),
         Load::new("txns of ranges", TXN, &ranges, 5),
         Load::new(
             "txns of large values",
             TXN,
-            &txn(vec![values.clone(); 40]),
+            &txn(vec![large_read.clone(); 40]),
             10,
         ),
         Load::new(
@@ -256,44 +260,51 @@ fn loads() -> Vec<Load> {
         Load::new(
             "a member with many URLs",
             "/etcdserverpb.Cluster/MemberAdd",
-            &urls,
+            &member_add,
             2,
         ),
     ]
 }
 
-/// A member of a cluster of two that the other member reaches through a relay.
+/// Starts one member of a two-member cluster. The other member reaches it through a relay.
 fn spawn(
-    at: usize,
-    data: &std::path::Path,
+    index: usize,
+    data_dir: &std::path::Path,
     ports: [Ports; 2],
     relays: &[GapMeter; 2],
 ) -> MemberProcess {
-    let mut command = command(&format!("n{at}"), &data.join(at.to_string()), ports[at]);
-    let peers = [0, 1].map(|at: usize| format!("n{at}={}", url(relays[at].relay.port)));
-    command.args(["--initial-advertise-peer-urls", &url(relays[at].relay.port)]);
+    let mut command = command(
+        &format!("n{index}"),
+        &data_dir.join(index.to_string()),
+        ports[index],
+    );
+    let peers = [0, 1].map(|index: usize| format!("n{index}={}", url(relays[index].relay.port)));
+    command.args([
+        "--initial-advertise-peer-urls",
+        &url(relays[index].relay.port),
+    ]);
     command.args(["--initial-cluster", &peers.join(",")]);
     command.arg(format!("--heartbeat-interval={HEARTBEAT_MS}"));
     command.args(["--election-timeout=5000", "--snapshot-count=100000"]);
-    MemberProcess::spawn(command, ports[at])
+    MemberProcess::spawn(command, ports[index])
 }
 
 #[test]
 #[ignore = "needs idle cores"]
 fn no_request_delays_heartbeats() {
-    let data = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let ports = [Ports::free(), Ports::free()];
-    let relays = ports.map(|ports| GapMeter::before(ports.peer));
-    let members = [0, 1].map(|at| spawn(at, data.path(), ports, &relays));
+    let relays = ports.map(|ports| GapMeter::in_front_of(ports.peer));
+    let members = [0, 1].map(|index| spawn(index, data_dir.path(), ports, &relays));
     members.iter().for_each(MemberProcess::wait_healthy);
-    let leader = usize::from(members[1].leads());
+    let leader = usize::from(members[1].is_leader());
     let port = ports[leader].client;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
 
-    let (keys, value_bytes) = KEYS;
+    let (keys, value_bytes) = DATASET;
     for first in (0..keys).step_by(100) {
         let value = vec![7; value_bytes];
         let puts = (first..first + 100).map(|key| request::put(format!("k{key}"), &value));
@@ -303,19 +314,19 @@ fn no_request_delays_heartbeats() {
 
     let mut failures = Vec::new();
     for load in loads() {
-        let attempt = |_| relays[leader].longest_silence(|| runtime.block_on(load.send(port)));
-        let mut silences = (0..ATTEMPTS).map(attempt);
-        let mut seen = Vec::new();
-        while seen.last().is_none_or(|silence| *silence > GAP_MAX) {
-            match silences.next() {
-                Some(silence) => seen.push(silence),
+        let attempt = |_| relays[leader].max_gap_during(|| runtime.block_on(load.send(port)));
+        let mut attempts = (0..ATTEMPTS).map(attempt);
+        let mut gaps = Vec::new();
+        while gaps.last().is_none_or(|gap| *gap > GAP_MAX) {
+            match attempts.next() {
+                Some(gap) => gaps.push(gap),
                 None => {
-                    failures.push(format!("{}: {seen:?}", load.name));
+                    failures.push(format!("{}: {gaps:?}", load.name));
                     break;
                 }
             }
         }
-        println!("{}: {seen:?}", load.name);
+        println!("{}: {gaps:?}", load.name);
     }
     assert!(failures.is_empty(), "raft was silent: {failures:#?}");
 }

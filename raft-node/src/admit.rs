@@ -16,7 +16,7 @@ use transport_core::{
 };
 
 /// Upper bound for terms and indexes in messages. It leaves enough headroom that arithmetic cannot overflow.
-pub(crate) const NUMBER_MAX: u64 = 1 << 62;
+pub(crate) const MAX_TERM_OR_INDEX: u64 = 1 << 62;
 
 /// Maximum size of a ReadIndex request context, in bytes. etcd uses 8 bytes and this crate uses 24.
 const READ_CONTEXT_BYTES_MAX: usize = 1024;
@@ -108,9 +108,9 @@ pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReas
     if kind.is_local() {
         return Err(DropReason::Local);
     }
-    envelope(message, kind, view)?;
+    check_envelope(message, kind, view)?;
     match kind {
-        MessageType::Append => append(message, view)?,
+        MessageType::Append => check_append(message, view)?,
         // Reject an acknowledgement beyond the end of the leader's log. raft-rs would accept it, and later count the
         // follower toward the quorum for entries that the follower does not have.
         MessageType::AppendResponse
@@ -124,9 +124,9 @@ pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReas
         MessageType::Heartbeat if message.term >= view.term && message.commit > view.last_index => {
             return Err(DropReason::LogLost);
         }
-        MessageType::Snapshot => snapshot(message, view)?,
-        MessageType::Propose => propose(message, view)?,
-        MessageType::ReadIndex | MessageType::ReadIndexResponse => read(message)?,
+        MessageType::Snapshot => check_snapshot(message, view)?,
+        MessageType::Propose => check_proposal(message, view)?,
+        MessageType::ReadIndex | MessageType::ReadIndexResponse => check_read_index(message)?,
         MessageType::TransferLeader if !view.is_leader => return Err(DropReason::NotLeader),
         _ => {}
     }
@@ -134,7 +134,7 @@ pub fn admit(message: &Message, view: &View<'_>) -> Result<MessageType, DropReas
 }
 
 /// Validates the sender, the recipient, the term and the range of all numeric fields.
-fn envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Result<(), DropReason> {
+fn check_envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Result<(), DropReason> {
     if message.to != view.id.0 {
         return Err(DropReason::NotForUs);
     }
@@ -153,7 +153,7 @@ fn envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Result<(),
         message.commit,
         message.reject_hint,
     ];
-    if numbers.iter().any(|n| *n > NUMBER_MAX) {
+    if numbers.iter().any(|n| *n > MAX_TERM_OR_INDEX) {
         return Err(DropReason::OutOfRange);
     }
     // raft-rs cannot forward a proposal or a read that carries a term. It treats any other message without a term as a
@@ -165,7 +165,7 @@ fn envelope(message: &Message, kind: MessageType, view: &View<'_>) -> Result<(),
     Ok(())
 }
 
-fn append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
+fn check_append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     if let Some(reason) = view.backlog {
         return Err(reason);
     }
@@ -182,30 +182,30 @@ fn append(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
             return Err(DropReason::InvalidEntries);
         }
         term = entry.term;
-        entry_kind(entry)?;
+        check_entry_type(entry)?;
     }
     if message.term >= view.term {
-        let here = (message.index, message.log_term);
+        let previous = (message.index, message.log_term);
         let entries = message.entries.iter().map(|e| (e.index, e.term));
-        agrees_with_committed(std::iter::once(here).chain(entries), view)?;
+        check_against_committed(std::iter::once(previous).chain(entries), view)?;
     }
     Ok(())
 }
 
 /// Checks that the leader's log agrees with every entry committed here. A conflict means that one log is corrupt.
-fn agrees_with_committed(
+fn check_against_committed(
     positions: impl Iterator<Item = (u64, u64)>,
     view: &View<'_>,
 ) -> Result<(), DropReason> {
     for (index, term) in positions.take_while(|(index, _)| *index <= view.committed) {
-        if (view.term_at)(index).is_some_and(|ours| ours != term) {
+        if (view.term_at)(index).is_some_and(|local_term| local_term != term) {
             return Err(DropReason::ConflictsCommitted);
         }
     }
     Ok(())
 }
 
-fn entry_kind(entry: &Entry) -> Result<(), DropReason> {
+fn check_entry_type(entry: &Entry) -> Result<(), DropReason> {
     match entry.kind() {
         Some(EntryType::Normal) => Ok(()),
         Some(EntryType::ConfChange) => match parse_conf_change(&entry.data) {
@@ -217,27 +217,33 @@ fn entry_kind(entry: &Entry) -> Result<(), DropReason> {
     }
 }
 
-fn snapshot(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
+fn check_snapshot(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     let metadata = message
         .snapshot
         .as_ref()
         .and_then(|snapshot| snapshot.metadata.as_ref())
         .ok_or(DropReason::InvalidSnapshot)?;
-    if metadata.index > NUMBER_MAX || metadata.term > NUMBER_MAX {
+    if metadata.index > MAX_TERM_OR_INDEX || metadata.term > MAX_TERM_OR_INDEX {
         return Err(DropReason::OutOfRange);
     }
-    let position = metadata.index > 0 && metadata.term > 0 && metadata.term <= message.term;
-    if !position || !metadata.conf_state.as_ref().is_some_and(is_plain) {
+    let is_valid_position =
+        metadata.index > 0 && metadata.term > 0 && metadata.term <= message.term;
+    if !is_valid_position
+        || !metadata
+            .conf_state
+            .as_ref()
+            .is_some_and(is_restorable_conf_state)
+    {
         return Err(DropReason::InvalidSnapshot);
     }
     if message.term >= view.term {
-        agrees_with_committed(std::iter::once((metadata.index, metadata.term)), view)?;
+        check_against_committed(std::iter::once((metadata.index, metadata.term)), view)?;
     }
     Ok(())
 }
 
 /// Returns whether raft-rs can restore this configuration exactly: it has voters, has no duplicates and is not joint.
-pub(crate) fn is_plain(state: &ConfState) -> bool {
+pub(crate) fn is_restorable_conf_state(state: &ConfState) -> bool {
     let mut ids: Vec<u64> = state
         .voters
         .iter()
@@ -255,7 +261,7 @@ pub(crate) fn is_plain(state: &ConfState) -> bool {
         && !state.auto_leave
 }
 
-fn propose(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
+fn check_proposal(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     if view.is_leader
         && let Some(reason) = view.backlog
     {
@@ -264,12 +270,12 @@ fn propose(message: &Message, view: &View<'_>) -> Result<(), DropReason> {
     if message.entries.is_empty() {
         return Err(DropReason::InvalidEntries);
     }
-    message.entries.iter().try_for_each(entry_kind)
+    message.entries.iter().try_for_each(check_entry_type)
 }
 
-fn read(message: &Message) -> Result<(), DropReason> {
+fn check_read_index(message: &Message) -> Result<(), DropReason> {
     match message.entries.as_slice() {
-        [only] if only.data.len() <= READ_CONTEXT_BYTES_MAX => Ok(()),
+        [entry] if entry.data.len() <= READ_CONTEXT_BYTES_MAX => Ok(()),
         _ => Err(DropReason::InvalidRead),
     }
 }
@@ -277,16 +283,15 @@ fn read(message: &Message) -> Result<(), DropReason> {
 /// Decodes a configuration change. Returns `None` if it is malformed or has an unknown type.
 pub(crate) fn parse_conf_change(data: &Bytes) -> Option<ConfChange> {
     let change = decode_conf_change(data.clone()).ok()?;
-    let known: Option<ConfChangeType> = change.kind();
-    known.map(|_| change)
+    let change_type: Option<ConfChangeType> = change.kind();
+    change_type.map(|_| change)
 }
 
 /// Returns whether a node can start from this snapshot or install it.
-pub(crate) fn is_usable(snapshot: &Snapshot) -> bool {
-    snapshot
-        .metadata
-        .as_ref()
-        .is_some_and(|m| m.index > 0 && m.term > 0 && m.conf_state.as_ref().is_some_and(is_plain))
+pub(crate) fn is_usable_snapshot(snapshot: &Snapshot) -> bool {
+    snapshot.metadata.as_ref().is_some_and(|m| {
+        m.index > 0 && m.term > 0 && m.conf_state.as_ref().is_some_and(is_restorable_conf_state)
+    })
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! One table per kind of message: valid messages, and variants that raft must not see.
+//! One table per message type, with valid messages and variants that must not reach raft.
 
 use testkit::raftpb;
 
 use super::*;
 
 /// This member is 1 in term 5. Its log is 1..=10, committed up to 7. Entries up to 6 have term 3, later ones term 5.
-fn decide(
+fn run_admit(
     message: &Message,
     is_leader: bool,
     backlog: Option<DropReason>,
@@ -46,14 +46,14 @@ fn append(index: u64, log_term: u64, entries: &[(u64, u64)]) -> Message {
     }
 }
 
-fn typed(entry_type: i32, data: &'static [u8]) -> Message {
+fn append_with_entry_type(entry_type: i32, data: &'static [u8]) -> Message {
     let mut message = append(10, 5, &[(11, 5)]);
     message.entries[0].entry_type = entry_type;
     message.entries[0].data = Bytes::from_static(data);
     message
 }
 
-fn snapshot_of(index: u64, term: u64, conf_state: Option<ConfState>) -> Message {
+fn snapshot_message(index: u64, term: u64, conf_state: Option<ConfState>) -> Message {
     Message {
         snapshot: Some(Box::new(raftpb::snapshot(index, term, conf_state, ""))),
         ..message(MessageType::Snapshot)
@@ -78,7 +78,7 @@ fn proposal(entries: Vec<Entry>) -> Message {
 
 fn check(rows: Vec<(&str, Message, Result<MessageType, DropReason>)>, is_leader: bool) {
     for (name, message, expected) in rows {
-        assert_eq!(decide(&message, is_leader, None), expected, "{name}");
+        assert_eq!(run_admit(&message, is_leader, None), expected, "{name}");
     }
 }
 
@@ -86,15 +86,15 @@ fn check(rows: Vec<(&str, Message, Result<MessageType, DropReason>)>, is_leader:
 fn envelope_rules() {
     use DropReason as D;
     use MessageType as T;
-    let beat = || message(T::Heartbeat);
+    let heartbeat = || message(T::Heartbeat);
     check(
         vec![
-            ("plain", beat(), Ok(T::Heartbeat)),
+            ("plain", heartbeat(), Ok(T::Heartbeat)),
             (
                 "unknown kind",
                 Message {
                     msg_type: 99,
-                    ..beat()
+                    ..heartbeat()
                 },
                 Err(D::UnknownType),
             ),
@@ -102,34 +102,49 @@ fn envelope_rules() {
             ("storage kind", message(T::StorageAppend), Err(D::Local)),
             (
                 "other receiver",
-                Message { to: 3, ..beat() },
+                Message {
+                    to: 3,
+                    ..heartbeat()
+                },
                 Err(D::NotForUs),
             ),
             (
                 "nobody",
-                Message { from: 0, ..beat() },
+                Message {
+                    from: 0,
+                    ..heartbeat()
+                },
                 Err(D::InvalidSender),
             ),
             (
                 "ourselves",
-                Message { from: 1, ..beat() },
+                Message {
+                    from: 1,
+                    ..heartbeat()
+                },
                 Err(D::InvalidSender),
             ),
             (
                 "removed",
-                Message { from: 9, ..beat() },
+                Message {
+                    from: 9,
+                    ..heartbeat()
+                },
                 Err(D::RemovedSender),
             ),
             (
                 "no term",
-                Message { term: 0, ..beat() },
+                Message {
+                    term: 0,
+                    ..heartbeat()
+                },
                 Err(D::InvalidTerm),
             ),
             (
                 "huge term",
                 Message {
                     term: u64::MAX,
-                    ..beat()
+                    ..heartbeat()
                 },
                 Err(D::OutOfRange),
             ),
@@ -137,7 +152,7 @@ fn envelope_rules() {
                 "huge hint",
                 Message {
                     reject_hint: u64::MAX,
-                    ..beat()
+                    ..heartbeat()
                 },
                 Err(D::OutOfRange),
             ),
@@ -159,8 +174,8 @@ fn envelope_rules() {
 fn append_rules() {
     use DropReason as D;
     let ok = Ok(MessageType::Append);
-    let mut gogo = typed(1, b"");
-    gogo.entries[0].data = ConfChange::default().encode_gogo();
+    let mut conf_change = append_with_entry_type(1, b"");
+    conf_change.entries[0].data = ConfChange::default().encode_gogo();
     check(
         vec![
             ("extends", append(10, 5, &[(11, 5), (12, 5)]), ok),
@@ -215,31 +230,39 @@ fn append_rules() {
                 Err(D::ConflictsCommitted),
             ),
             ("uncommitted may differ", append(7, 5, &[(8, 5)]), ok),
-            ("change", gogo, ok),
+            ("change", conf_change, ok),
             (
                 "change that cannot be read",
-                typed(1, b"\xff\xff"),
+                append_with_entry_type(1, b"\xff\xff"),
                 Err(D::InvalidConfChange),
             ),
             (
                 "change of unknown kind",
-                typed(1, b"\x10\x07"),
+                append_with_entry_type(1, b"\x10\x07"),
                 Err(D::InvalidConfChange),
             ),
-            ("joint", typed(2, b""), Err(D::JointConsensus)),
-            ("unknown kind", typed(7, b""), Err(D::InvalidEntries)),
+            (
+                "joint",
+                append_with_entry_type(2, b""),
+                Err(D::JointConsensus),
+            ),
+            (
+                "unknown kind",
+                append_with_entry_type(7, b""),
+                Err(D::InvalidEntries),
+            ),
         ],
         false,
     );
-    // What an old leader claims about committed entries does not matter: raft answers it with the newer term.
+    // A stale leader's claims about committed entries do not matter, because raft responds with the newer term.
     let stale = Message {
         term: 4,
         ..append(5, 3, &[(6, 4)])
     };
-    assert_eq!(decide(&stale, false, None), ok);
+    assert_eq!(run_admit(&stale, false, None), ok);
     for reason in [D::ApplyBacklog, D::WalBacklog] {
         let message = append(10, 5, &[(11, 5)]);
-        assert_eq!(decide(&message, false, Some(reason)), Err(reason));
+        assert_eq!(run_admit(&message, false, Some(reason)), Err(reason));
     }
 }
 
@@ -247,7 +270,7 @@ fn append_rules() {
 fn commit_rules() {
     use DropReason as D;
     use MessageType as T;
-    let beat = |commit, term| Message {
+    let heartbeat = |commit, term| Message {
         commit,
         term,
         ..message(T::Heartbeat)
@@ -260,10 +283,10 @@ fn commit_rules() {
     };
     check(
         vec![
-            ("last", beat(10, 5), Ok(T::Heartbeat)),
-            ("beyond", beat(11, 5), Err(D::LogLost)),
-            ("beyond, newer leader", beat(11, 6), Err(D::LogLost)),
-            ("beyond, old leader", beat(11, 4), Ok(T::Heartbeat)),
+            ("last", heartbeat(10, 5), Ok(T::Heartbeat)),
+            ("beyond", heartbeat(11, 5), Err(D::LogLost)),
+            ("beyond, newer leader", heartbeat(11, 6), Err(D::LogLost)),
+            ("beyond, old leader", heartbeat(11, 4), Ok(T::Heartbeat)),
             ("ack, not leader", ack(11, false, 5), Ok(T::AppendResponse)),
         ],
         false,
@@ -297,7 +320,7 @@ fn snapshot_rules() {
     });
     check(
         vec![
-            ("plain", snapshot_of(20, 5, voters(&[1, 2], &[3])), ok),
+            ("plain", snapshot_message(20, 5, voters(&[1, 2], &[3])), ok),
             (
                 "without",
                 message(MessageType::Snapshot),
@@ -305,58 +328,62 @@ fn snapshot_rules() {
             ),
             (
                 "index 0",
-                snapshot_of(0, 5, voters(&[1], &[])),
+                snapshot_message(0, 5, voters(&[1], &[])),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "term 0",
-                snapshot_of(20, 0, voters(&[1], &[])),
+                snapshot_message(20, 0, voters(&[1], &[])),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "newer than its leader",
-                snapshot_of(20, 6, voters(&[1], &[])),
+                snapshot_message(20, 6, voters(&[1], &[])),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "huge",
-                snapshot_of(u64::MAX, 5, voters(&[1], &[])),
+                snapshot_message(u64::MAX, 5, voters(&[1], &[])),
                 Err(D::OutOfRange),
             ),
             (
                 "no configuration",
-                snapshot_of(20, 5, None),
+                snapshot_message(20, 5, None),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "no voters",
-                snapshot_of(20, 5, voters(&[], &[1])),
+                snapshot_message(20, 5, voters(&[], &[1])),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "twice",
-                snapshot_of(20, 5, voters(&[1, 1], &[])),
+                snapshot_message(20, 5, voters(&[1, 1], &[])),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "voter and learner",
-                snapshot_of(20, 5, voters(&[1], &[1])),
+                snapshot_message(20, 5, voters(&[1], &[1])),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "nobody",
-                snapshot_of(20, 5, voters(&[0, 1], &[])),
+                snapshot_message(20, 5, voters(&[0, 1], &[])),
                 Err(D::InvalidSnapshot),
             ),
-            ("joint", snapshot_of(20, 5, joint), Err(D::InvalidSnapshot)),
+            (
+                "joint",
+                snapshot_message(20, 5, joint),
+                Err(D::InvalidSnapshot),
+            ),
             (
                 "leaving",
-                snapshot_of(20, 5, leaving),
+                snapshot_message(20, 5, leaving),
                 Err(D::InvalidSnapshot),
             ),
             (
                 "differs from committed",
-                snapshot_of(7, 4, voters(&[1], &[])),
+                snapshot_message(7, 4, voters(&[1], &[])),
                 Err(D::ConflictsCommitted),
             ),
         ],
@@ -382,8 +409,8 @@ fn proposal_and_read_rules() {
         entries,
         ..message(T::ReadIndex)
     };
-    let long = raftpb::proposal(vec![0; 1025]);
-    let answer = |entries| Message {
+    let oversized = raftpb::proposal(vec![0; 1025]);
+    let response = |entries| Message {
         entries,
         ..message(T::ReadIndexResponse)
     };
@@ -430,7 +457,7 @@ fn proposal_and_read_rules() {
             ),
             (
                 "read with a long context",
-                read(vec![long]),
+                read(vec![oversized]),
                 Err(D::InvalidRead),
             ),
             (
@@ -443,13 +470,13 @@ fn proposal_and_read_rules() {
             ),
             (
                 "answer",
-                answer(vec![entry(0, 0)]),
+                response(vec![entry(0, 0)]),
                 Ok(T::ReadIndexResponse),
             ),
-            ("answer to nothing", answer(vec![]), Err(D::InvalidRead)),
+            ("answer to nothing", response(vec![]), Err(D::InvalidRead)),
         ],
         true,
     );
-    let refused = decide(&proposal(vec![entry(0, 0)]), true, Some(D::ApplyBacklog));
-    assert_eq!(refused, Err(D::ApplyBacklog));
+    let rejected = run_admit(&proposal(vec![entry(0, 0)]), true, Some(D::ApplyBacklog));
+    assert_eq!(rejected, Err(D::ApplyBacklog));
 }

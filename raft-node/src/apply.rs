@@ -25,19 +25,19 @@ use transport_core::{
 };
 
 use crate::{
-    Damage, FatalError, SnapshotError, StateMachine, Transport,
+    Corruption, FatalError, SnapshotError, StateMachine, Transport,
     admit::parse_conf_change,
-    exchange::{ApplyTask, Event},
     mailbox::Mailbox,
+    messages::{ApplyTask, Event},
     observation::{Step, observe},
     shared::Shared,
 };
 
 /// The size of an image is compared with the entries that a follower is missing, so it must include the recent ones.
-const MEASURE_EVERY_BYTES: usize = 1 << 20;
+const MEASURE_INTERVAL_BYTES: usize = 1 << 20;
 
-/// Interval at which a state machine without room for late entries is asked again.
-const CATCH_UP_POLL: Duration = Duration::from_millis(5);
+/// Interval at which to poll a state machine that has no capacity for late entries.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Drives the state machine and reports progress to the node.
 ///
@@ -52,7 +52,7 @@ pub(crate) struct ApplyLoop<S: StateMachine, T> {
     machine: S,
     transport: Arc<T>,
     /// Index of the last entry that the state machine contained at startup.
-    contained: u64,
+    applied_at_start: u64,
     /// Term and index of the last log entry at startup.
     log_end_at_start: (u64, u64),
     /// Index of the last applied entry.
@@ -61,14 +61,14 @@ pub(crate) struct ApplyLoop<S: StateMachine, T> {
     /// The remaining entries of the current batch.
     entries: VecDeque<Entry>,
     /// Size of the current batch, reported once the entire batch is applied.
-    bytes: usize,
+    batch_bytes: usize,
     /// Index of the last entry that is applied but not yet published.
-    last: Option<u64>,
+    last_unpublished: Option<u64>,
     /// Results of entries that are not yet published, with their request IDs.
     responses: Vec<(u64, S::Response)>,
-    waiting: Option<PendingConfChange<S::Response>>,
+    pending_conf_change: Option<PendingConfChange<S::Response>>,
     /// Index and recipient of the last snapshot that was too old to send. Used to avoid repeating the warning.
-    too_old: Option<(u64, MemberId)>,
+    last_stale_snapshot: Option<(u64, MemberId)>,
 }
 
 /// A configuration change that is waiting for raft to return the new configuration.
@@ -82,16 +82,16 @@ struct PendingConfChange<R> {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error("committed entry {index} has the unsupported type {kind}")]
-    Kind { index: u64, kind: i32 },
+    UnsupportedType { index: u64, kind: i32 },
     #[error("committed entry {index} is not a valid configuration change")]
     ConfChange { index: u64 },
     #[error("committed entries are not consecutive: entry {index} follows {last}")]
-    Order { index: u64, last: u64 },
+    OutOfOrder { index: u64, last: u64 },
     #[error("installing the snapshot at index {index}: {source}")]
     Install {
         index: u64,
         source: SnapshotError,
-        damage: Option<Damage>,
+        damage: Option<Corruption>,
     },
 }
 
@@ -101,11 +101,11 @@ impl From<ApplyError> for FatalError {
             ApplyError::Install {
                 index,
                 source,
-                damage,
+                damage: corruption,
             } => FatalError::Install {
                 index,
                 source: Arc::new(source),
-                damage,
+                damage: corruption,
             },
             other => FatalError::Invalid(format!("raft-apply thread: {other}")),
         }
@@ -119,7 +119,7 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         transport: Arc<T>,
         log_end_at_start: (u64, u64),
     ) -> Self {
-        let contained = machine.applied().0;
+        let applied_at_start = machine.applied().0;
         ApplyLoop {
             shared,
             mailbox: Arc::new(Mailbox::new()),
@@ -127,51 +127,51 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
             unmeasured_bytes: 0,
             machine,
             transport,
-            contained,
+            applied_at_start,
             log_end_at_start,
-            applied: contained,
+            applied: applied_at_start,
             queue: VecDeque::new(),
             entries: VecDeque::new(),
-            bytes: 0,
-            last: None,
+            batch_bytes: 0,
+            last_unpublished: None,
             responses: Vec::new(),
-            waiting: None,
-            too_old: None,
+            pending_conf_change: None,
+            last_stale_snapshot: None,
         }
     }
 
     /// Runs tasks until the queue is empty or a configuration change has to wait for raft.
     pub(crate) fn run_once(&mut self) -> Result<(), ApplyError> {
         self.mailbox.take(&mut self.queue);
-        if self.waiting.is_some() {
+        if self.pending_conf_change.is_some() {
             // Handle raft's reply to the configuration change first, because the tasks queued ahead of the reply cannot
             // run until it is handled.
-            let is_answer = |task: &ApplyTask| matches!(task, ApplyTask::ConfState(_));
-            let at = self.queue.iter().position(is_answer);
-            if let Some(answer) = at.and_then(|at| self.queue.remove(at)) {
-                self.task(answer)?;
+            let is_response = |task: &ApplyTask| matches!(task, ApplyTask::ConfState(_));
+            let position = self.queue.iter().position(is_response);
+            if let Some(response) = position.and_then(|position| self.queue.remove(position)) {
+                self.run_task(response)?;
             }
         }
-        while self.waiting.is_none() {
+        while self.pending_conf_change.is_none() {
             if let Some(entry) = self.entries.pop_front() {
-                self.entry(entry)?;
+                self.apply_entry(entry)?;
                 continue;
             }
-            let bytes = mem::take(&mut self.bytes);
+            let bytes = mem::take(&mut self.batch_bytes);
             self.publish(bytes);
             self.unmeasured_bytes += bytes;
-            if self.unmeasured_bytes >= MEASURE_EVERY_BYTES {
+            if self.unmeasured_bytes >= MEASURE_INTERVAL_BYTES {
                 self.measure_image();
             }
             match self.queue.pop_front() {
-                Some(task) => self.task(task)?,
+                Some(task) => self.run_task(task)?,
                 None => break,
             }
         }
         Ok(())
     }
 
-    fn task(&mut self, task: ApplyTask) -> Result<(), ApplyError> {
+    fn run_task(&mut self, task: ApplyTask) -> Result<(), ApplyError> {
         match task {
             ApplyTask::Entries {
                 entries,
@@ -182,14 +182,14 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
                     self.pace_catch_up(bytes);
                 }
                 self.entries = entries.into();
-                self.bytes = bytes;
+                self.batch_bytes = bytes;
             }
             ApplyTask::Install(snapshot) => {
                 let index = snapshot.index();
                 // The state machine may already be past this snapshot.
                 if index > self.applied {
-                    let installed = self.machine.install(&snapshot);
-                    installed.map_err(|source| ApplyError::Install {
+                    let result = self.machine.install(&snapshot);
+                    result.map_err(|source| ApplyError::Install {
                         index,
                         source,
                         damage: self.machine.install_damage(),
@@ -198,43 +198,44 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
                     self.applied = index.max(self.machine.applied().0);
                 }
                 self.measure_image();
-                self.report(index, 0);
+                self.report_applied(index, 0);
             }
             ApplyTask::Send(message) => {
                 let to = MemberId(message.to);
-                if !self.send(*message) {
+                if !self.send_snapshot(*message) {
                     let report = Event::SnapshotReport { to, ok: false };
-                    self.shared.inbox.event(report);
+                    self.shared.inbox.push_event(report);
                 }
             }
             ApplyTask::TakeSnapshot => {
-                let taken = self.take_snapshot().map(Box::new);
+                let snapshot = self.take_snapshot().map(Box::new);
                 self.measure_image();
-                self.shared.inbox.event(Event::SnapshotTaken(taken));
+                self.shared.inbox.push_event(Event::SnapshotTaken(snapshot));
             }
-            ApplyTask::ConfState(state) => self.changed(state),
+            ApplyTask::ConfState(state) => self.finish_conf_change(state),
             ApplyTask::Leadership { is_leader, term } => self.machine.leadership(is_leader, term),
             ApplyTask::ElectedEarly { term } => self.machine.elected_early(term),
         }
         Ok(())
     }
 
-    /// Waits until the state machine has room for `bytes` of late entries, which arrive faster than they were proposed.
-    /// A new leader must serve its cluster, and a member that is stopping must not be held up, so neither waits.
+    /// Waits until the state machine has capacity for `bytes` of late entries, which arrive faster than they were
+    /// proposed. A new leader must serve its cluster, and a member that is stopping must not be held up, so neither
+    /// waits.
     fn pace_catch_up(&mut self, bytes: usize) {
         while !self.machine.admit_late_entries(bytes)
             && !self.shared.leadership.borrow().is_self
-            && self.mailbox.pause(CATCH_UP_POLL)
+            && self.mailbox.sleep(CATCH_UP_POLL_INTERVAL)
         {}
     }
 
     /// Applies one entry.
-    fn entry(&mut self, entry: Entry) -> Result<(), ApplyError> {
+    fn apply_entry(&mut self, entry: Entry) -> Result<(), ApplyError> {
         let index = entry.index;
-        let is_contained = index <= self.contained;
-        if !is_contained && index != self.applied + 1 {
+        let is_already_applied = index <= self.applied_at_start;
+        if !is_already_applied && index != self.applied + 1 {
             let last = self.applied;
-            return Err(ApplyError::Order { index, last });
+            return Err(ApplyError::OutOfOrder { index, last });
         }
         self.applied = self.applied.max(index);
         // The simulator uses these events to check that all members apply the same entries.
@@ -242,78 +243,78 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         tracing::trace!(target: "applied", index, entry.term, entry.entry_type, data = &entry.data[..]);
         observe(self.shared.id, || Step::Applying(&entry));
         // Compare terms first, because a later leader may replace the tail of the log with new proposals.
-        let is_new = !is_contained && (entry.term, index) > self.log_end_at_start;
+        let is_new = !is_already_applied && (entry.term, index) > self.log_end_at_start;
         match entry.kind() {
             Some(EntryType::Normal) => {
-                if !is_contained {
+                if !is_already_applied {
                     let response = self.machine.apply(entry);
                     self.responses.extend(response.filter(|_| is_new));
                 }
-                self.last = Some(index);
+                self.last_unpublished = Some(index);
                 Ok(())
             }
-            Some(EntryType::ConfChange) => self.conf_change(entry, is_new),
-            _ => Err(ApplyError::Kind {
+            Some(EntryType::ConfChange) => self.apply_conf_change(entry, is_new),
+            _ => Err(ApplyError::UnsupportedType {
                 index,
                 kind: entry.entry_type,
             }),
         }
     }
 
-    fn conf_change(&mut self, entry: Entry, is_new: bool) -> Result<(), ApplyError> {
+    fn apply_conf_change(&mut self, entry: Entry, is_new: bool) -> Result<(), ApplyError> {
         let index = entry.index;
         let mut change = parse_conf_change(&entry.data).ok_or(ApplyError::ConfChange { index })?;
         // Publish the earlier entries now, because the state machine must not make anything durable between applying
         // the change and receiving raft's new configuration.
         self.publish(0);
         let verdict = self.machine.conf_change(&entry, &change);
-        self.waiting = Some(PendingConfChange {
+        self.pending_conf_change = Some(PendingConfChange {
             entry,
             response: is_new.then_some((change.id, verdict.response)),
         });
         if !verdict.accepted {
             change.node_id = 0;
             if is_new {
-                self.shared.refusals.refused(change.id);
+                self.shared.rejections.mark_rejected(change.id);
             }
         }
-        self.shared.inbox.event(Event::ConfChange(change));
+        self.shared.inbox.push_event(Event::ConfChange(change));
         Ok(())
     }
 
     /// Completes a configuration change with raft's new configuration.
-    fn changed(&mut self, state: ConfState) {
-        if let Some(PendingConfChange { entry, response }) = self.waiting.take() {
+    fn finish_conf_change(&mut self, state: ConfState) {
+        if let Some(PendingConfChange { entry, response }) = self.pending_conf_change.take() {
             observe(self.shared.id, || Step::Configured {
                 entry: &entry,
                 voters: &state.voters,
             });
-            if entry.index > self.contained {
+            if entry.index > self.applied_at_start {
                 self.machine.set_conf_state(entry.index, entry.term, state);
             }
             self.responses.extend(response);
-            self.last = Some(entry.index);
+            self.last_unpublished = Some(entry.index);
         }
     }
 
     /// Makes the applied entries visible to readers, then reports them along with their size, `bytes`.
     fn publish(&mut self, bytes: usize) {
-        if let Some(index) = self.last.take() {
+        if let Some(index) = self.last_unpublished.take() {
             self.machine.publish();
-            self.report(index, bytes);
+            self.report_applied(index, bytes);
         }
     }
 
-    fn report(&mut self, index: u64, bytes: usize) {
+    fn report_applied(&mut self, index: u64, bytes: usize) {
         let shared = &self.shared;
-        shared.applied(index);
+        shared.advance_applied(index);
         shared.metrics.proposals_applied.set(index as f64);
         for (id, response) in self.responses.drain(..) {
-            shared.waiters.answer(id, Ok(response));
+            shared.waiters.respond(id, Ok(response));
         }
         // Send this event after the results. It makes the raft loop fail any proposals that were forwarded to a former
         // leader and are still waiting.
-        shared.inbox.event(Event::Applied { index, bytes });
+        shared.inbox.push_event(Event::Applied { index, bytes });
     }
 
     fn measure_image(&mut self) {
@@ -332,11 +333,11 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
     }
 
     /// Sends the current snapshot, which may be newer than the one raft asked for. Returns false if it cannot be sent.
-    fn send(&mut self, mut message: Message) -> bool {
+    fn send_snapshot(&mut self, mut message: Message) -> bool {
         let to = MemberId(message.to);
-        let wanted = message.snapshot.as_ref().map_or(0, |s| s.index());
+        let requested_index = message.snapshot.as_ref().map_or(0, |s| s.index());
         let (snapshot, image) = match self.machine.image() {
-            Ok(taken) => taken,
+            Ok(snapshot_and_image) => snapshot_and_image,
             Err(error) => {
                 tracing::warn!(remote_peer_id = %to, %error, "failed to create a snapshot to send to a follower");
                 return false;
@@ -345,18 +346,21 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
         let index = snapshot.index();
         let metadata = snapshot.metadata.as_ref();
         let members = metadata.and_then(|m| m.conf_state.as_ref());
-        let knows = members.is_some_and(|s| s.voters.contains(&to.0) || s.learners.contains(&to.0));
+        let includes_recipient =
+            members.is_some_and(|s| s.voters.contains(&to.0) || s.learners.contains(&to.0));
         // A new member rejects a snapshot whose configuration does not include it.
-        if index < wanted || !knows {
+        if index < requested_index || !includes_recipient {
             // Warn only once, because raft retries several times per second.
-            if self.too_old.replace((index, to)) != Some((index, to)) {
-                tracing::warn!(remote_peer_id = %to, index, wanted, knows, "the state machine's snapshot is too old to send to a follower");
+            if self.last_stale_snapshot.replace((index, to)) != Some((index, to)) {
+                tracing::warn!(remote_peer_id = %to, index, wanted = requested_index, knows = includes_recipient, "the state machine's snapshot is too old to send to a follower");
             }
             return false;
         }
         self.measure_image();
         message.snapshot = Some(Box::new(snapshot));
-        self.shared.inbox.event(Event::SnapshotImage { to, index });
+        self.shared
+            .inbox
+            .push_event(Event::SnapshotImage { to, index });
         self.transport.send_snapshot(message, image);
         true
     }
@@ -368,10 +372,10 @@ impl<S: StateMachine, T: Transport<S::Image>> ApplyLoop<S, T> {
 
     /// Returns whether a snapshot is waiting to be installed.
     #[cfg(test)]
-    pub(crate) fn installs_next(&self) -> bool {
-        let installs = |task: &ApplyTask| matches!(task, ApplyTask::Install(_));
-        let waits = self.mailbox.sum(|task| usize::from(installs(task))) > 0;
-        waits || self.queue.iter().any(installs)
+    pub(crate) fn has_pending_install(&self) -> bool {
+        let is_install = |task: &ApplyTask| matches!(task, ApplyTask::Install(_));
+        let is_in_mailbox = self.mailbox.sum(|task| usize::from(is_install(task))) > 0;
+        is_in_mailbox || self.queue.iter().any(is_install)
     }
 }
 

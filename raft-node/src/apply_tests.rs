@@ -1,4 +1,4 @@
-//! The apply loop, with a state machine that records its calls.
+//! Tests of the apply loop, using a state machine that records its calls.
 
 use parking_lot::Mutex;
 use testkit::raftpb;
@@ -14,9 +14,9 @@ use crate::{ConfChangeVerdict, NodeConfig, inbox::Batch};
 struct CallRecorder {
     applied: (u64, u64),
     calls: Vec<String>,
-    /// Changes to this member are refused.
-    refused: u64,
-    fails: bool,
+    /// Configuration changes for this member ID are rejected.
+    rejected_id: u64,
+    should_fail: bool,
     shared: Option<Arc<Shared<u64>>>,
 }
 
@@ -39,7 +39,7 @@ impl StateMachine for CallRecorder {
         self.applied.0 = self.applied.0.max(entry.index);
         self.calls.push(format!("change {}", entry.index));
         ConfChangeVerdict {
-            accepted: change.node_id != self.refused,
+            accepted: change.node_id != self.rejected_id,
             response: entry.index,
         }
     }
@@ -49,26 +49,26 @@ impl StateMachine for CallRecorder {
     }
     fn publish(&mut self) {
         self.calls.push("flush".into());
-        let known = self.shared.as_ref().map(|shared| shared.status().applied);
+        let reported = self.shared.as_ref().map(|shared| shared.status().applied);
         assert!(
-            known < Some(self.applied.0),
+            reported < Some(self.applied.0),
             "reported before it is visible"
         );
     }
     fn image(&mut self) -> Result<(Snapshot, ()), SnapshotError> {
-        if self.fails {
+        if self.should_fail {
             return Err(SnapshotError::new("taking an image", "no memory"));
         }
-        Ok((at(self.applied.0), ()))
+        Ok((snapshot_at(self.applied.0), ()))
     }
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
-        if self.fails {
+        if self.should_fail {
             return Err(SnapshotError::new("taking a snapshot", "no memory"));
         }
-        Ok(Some(at(self.applied.0)))
+        Ok(Some(snapshot_at(self.applied.0)))
     }
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
-        if self.fails {
+        if self.should_fail {
             return Err(SnapshotError::new("installing", "no file"));
         }
         self.applied.0 = snapshot.index();
@@ -81,53 +81,53 @@ impl StateMachine for CallRecorder {
 }
 
 #[derive(Default)]
-struct Sent(Mutex<Vec<Message>>);
+struct RecordingTransport(Mutex<Vec<Message>>);
 
-impl Transport<()> for Sent {
+impl Transport<()> for RecordingTransport {
     fn send(&self, _messages: Vec<Message>) {}
     fn send_snapshot(&self, message: Message, _image: ()) {
         self.0.lock().push(message);
     }
 }
 
-fn at(index: u64) -> Snapshot {
+fn snapshot_at(index: u64) -> Snapshot {
     raftpb::snapshot(index, 1, raftpb::voters(&[1, 2]), "")
 }
 
-fn normal(index: u64, id: u8) -> Entry {
+fn normal_entry(index: u64, id: u8) -> Entry {
     raftpb::entry(index, 1, vec![id])
 }
 
-fn change(index: u64, node_id: u64) -> Entry {
+fn conf_change_entry(index: u64, node_id: u64) -> Entry {
     let change = raftpb::conf_change(7, ConfChangeType::AddNode, node_id, "");
     Entry {
         entry_type: 1,
         data: change.encode_gogo(),
-        ..normal(index, 0)
+        ..normal_entry(index, 0)
     }
 }
 
-/// An apply loop, and what it reports to the raft loop.
+/// An apply loop, together with the state through which it reports to the raft loop.
 struct Harness {
-    apply: ApplyLoop<CallRecorder, Sent>,
+    apply: ApplyLoop<CallRecorder, RecordingTransport>,
     shared: Arc<Shared<u64>>,
-    sent: Arc<Sent>,
+    transport: Arc<RecordingTransport>,
 }
 
 impl Harness {
     fn new(mut machine: CallRecorder) -> Self {
         let config = NodeConfig::new(MemberId(1), ClusterId(1));
         let shared = Arc::new(Shared::new(&config, Arc::new(|_| false)));
-        let sent = Arc::new(Sent::default());
+        let transport = Arc::new(RecordingTransport::default());
         machine.shared = Some(shared.clone());
         Harness {
-            apply: ApplyLoop::new(shared.clone(), machine, sent.clone(), (0, 0)),
+            apply: ApplyLoop::new(shared.clone(), machine, transport.clone(), (0, 0)),
             shared,
-            sent,
+            transport,
         }
     }
 
-    /// Works on these tasks. Returns the reports.
+    /// Runs these tasks and returns the reported events.
     fn run<const N: usize>(&mut self, tasks: [ApplyTask; N]) -> Vec<String> {
         self.apply.queue.extend(tasks);
         self.apply.run_once().expect("sound");
@@ -136,7 +136,7 @@ impl Harness {
         let report = |event| match event {
             Event::Applied { index, bytes } => format!("applied {index}, {bytes} bytes"),
             Event::ConfChange(change) => format!("change of {}", change.node_id),
-            Event::SnapshotTaken(taken) => format!("taken {:?}", taken.map(|s| s.index())),
+            Event::SnapshotTaken(snapshot) => format!("taken {:?}", snapshot.map(|s| s.index())),
             Event::SnapshotImage { to, index } => format!("image {index} for {to}"),
             Event::SnapshotReport { to, ok } => format!("sent to {to}: {ok}"),
             other => panic!("{other:?}"),
@@ -158,42 +158,47 @@ fn conf_state(voters: &[u64]) -> ApplyTask {
 }
 
 #[test]
-fn results_come_with_a_published_batch() {
+fn results_are_delivered_when_their_batch_is_published() {
     let mut harness = Harness::new(CallRecorder::default());
     let shared = harness.shared.clone();
-    let callers = [0, 20, 30].map(|id| shared.waiters.register(id).expect("free"));
+    let waiters = [0, 20, 30].map(|id| shared.waiters.register(id).expect("free"));
     let reports = harness.run([
-        entries(vec![normal(1, 0), normal(2, 20)]),
-        entries(vec![normal(3, 30)]),
+        entries(vec![normal_entry(1, 0), normal_entry(2, 20)]),
+        entries(vec![normal_entry(3, 30)]),
     ]);
     assert_eq!(reports, ["applied 2, 10 bytes", "applied 3, 10 bytes"]);
-    let results = callers.map(|mut caller| caller.answer.try_recv());
+    let results = waiters.map(|mut waiter| waiter.response_rx.try_recv());
     assert_eq!(results, [1, 2, 3].map(|index| Ok(Ok(index))));
     let calls = ["entry 1", "entry 2", "flush", "entry 3", "flush"];
     assert_eq!(harness.apply.machine.calls, calls);
 }
 
 #[test]
-fn a_change_waits_for_raft_between_two_batches() {
+fn a_conf_change_waits_for_raft_between_two_batches() {
     let mut harness = Harness::new(CallRecorder {
-        refused: 5,
+        rejected_id: 5,
         ..CallRecorder::default()
     });
     let shared = harness.shared.clone();
-    let batch = vec![normal(1, 1), change(2, 4), change(3, 5), normal(4, 1)];
+    let batch = vec![
+        normal_entry(1, 1),
+        conf_change_entry(2, 4),
+        conf_change_entry(3, 5),
+        normal_entry(4, 1),
+    ];
     let reports = harness.run([entries(batch)]);
     assert_eq!(reports, ["applied 1, 0 bytes", "change of 4"]);
     let mut first = shared.waiters.register(7).expect("free");
     assert!(harness.run([]).is_empty(), "raft has not answered");
-    assert!(first.answer.try_recv().is_err());
-    // Each change is published before the next one. A refused change has no effect in raft.
+    assert!(first.response_rx.try_recv().is_err());
+    // Each change is published before the next one. A rejected change has no effect in raft.
     let reports = harness.run([conf_state(&[1, 4])]);
     assert_eq!(reports, ["applied 2, 0 bytes", "change of 0"]);
-    assert_eq!(first.answer.try_recv(), Ok(Ok(2)));
+    assert_eq!(first.response_rx.try_recv(), Ok(Ok(2)));
     drop(first);
-    let callers = [7, 1].map(|id| shared.waiters.register(id).expect("free"));
+    let waiters = [7, 1].map(|id| shared.waiters.register(id).expect("free"));
     assert_eq!(harness.run([conf_state(&[1, 4])]), ["applied 4, 10 bytes"]);
-    let results = callers.map(|mut caller| caller.answer.try_recv());
+    let results = waiters.map(|mut waiter| waiter.response_rx.try_recv());
     assert_eq!(results, [Ok(Ok(3)), Ok(Ok(4))]);
     let calls = [
         "entry 1",
@@ -216,42 +221,51 @@ fn entries_in_the_state_machine_are_not_applied_again() {
         ..CallRecorder::default()
     });
     let shared = harness.shared.clone();
-    let callers = [1, 7, 9].map(|id| shared.waiters.register(id).expect("free"));
-    let batch = vec![normal(1, 1), change(2, 4), normal(3, 1), normal(4, 9)];
+    let waiters = [1, 7, 9].map(|id| shared.waiters.register(id).expect("free"));
+    let batch = vec![
+        normal_entry(1, 1),
+        conf_change_entry(2, 4),
+        normal_entry(3, 1),
+        normal_entry(4, 9),
+    ];
     let reports = harness.run([entries(batch)]);
     let expected = ["applied 1, 0 bytes", "change of 4"];
     assert_eq!(reports, expected, "raft applies the change again");
     assert_eq!(harness.run([conf_state(&[1, 4])]), ["applied 4, 10 bytes"]);
-    let results = callers.map(|mut caller| caller.answer.try_recv().ok());
+    let results = waiters.map(|mut waiter| waiter.response_rx.try_recv().ok());
     assert_eq!(results, [None, None, Some(Ok(4))]);
     let calls = ["flush", "change 2", "entry 4", "flush"];
     assert_eq!(harness.apply.machine.calls, calls);
 }
 
 #[test]
-fn an_entry_from_before_the_start_answers_nobody_but_its_replacement_does() {
+fn an_entry_from_before_startup_completes_no_proposal_but_its_replacement_does() {
     let mut harness = Harness::new(CallRecorder {
-        refused: 4,
+        rejected_id: 4,
         ..CallRecorder::default()
     });
     harness.apply.log_end_at_start = (1, 3);
     let shared = harness.shared.clone();
-    let callers = [1, 7, 9].map(|id| shared.waiters.register(id).expect("free"));
-    let watched = shared.refusals.watch(7).expect("free");
+    let waiters = [1, 7, 9].map(|id| shared.waiters.register(id).expect("free"));
+    let rejection_watch = shared.rejections.watch(7).expect("free");
     let replacement = raftpb::entry(3, 2, vec![9]);
-    harness.run([entries(vec![normal(1, 1), change(2, 4), replacement])]);
+    harness.run([entries(vec![
+        normal_entry(1, 1),
+        conf_change_entry(2, 4),
+        replacement,
+    ])]);
     harness.run([conf_state(&[1])]);
-    let results = callers.map(|mut caller| caller.answer.try_recv().ok());
+    let results = waiters.map(|mut waiter| waiter.response_rx.try_recv().ok());
     assert_eq!(results, [None, None, Some(Ok(3))]);
-    assert!(!watched.is_refused());
+    assert!(!rejection_watch.is_rejected());
 }
 
 #[test]
-fn tasks_keep_their_order() {
+fn tasks_run_in_order() {
     let mut harness = Harness::new(CallRecorder::default());
     let message = Message {
         to: 2,
-        snapshot: Some(at(4).into()),
+        snapshot: Some(snapshot_at(4).into()),
         ..Message::default()
     };
     let reports = harness.run([
@@ -259,9 +273,9 @@ fn tasks_keep_their_order() {
             is_leader: true,
             term: 2,
         },
-        ApplyTask::Install(Box::new(at(5))),
-        ApplyTask::Install(Box::new(at(3))),
-        entries(vec![normal(6, 1)]),
+        ApplyTask::Install(Box::new(snapshot_at(5))),
+        ApplyTask::Install(Box::new(snapshot_at(3))),
+        entries(vec![normal_entry(6, 1)]),
         ApplyTask::TakeSnapshot,
         ApplyTask::Send(Box::new(message)),
     ]);
@@ -276,62 +290,65 @@ fn tasks_keep_their_order() {
     ];
     assert_eq!(reports, expected);
     // The image is newer than the snapshot raft asked for. The message must have the image's position.
-    assert_eq!(harness.sent.0.lock()[0].snapshot, Some(at(6).into()));
+    assert_eq!(
+        harness.transport.0.lock()[0].snapshot,
+        Some(snapshot_at(6).into())
+    );
 }
 
 #[test]
 fn an_image_that_fails_or_is_too_old_is_reported() {
     let mut harness = Harness::new(CallRecorder {
-        fails: true,
+        should_fail: true,
         ..CallRecorder::default()
     });
     let send = |to, index| {
         let message = Message {
             to,
-            snapshot: Some(at(index).into()),
+            snapshot: Some(snapshot_at(index).into()),
             ..Message::default()
         };
         ApplyTask::Send(Box::new(message))
     };
     let reports = harness.run([send(2, 4), ApplyTask::TakeSnapshot]);
     assert_eq!(reports, ["sent to 2: false", "taken None"]);
-    harness.apply.machine.fails = false;
+    harness.apply.machine.should_fail = false;
     harness.apply.machine.applied = (3, 1);
     let reports = harness.run([send(2, 4)]);
     assert_eq!(reports, ["sent to 2: false"], "index 3 is below 4");
     let reports = harness.run([send(3, 1)]);
     let expected = ["sent to 3: false"];
     assert_eq!(reports, expected, "the image does not contain the member");
-    assert!(harness.sent.0.lock().is_empty());
+    assert!(harness.transport.0.lock().is_empty());
 }
 
 #[test]
 fn invalid_entries_are_errors() {
     let joint = Entry {
         entry_type: 2,
-        ..normal(1, 0)
+        ..normal_entry(1, 0)
     };
-    let broken = Entry {
+    let malformed = Entry {
         entry_type: 1,
         data: bytes::Bytes::from_static(b"\xff"),
-        ..normal(1, 0)
+        ..normal_entry(1, 0)
     };
-    for (entry, part) in [
+    for (entry, expected_message) in [
         (joint, "type 2"),
-        (broken, "not a valid configuration"),
-        (normal(2, 0), "follows 0"),
+        (malformed, "not a valid configuration"),
+        (normal_entry(2, 0), "follows 0"),
     ] {
         let mut apply = Harness::new(CallRecorder::default()).apply;
         apply.queue.push_back(entries(vec![entry]));
         let error = apply.run_once().expect_err("an error").to_string();
-        assert!(error.contains(part), "{error}");
+        assert!(error.contains(expected_message), "{error}");
     }
     let machine = CallRecorder {
-        fails: true,
+        should_fail: true,
         ..CallRecorder::default()
     };
     let mut apply = Harness::new(machine).apply;
-    let install = ApplyTask::Install(Box::new(at(5)));
+    let install = ApplyTask::Install(Box::new(snapshot_at(5)));
     apply.queue.push_back(install);
     let error = apply.run_once();
     assert!(matches!(error, Err(ApplyError::Install { index: 5, .. })));

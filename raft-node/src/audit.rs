@@ -47,7 +47,7 @@ pub struct Violation {
     pub is_local: bool,
 }
 
-type Checked = Result<(), Violation>;
+type CheckResult = Result<(), Violation>;
 
 /// Checks the observations of any number of clusters.
 #[derive(Clone, Default)]
@@ -65,7 +65,7 @@ impl Audit {
         process: u64,
         observation: &Observation<'_>,
         disk: impl Fn(MemberId, &Path) -> FaultDisk,
-    ) -> Checked {
+    ) -> CheckResult {
         let Observation { member, ref step } = *observation;
         if let Step::Started { cluster, wal_dir } = *step {
             let wal = SyncedLog::new(wal_dir);
@@ -79,29 +79,29 @@ impl Audit {
             Step::Started { .. } => {}
             Step::Advanced { ref status, log } => {
                 check_configuration(status, log)?;
-                proposals.committed(status.committed);
-                elections.advanced(status, log)?;
+                proposals.on_commit(status.committed);
+                elections.on_advance(status, log)?;
             }
             Step::Sending(messages) => {
                 for message in messages {
-                    elections.sending(message);
-                    if let Some(promise) = Promise::of(message, elections) {
+                    elections.on_send(message);
+                    if let Some(promise) = Promise::from_message(message, elections) {
                         wal.refresh(&disk(member, wal.dir()));
                         promise.check(message, wal)?;
                     }
                 }
             }
-            Step::Proposing { id, data } => proposals.proposing(id, data),
-            Step::LeaderLost { id } => proposals.failed(id, member),
-            Step::Applying(entry) => proposals.applying(entry)?,
-            Step::Configured { entry, voters } => elections.configured(entry, voters),
+            Step::Proposing { id, data } => proposals.on_propose(id, data),
+            Step::LeaderLost { id } => proposals.on_failure(id, member),
+            Step::Applying(entry) => proposals.on_apply(entry)?,
+            Step::Configured { entry, voters } => elections.on_conf_change(entry, voters),
         }
         Ok(())
     }
 }
 
 /// Checks that no proposed change follows a change that this member would ignore in an election.
-fn check_configuration(status: &Status, log: &Log) -> Checked {
+fn check_configuration(status: &Status, log: &Log) -> CheckResult {
     // Raft starts no campaign before it has applied the committed changes.
     let effective = match status.role {
         Role::PreCandidate | Role::Candidate => status.applied,
@@ -138,7 +138,7 @@ enum Promise {
 }
 
 impl Promise {
-    fn of(message: &Message, elections: &Elections) -> Option<Promise> {
+    fn from_message(message: &Message, elections: &Elections) -> Option<Promise> {
         match message.kind().filter(|_| !message.reject)? {
             MessageType::RequestVote => Some(Promise::Vote {
                 candidate: message.from,
@@ -149,30 +149,30 @@ impl Promise {
             // Without an index, the response only reports a newer term.
             MessageType::AppendResponse if message.index > 0 => Some(Promise::Entries {
                 index: message.index,
-                term: elections.leaders_term_at(message.term, message.index),
+                term: elections.leader_term_at(message.term, message.index),
             }),
             _ => None,
         }
     }
 
-    fn check(&self, message: &Message, wal: &SyncedLog) -> Checked {
+    fn check(&self, message: &Message, wal: &SyncedLog) -> CheckResult {
         let (last_term, last_index) = wal.terms.last();
         // Recovery takes the term from the entries if the hard state is behind them.
         let term = wal.hard_state.term.max(last_term);
         let (is_stored, is_local) = match *self {
             Promise::Vote { candidate } => {
                 let HardState {
-                    term: voted_in,
+                    term: vote_term,
                     vote,
                     ..
                 } = wal.hard_state;
-                (voted_in == term && vote == candidate, true)
+                (vote_term == term && vote == candidate, true)
             }
             Promise::Entries { index, .. } if index > last_index => (false, true),
             Promise::Entries { index, term } => {
                 let terms = term.zip(wal.terms.get(index));
                 (
-                    terms.is_none_or(|(leaders, synced)| leaders == synced),
+                    terms.is_none_or(|(leader_term, synced_term)| leader_term == synced_term),
                     false,
                 )
             }

@@ -10,7 +10,7 @@ use std::sync::{
 /// A limit on the number of outstanding bytes or requests.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    taken: Arc<AtomicUsize>,
+    reserved: Arc<AtomicUsize>,
     max: usize,
 }
 
@@ -19,38 +19,38 @@ pub(crate) struct Budget {
 /// The reservation travels with its request, so it is still held if the caller cancels while the request is queued.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    taken: Arc<AtomicUsize>,
+    reserved: Arc<AtomicUsize>,
     amount: usize,
 }
 
 impl Budget {
     pub(crate) fn new(max: usize) -> Self {
         Budget {
-            taken: Arc::default(),
+            reserved: Arc::default(),
             max,
         }
     }
 
     /// Returns the sum of all reservations.
-    pub(crate) fn taken(&self) -> usize {
-        self.taken.load(Ordering::Relaxed)
+    pub(crate) fn reserved(&self) -> usize {
+        self.reserved.load(Ordering::Relaxed)
     }
 
     /// Reserves `amount`, unless the budget is exhausted. If any budget is left, the reservation succeeds even if it is
     /// larger than the remainder.
-    pub(crate) fn take(&self, amount: usize) -> Option<Reservation> {
+    pub(crate) fn try_reserve(&self, amount: usize) -> Option<Reservation> {
         let reservation = Reservation {
-            taken: self.taken.clone(),
+            reserved: self.reserved.clone(),
             amount,
         };
-        let before = self.taken.fetch_add(amount, Ordering::Relaxed);
+        let before = self.reserved.fetch_add(amount, Ordering::Relaxed);
         (before < self.max).then_some(reservation)
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.taken.fetch_sub(self.amount, Ordering::Relaxed);
+        self.reserved.fetch_sub(self.amount, Ordering::Relaxed);
     }
 }
 
@@ -59,15 +59,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_refuses_when_used_up_and_recovers() {
+    fn an_exhausted_budget_rejects_reservations_until_they_are_released() {
         let budget = Budget::new(10);
-        let first = budget.take(9).expect("space");
-        let _second = budget.take(100).expect("one may exceed it");
-        assert!(budget.take(1).is_none());
-        assert!(budget.take(0).is_none());
+        let first = budget.try_reserve(9).expect("space");
+        let _second = budget.try_reserve(100).expect("one may exceed it");
+        assert!(budget.try_reserve(1).is_none());
+        assert!(budget.try_reserve(0).is_none());
         drop(first);
         drop(_second);
-        assert!(budget.take(1).is_some());
-        assert_eq!(budget.taken.load(Ordering::Relaxed), 0);
+        assert!(budget.try_reserve(1).is_some());
+        assert_eq!(budget.reserved.load(Ordering::Relaxed), 0);
     }
 }

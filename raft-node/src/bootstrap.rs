@@ -20,9 +20,9 @@ pub(crate) const BOOTSTRAP_TERM: u64 = 1;
 pub fn bootstrap_entries(members: &[(MemberId, Bytes)]) -> (Vec<Entry>, HardState) {
     let mut members = members.to_vec();
     members.sort_unstable_by_key(|(id, _)| *id);
-    let added = members.into_iter();
-    let added = added.map(|(id, context)| (ConfChangeType::AddNode, id.0, context));
-    let entries = entries_after((0, BOOTSTRAP_TERM), added);
+    let additions = members.into_iter();
+    let additions = additions.map(|(id, context)| (ConfChangeType::AddNode, id.0, context));
+    let entries = entries_after((0, BOOTSTRAP_TERM), additions);
     let state = HardState {
         term: BOOTSTRAP_TERM,
         vote: 0,
@@ -53,21 +53,21 @@ fn entries_after(
     (last.0 + 1..).zip(changes).map(entry).collect()
 }
 
-/// Builds the entries that make `own` the only member, for use when the other members are permanently lost. The entries
-/// remove all other members, and add `own` with `context` if it is not already a voter. They follow `last` (index and
+/// Builds the entries that make `local_id` the only member, for use when the other members are permanently lost. The entries
+/// remove all other members, and add `local_id` with `context` if it is not already a voter. They follow `last` (index and
 /// term) and are treated as committed.
 ///
 /// etcd: server/etcdserver/raft.go, `createConfigChangeEnts`.
 pub(crate) fn sole_member_entries(
     state: &ConfState,
-    own: MemberId,
+    local_id: MemberId,
     context: &Bytes,
     last: (u64, u64),
 ) -> Vec<Entry> {
-    let is_voter = state.voters.contains(&own.0);
-    let add = (!is_voter).then(|| (ConfChangeType::AddNode, own.0, context.clone()));
+    let is_voter = state.voters.contains(&local_id.0);
+    let add = (!is_voter).then(|| (ConfChangeType::AddNode, local_id.0, context.clone()));
     let members = state.voters.iter().chain(&state.learners);
-    let others = members.filter(|id| **id != own.0);
+    let others = members.filter(|id| **id != local_id.0);
     let remove = others.map(|id| (ConfChangeType::RemoveNode, *id, Bytes::new()));
     // Add before removing, because raft-rs never removes the last voter.
     entries_after(last, add.into_iter().chain(remove))
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_entries_equal_those_of_go_etcd() {
-        // The first entry of a cluster of etcd 3.4.23 and 3.5.30, without its context.
+    fn bootstrap_entries_match_etcd() {
+        // The first entry that etcd 3.4.23 and 3.5.30 write for a new cluster, without its context.
         const HEAD: &[u8] = b"\x08\x00\x10\x00\x18\xe2\x99\xbc\xbc\xc8\xdd\xb0\xcb\x56\x22\x4c";
         let first = MemberId(6_239_388_654_910_770_402);
         let json =
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(&entries[0].data[..], [HEAD, json].concat());
         assert_eq!((entries[0].index, entries[2].index), (1, 3));
         assert!(entries.iter().all(|e| e.term == 1 && e.entry_type == 1));
-        let state_of = (state.term, state.vote, state.commit);
-        assert_eq!(state_of, (1, 0, 3));
+        let fields = (state.term, state.vote, state.commit);
+        assert_eq!(fields, (1, 0, 3));
     }
 }

@@ -1,64 +1,68 @@
-//! Error classification: maps each error to the [`Damage`] that it proves, if any. Both the server and `Replica` use
-//! it.
+//! Error classification: maps each error to the [`Corruption`] that it proves, if any. Both the server and `Replica`
+//! use it.
 //!
 //! Invariants: classification depends only on an error's type, never on its message. Operating system errors, invalid
-//! settings and version incompatibilities are not damage. Matches on this crate's errors have no wildcard arm, so every
-//! new variant has to be classified.
+//! settings and version incompatibilities are not corruption. Matches on this crate's errors have no wildcard arm, so
+//! every new variant has to be classified.
 
-use crate::{Damage, DurableLogError, FatalError, StartError, snap::SnapError, wal::WalError};
+use crate::{Corruption, DurableLogError, FatalError, StartError, snap::SnapError, wal::WalError};
 
 impl DurableLogError {
-    /// Returns the damage that this error indicates, if any.
-    pub fn damage(&self) -> Option<Damage> {
+    /// Returns the corruption that this error indicates, if any.
+    pub fn corruption(&self) -> Option<Corruption> {
         use DurableLogError::*;
         match self {
-            Wal(error) => of_wal(error),
-            Snap(SnapError::Broken { .. }) => Some(Damage::Corrupt),
-            SnapshotLost { .. } | Rescued(_) => Some(Damage::Missing),
-            Unrelated { .. } | Lost(_) => Some(Damage::Mismatch),
+            Wal(error) => classify_wal_error(error),
+            Snap(SnapError::Broken { .. }) => Some(Corruption::Corrupt),
+            SnapshotLost { .. } | Rescued(_) => Some(Corruption::Missing),
+            Unrelated { .. } | Lost(_) => Some(Corruption::Mismatch),
             Snap(_) | NotEmpty(_) => None,
         }
     }
 }
 
-fn of_wal(error: &WalError) -> Option<Damage> {
+fn classify_wal_error(error: &WalError) -> Option<Corruption> {
     use WalError::*;
     match error {
         SegmentNotFound { .. } | SegmentMissing { .. } | SegmentGone { .. } => {
-            Some(Damage::Missing)
+            Some(Corruption::Missing)
         }
-        Corrupt { .. } => Some(Damage::Corrupt),
+        Corrupt { .. } => Some(Corruption::Corrupt),
         SnapshotNotFound { .. } | SnapshotMismatch { .. } | Replaced { .. } => {
-            Some(Damage::Mismatch)
+            Some(Corruption::Mismatch)
         }
         _ => None,
     }
 }
 
 impl FatalError {
-    /// Returns the damage that this error indicates, if any.
-    pub fn damage(&self) -> Option<Damage> {
+    /// Returns the corruption that this error indicates, if any.
+    pub fn corruption(&self) -> Option<Corruption> {
         use FatalError::*;
         match self {
-            Log(error) => error.damage(),
-            Install { damage, .. } => *damage,
-            LogLost(_) => Some(Damage::Mismatch),
-            Reported(damage, _) => Some(*damage),
+            Log(error) => error.corruption(),
+            Install {
+                damage: corruption, ..
+            } => *corruption,
+            LogLost(_) => Some(Corruption::Mismatch),
+            Reported(corruption, _) => Some(*corruption),
             SnapshotFile(_) | Invalid(_) | Panic { .. } => None,
         }
     }
 }
 
 impl StartError {
-    /// Returns the damage that this error indicates, if any.
-    pub fn damage(&self) -> Option<Damage> {
+    /// Returns the corruption that this error indicates, if any.
+    pub fn corruption(&self) -> Option<Corruption> {
         use StartError::*;
         match self {
-            Damaged(_) => Some(Damage::Corrupt),
+            Damaged(_) => Some(Corruption::Corrupt),
             // A stale log paired with a newer state machine is indistinguishable from a log that has lost its tail.
-            LogLost { .. } | Mismatch { .. } => Some(Damage::Mismatch),
-            SnapshotDamaged { damage, .. } => Some(*damage),
-            Storage(error) => error.damage(),
+            LogLost { .. } | Mismatch { .. } => Some(Corruption::Mismatch),
+            SnapshotDamaged {
+                damage: corruption, ..
+            } => Some(*corruption),
+            Storage(error) => error.corruption(),
             NoRuntime | Config(_) | WrongMember { .. } | Snapshot(_) | Thread(_) => None,
         }
     }
@@ -77,8 +81,8 @@ mod tests {
         wal::{Metadata, Prepare},
     };
 
-    /// An empty log with small segments.
-    fn log(disk: &FaultDisk) -> (DurableLog, DurableLogOptions) {
+    /// Creates an empty log with small segments.
+    fn empty_log(disk: &FaultDisk) -> (DurableLog, DurableLogOptions) {
         let options = DurableLogOptions {
             segment_bytes: 16 << 10,
             prepare: Prepare::Inline,
@@ -95,9 +99,9 @@ mod tests {
     }
 
     #[test]
-    fn an_open_segment_that_loses_its_name_is_missing_and_a_released_one_is_not() {
+    fn a_renamed_open_segment_is_missing_but_a_released_one_is_not() {
         let disk = FaultDisk::new(1);
-        let mut wal = log(&disk).0.store.wal;
+        let mut wal = empty_log(&disk).0.store.wal;
         for index in 1..=20 {
             let data = vec![1; 10 << 10].into();
             wal.append(
@@ -112,45 +116,45 @@ mod tests {
             wal.release_to(index).unwrap();
             wal.check_files().unwrap();
         }
-        let damage = || DurableLogError::from(wal.check_files().err()?).damage();
+        let corruption = || DurableLogError::from(wal.check_files().err()?).corruption();
         let mut names = disk.list(Path::new("wal")).unwrap();
         names.retain(|name| name.ends_with(".wal"));
         let last = Path::new("wal").join(names.last().unwrap());
-        let aside = Path::new("wal/aside");
-        disk.rename(&last, aside).unwrap();
-        assert_eq!(damage(), Some(Damage::Missing));
+        let moved_path = Path::new("wal/aside");
+        disk.rename(&last, moved_path).unwrap();
+        assert_eq!(corruption(), Some(Corruption::Missing));
         disk.create(&last).unwrap();
-        assert_eq!(damage(), Some(Damage::Missing));
-        disk.rename(aside, &last).unwrap();
-        assert_eq!(damage(), None);
+        assert_eq!(corruption(), Some(Corruption::Missing));
+        disk.rename(moved_path, &last).unwrap();
+        assert_eq!(corruption(), None);
         let file = disk.open(&last, crate::disk::Access::ReadWrite).unwrap();
         file.truncate(0).unwrap();
-        assert_eq!(damage(), Some(Damage::Missing));
+        assert_eq!(corruption(), Some(Corruption::Missing));
     }
 
     #[test]
-    fn a_log_that_fails_its_checks_is_damage_and_a_locked_one_is_none() {
+    fn a_log_that_fails_its_checks_is_corruption_but_a_locked_one_is_not() {
         let disk = FaultDisk::new(1);
-        let (log, options) = log(&disk);
-        let damage = || DurableLog::open(&options).unwrap_err().damage();
-        assert_eq!(damage(), None);
+        let (log, options) = empty_log(&disk);
+        let corruption = || DurableLog::open(&options).unwrap_err().corruption();
+        assert_eq!(corruption(), None);
         drop(log);
 
         let first = Path::new("wal/0000000000000000-0000000000000000.wal");
         let file = disk.open(first, Access::ReadWrite).unwrap();
         file.truncate(20).unwrap();
-        assert_eq!(damage(), Some(Damage::Corrupt));
+        assert_eq!(corruption(), Some(Corruption::Corrupt));
         disk.remove(first).unwrap();
-        assert_eq!(damage(), Some(Damage::Missing));
+        assert_eq!(corruption(), Some(Corruption::Missing));
     }
 
     #[test]
-    fn the_text_of_an_error_does_not_count() {
+    fn classification_ignores_the_error_message() {
         let text = "the file is damaged, or doesn't exist";
         let lost = DurableLogError::Lost(text.into());
-        assert_eq!(lost.damage(), Some(Damage::Mismatch));
+        assert_eq!(lost.corruption(), Some(Corruption::Mismatch));
         let failed = StartError::from(crate::SnapshotError::new(text, text));
-        assert_eq!(failed.damage(), None);
-        assert_eq!(Damage::of_read(&io::Error::other(text)), None);
+        assert_eq!(failed.corruption(), None);
+        assert_eq!(Corruption::from_read_error(&io::Error::other(text)), None);
     }
 }

@@ -35,16 +35,17 @@ pub(crate) fn may_append(raft: &Raft<Log>, data: &Bytes) -> bool {
 
 /// Applies a committed and validated change to raft. Returns the new configuration with IDs in ascending order, or the
 /// reason why the node cannot continue.
-pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfState, String> {
-    let refused = |reason: &dyn Display| {
+pub(crate) fn apply(raw_node: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfState, String> {
+    let format_error = |reason: &dyn Display| {
         format!(
             "cannot apply the configuration change for member {:x}: {reason}",
             change.node_id
         )
     };
-    let theirs = conf_change_to_raft(change).ok_or_else(|| refused(&"unknown change type"))?;
-    let current = raw.raft.prs().conf().to_conf_state();
-    let state = if theirs.node_id == 0 {
+    let raft_change =
+        conf_change_to_raft(change).ok_or_else(|| format_error(&"unknown change type"))?;
+    let current = raw_node.raft.prs().conf().to_conf_state();
+    let state = if raft_change.node_id == 0 {
         // Node ID 0 means that the change has no effect. raft-rs would skip it too, but would return an error if the
         // configuration is empty.
         current
@@ -55,10 +56,11 @@ pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfS
         );
         current
     } else {
-        raw.apply_conf_change(&theirs)
-            .map_err(|error| refused(&error))?
+        raw_node
+            .apply_conf_change(&raft_change)
+            .map_err(|error| format_error(&error))?
     };
-    keep_own_progress(raw).map_err(|error| refused(&error))?;
+    retain_leader_progress(raw_node).map_err(|error| format_error(&error))?;
     let mut state = ConfState::from(state);
     state.voters.sort_unstable();
     state.learners.sort_unstable();
@@ -67,8 +69,8 @@ pub(crate) fn apply(raw: &mut RawNode<Log>, change: &ConfChange) -> Result<ConfS
 
 /// Gives a removed leader a `Progress` entry that does not count toward any quorum. The leader keeps replicating until
 /// its process exits, so that the other members learn of its removal.
-fn keep_own_progress(raw: &mut RawNode<Log>) -> raft::Result<()> {
-    let raft = &mut raw.raft;
+fn retain_leader_progress(raw_node: &mut RawNode<Log>) -> raft::Result<()> {
+    let raft = &mut raw_node.raft;
     let id = raft.id;
     if raft.state != StateRole::Leader || raft.prs().get(id).is_some() {
         return Ok(());
@@ -79,15 +81,20 @@ fn keep_own_progress(raw: &mut RawNode<Log>) -> raft::Result<()> {
         ..Default::default()
     };
     let (_, progress) = Changer::new(raft.prs()).simple(&[add])?;
-    let next = raft.raft_log.last_index();
+    let next_index = raft.raft_log.last_index();
     let unchanged = raft.prs().conf().clone();
-    raft.mut_prs().apply_conf(unchanged, progress, next);
+    raft.mut_prs().apply_conf(unchanged, progress, next_index);
     Ok(())
 }
 
 /// Returns whether this member is a voter in raft's current configuration.
-pub(crate) fn is_voter(raw: &RawNode<Log>) -> bool {
-    raw.raft.prs().conf().voters().contains(raw.raft.id)
+pub(crate) fn is_voter(raw_node: &RawNode<Log>) -> bool {
+    raw_node
+        .raft
+        .prs()
+        .conf()
+        .voters()
+        .contains(raw_node.raft.id)
 }
 
 #[cfg(test)]
@@ -109,35 +116,35 @@ mod tests {
             node_id,
             ..ConfChange::default()
         };
-        let alone = state(&[1], &[2]);
+        let sole_voter = state(&[1], &[2]);
         for kind in [ConfChangeType::RemoveNode, ConfChangeType::AddLearnerNode] {
-            assert!(removes_last_voter(&alone, &change(kind, 1)));
-            assert_eq!(next_conf_state(&alone, &change(kind, 1)), alone);
+            assert!(removes_last_voter(&sole_voter, &change(kind, 1)));
+            assert_eq!(next_conf_state(&sole_voter, &change(kind, 1)), sole_voter);
         }
-        let without_learner = next_conf_state(&alone, &change(ConfChangeType::RemoveNode, 2));
+        let without_learner = next_conf_state(&sole_voter, &change(ConfChangeType::RemoveNode, 2));
         assert_eq!(without_learner, state(&[1], &[]));
         let one_left =
             next_conf_state(&state(&[1, 2], &[]), &change(ConfChangeType::RemoveNode, 1));
         assert_eq!(one_left, state(&[2], &[]));
         // The first entries of a new cluster start from an empty configuration.
-        let founded = next_conf_state(&state(&[], &[]), &change(ConfChangeType::AddNode, 1));
-        assert_eq!(founded, state(&[1], &[]));
+        let bootstrapped = next_conf_state(&state(&[], &[]), &change(ConfChangeType::AddNode, 1));
+        assert_eq!(bootstrapped, state(&[1], &[]));
     }
 
     #[test]
     fn raft_keeps_the_last_voter_even_if_the_state_machine_accepts_its_removal() {
-        let alone = eraftpb::ConfState::from((vec![1], vec![2]));
-        let log = Log::new((0, 0), Vec::new(), Default::default(), alone);
+        let sole_voter = eraftpb::ConfState::from((vec![1], vec![2]));
+        let log = Log::new((0, 0), Vec::new(), Default::default(), sole_voter);
         let config = raft::Config::new(1);
-        let mut raw = RawNode::new(&config, log, &logger(1.into())).expect("a node");
+        let mut raw_node = RawNode::new(&config, log, &logger(1.into())).expect("a node");
         let remove = |node_id| ConfChange {
             change_type: ConfChangeType::RemoveNode as i32,
             node_id,
             ..ConfChange::default()
         };
-        let state = apply(&mut raw, &remove(1)).expect("no end");
+        let state = apply(&mut raw_node, &remove(1)).expect("no end");
         assert_eq!((state.voters, state.learners), (vec![1], vec![2]));
-        let state = apply(&mut raw, &remove(2)).expect("an ordinary change");
+        let state = apply(&mut raw_node, &remove(2)).expect("an ordinary change");
         assert_eq!((state.voters, state.learners), (vec![1], vec![]));
     }
 }

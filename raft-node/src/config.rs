@@ -68,7 +68,7 @@ pub struct NodeConfig {
     /// Maximum size of the entries that are kept in memory for slow followers, in bytes. Older ones are read from the
     /// WAL.
     pub catch_up_bytes: u64,
-    /// How long a WAL write may take before the disk is reported as [stalled](crate::Trouble). This limit applies only
+    /// How long a WAL write may take before the disk is reported as [stalled](crate::Fault). This limit applies only
     /// while the other members are committing faster; otherwise, the limit is `request_timeout`.
     ///
     /// This is also how long an unhealthy member may be missing a committed entry before it is reported as

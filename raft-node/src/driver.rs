@@ -81,9 +81,9 @@ use self::{
 };
 pub(crate) use self::{context::Effects, snapshots::ALL_APPLIED};
 use crate::{
-    Health, NodeConfig, Role, Status, TransferError, Trouble,
-    exchange::{Event, Proposal},
+    Fault, Health, NodeConfig, Role, Status, TransferError,
     log::Log,
+    messages::{Event, Proposal},
     metrics::Metrics,
     observation::{Step, observe},
     transport::IsRemoved,
@@ -91,7 +91,7 @@ use crate::{
 
 /// The raft state of one member.
 ///
-/// Pass it a batch of inputs, then call [`settle`](Driver::settle) and carry out the returned [`Effects`].
+/// Pass it a batch of inputs, then call [`run_until_idle`](Driver::run_until_idle) and carry out the returned [`Effects`].
 pub(crate) struct Driver {
     cx: Context,
 
@@ -139,15 +139,15 @@ impl Driver {
         commit_index::commit_proven(&mut cx);
         let mut election = Election::new(cx.config.seed, cx.config.election_ticks);
         let nonce = election.nonce();
-        election.restore_timeout(&mut cx.raw.raft);
+        election.restore_timeout(&mut cx.raw_node.raft);
         let config = &cx.config;
-        let log = cx.raw.store();
+        let log = cx.raw_node.store();
         Ok(Driver {
             proposer: Proposer::new(nonce),
             reads: ReadIndex::new(config.id, nonce, config.read_retry, config.request_timeout),
             membership: Membership::new(&log.conf_state()),
             outbox: Outbox::new(config),
-            persistence: Persistence::new(log.ballot()),
+            persistence: Persistence::new(log.term_and_vote()),
             apply: ApplyProgress::new(applied),
             flows: Flows::default(),
             commits: CommitNotifier::default(),
@@ -166,20 +166,21 @@ impl Driver {
     }
 
     /// Runs the Ready loop until raft has nothing left to do.
-    pub(crate) fn settle(&mut self, now: Duration) -> Effects {
+    pub(crate) fn run_until_idle(&mut self, now: Duration) -> Effects {
         loop {
             for proposal in self.transfer.release(&self.cx) {
-                self.message(now, proposal);
+                self.handle_message(now, proposal);
             }
             let cx = &mut self.cx;
             self.snapshot_sender.report_unsent(cx);
-            self.membership.resume(cx, self.persistence.durable());
+            self.membership
+                .resume(cx, self.persistence.durable_ready_number());
             self.election.resume(cx, now, &self.persistence);
-            if self.failover.due(cx).is_some() {
-                let is_fit =
+            if self.failover.next_campaign_at(cx).is_some() {
+                let is_fit_to_lead =
                     self.monitor.health() == Health::Well && self.persistence.is_all_durable(cx);
-                self.failover.campaign(cx, now, is_fit);
-                self.election.restore_timeout(&mut cx.raw.raft);
+                self.failover.campaign(cx, now, is_fit_to_lead);
+                self.election.restore_timeout(&mut cx.raw_node.raft);
             }
             self.proposer.flush(cx, now, &mut self.commits);
             self.transfer.advance(cx, &self.flows, &mut self.commits);
@@ -188,10 +189,10 @@ impl Driver {
             let catch_up = &mut self.snapshot_sender.catch_up;
             self.flows
                 .flush_appends(cx, now, self.commits.announced(), catch_up);
-            if cx.effects.fatal.is_some() || !cx.raw.has_ready() {
+            if cx.effects.fatal.is_some() || !cx.raw_node.has_ready() {
                 return mem::take(&mut cx.effects);
             }
-            self.ready(now);
+            self.handle_ready(now);
         }
     }
 
@@ -211,37 +212,41 @@ impl Driver {
     }
 
     /// Handles a report from another loop, or a request from a node handle.
-    pub(crate) fn event(&mut self, now: Duration, event: Event) {
+    pub(crate) fn handle_event(&mut self, now: Duration, event: Event) {
         let cx = &mut self.cx;
         // Sending a reply fails only if the request was cancelled.
         match event {
-            Event::Persisted { number } => self.persisted(now, number),
-            Event::Applied { index, bytes } => self.applied(index, bytes),
-            Event::ConfChange(change) => self.membership.validated(change),
-            Event::SnapshotTaken(taken) => self.snapshots.taken(cx, taken, self.apply.index()),
+            Event::Persisted { number } => self.on_persisted(now, number),
+            Event::Applied { index, bytes } => self.on_applied(index, bytes),
+            Event::ConfChange(change) => self.membership.queue_validated(change),
+            Event::SnapshotTaken(snapshot) => {
+                self.snapshots.on_taken(cx, snapshot, self.apply.index())
+            }
             Event::SnapshotFile(file) => {
                 let catch_up = &mut self.snapshot_sender.catch_up;
                 self.snapshots
-                    .written(cx, now, file, &mut self.persistence, catch_up);
+                    .on_written(cx, now, file, &mut self.persistence, catch_up);
             }
-            Event::SnapshotSaved { index } => self.snapshots.saved(cx, now, index),
+            Event::SnapshotSaved { index } => self.snapshots.on_saved(cx, now, index),
             Event::WalRead(read) => self.snapshot_sender.catch_up.reads.finished(read),
-            Event::Unreachable(id) => self.flows.unreachable(cx, id.0),
-            Event::Refused(id) => {
-                self.snapshot_sender.catch_up.exited(now, id);
-                self.failover.refused(cx, now, id);
+            Event::Unreachable(id) => self.flows.on_unreachable(cx, id.0),
+            Event::ConnectionRefused(id) => {
+                self.snapshot_sender.catch_up.on_follower_exit(now, id);
+                self.failover.on_connection_refused(cx, now, id);
             }
-            Event::Removed => self.membership.removal_reported(),
-            Event::SnapshotImage { to, index } => self.snapshot_sender.catch_up.sending(to, index),
+            Event::Removed => self.membership.on_removal_reported(),
+            Event::SnapshotImage { to, index } => {
+                self.snapshot_sender.catch_up.on_snapshot_sent(to, index)
+            }
             Event::SnapshotReport { to, ok } => {
-                let delivered = self.snapshot_sender.finished(cx, now, to, ok);
+                let delivered = self.snapshot_sender.on_finished(cx, now, to, ok);
                 if cx.is_leader() && delivered == Some(cx.log().last_index()) {
                     // etcd does not advance its applied index when it installs a snapshot, so its reads wait for the next
                     // entry. If this one is dropped because of a transfer, the next leader appends its own.
                     let _ = append_as_leader(cx, vec![Default::default()], &mut self.commits);
                 }
             }
-            Event::Transfer { to, reply } => drop(reply.send(self.transfer(to))),
+            Event::Transfer { to, reply } => drop(reply.send(self.transfer_leadership(to))),
             Event::Successor { excluded, reply } => {
                 let successor = self
                     .successors()
@@ -250,14 +255,14 @@ impl Driver {
             }
             Event::Progress(reply) => drop(reply.send(cx.progress())),
             Event::ForceSnapshot { index } => self.snapshots.force(index),
-            Event::GiveBackSpace => self.snapshots.give_back_space(cx),
-            Event::AdvanceElection { ticks } => self.election.advance(&mut cx.raw.raft, ticks),
+            Event::ReclaimSpace => self.snapshots.reclaim_space(cx),
+            Event::AdvanceElection { ticks } => self.election.advance(&mut cx.raw_node.raft, ticks),
         }
-        self.election.restore_timeout(&mut self.cx.raw.raft);
+        self.election.restore_timeout(&mut self.cx.raw_node.raft);
     }
 
-    /// Advances raft's clock by one tick. `reported` is a fault that another thread or the application has detected.
-    pub(crate) fn tick(&mut self, now: Duration, reported: Option<Trouble>) {
+    /// Advances raft's clock by one tick. `reported_fault` is a fault that another thread or the application has detected.
+    pub(crate) fn tick(&mut self, now: Duration, reported_fault: Option<Fault>) {
         let cx = &mut self.cx;
         self.election
             .tick(cx, self.monitor.health(), &self.persistence);
@@ -267,11 +272,11 @@ impl Driver {
         // A suspected leader stops being reported without any change in raft.
         self.failover.tick();
         self.observe_leadership();
-        self.check_health(reported);
+        self.check_health(reported_fault);
         self.maybe_step_down(now);
         let backlog = self.backlog();
         let cx = &mut self.cx;
-        self.drop_log.backlog(
+        self.drop_log.log_backlog(
             cx,
             backlog,
             self.apply.pending_bytes(),
@@ -299,40 +304,40 @@ impl Driver {
         mem::take(&mut self.cx.effects)
     }
 
-    fn transfer(&mut self, to: MemberId) -> Result<(), TransferError> {
+    fn transfer_leadership(&mut self, to: MemberId) -> Result<(), TransferError> {
         if !self.is_leader() {
             return Err(TransferError::NotLeader);
         }
-        if !self.cx.raw.raft.prs().conf().voters().contains(to.0) {
+        if !self.cx.raw_node.raft.prs().conf().voters().contains(to.0) {
             return Err(TransferError::NotVoter(to));
         }
-        self.transfer.begin(&mut self.cx, to.0);
+        self.transfer.start(&mut self.cx, to.0);
         Ok(())
     }
 
     /// Gives up leadership if this member is holding up the cluster and another member can take over.
     fn maybe_step_down(&mut self, now: Duration) {
         let is_blocked = self.step_down.tick(&self.cx, now, self.monitor.health());
-        let Some(trouble) = self
-            .unfit_to_lead()
-            .or(is_blocked.then_some(Trouble::NoCommits))
+        let Some(fault) = self
+            .unfit_to_lead_reason()
+            .or(is_blocked.then_some(Fault::NoCommits))
         else {
             return;
         };
-        let successor = match trouble {
-            Trouble::NoCommits => self
+        let successor = match fault {
+            Fault::NoCommits => self
                 .successors()
                 .for_blocked_leader(&self.snapshot_sender.catch_up),
-            _ => self.successors().for_unfit_leader(&self.persistence),
+            _ => self.successors().for_unhealthy_leader(&self.persistence),
         };
         if let Some(to) = successor
             && self.transfer.target(&self.cx).is_none()
-            && self.step_down.try_begin(&self.cx, now, to, trouble)
+            && self.step_down.try_start(&self.cx, now, to, fault)
         {
             self.commits.announce(&self.cx);
-            match trouble {
-                Trouble::NoCommits => self.step_down.force_election(&mut self.cx, to),
-                _ => self.transfer.begin(&mut self.cx, to),
+            match fault {
+                Fault::NoCommits => self.step_down.force_election(&mut self.cx, to),
+                _ => self.transfer.start(&mut self.cx, to),
             }
         }
     }
@@ -347,31 +352,30 @@ impl Driver {
     }
 
     /// Returns why this member should not lead: it is behind, its data is corrupt, or its log must not grow.
-    fn unfit_to_lead(&self) -> Option<Trouble> {
+    fn unfit_to_lead_reason(&self) -> Option<Fault> {
         let health = self.monitor.health();
-        let is_unfit =
-            |trouble: &Trouble| *trouble == Trouble::Damaged || self.snapshot_is_overdue();
-        health.behind().or(health.trouble().filter(is_unfit))
+        let is_unfit = |fault: &Fault| *fault == Fault::Damaged || self.snapshot_is_overdue();
+        health.behind().or(health.fault().filter(is_unfit))
     }
 
     fn snapshot_is_overdue(&self) -> bool {
         self.snapshots.is_overdue(&self.cx)
     }
 
-    fn check_health(&mut self, reported: Option<Trouble>) {
+    fn check_health(&mut self, reported_fault: Option<Fault>) {
         let cx = &mut self.cx;
-        let changed = self.monitor.tick(HealthInputs {
-            reported,
+        let new_health = self.monitor.tick(HealthInputs {
+            reported_fault,
             syncing: self.persistence.oldest_sync(),
             committed: self.leader_commit.index().max(cx.log().committed),
             applied: self.apply.index(),
             last_index: cx.leader().map(|_| cx.log().last_index()),
             has_others: cx.is_following() || (cx.is_leader() && self.membership.voters().len() > 1),
         });
-        if let Some(health) = changed {
-            logger::health(cx.id(), health);
-            cx.metrics.show(health);
-            cx.effects.health = changed;
+        if let Some(health) = new_health {
+            logger::log_health(cx.id(), health);
+            cx.metrics.set_health(health);
+            cx.effects.health = new_health;
         }
     }
 }
@@ -379,7 +383,7 @@ impl Driver {
 /// Queries for the raft loop.
 impl Driver {
     pub(crate) fn status(&self) -> Status {
-        let raft = &self.cx.raw.raft;
+        let raft = &self.cx.raw_node.raft;
         Status {
             id: self.cx.id(),
             leader: self.failover.reported_leader(&self.cx),
@@ -393,7 +397,7 @@ impl Driver {
             committed: raft.raft_log.committed,
             applied: self.apply.index(),
             last_index: raft.raft_log.last_index(),
-            snapshot_index: self.snapshots.last(),
+            snapshot_index: self.snapshots.last_index(),
             log_lost: self.log_lost,
         }
     }
@@ -402,7 +406,7 @@ impl Driver {
     pub(crate) fn observe(&self) {
         observe(self.cx.id(), || Step::Advanced {
             status: self.status(),
-            log: self.cx.raw.store(),
+            log: self.cx.raw_node.store(),
         });
     }
 
@@ -437,9 +441,9 @@ impl Driver {
     }
 
     /// Returns when the next iteration must run, even if no input arrives.
-    pub(crate) fn due(&self) -> Option<Duration> {
-        let campaign = self.failover.due(&self.cx);
-        self.commits.due().into_iter().chain(campaign).min()
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
+        let campaign = self.failover.next_campaign_at(&self.cx);
+        self.commits.deadline().into_iter().chain(campaign).min()
     }
 
     /// Returns whether completing the pending WAL write would let raft make progress.
@@ -447,11 +451,11 @@ impl Driver {
     /// Usually it would not, and the wake-up can be skipped. A follower learns the commit index from a later message, and
     /// the leader's write tends to finish before any follower's, so it does not complete a quorum.
     pub(crate) fn awaits_disk(&self) -> bool {
-        let waits =
+        let is_waiting =
             self.unpersisted() > 0 || self.election.is_deferred() || self.membership.is_waiting();
-        match self.cx.raw.raft.state {
-            StateRole::Follower => waits,
-            StateRole::Leader => waits || commits::depends_on_own_write(&self.cx),
+        match self.cx.raw_node.raft.state {
+            StateRole::Follower => is_waiting,
+            StateRole::Leader => is_waiting || commits::depends_on_own_write(&self.cx),
             StateRole::Candidate | StateRole::PreCandidate => true,
         }
     }

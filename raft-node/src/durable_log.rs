@@ -2,7 +2,7 @@
 //!
 //! Invariants: a snapshot is used at startup only if the WAL has a record of it. Opening the log modifies no files.
 
-mod beginning;
+mod bootstrap;
 mod newest_snapshot;
 
 use std::{fmt, io, path::PathBuf, sync::Arc};
@@ -19,8 +19,8 @@ use crate::{
     disk::Disk,
     snap::{self, SnapError, SnapMetrics, Snapshotter},
     wal::{
-        self, Metadata, Prepare, WAY_OUT, Wal, WalError, WalMetrics, WalOptions, WalSnapshot,
-        commit::proven_commit,
+        self, Metadata, Prepare, RECOVERY_ADVICE, Wal, WalError, WalMetrics, WalOptions,
+        WalSnapshot, commit::proven_commit,
     },
 };
 
@@ -93,7 +93,7 @@ pub enum DurableLogError {
     Snap(#[from] SnapError),
     /// The snapshot that the log starts from cannot be read, and no older snapshot can be used instead.
     #[error(
-        "cannot read {}, which is needed to start: {reason} ({source}); {WAY_OUT}",
+        "cannot read {}, which is needed to start: {reason} ({source}); {RECOVERY_ADVICE}",
         path.display()
     )]
     SnapshotLost {
@@ -189,7 +189,7 @@ pub struct DurableLog {
     pub(crate) metadata: Metadata,
     pub(crate) contents: Contents,
     /// Names of the invalid snapshot files, or `None` if there is nothing left to repair.
-    broken: Option<Vec<String>>,
+    broken_snapshots: Option<Vec<String>>,
 }
 
 /// The contents of a log.
@@ -239,7 +239,7 @@ impl DurableLog {
     /// Reads the entries after the newest snapshot, without modifying any file. The log must not be in use.
     pub fn read_entries(options: &DurableLogOptions) -> Result<Vec<Entry>, DurableLogError> {
         let (snapshot, _) = newest_snapshot::find(options, true)?;
-        let start = start(&snapshot);
+        let start = replay_start(&snapshot);
         Ok(wal::entries(&*options.disk, &options.wal_dir, start)?)
     }
 
@@ -256,10 +256,13 @@ impl DurableLog {
         DurableLog::open_from(options, true)
     }
 
-    fn open_from(options: &DurableLogOptions, any_record: bool) -> Result<Self, DurableLogError> {
+    fn open_from(
+        options: &DurableLogOptions,
+        allow_missing_file: bool,
+    ) -> Result<Self, DurableLogError> {
         let snapshotter = options.snapshotter();
-        let (snapshot, broken) = newest_snapshot::find(options, any_record)?;
-        let start = start(&snapshot);
+        let (snapshot, broken) = newest_snapshot::find(options, allow_missing_file)?;
+        let start = replay_start(&snapshot);
         let disk = options.disk.clone();
         let (wal, replay) = Wal::open_unrepaired(disk, &options.wal_dir, start, options.wal())
             .map_err(|error| name_lost_snapshot(options, &snapshotter, error))?;
@@ -269,7 +272,7 @@ impl DurableLog {
             entries: replay.entries,
         };
         Ok(DurableLog {
-            broken: Some(broken),
+            broken_snapshots: Some(broken),
             ..DurableLog::assemble(options, wal, replay.metadata, contents)
         })
     }
@@ -280,7 +283,7 @@ impl DurableLog {
     /// [`Node::start`](crate::Node::start) and the methods that write to the log call this automatically.
     pub fn repair(&mut self) -> Result<(), DurableLogError> {
         self.store.wal.repair()?;
-        if let Some(broken) = self.broken.take() {
+        if let Some(broken) = self.broken_snapshots.take() {
             // The log is locked, so no other process uses these files.
             self.store.snapshotter.mark_broken(&broken)?;
             self.store.snapshotter.remove_temporaries()?;
@@ -301,7 +304,7 @@ impl DurableLog {
             catches_up_by_size: false,
             metadata,
             contents,
-            broken: None,
+            broken_snapshots: None,
         }
     }
 
@@ -324,21 +327,21 @@ impl DurableLog {
         let mut state = base.and_then(|m| m.conf_state.clone()).unwrap_or_default();
         let stored = self.contents.hard_state.commit;
         let committed = stored.max(applied).max(proven_commit(self.entries()));
-        let mut kept = 0;
+        let mut count = 0;
         for entry in &self.contents.entries {
             // If this member is the only voter, every entry that it has stored is committed, even if the commit index
             // was lost.
             if entry.index > committed && state.voters != [self.metadata.node_id.0] {
                 break;
             }
-            kept += 1;
+            count += 1;
             if entry.kind() == Some(EntryType::ConfChange)
                 && let Some(change) = parse_conf_change(&entry.data)
             {
                 state = next_conf_state(&state, &change);
             }
         }
-        (kept, state)
+        (count, state)
     }
 
     /// Returns the member and cluster that the log belongs to.
@@ -367,11 +370,11 @@ impl DurableLog {
 
     /// Returns whether the log shows that this member bootstrapped a single-member cluster and never added another
     /// member. Always false for a log that starts from a snapshot.
-    pub fn has_founded_alone(&self) -> bool {
+    pub fn has_bootstrapped_alone(&self) -> bool {
         let entries = self.entries().iter();
         let changes = entries.filter(|entry| entry.kind() == Some(EntryType::ConfChange));
-        let changed = changes.map(|entry| Some(parse_conf_change(&entry.data)?.node_id));
-        self.snapshot().is_none() && changed.eq([Some(self.metadata.node_id.0)])
+        let changed_ids = changes.map(|entry| Some(parse_conf_change(&entry.data)?.node_id));
+        self.snapshot().is_none() && changed_ids.eq([Some(self.metadata.node_id.0)])
     }
 
     /// Returns the index of the last entry, or of the snapshot if no entry follows it.
@@ -384,13 +387,13 @@ impl DurableLog {
     pub fn term(&self, index: u64) -> Option<u64> {
         let entry = self.entries().iter().find(|entry| entry.index == index);
         let metadata = self.snapshot().and_then(|s| s.metadata.as_ref());
-        let of_snapshot = metadata.filter(|metadata| metadata.index == index);
-        entry.map(|e| e.term).or(of_snapshot.map(|m| m.term))
+        let snapshot_metadata = metadata.filter(|metadata| metadata.index == index);
+        entry.map(|e| e.term).or(snapshot_metadata.map(|m| m.term))
     }
 }
 
 /// Returns the WAL position from which to replay after a snapshot.
-fn start(snapshot: &Option<Snapshot>) -> Option<WalSnapshot> {
+fn replay_start(snapshot: &Option<Snapshot>) -> Option<WalSnapshot> {
     let metadata = snapshot.as_ref()?.metadata.clone()?;
     Some(metadata.into())
 }

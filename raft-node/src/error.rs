@@ -2,7 +2,7 @@
 
 use transport_core::MemberId;
 
-use crate::Trouble;
+use crate::Fault;
 
 /// The reason why a proposal returned no result. Each variant states whether the entry may still be applied. The
 /// outcome is also unknown if the caller drops the future, for example on a timeout.
@@ -19,12 +19,12 @@ pub enum ProposeError {
     #[error("unknown kind of configuration change: {0}")]
     InvalidConfChange(i32),
     /// This member's disk is full. The entry may still be applied.
-    #[error("{}", Trouble::DiskFull)]
+    #[error("{}", Fault::DiskFull)]
     DiskFull,
     /// This member is [behind](crate::Health::Behind) for a reason other than a full disk. The entry may still be
     /// applied.
     #[error("{0}")]
-    Behind(Trouble),
+    Behind(Fault),
     /// Another configuration change has not been applied yet. This one was never proposed.
     #[error("another configuration change is in progress")]
     ConfChangePending,
@@ -57,10 +57,10 @@ pub enum ProposeError {
     Timeout,
 }
 
-impl From<Trouble> for ProposeError {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::DiskFull => ProposeError::DiskFull,
+impl From<Fault> for ProposeError {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::DiskFull => ProposeError::DiskFull,
             other => ProposeError::Behind(other),
         }
     }
@@ -87,7 +87,7 @@ pub enum ReadError {
     Timeout,
     /// This member is [behind](crate::Health::Behind).
     #[error("{0}")]
-    Behind(Trouble),
+    Behind(Fault),
     /// Too many reads are waiting.
     #[error("too many requests")]
     TooManyRequests,

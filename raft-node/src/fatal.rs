@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Damage, DurableLogError, SnapshotError, snap::SnapError};
+use crate::{Corruption, DurableLogError, SnapshotError, snap::SnapError};
 
 /// The reason why a node cannot continue; see [`Node::failure`](crate::Node::failure).
 ///
@@ -35,7 +35,7 @@ pub enum FatalError {
         /// The error returned by the state machine.
         source: Arc<SnapshotError>,
         /// The result of the state machine's [`install_damage`](crate::StateMachine::install_damage).
-        damage: Option<Damage>,
+        damage: Option<Corruption>,
     },
     /// A message from another member proved that this member has lost entries or votes. Do not restart it.
     #[error("{0}")]
@@ -52,9 +52,9 @@ pub enum FatalError {
         /// The panic message.
         message: String,
     },
-    /// The application called [`Node::fail`](crate::Node::fail) with this damage and reason.
+    /// The application called [`Node::fail`](crate::Node::fail) with this kind of corruption and this reason.
     #[error("{1}")]
-    Reported(Damage, String),
+    Reported(Corruption, String),
 }
 
 impl From<DurableLogError> for FatalError {

@@ -9,25 +9,25 @@ pub enum Health {
     #[default]
     Well,
     /// The member has a fault, but is up to date with all committed entries. It still serves reads.
-    Unwell(Trouble),
+    Unwell(Fault),
     /// A fault prevents the member from keeping up with committed entries. Proposals and linearizable reads fail
     /// immediately, and a leader transfers leadership. Clients should use another member until this one has caught up.
-    Behind(Trouble),
+    Behind(Fault),
 }
 
 impl Health {
     /// Returns the fault, or `None` if the member is healthy.
-    pub fn trouble(self) -> Option<Trouble> {
+    pub fn fault(self) -> Option<Fault> {
         match self {
             Health::Well => None,
-            Health::Unwell(trouble) | Health::Behind(trouble) => Some(trouble),
+            Health::Unwell(fault) | Health::Behind(fault) => Some(fault),
         }
     }
 
     /// Returns the fault if the member is `Behind`, and `None` otherwise.
-    pub fn behind(self) -> Option<Trouble> {
+    pub fn behind(self) -> Option<Fault> {
         match self {
-            Health::Behind(trouble) => Some(trouble),
+            Health::Behind(fault) => Some(fault),
             Health::Well | Health::Unwell(_) => None,
         }
     }
@@ -36,7 +36,7 @@ impl Health {
 /// A fault that makes a member unhealthy. The member recovers automatically once the cause is resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Trouble {
+pub enum Fault {
     /// There is no disk space for the log, a snapshot file or the state machine.
     DiskFull,
     /// A disk write is not completing.
@@ -48,55 +48,55 @@ pub enum Trouble {
     /// timeout](crate::NodeConfig::request_timeout). This indicates that the members responding to the leader are
     /// unable to store entries.
     NoCommits,
-    /// The member has shut down. Only `raft-node-replica` reports this, so it is not in [`ALL`](Trouble::ALL).
+    /// The member has shut down. Only `raft-node-replica` reports this, so it is not in [`ALL`](Fault::ALL).
     Ended,
     /// This member's state hash differs from that of most other members. Only `raft-node-replica` reports this.
     Diverged,
     /// The state machine has detected corruption in its data, and the application has
-    /// [reported](crate::Node::report_trouble) it to the node. The member keeps voting, and this fault alone does not
+    /// [reported](crate::Node::report_fault) it to the node. The member keeps voting, and this fault alone does not
     /// make it `Behind`. However, it acts as leader only if no other member can.
     Damaged,
 }
 
-impl Trouble {
+impl Fault {
     /// All faults that this crate reports.
-    pub const ALL: &[Trouble] = &[
-        Trouble::DiskFull,
-        Trouble::DiskStalled,
-        Trouble::Stuck,
-        Trouble::NoCommits,
-        Trouble::Damaged,
+    pub const ALL: &[Fault] = &[
+        Fault::DiskFull,
+        Fault::DiskStalled,
+        Fault::Stuck,
+        Fault::NoCommits,
+        Fault::Damaged,
     ];
 
     /// Returns the value of the metric's `cause` label.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Trouble::DiskFull => "disk_full",
-            Trouble::DiskStalled => "disk_stalled",
-            Trouble::Stuck => "stuck",
-            Trouble::NoCommits => "no_commits",
-            Trouble::Ended => "ended",
-            Trouble::Diverged => "diverged",
-            Trouble::Damaged => "damaged",
+            Fault::DiskFull => "disk_full",
+            Fault::DiskStalled => "disk_stalled",
+            Fault::Stuck => "stuck",
+            Fault::NoCommits => "no_commits",
+            Fault::Ended => "ended",
+            Fault::Diverged => "diverged",
+            Fault::Damaged => "damaged",
         }
     }
 }
 
 /// Derives both directions of the encoding from one table. A variant that is missing from the table does not compile.
-macro_rules! trouble_codes {
+macro_rules! fault_codes {
     ($($variant:ident = $code:literal,)*) => {
-        impl Trouble {
+        impl Fault {
             /// Encodes a fault for storage in an atomic variable. 0 means no fault.
-            pub(crate) fn encode(trouble: Option<Trouble>) -> u8 {
+            pub(crate) fn encode(trouble: Option<Fault>) -> u8 {
                 match trouble {
                     None => 0,
-                    $(Some(Trouble::$variant) => $code,)*
+                    $(Some(Fault::$variant) => $code,)*
                 }
             }
 
-            pub(crate) fn decode(code: u8) -> Option<Trouble> {
+            pub(crate) fn decode(code: u8) -> Option<Fault> {
                 match code {
-                    $($code => Some(Trouble::$variant),)*
+                    $($code => Some(Fault::$variant),)*
                     _ => None,
                 }
             }
@@ -104,7 +104,7 @@ macro_rules! trouble_codes {
     };
 }
 
-trouble_codes! {
+fault_codes! {
     DiskFull = 1,
     DiskStalled = 2,
     Stuck = 3,
@@ -114,16 +114,16 @@ trouble_codes! {
     Diverged = 7,
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Trouble::DiskFull => "no space left on the disk of this member",
-            Trouble::DiskStalled => "the disk of this member does not complete a write",
-            Trouble::Stuck => "this member does not apply committed entries",
-            Trouble::NoCommits => "nothing is committed, because no majority stores new entries",
-            Trouble::Ended => "this member has ended",
-            Trouble::Diverged => "the state of this member differs from that of others",
-            Trouble::Damaged => "the database of this member is damaged",
+            Fault::DiskFull => "no space left on the disk of this member",
+            Fault::DiskStalled => "the disk of this member does not complete a write",
+            Fault::Stuck => "this member does not apply committed entries",
+            Fault::NoCommits => "nothing is committed, because no majority stores new entries",
+            Fault::Ended => "this member has ended",
+            Fault::Diverged => "the state of this member differs from that of others",
+            Fault::Damaged => "the database of this member is damaged",
         })
     }
 }
@@ -134,20 +134,18 @@ mod tests {
 
     #[test]
     fn every_fault_survives_encoding() {
-        let faults = Trouble::ALL
-            .iter()
-            .chain(&[Trouble::Ended, Trouble::Diverged]);
+        let faults = Fault::ALL.iter().chain(&[Fault::Ended, Fault::Diverged]);
         for fault in faults.copied().map(Some).chain([None]) {
-            assert_eq!(Trouble::decode(Trouble::encode(fault)), fault);
+            assert_eq!(Fault::decode(Fault::encode(fault)), fault);
         }
     }
 
     /// The health gauges and self-healing only recognize the faults in `ALL`.
     #[test]
     fn all_lists_every_fault_that_a_node_reports() {
-        for fault in (0..=u8::MAX).filter_map(Trouble::decode) {
-            let is_replica_only = matches!(fault, Trouble::Ended | Trouble::Diverged);
-            assert_eq!(Trouble::ALL.contains(&fault), !is_replica_only, "{fault:?}");
+        for fault in (0..=u8::MAX).filter_map(Fault::decode) {
+            let is_replica_only = matches!(fault, Fault::Ended | Fault::Diverged);
+            assert_eq!(Fault::ALL.contains(&fault), !is_replica_only, "{fault:?}");
         }
     }
 }

@@ -10,11 +10,11 @@ use std::{
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use transport_core::{lane::footprint, raftpb::Message};
+use transport_core::{priority_queue::footprint, raftpb::Message};
 
 use crate::{
     ProposeError, StepError,
-    exchange::{Event, Proposal},
+    messages::{Event, Proposal},
     waiters::ReadWaiter,
 };
 
@@ -35,7 +35,7 @@ struct State {
     batch: Batch,
     message_bytes: usize,
     /// The raft task's waker, set while the task is asleep.
-    sleeper: Option<Waker>,
+    waker: Option<Waker>,
     /// Whether a completed WAL write should wake the task.
     awaits_disk: bool,
     stopped: bool,
@@ -49,11 +49,11 @@ pub(crate) struct Inbox {
     bytes_max: usize,
 }
 
-/// The result of [`Inbox::wake_when_arrived`].
-pub(crate) enum Arrived {
-    Something,
+/// The result of [`Inbox::poll_ready`].
+pub(crate) enum InboxPoll {
+    Ready,
     /// The task will be woken when something arrives.
-    Nothing,
+    Pending,
     Closed,
 }
 
@@ -67,20 +67,20 @@ impl Inbox {
     }
 
     /// Adds an incoming message, waiting while the inbox is full.
-    pub(crate) async fn message(&self, message: Message) -> Result<(), StepError> {
+    pub(crate) async fn push_message(&self, message: Message) -> Result<(), StepError> {
         let mut message = Some(message);
         loop {
             // Registered before the attempt, so that no notification is missed.
             let freed = self.space_freed.notified();
-            match self.try_message(&mut message) {
+            match self.try_push_message(&mut message) {
                 Err(StepError::Full) => freed.await,
-                done => return done,
+                result => return result,
             }
         }
     }
 
     /// Adds an incoming message if there is space. An empty inbox accepts a message of any size.
-    pub(crate) fn try_message(&self, message: &mut Option<Message>) -> Result<(), StepError> {
+    pub(crate) fn try_push_message(&self, message: &mut Option<Message>) -> Result<(), StepError> {
         let bytes = message.as_ref().map_or(0, footprint);
         let mut state = self.state.lock();
         if state.stopped {
@@ -95,7 +95,7 @@ impl Inbox {
         Ok(())
     }
 
-    pub(crate) fn proposal(&self, proposal: Proposal) -> Result<(), ProposeError> {
+    pub(crate) fn push_proposal(&self, proposal: Proposal) -> Result<(), ProposeError> {
         let mut state = self.state.lock();
         if state.stopped {
             return Err(ProposeError::Stopped);
@@ -106,7 +106,7 @@ impl Inbox {
     }
 
     /// Adds a read request. After shutdown the request is dropped, which the caller sees as a closed channel.
-    pub(crate) fn read(&self, reader: ReadWaiter) {
+    pub(crate) fn push_read(&self, reader: ReadWaiter) {
         let mut state = self.state.lock();
         if !state.stopped {
             state.batch.reads.push(reader);
@@ -115,23 +115,23 @@ impl Inbox {
     }
 
     /// Adds an event. After shutdown the event is dropped, which closes its reply channel, if it has one.
-    pub(crate) fn event(&self, event: Event) {
+    pub(crate) fn push_event(&self, event: Event) {
         let mut state = self.state.lock();
         let is_lossy = matches!(
             event,
-            Event::Unreachable(_) | Event::Refused(_) | Event::AdvanceElection { .. }
+            Event::Unreachable(_) | Event::ConnectionRefused(_) | Event::AdvanceElection { .. }
         );
         if state.stopped || (is_lossy && state.batch.events.len() >= LOSSY_EVENTS_MAX) {
             return;
         }
-        let wakes = match event {
+        let should_wake = match event {
             // This can wait for the next iteration, which runs no later than the next tick.
             Event::Applied { .. } => false,
             Event::Persisted { .. } => state.awaits_disk,
             _ => true,
         };
         state.batch.events.push(event);
-        if wakes {
+        if should_wake {
             wake(state);
         }
     }
@@ -149,16 +149,16 @@ impl Inbox {
 
     /// Registers the task's waker, unless input has already arrived. `awaits_disk` controls whether completed WAL
     /// writes wake the task.
-    pub(crate) fn wake_when_arrived(&self, cx: &Context<'_>, awaits_disk: bool) -> Arrived {
+    pub(crate) fn poll_ready(&self, cx: &Context<'_>, awaits_disk: bool) -> InboxPoll {
         let mut state = self.state.lock();
         state.awaits_disk = awaits_disk;
         if state.stopped {
-            Arrived::Closed
+            InboxPoll::Closed
         } else if state.batch.is_empty() {
-            state.sleeper = Some(cx.waker().clone());
-            Arrived::Nothing
+            state.waker = Some(cx.waker().clone());
+            InboxPoll::Pending
         } else {
-            Arrived::Something
+            InboxPoll::Ready
         }
     }
 
@@ -184,7 +184,7 @@ impl Batch {
 }
 
 fn wake(mut state: MutexGuard<'_, State>) {
-    let sleeper = state.sleeper.take();
+    let waker = state.waker.take();
     drop(state);
-    sleeper.into_iter().for_each(Waker::wake);
+    waker.into_iter().for_each(Waker::wake);
 }

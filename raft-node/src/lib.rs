@@ -3,7 +3,7 @@
 //!
 //! 1. [`Node::propose`] registers the caller in `waiters` and pushes the entry into the `inbox`.
 //! 2. The `raft_loop` feeds the entry to the `driver`, which wraps raft-rs. The messages that the loops send each other
-//!    are defined in `exchange`.
+//!    are defined in `messages`.
 //! 3. The entry goes to the transport and to the `wal_loop` in parallel. A single fsync covers all queued entries.
 //! 4. Once the entry is committed, `apply` passes it to the state machine and returns the result to the caller.
 //!
@@ -38,16 +38,16 @@ mod classify;
 mod compat;
 mod conf_change;
 mod config;
-mod damage;
+mod corruption;
 mod driver;
 mod durable_log;
 mod error;
-mod exchange;
 mod fatal;
 mod health;
 mod inbox;
 mod log;
 mod mailbox;
+mod messages;
 mod metrics;
 mod node;
 mod observation;
@@ -66,14 +66,16 @@ mod waiters;
 mod wal_loop;
 mod yielding;
 
+#[doc(hidden)]
+pub use crate::compat::{Damage, Trouble};
 #[allow(deprecated, reason = "released")]
 pub use compat::lend_thread;
 pub use config::NodeConfig;
-pub use damage::Damage;
+pub use corruption::Corruption;
 pub use durable_log::{DurableLog, DurableLogError, DurableLogOptions};
 pub use error::{ChangeError, ProposeError, ReadError, SnapshotError, StepError, TransferError};
 pub use fatal::FatalError;
-pub use health::{Health, Trouble};
+pub use health::{Fault, Health};
 pub use metrics::declared_metrics;
 pub use node::{Node, request_id};
 #[doc(inline)]

@@ -13,8 +13,8 @@ use raft::{
 
 /// Memory overhead of an entry in addition to its payload, in bytes.
 pub(crate) const ENTRY_BYTES: usize = size_of::<Entry>();
-/// Compaction shrinks the ring buffer if less than `1 / SLACK_SHARE` of its capacity is in use.
-const SLACK_SHARE: usize = 4;
+/// Compaction shrinks the ring buffer if less than `1 / SHRINK_DIVISOR` of its capacity is in use.
+const SHRINK_DIVISOR: usize = 4;
 
 /// The in-memory log. Its size is bounded by the limits on uncommitted, unapplied and catch-up entries.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Log {
     }
 
     /// Returns the term and vote that the log was opened with.
-    pub(crate) fn ballot(&self) -> (u64, u64) {
+    pub(crate) fn term_and_vote(&self) -> (u64, u64) {
         (self.hard_state.term, self.hard_state.vote)
     }
 
@@ -76,8 +76,8 @@ impl Log {
         if index == self.base.0 {
             return Some(self.base.1);
         }
-        let at = index.checked_sub(self.first())?;
-        self.entries.get(at as usize).map(|e| e.term)
+        let offset = index.checked_sub(self.first())?;
+        self.entries.get(offset as usize).map(|e| e.term)
     }
 
     /// Returns the entries after `index`.
@@ -94,11 +94,11 @@ impl Log {
             return Ok(());
         };
         if start < self.first() || start > self.last() + 1 {
-            return Err(self.gap("append", start));
+            return Err(self.out_of_range_message("append", start));
         }
-        let kept = (start - self.first()) as usize;
-        let replaced: usize = self.entries.range(kept..).map(entry_bytes).sum();
-        self.entries.truncate(kept);
+        let retained = (start - self.first()) as usize;
+        let replaced: usize = self.entries.range(retained..).map(entry_bytes).sum();
+        self.entries.truncate(retained);
         self.bytes = self.bytes - replaced + entries.iter().map(entry_bytes).sum::<usize>();
         self.entries.extend(entries.iter().cloned());
         Ok(())
@@ -123,16 +123,16 @@ impl Log {
     /// entries and `bytes_max` bytes before `index` are kept for slow followers.
     pub(crate) fn catch_up_from(&self, index: u64, entries_max: u64, bytes_max: u64) -> u64 {
         let mut bytes = 0;
-        let mut kept = 0;
+        let mut retained = 0;
         let before = index.min(self.last()).saturating_sub(self.base.0) as usize;
         for entry in self.entries.range(..before).rev() {
             bytes += entry_bytes(entry) as u64;
-            if kept >= entries_max || bytes > bytes_max {
+            if retained >= entries_max || bytes > bytes_max {
                 break;
             }
-            kept += 1;
+            retained += 1;
         }
-        index - kept.min(index)
+        index - retained.min(index)
     }
 
     /// Removes entries up to and including `index`. Does nothing if they were already compacted.
@@ -141,24 +141,24 @@ impl Log {
             return Ok(());
         }
         let term = self.term_at(index);
-        let term = term.ok_or_else(|| self.gap("compaction", index))?;
-        let gone = (index - self.base.0) as usize;
+        let term = term.ok_or_else(|| self.out_of_range_message("compaction", index))?;
+        let removed = (index - self.base.0) as usize;
         self.bytes -= self
             .entries
-            .drain(..gone)
+            .drain(..removed)
             .map(|e| entry_bytes(&e))
             .sum::<usize>();
         self.base = (index, term);
         // Shrink the ring buffer after a burst of entries. Otherwise, later entries would cycle through all of its
         // capacity and keep that memory in use.
-        if self.entries.len() < self.entries.capacity() / SLACK_SHARE {
+        if self.entries.len() < self.entries.capacity() / SHRINK_DIVISOR {
             self.entries.shrink_to(2 * self.entries.len());
         }
         Ok(())
     }
 
     /// Describes an out-of-range append or compaction, which indicates a bug in raft-rs or the driver.
-    fn gap(&self, action: &str, index: u64) -> String {
+    fn out_of_range_message(&self, action: &str, index: u64) -> String {
         let first = self.first();
         let last = self.last();
         format!("{action} at index {index} is outside the Raft log's range [{first}, {last}]")
@@ -193,15 +193,15 @@ impl Storage for Log {
         let max = max_size.into().unwrap_or(u64::MAX);
         let range = (low - self.first()) as usize..(high - self.first()) as usize;
         let mut bytes = 0;
-        let mut taken = Vec::with_capacity(range.len().min(1024));
+        let mut entries = Vec::with_capacity(range.len().min(1024));
         for entry in self.entries.range(range) {
             bytes += entry_bytes(entry) as u64;
-            if bytes > max && !taken.is_empty() {
+            if bytes > max && !entries.is_empty() {
                 break;
             }
-            taken.push(entry.clone());
+            entries.push(entry.clone());
         }
-        Ok(taken)
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_replaces_the_tail_and_refuses_gaps() {
+    fn an_append_replaces_the_tail_and_rejects_gaps() {
         let mut log = log();
         log.append(&[entry(6, 3, 10), entry(7, 3, 10)])
             .expect("fits");
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_frees_the_ring_of_a_burst() {
+    fn a_compaction_shrinks_the_ring_buffer_after_a_burst() {
         let mut log = log();
         let burst: Vec<_> = (9..=10_000).map(|index| entry(index, 2, 0)).collect();
         log.append(&burst).expect("fits");

@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 /// A task queue for one thread. The raft loop closes it on exit.
 pub(crate) struct Mailbox<T> {
     state: Mutex<State<T>>,
-    wake: Condvar,
+    condvar: Condvar,
 }
 
 struct State<T> {
@@ -22,7 +22,7 @@ impl<T> Mailbox<T> {
                 queue: Vec::new(),
                 closed: false,
             }),
-            wake: Condvar::new(),
+            condvar: Condvar::new(),
         }
     }
 
@@ -30,7 +30,7 @@ impl<T> Mailbox<T> {
     pub(crate) fn push_all(&self, items: &mut Vec<T>) {
         if !items.is_empty() {
             self.state.lock().queue.append(items);
-            self.wake.notify_one();
+            self.condvar.notify_one();
         }
     }
 
@@ -52,7 +52,7 @@ impl<T> Mailbox<T> {
                 return false;
             }
             // Every push wakes the thread; the timeout is only a safety net.
-            self.wake.wait_for(&mut state, Duration::from_secs(60));
+            self.condvar.wait_for(&mut state, Duration::from_secs(60));
         }
         true
     }
@@ -63,18 +63,18 @@ impl<T> Mailbox<T> {
         while state.queue.is_empty() {
             if state.closed {
                 return Some(false);
-            } else if self.wake.wait_until(&mut state, deadline).timed_out() {
+            } else if self.condvar.wait_until(&mut state, deadline).timed_out() {
                 return None;
             }
         }
         Some(true)
     }
 
-    /// Sleeps for `time`. Returns false early if the queue is closed.
-    pub(crate) fn pause(&self, time: Duration) -> bool {
-        let until = Instant::now() + time;
+    /// Sleeps for `duration`. Returns false early if the queue is closed.
+    pub(crate) fn sleep(&self, duration: Duration) -> bool {
+        let deadline = Instant::now() + duration;
         let mut state = self.state.lock();
-        while !state.closed && !self.wake.wait_until(&mut state, until).timed_out() {}
+        while !state.closed && !self.condvar.wait_until(&mut state, deadline).timed_out() {}
         !state.closed
     }
 
@@ -83,14 +83,14 @@ impl<T> Mailbox<T> {
         items.extend(self.state.lock().queue.drain(..));
     }
 
-    /// Returns the sum of `of` over all queued items.
-    pub(crate) fn sum(&self, of: impl FnMut(&T) -> usize) -> usize {
-        self.state.lock().queue.iter().map(of).sum()
+    /// Returns the sum of `measure` over all queued items.
+    pub(crate) fn sum(&self, measure: impl FnMut(&T) -> usize) -> usize {
+        self.state.lock().queue.iter().map(measure).sum()
     }
 
     /// Closes the queue. The consumer still gets the queued items.
     pub(crate) fn close(&self) {
         self.state.lock().closed = true;
-        self.wake.notify_all();
+        self.condvar.notify_all();
     }
 }

@@ -2,7 +2,7 @@
 
 use transport_core::metrics::{Buckets, Counter, Gauge, Histogram, Metric, SharedRecorder};
 
-use crate::{Health, Trouble, admit::DropReason};
+use crate::{Fault, Health, admit::DropReason};
 
 transport_core::declare_metrics! {
     ALL;
@@ -48,7 +48,7 @@ transport_core::declare_metrics! {
     WAL_ENTRIES_READ = Counter Count "raft_node_wal_entries_read_total" [],
         "Number of entries that this member has read from its WAL for lagging followers.",
         "If it keeps increasing, a follower is too slow for the write rate.";
-    TROUBLE = Gauge Flag "raft_node_trouble" [cause],
+    FAULT = Gauge Flag "raft_node_trouble" [cause],
         "1 while this member has a fault with the given cause, 0 otherwise.",
         "1 indicates a full or stalled disk, a corrupt database, or that entries are not being applied or committed.";
     BEHIND = Gauge Flag "raft_node_behind" [],
@@ -81,7 +81,7 @@ pub(crate) struct Metrics {
     pub wal_entries_read: Counter,
     pub tick_delay: Histogram,
     behind: Gauge,
-    troubles: [Gauge; Trouble::ALL.len()],
+    faults: [Gauge; Fault::ALL.len()],
     dropped: [Counter; DropReason::ALL.len()],
 }
 
@@ -114,21 +114,21 @@ impl Metrics {
             wal_entries_read: counter(WAL_ENTRIES_READ),
             tick_delay: TICK_DELAY.histogram(recorder, &[]),
             behind: gauge(BEHIND),
-            troubles: std::array::from_fn(|at| {
-                TROUBLE.gauge(recorder, &[("cause", Trouble::ALL[at].as_str())])
+            faults: std::array::from_fn(|index| {
+                FAULT.gauge(recorder, &[("cause", Fault::ALL[index].as_str())])
             }),
             dropped: DropReason::ALL
                 .map(|reason| MESSAGES_DROPPED.counter(recorder, &[("reason", reason.as_str())])),
         };
-        metrics.show(Health::Well);
+        metrics.set_health(Health::Well);
         metrics
     }
 
     /// Updates the health gauges.
-    pub(crate) fn show(&self, health: Health) {
+    pub(crate) fn set_health(&self, health: Health) {
         self.behind.set(f64::from(health.behind().is_some()));
-        for (gauge, cause) in self.troubles.iter().zip(Trouble::ALL) {
-            gauge.set(f64::from(health.trouble() == Some(*cause)));
+        for (gauge, cause) in self.faults.iter().zip(Fault::ALL) {
+            gauge.set(f64::from(health.fault() == Some(*cause)));
         }
     }
 

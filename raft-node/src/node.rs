@@ -23,13 +23,13 @@ use transport_core::{
 };
 
 use crate::{
-    ChangeError, Damage, DurableLog, FatalError, Health, Leadership, NodeConfig, ProposeError,
-    ReadError, StartError, StateMachine, Status, StepError, TransferError, Transport, Trouble,
-    exchange::{Event, Proposal},
+    ChangeError, Corruption, DurableLog, FatalError, Fault, Health, Leadership, NodeConfig,
+    ProposeError, ReadError, StartError, StateMachine, Status, StepError, TransferError, Transport,
+    messages::{Event, Proposal},
     metrics::PendingProposal,
     shared::{Shared, Space},
     start::assemble,
-    threads::{self, Running},
+    threads::{self, LoopHandles},
     waiters::ReadWaiter,
 };
 
@@ -60,7 +60,7 @@ pub struct Node<R> {
 struct Inner<R> {
     shared: Arc<Shared<R>>,
     /// Taken by the first [`Node::stop`].
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<LoopHandles>>,
 }
 
 impl<R> Clone for Node<R> {
@@ -179,9 +179,9 @@ impl<R: Send + 'static> Node<R> {
 
     /// Like [`propose_conf_change`](Node::propose_conf_change), but fails if the state machine rejects the change.
     pub async fn change_members(&self, change: ConfChange) -> Result<R, ChangeError<R>> {
-        let watched = self.inner.shared.refusals.watch(change.id)?;
+        let rejection_watch = self.inner.shared.rejections.watch(change.id)?;
         let response = self.propose_conf_change(change).await?;
-        match watched.is_refused() {
+        match rejection_watch.is_rejected() {
             true => Err(ChangeError::Refused(response)),
             false => Ok(response),
         }
@@ -196,24 +196,24 @@ impl<R: Send + 'static> Node<R> {
         space: Space,
     ) -> Result<R, ProposeError> {
         let shared = &self.inner.shared;
-        shared.admits_proposals(space)?;
+        shared.check_can_propose(space)?;
         let full = || ProposeError::TooManyRequests;
-        let _seat = shared.proposals.take(1).ok_or_else(full)?;
+        let _permit = shared.proposals.try_reserve(1).ok_or_else(full)?;
         // Add one byte so that empty entries also count against the budget.
-        let bytes = shared.proposal_bytes.take(data.len() + 1);
+        let bytes = shared.proposal_bytes.try_reserve(data.len() + 1);
         let reservation = bytes.ok_or_else(full)?;
-        let mut registered = shared.waiters.register(id)?;
+        let mut registration = shared.waiters.register(id)?;
         let proposal = Proposal {
-            caller: registered.caller,
+            requester: registration.requester,
             kind,
             data,
             term,
             _reservation: Some(reservation),
         };
         let mut pending = PendingProposal::new(&shared.metrics);
-        shared.inbox.proposal(proposal)?;
-        let answer = (&mut registered.answer).await;
-        let result = answer.unwrap_or(Err(ProposeError::Stopped));
+        shared.inbox.push_proposal(proposal)?;
+        let response = (&mut registration.response_rx).await;
+        let result = response.unwrap_or(Err(ProposeError::Stopped));
         pending.has_failed = !matches!(result, Ok(_) | Err(ProposeError::Stopped));
         result
     }
@@ -222,10 +222,10 @@ impl<R: Send + 'static> Node<R> {
     /// index has been applied locally, so reading the local state is linearizable. Concurrent calls share one request
     /// to the leader. It is safe to retry after an error.
     pub async fn read_index(&self) -> Result<u64, ReadError> {
-        if let Some(trouble) = self.inner.shared.behind() {
-            return Err(ReadError::Behind(trouble));
+        if let Some(fault) = self.inner.shared.behind() {
+            return Err(ReadError::Behind(fault));
         }
-        self.wait(1, |shared, reader| shared.inbox.read(reader))
+        self.wait(1, |shared, reader| shared.inbox.push_read(reader))
             .await
     }
 
@@ -233,8 +233,8 @@ impl<R: Send + 'static> Node<R> {
     /// the disk or the state machine, so the local state may be stale.
     pub async fn confirm_leader(&self) -> Result<(), ReadError> {
         let confirmed = self.wait(1, |shared, mut reader| {
-            reader.needs_state = false;
-            shared.inbox.read(reader);
+            reader.waits_for_apply = false;
+            shared.inbox.push_read(reader);
         });
         confirmed.await.map(drop)
     }
@@ -260,10 +260,13 @@ impl<R: Send + 'static> Node<R> {
         start: impl FnOnce(&Shared<R>, ReadWaiter),
     ) -> Result<u64, ReadError> {
         let shared = &self.inner.shared;
-        let reservation = shared.reads.take(reads).ok_or(ReadError::TooManyRequests)?;
-        let (reader, waiting) = ReadWaiter::new(reservation);
+        let reservation = shared
+            .reads
+            .try_reserve(reads)
+            .ok_or(ReadError::TooManyRequests)?;
+        let (reader, reply_rx) = ReadWaiter::new(reservation);
         start(shared, reader);
-        waiting.await.unwrap_or(Err(ReadError::Stopped))
+        reply_rx.await.unwrap_or(Err(ReadError::Stopped))
     }
 
     /// Passes a message from another member to raft, waiting while the inbox is full. As in etcd, this returns `Ok`
@@ -272,7 +275,7 @@ impl<R: Send + 'static> Node<R> {
     /// For a snapshot message, the snapshot body must already have been received.
     pub async fn step(&self, message: Message) -> Result<(), StepError> {
         self.check(&message)?;
-        self.inner.shared.inbox.message(message).await
+        self.inner.shared.inbox.push_message(message).await
     }
 
     /// Like [`step`](Node::step), but returns [`StepError::Full`] instead of waiting.
@@ -285,7 +288,7 @@ impl<R: Send + 'static> Node<R> {
         if let Some(message) = message {
             self.check(message)?;
         }
-        self.inner.shared.inbox.try_message(message)
+        self.inner.shared.inbox.try_push_message(message)
     }
 
     fn check(&self, message: &Message) -> Result<(), StepError> {
@@ -305,11 +308,11 @@ impl<R: Send + 'static> Node<R> {
     /// Proposals on all members wait until the transfer has succeeded or timed out. A transfer to this member itself
     /// cancels the current one, but followers still wait for the timeout.
     ///
-    /// After an [early election](Node::report_refused), the transfer starts only once an election timeout has passed.
+    /// After an [early election](Node::report_connection_refused), the transfer starts only once an election timeout has passed.
     pub async fn transfer_leadership(&self, to: MemberId) -> Result<(), TransferError> {
-        let (reply, waiting) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         self.event(Event::Transfer { to, reply });
-        waiting.await.unwrap_or(Err(TransferError::Stopped))
+        reply_rx.await.unwrap_or(Err(TransferError::Stopped))
     }
 
     /// Returns the best target for a [leadership transfer](Node::transfer_leadership): the responsive voter with the
@@ -318,10 +321,10 @@ impl<R: Send + 'static> Node<R> {
     /// A member that is [behind](Health::Behind) declines the transfer. After a failed transfer, add its target to
     /// `excluded` and try again.
     pub async fn successor(&self, excluded: &[MemberId]) -> Option<MemberId> {
-        let (reply, waiting) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         let excluded = excluded.to_vec();
         self.event(Event::Successor { excluded, reply });
-        waiting.await.unwrap_or_default()
+        reply_rx.await.unwrap_or_default()
     }
 
     /// Reports that messages to a member were lost.
@@ -334,8 +337,8 @@ impl<R: Send + 'static> Node<R> {
     /// If a majority reports this about the leader, it elects a new one without waiting for the election timeout. This
     /// requires [`NodeConfig::pre_vote`]. A false report is safe, and delays this member's requests until the leader's
     /// next message. See also [`StateMachine::elected_early`].
-    pub fn report_refused(&self, id: MemberId) {
-        self.event(Event::Refused(id));
+    pub fn report_connection_refused(&self, id: MemberId) {
+        self.event(Event::ConnectionRefused(id));
     }
 
     /// Reports whether a snapshot reached a member.
@@ -351,15 +354,15 @@ impl<R: Send + 'static> Node<R> {
     /// Makes proposals and reads wait instead of failing while this member is [behind](Health::Behind), unless its disk
     /// is full. Callers must apply their own timeouts.
     #[doc(hidden)]
-    pub fn let_callers_wait(&self) {
-        let numbers = &self.inner.shared.numbers;
-        numbers.callers_wait.store(true, Ordering::Relaxed);
+    pub fn wait_while_behind(&self) {
+        let published = &self.inner.shared.published;
+        published.wait_while_behind.store(true, Ordering::Relaxed);
     }
 
     /// Returns the index of the last entry that is both committed and durable on this member.
     #[doc(hidden)]
-    pub fn applicable(&self) -> u64 {
-        self.inner.shared.applicable()
+    pub fn applicable_index(&self) -> u64 {
+        self.inner.shared.applicable_index()
     }
 
     /// Returns whether this member's disk is full, in which case [`propose`](Node::propose) fails immediately. The node
@@ -372,26 +375,26 @@ impl<R: Send + 'static> Node<R> {
     /// member without a leader for a moment, which is no reason to fail a request.
     #[doc(hidden)]
     pub fn expects_leader(&self) -> bool {
-        let numbers = &self.inner.shared.numbers;
-        numbers.expects_leader.load(Ordering::Relaxed)
+        let published = &self.inner.shared.published;
+        published.expects_leader.load(Ordering::Relaxed)
     }
 
     /// Returns whether new proposals are held back because there is no leader or a leadership transfer is in progress.
     pub fn holds_proposals(&self) -> bool {
-        let numbers = &self.inner.shared.numbers;
-        numbers.holds_proposals.load(Ordering::Relaxed)
+        let published = &self.inner.shared.published;
+        published.holds_proposals.load(Ordering::Relaxed)
     }
 
     /// Reports a fault in the state machine's disk or data, or clears it with `None`. The node monitors its log and
     /// snapshot files itself.
-    pub fn report_trouble(&self, trouble: Option<Trouble>) {
-        let reported = &self.inner.shared.numbers.machine_trouble;
-        reported.store(Trouble::encode(trouble), Ordering::Relaxed);
+    pub fn report_fault(&self, fault: Option<Fault>) {
+        let reported = &self.inner.shared.published.machine_fault;
+        reported.store(Fault::encode(fault), Ordering::Relaxed);
     }
 
-    /// Like [`report_trouble`](Node::report_trouble), for a state machine that only detects a full disk.
+    /// Like [`report_fault`](Node::report_fault), for a state machine that only detects a full disk.
     pub fn report_full_disk(&self, is_full: bool) {
-        self.report_trouble(is_full.then_some(Trouble::DiskFull));
+        self.report_fault(is_full.then_some(Fault::DiskFull));
     }
 
     /// Requests a snapshot that contains `index`. It is taken as soon as the state machine has made that entry
@@ -406,8 +409,8 @@ impl<R: Send + 'static> Node<R> {
     /// The log releases its preallocated space. It also removes the WAL segments that a snapshot covers, unless it is
     /// configured to retain all segments. The node takes a new snapshot if that frees more space. For the next 30
     /// seconds, the log preallocates space in small steps.
-    pub fn give_back_space(&self) {
-        self.event(Event::GiveBackSpace);
+    pub fn reclaim_space(&self) {
+        self.event(Event::ReclaimSpace);
     }
 
     /// Advances the election timer by `ticks`, stopping at least one tick short of the minimum election timeout. Call
@@ -432,7 +435,7 @@ impl<R: Send + 'static> Node<R> {
     pub fn last_term(&self) -> u64 {
         self.inner
             .shared
-            .numbers
+            .published
             .last_term
             .load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -445,9 +448,9 @@ impl<R: Send + 'static> Node<R> {
     /// Like [`progress`](Node::progress), but queries raft, so the result includes every acknowledgement received so
     /// far. Empty after the node has stopped.
     pub async fn current_progress(&self) -> Vec<(MemberId, u64)> {
-        let (reply, waiting) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         self.event(Event::Progress(reply));
-        waiting.await.unwrap_or_default()
+        reply_rx.await.unwrap_or_default()
     }
 
     /// Like [`failure`](Node::failure), but returns only the error message.
@@ -468,15 +471,20 @@ impl<R: Send + 'static> Node<R> {
         }
     }
 
-    /// Returns the damage that made the node [fail](Node::fatal), or `None` if it is running or failed otherwise.
-    pub fn damage(&self) -> Option<Damage> {
-        self.inner.shared.watch_fatal().borrow().as_ref()?.damage()
+    /// Returns the corruption that made the node [fail](Node::fatal), or `None` if it is running or failed otherwise.
+    pub fn corruption(&self) -> Option<Corruption> {
+        self.inner
+            .shared
+            .watch_fatal()
+            .borrow()
+            .as_ref()?
+            .corruption()
     }
 
-    /// Shuts the node down because the caller has found damage in the state machine's files. The node monitors its log
-    /// files itself. Only the first failure reason is kept.
-    pub fn fail(&self, damage: Damage, reason: impl fmt::Display) {
-        let error = FatalError::Reported(damage, reason.to_string());
+    /// Shuts the node down because the caller has found corruption in the state machine's files. The node monitors its
+    /// log files itself. Only the first failure reason is kept.
+    pub fn fail(&self, corruption: Corruption, reason: impl fmt::Display) {
+        let error = FatalError::Reported(corruption, reason.to_string());
         self.inner.shared.fail(error);
     }
 
@@ -484,7 +492,7 @@ impl<R: Send + 'static> Node<R> {
     /// also wait for that, even if the first call was cancelled.
     pub async fn stop(&self) {
         self.inner.shared.close();
-        self.inner.shared.ended().await;
+        self.inner.shared.wait_stopped().await;
         let Some(running) = self.inner.running.lock().take() else {
             return;
         };
@@ -497,7 +505,7 @@ impl<R: Send + 'static> Node<R> {
     }
 
     fn event(&self, event: Event) {
-        self.inner.shared.inbox.event(event);
+        self.inner.shared.inbox.push_event(event);
     }
 }
 

@@ -15,9 +15,9 @@ use transport_core::failpoint;
 use crate::{
     FatalError, Leadership, ProposeError,
     driver::Driver,
-    exchange::{ApplyTask, Event, FileTask, WalTask},
     inbox::Batch,
     mailbox::Mailbox,
+    messages::{ApplyTask, Event, FileTask, WalTask},
     observation::{Step, observe},
     shared::{Shared, Shutdown},
     transport::SendMessages,
@@ -35,9 +35,9 @@ pub(crate) struct Outputs {
 
 /// Describes when the raft loop must run its next iteration if no input arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Next {
+pub(crate) struct Wakeup {
     /// The deadline for the next iteration.
-    pub at: Duration,
+    pub deadline: Duration,
     /// Whether the iteration should also run as soon as the pending WAL write completes.
     pub awaits_disk: bool,
 }
@@ -83,16 +83,16 @@ impl<R> RaftLoop<R> {
         self.shutdown.shared()
     }
 
-    pub(crate) fn next(&self) -> Next {
-        let due = self.driver.due();
-        Next {
-            at: due.map_or(self.next_tick, |due| due.min(self.next_tick)),
+    pub(crate) fn next_wakeup(&self) -> Wakeup {
+        let due = self.driver.next_deadline();
+        Wakeup {
+            deadline: due.map_or(self.next_tick, |due| due.min(self.next_tick)),
             awaits_disk: self.driver.awaits_disk(),
         }
     }
 
     /// Handles everything that arrived, and a tick if one is due.
-    pub(crate) fn run_once(&mut self, now: Duration) -> Next {
+    pub(crate) fn run_once(&mut self, now: Duration) -> Wakeup {
         self.shutdown.shared().inbox.take(&mut self.batch);
         self.take_batch(now);
         self.settle(now);
@@ -102,7 +102,7 @@ impl<R> RaftLoop<R> {
             self.next_tick = (self.next_tick + self.tick).max(now);
             self.tick(now);
         }
-        self.next()
+        self.next_wakeup()
     }
 
     /// Passes the remaining writes to the WAL loop.
@@ -115,21 +115,22 @@ impl<R> RaftLoop<R> {
         let batch = &mut self.batch;
         for event in batch
             .events
-            .extract_if(.., |event| !matches!(event, Event::Refused(_)))
+            .extract_if(.., |event| !matches!(event, Event::ConnectionRefused(_)))
         {
-            self.driver.event(now, event);
+            self.driver.handle_event(now, event);
         }
         for message in batch.messages.drain(..) {
-            self.driver.message(now, message);
+            self.driver.handle_message(now, message);
         }
-        // Refusals come last, because a crashed leader's final messages would otherwise show that it is alive.
-        for refusal in batch.events.drain(..) {
-            self.driver.event(now, refusal);
+        // Refused connections come last, because a crashed leader's final messages would otherwise show that it is
+        // alive.
+        for event in batch.events.drain(..) {
+            self.driver.handle_event(now, event);
         }
         // Withdraw cancelled proposals. The driver checks only proposals that it is holding back, so this costs nothing
         // while there is a leader.
         let waiters = &self.shutdown.shared().waiters;
-        self.driver.withdraw(|id| waiters.has(id));
+        self.driver.withdraw(|id| waiters.contains(id));
         self.driver.propose(now, batch.proposals.drain(..));
         let mut readers = mem::take(&mut batch.reads);
         readers.retain(ReadWaiter::is_waiting);
@@ -142,22 +143,22 @@ impl<R> RaftLoop<R> {
 
     fn tick(&mut self, now: Duration) {
         let shared = self.shutdown.shared();
-        self.driver.tick(now, shared.reported_trouble());
+        self.driver.tick(now, shared.reported_fault());
         *shared.progress.lock() = self.driver.progress();
-        shared.forget_readers_that_gave_up();
+        shared.remove_cancelled_readers();
         for readers in self.tickets.values_mut() {
             readers.retain(ReadWaiter::is_waiting);
         }
         self.settle(now);
         // Repeat this on every tick, because a request may have been admitted just before the health changed.
-        if let Some(trouble) = self.shared().behind() {
-            self.shared().send_callers_away(trouble);
+        if let Some(fault) = self.shared().behind() {
+            self.shared().reject_pending_requests(fault);
         }
     }
 
     /// Advances raft and carries out the resulting effects.
     fn settle(&mut self, now: Duration) {
-        let mut effects = self.driver.settle(now);
+        let mut effects = self.driver.run_until_idle(now);
         self.publish();
         if let Some(leadership) = effects.leadership {
             (self.outputs.leadership)(leadership);
@@ -172,10 +173,10 @@ impl<R> RaftLoop<R> {
         self.outputs.apply.push_all(&mut effects.apply);
         self.outputs.files.push_all(&mut effects.files);
         let shared = self.shutdown.shared();
-        for (caller, error) in effects.failed_proposals {
+        for (requester, error) in effects.failed_proposals {
             let is_lost = error == ProposeError::LeaderLost;
-            if shared.waiters.fail(caller, error) && is_lost {
-                observe(shared.id, || Step::LeaderLost { id: caller.id });
+            if shared.waiters.fail(requester, error) && is_lost {
+                observe(shared.id, || Step::LeaderLost { id: requester.id });
             }
         }
         for (ticket, index) in effects.confirmed_reads {
@@ -185,7 +186,7 @@ impl<R> RaftLoop<R> {
         }
         for (ticket, error) in effects.failed_reads {
             for reader in self.tickets.remove(&ticket).unwrap_or_default() {
-                reader.answer(Err(error.clone()));
+                reader.respond(Err(error.clone()));
             }
         }
         if let Some(leadership) = effects.leadership {
@@ -204,30 +205,40 @@ impl<R> RaftLoop<R> {
     }
 
     fn publish(&self) {
-        let from = self.driver.status();
+        let status = self.driver.status();
         let shared = self.shutdown.shared();
-        let to = &shared.numbers;
-        let leader = from.leader.map_or(0, u64::from);
-        to.expects_leader
+        let published = &shared.published;
+        let leader = status.leader.map_or(0, u64::from);
+        published
+            .expects_leader
             .store(self.driver.expects_leader(), Ordering::Relaxed);
-        to.term.store(from.term, Ordering::Relaxed);
-        to.leader.store(leader, Ordering::Relaxed);
-        to.role.store(from.role as u8, Ordering::Relaxed);
-        to.last_index.store(from.last_index, Ordering::Relaxed);
-        to.last_term
+        published.term.store(status.term, Ordering::Relaxed);
+        published.leader.store(leader, Ordering::Relaxed);
+        published.role.store(status.role as u8, Ordering::Relaxed);
+        published
+            .last_index
+            .store(status.last_index, Ordering::Relaxed);
+        published
+            .last_term
             .store(self.driver.last_term(), Ordering::Relaxed);
-        to.snapshot_index
-            .store(from.snapshot_index, Ordering::Relaxed);
-        to.log_lost.store(from.log_lost, Ordering::Relaxed);
-        to.backlogged
+        published
+            .snapshot_index
+            .store(status.snapshot_index, Ordering::Relaxed);
+        published.log_lost.store(status.log_lost, Ordering::Relaxed);
+        published
+            .backlogged
             .store(self.driver.is_backlogged(), Ordering::Relaxed);
-        to.holds_proposals
+        published
+            .holds_proposals
             .store(self.driver.holds_proposals(), Ordering::Relaxed);
-        to.unpersisted
+        published
+            .unpersisted
             .store(self.driver.unpersisted(), Ordering::Relaxed);
-        to.committed.store(from.committed, Ordering::Relaxed);
+        published
+            .committed
+            .store(status.committed, Ordering::Relaxed);
         let committed = &shared.metrics.proposals_committed;
-        committed.set(from.committed as f64);
+        committed.set(status.committed as f64);
     }
 
     #[cfg(test)]

@@ -7,11 +7,11 @@
 use transport_core::raftpb::HardState;
 
 use crate::{
-    Damage, DurableLogError, SnapshotError, StateMachine,
-    admit::{is_plain, is_usable},
+    Corruption, DurableLogError, SnapshotError, StateMachine,
+    admit::{is_restorable_conf_state, is_usable_snapshot},
     durable_log::Contents,
     log::Log,
-    wal::{Metadata, WAY_OUT},
+    wal::{Metadata, RECOVERY_ADVICE},
 };
 
 /// The reason why a node failed to start.
@@ -37,7 +37,7 @@ pub enum StartError {
     },
     /// The log ends before the last committed or applied entry.
     #[error(
-        "the WAL is truncated: it ends at index {last}, but index {needed} was already {what}; {WAY_OUT}"
+        "the WAL is truncated: it ends at index {last}, but index {needed} was already {what}; {RECOVERY_ADVICE}"
     )]
     LogLost {
         /// Last index of the log.
@@ -50,7 +50,7 @@ pub enum StartError {
     /// The log and the state machine come from different histories.
     #[error(
         "the state machine has applied index {index} in term {applied}, but the WAL has term {logged} there; \
-         {WAY_OUT}"
+         {RECOVERY_ADVICE}"
     )]
     Mismatch {
         /// The state machine's applied index.
@@ -70,7 +70,7 @@ pub enum StartError {
     #[error("{source}")]
     SnapshotDamaged {
         /// What is wrong with the body.
-        damage: Damage,
+        damage: Corruption,
         /// The error returned by the state machine.
         source: SnapshotError,
     },
@@ -83,17 +83,23 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Creates the error for a snapshot that could not be installed, including the damage that caused it, if any.
-    pub fn of_snapshot(source: SnapshotError, damage: Option<Damage>) -> StartError {
-        match damage {
-            Some(damage) => StartError::SnapshotDamaged { damage, source },
+    /// Creates the error for a snapshot that could not be installed, including the corruption that caused it, if any.
+    pub fn from_snapshot_error(
+        source: SnapshotError,
+        corruption: Option<Corruption>,
+    ) -> StartError {
+        match corruption {
+            Some(corruption) => StartError::SnapshotDamaged {
+                damage: corruption,
+                source,
+            },
             None => StartError::Snapshot(source),
         }
     }
 }
 
 /// The initial state for raft.
-pub(crate) struct Initial {
+pub(crate) struct InitialState {
     pub log: Log,
     /// The applied index. The initial configuration is the one at this index.
     pub applied: u64,
@@ -102,34 +108,42 @@ pub(crate) struct Initial {
 /// Checks that the log is usable and consistent with a state machine at this applied index and term. Modifies nothing.
 pub(crate) fn check(contents: &Contents, (index, term): (u64, u64)) -> Result<(), StartError> {
     let mut last = base(contents);
-    if contents.snapshot.as_ref().is_some_and(|s| !is_usable(s)) {
-        let text = format!(
+    if contents
+        .snapshot
+        .as_ref()
+        .is_some_and(|s| !is_usable_snapshot(s))
+    {
+        let message = format!(
             "the snapshot at index {} has no membership configuration",
             last.0
         );
-        return Err(StartError::Damaged(text));
+        return Err(StartError::Damaged(message));
     }
-    let mut logged = (last.0 == index).then_some(last.1);
+    let mut logged_term = (last.0 == index).then_some(last.1);
     for entry in &contents.entries {
         if entry.index != last.0 + 1 || entry.term < last.1 {
-            let text = format!("entry {} follows entry {}", entry.index, last.0);
-            return Err(StartError::Damaged(text));
+            let message = format!("entry {} follows entry {}", entry.index, last.0);
+            return Err(StartError::Damaged(message));
         }
         last = (entry.index, entry.term);
-        logged = logged.or((entry.index == index).then_some(entry.term));
+        logged_term = logged_term.or((entry.index == index).then_some(entry.term));
     }
     let commit = contents.hard_state.commit;
-    for (needed, what) in [(index, "applied"), (commit, "committed")] {
-        if needed > last.0 {
+    for (required, kind) in [(index, "applied"), (commit, "committed")] {
+        if required > last.0 {
             let last = last.0;
-            return Err(StartError::LogLost { last, needed, what });
+            return Err(StartError::LogLost {
+                last,
+                needed: required,
+                what: kind,
+            });
         }
     }
-    match logged {
-        Some(logged) if term != 0 && logged != term => Err(StartError::Mismatch {
+    match logged_term {
+        Some(logged_term) if term != 0 && logged_term != term => Err(StartError::Mismatch {
             index,
             applied: term,
-            logged,
+            logged: logged_term,
         }),
         _ => Ok(()),
     }
@@ -146,7 +160,7 @@ fn base(contents: &Contents) -> (u64, u64) {
 pub(crate) fn recover<S: StateMachine>(
     contents: Contents,
     machine: &mut S,
-) -> Result<Initial, StartError> {
+) -> Result<InitialState, StartError> {
     let base = base(&contents);
     if let Some(snapshot) = &contents.snapshot
         && machine.applied().0 < base.0
@@ -156,14 +170,15 @@ pub(crate) fn recover<S: StateMachine>(
             "installing a snapshot newer than the state machine"
         );
         let installed = machine.install(snapshot);
-        installed.map_err(|error| StartError::of_snapshot(error, machine.install_damage()))?;
+        installed
+            .map_err(|error| StartError::from_snapshot_error(error, machine.install_damage()))?;
         let reached = machine.applied().0;
         if reached < base.0 {
-            let text = format!(
+            let message = format!(
                 "the state machine only reached index {reached} after installing the snapshot"
             );
             let action = format!("the snapshot at index {}", base.0);
-            return Err(SnapshotError::new(action, text).into());
+            return Err(SnapshotError::new(action, message).into());
         }
         check(&contents, machine.applied())?;
     }
@@ -172,18 +187,18 @@ pub(crate) fn recover<S: StateMachine>(
         mut hard_state,
         entries,
     } = contents;
-    let contained = machine.applied().0;
+    let machine_applied = machine.applied().0;
     let last_term = entries.last().map_or(base.1, |entry| entry.term);
-    complete(&mut hard_state, last_term, contained);
+    reconcile_hard_state(&mut hard_state, last_term, machine_applied);
 
     // The applied index and the configuration come from the state machine. If it has no stored configuration (etcd
     // 3.4), raft starts at the snapshot and reapplies all later configuration changes.
-    let stored = machine.stored_conf_state().filter(is_plain);
+    let stored = machine.stored_conf_state().filter(is_restorable_conf_state);
     let (applied, conf_state) = match stored {
-        Some(stored) if contained > 0 => (contained, stored),
+        Some(stored) if machine_applied > 0 => (machine_applied, stored),
         _ => {
-            let of_snapshot = snapshot.and_then(|snapshot| snapshot.metadata?.conf_state);
-            (base.0, of_snapshot.unwrap_or_default())
+            let snapshot_conf_state = snapshot.and_then(|snapshot| snapshot.metadata?.conf_state);
+            (base.0, snapshot_conf_state.unwrap_or_default())
         }
     };
     let entries = entries
@@ -192,7 +207,7 @@ pub(crate) fn recover<S: StateMachine>(
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| StartError::Damaged(error.to_string()))?;
     let log = Log::new(base, entries, hard_state.into(), conf_state.into());
-    Ok(Initial { log, applied })
+    Ok(InitialState { log, applied })
 }
 
 /// Brings the hard state up to date with the state machine and the log entries.
@@ -200,8 +215,8 @@ pub(crate) fn recover<S: StateMachine>(
 /// The commit index is written without an fsync, so it may lag behind the applied index. The term may also be stale, if
 /// a torn write kept its entries but lost its hard state. This member cannot have voted in the newer term of those
 /// entries, because voting would have persisted a hard state with that term.
-fn complete(state: &mut HardState, last_term: u64, contained: u64) {
-    state.commit = state.commit.max(contained);
+fn reconcile_hard_state(state: &mut HardState, last_term: u64, machine_applied: u64) {
+    state.commit = state.commit.max(machine_applied);
     if state.term < last_term {
         state.term = last_term;
         state.vote = 0;

@@ -1,4 +1,4 @@
-//! Each way in which a log and a state machine can fit together or not.
+//! Recovery from consistent and inconsistent combinations of a log and a state machine.
 
 use testkit::raftpb::{self, voters};
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
@@ -64,23 +64,23 @@ fn start(
     mut machine: FixedMachine,
 ) -> Result<(u64, ConfState, [u64; 3]), StartError> {
     check(&contents, machine.applied())?;
-    let Initial { log, applied } = recover(contents, &mut machine)?;
+    let InitialState { log, applied } = recover(contents, &mut machine)?;
     let state = raft::Storage::initial_state(&log).expect("in memory");
-    let hard = state.hard_state;
+    let hard_state = state.hard_state;
     Ok((
         applied,
         log.conf_state(),
-        [hard.term, hard.vote, hard.commit],
+        [hard_state.term, hard_state.vote, hard_state.commit],
     ))
 }
 
 #[test]
 fn an_empty_log_and_a_bootstrapped_log_start() {
-    let joins = start(Contents::default(), FixedMachine::default()).expect("an empty log");
-    assert_eq!(joins, (0, ConfState::default(), [0, 0, 0]));
-    let begins = start(contents(0, &[1, 1, 1], 1, 0, 3), FixedMachine::default());
+    let joining = start(Contents::default(), FixedMachine::default()).expect("an empty log");
+    assert_eq!(joining, (0, ConfState::default(), [0, 0, 0]));
+    let bootstrapped = start(contents(0, &[1, 1, 1], 1, 0, 3), FixedMachine::default());
     assert_eq!(
-        begins.expect("a new cluster"),
+        bootstrapped.expect("a new cluster"),
         (0, ConfState::default(), [1, 0, 3])
     );
 }
@@ -91,12 +91,15 @@ fn raft_starts_at_the_state_machines_index() {
     let ahead = start(contents(10, &[2, 3, 3], 3, 2, 11), machine_at(12, 3));
     assert_eq!(ahead.expect("sound"), (12, voters(&[1, 2, 3]), [3, 2, 12]));
     // The state machine has no configuration: raft starts at the snapshot.
-    let unknowing = FixedMachine {
+    let without_conf_state = FixedMachine {
         conf_state: None,
         ..machine_at(12, 3)
     };
-    let again = start(contents(10, &[2, 3, 3], 3, 2, 12), unknowing);
-    assert_eq!(again.expect("sound"), (10, voters(&[1, 2]), [3, 2, 12]));
+    let from_snapshot = start(contents(10, &[2, 3, 3], 3, 2, 12), without_conf_state);
+    assert_eq!(
+        from_snapshot.expect("sound"),
+        (10, voters(&[1, 2]), [3, 2, 12])
+    );
 }
 
 #[test]
@@ -122,7 +125,7 @@ fn a_term_found_only_in_entries_has_no_vote() {
 }
 
 #[test]
-fn a_log_that_contradicts_the_state_machine_is_refused() {
+fn a_log_that_contradicts_the_state_machine_is_rejected() {
     let lost = start(contents(10, &[2], 2, 0, 11), machine_at(15, 2));
     assert!(matches!(
         lost,
@@ -141,9 +144,9 @@ fn a_log_that_contradicts_the_state_machine_is_refused() {
             ..
         })
     ));
-    let other = start(contents(10, &[2, 3], 3, 0, 12), machine_at(12, 9));
+    let mismatch = start(contents(10, &[2, 3], 3, 0, 12), machine_at(12, 9));
     assert!(matches!(
-        other,
+        mismatch,
         Err(StartError::Mismatch {
             index: 12,
             applied: 9,
@@ -156,16 +159,19 @@ fn a_log_that_contradicts_the_state_machine_is_refused() {
         start(gap, machine_at(10, 2)),
         Err(StartError::Damaged(_))
     ));
-    let back = contents(10, &[3, 2], 3, 0, 12);
+    let decreasing_terms = contents(10, &[3, 2], 3, 0, 12);
     assert!(matches!(
-        start(back, machine_at(10, 2)),
+        start(decreasing_terms, machine_at(10, 2)),
         Err(StartError::Damaged(_))
     ));
-    let mut bare = contents(10, &[2], 2, 0, 10);
-    let metadata = bare.snapshot.as_mut().and_then(|s| s.metadata.as_mut());
+    let mut without_conf_state = contents(10, &[2], 2, 0, 10);
+    let metadata = without_conf_state
+        .snapshot
+        .as_mut()
+        .and_then(|s| s.metadata.as_mut());
     metadata.expect("it has").conf_state = None;
     assert!(matches!(
-        start(bare, machine_at(10, 2)),
+        start(without_conf_state, machine_at(10, 2)),
         Err(StartError::Damaged(_))
     ));
 }

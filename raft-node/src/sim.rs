@@ -10,13 +10,14 @@
 //! * The cluster has a leader soon after it could elect one.
 //! * Raft's own invariants hold; see [`crate::audit`].
 //!
-//! At the end, every acknowledged proposal was applied once, and none that failed for certain was applied.
+//! At the end, every acknowledged proposal must have been applied exactly once, and no proposal that definitely failed
+//! may have been applied.
 //!
 //! `world::crash_points` runs scripts instead of random faults, and tries every point at which a member can crash.
 
 pub(crate) mod machine;
 mod process;
-mod received;
+mod received_snapshots;
 pub(crate) mod store;
 mod world;
 

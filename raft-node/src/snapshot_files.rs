@@ -17,8 +17,8 @@ use transport_core::raftpb::Snapshot;
 use crate::{
     FatalError,
     disk::Disk,
-    exchange::{Event, FileTask},
     mailbox::Mailbox,
+    messages::{Event, FileTask},
     shared::Shared,
     snap::{SnapError, Snapshotter},
 };
@@ -49,23 +49,23 @@ impl<R> SnapshotFileLoop<R> {
             match task {
                 FileTask::Save(snapshot) => {
                     let written = self.save(&snapshot).then_some(snapshot);
-                    self.shared.inbox.event(Event::SnapshotFile(written));
+                    self.shared.inbox.push_event(Event::SnapshotFile(written));
                 }
                 FileTask::Release(index) => {
                     // A snapshot from the leader supersedes any file that could not be written.
                     self.report_full_disk(false);
                     let released = self.snapshotter.release_dbs(index);
-                    warn(released, CANNOT_REMOVE);
+                    warn_on_error(released, CANNOT_REMOVE);
                 }
                 FileTask::ReadWal(mut read) => {
                     read.query.end = *self.shared.log_end.lock();
                     let result = read.reader.read(&*self.disk, &self.wal_dir, &read.query);
                     read.result = result.transpose();
-                    self.shared.inbox.event(Event::WalRead(read));
+                    self.shared.inbox.push_event(Event::WalRead(read));
                 }
                 FileTask::Purge(index) => {
                     let purged = self.snapshotter.purge_up_to(index, self.snapshots_max);
-                    warn(purged, CANNOT_REMOVE);
+                    warn_on_error(purged, CANNOT_REMOVE);
                 }
             }
         }
@@ -78,12 +78,16 @@ impl<R> SnapshotFileLoop<R> {
             self.report_full_disk(false);
             return true;
         };
-        let lacks_space = error.is_full();
+        let is_out_of_space = error.is_full();
         if self.failures == 0 {
             tracing::warn!(%error, "failed to write a snapshot file; trying again later");
         }
-        self.report_full_disk(lacks_space);
-        self.failures = if lacks_space { 1 } else { self.failures + 1 };
+        self.report_full_disk(is_out_of_space);
+        self.failures = if is_out_of_space {
+            1
+        } else {
+            self.failures + 1
+        };
         if self.failures > FAILURES_MAX {
             self.shared.fail(FatalError::SnapshotFile(Arc::new(error)));
         }
@@ -91,12 +95,12 @@ impl<R> SnapshotFileLoop<R> {
     }
 
     fn report_full_disk(&self, is_full: bool) {
-        let snapshot_is_full = &self.shared.numbers.snapshot_is_full;
+        let snapshot_is_full = &self.shared.published.snapshot_is_full;
         snapshot_is_full.store(is_full, Ordering::Relaxed);
     }
 }
 
-fn warn(result: Result<(), SnapError>, consequence: &'static str) {
+fn warn_on_error(result: Result<(), SnapError>, consequence: &'static str) {
     if let Err(error) = result {
         tracing::warn!(%error, "{consequence}");
     }

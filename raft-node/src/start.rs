@@ -9,7 +9,7 @@ use crate::{
     mailbox::Mailbox,
     observation::{Step, observe},
     raft_loop::{Outputs, RaftLoop},
-    recovery::{Initial, check, recover},
+    recovery::{InitialState, check, recover},
     shared::{Shared, Shutdown},
     snapshot_files::SnapshotFileLoop,
     transport::{IsRemoved, SendMessages},
@@ -47,7 +47,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     }
     check(&storage.contents, machine.applied())?;
     storage.repair()?;
-    let Initial { log, applied } = recover(storage.contents, &mut machine)?;
+    let InitialState { log, applied } = recover(storage.contents, &mut machine)?;
     let log_end = (log.term_at(log.last()).unwrap_or_default(), log.last());
 
     let sender = transport.clone();
@@ -58,7 +58,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     });
     let is_removed: IsRemoved = Arc::new(move |id| removals.is_removed(id));
     let shared = Arc::new(Shared::new(&config, is_removed.clone()));
-    shared.applied(machine.applied().0);
+    shared.advance_applied(machine.applied().0);
     let shutdown = Arc::new(Shutdown::new(shared.clone()));
 
     let tick = config.tick;
@@ -80,7 +80,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
     catch_up.chooses_by_size = storage.catches_up_by_size;
     let outputs = Outputs {
         send: send.clone(),
-        leadership: Box::new(move |now| transport.leadership(now)),
+        leadership: Box::new(move |leadership| transport.leadership(leadership)),
         wal: Arc::new(Mailbox::new()),
         apply: apply.mailbox.clone(),
         files: Arc::new(Mailbox::new()),
@@ -99,7 +99,7 @@ pub(crate) fn assemble<S: StateMachine, T: Transport<S::Image>>(
             store: storage.store,
             send,
             tasks: Vec::new(),
-            tries: 0,
+            full_disk_attempts: 0,
         },
         apply,
         files: SnapshotFileLoop {

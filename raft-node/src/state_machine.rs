@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::AtomicU64};
 
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
-use crate::{Damage, SnapshotError};
+use crate::{Corruption, SnapshotError};
 
 /// The application state that a [`Node`](crate::Node) replicates.
 ///
@@ -88,7 +88,7 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Called before [`leadership`](Self::leadership) if this member may have won `term` without waiting for an election
-    /// timeout, because of [`Node::report_refused`](crate::Node::report_refused). The previous leader may still be
+    /// timeout, because of [`Node::report_connection_refused`](crate::Node::report_connection_refused). The previous leader may still be
     /// running, and takes up to two election timeouts to step down. This matters only if a leader makes promises based
     /// on time, such as leases. The default implementation does nothing.
     fn elected_early(&mut self, term: u64) {
@@ -169,9 +169,9 @@ pub trait StateMachine: Send + 'static {
         Err(SnapshotError::unsupported("installing a snapshot"))
     }
 
-    /// Returns the damage that made [`install`](StateMachine::install) fail. Only called after a failure. Defaults to
-    /// `None`.
-    fn install_damage(&self) -> Option<Damage> {
+    /// Returns the corruption that made [`install`](StateMachine::install) fail. Only called after a failure. Defaults
+    /// to `None`.
+    fn install_damage(&self) -> Option<Corruption> {
         None
     }
 }

@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use crate::{
-    FatalError, StateMachine, Transport, inbox::Arrived, raft_loop::RaftLoop, shared::Shutdown,
+    FatalError, StateMachine, Transport, inbox::InboxPoll, raft_loop::RaftLoop, shared::Shutdown,
     start::Loops, yielding::YieldPolicy,
 };
 
@@ -36,7 +36,7 @@ const IN_PROGRESS_MIN: usize = 32;
 const UNWRITTEN_MIN: usize = 8;
 
 /// Handles to a node's task and threads, which are joined at shutdown.
-pub(crate) struct Running {
+pub(crate) struct LoopHandles {
     pub task: task::JoinHandle<()>,
     pub threads: Vec<JoinHandle<()>>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Running {
 pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
     runtime: &Handle,
     loops: Loops<S, T>,
-) -> io::Result<Running> {
+) -> io::Result<LoopHandles> {
     let Loops {
         raft,
         mut wal,
@@ -55,7 +55,7 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
     } = loops;
     // If a thread fails to spawn, the raft loop is dropped, which stops the others.
     let threads = vec![
-        guarded("raft-wal", &shutdown, move || {
+        spawn_guarded("raft-wal", &shutdown, move || {
             let mut policy = YieldPolicy::new(UNWRITTEN_MIN);
             let mut check_at = std::time::Instant::now();
             while wal.wait(&mut check_at)? {
@@ -64,13 +64,13 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
             }
             Ok(wal.stop()?)
         })?,
-        guarded("raft-apply", &shutdown, move || {
+        spawn_guarded("raft-apply", &shutdown, move || {
             while apply.mailbox.wait() {
                 apply.run_once()?;
             }
             Ok(())
         })?,
-        guarded("raft-snap", &shutdown, move || {
+        spawn_guarded("raft-snap", &shutdown, move || {
             while files.mailbox.wait() {
                 files.run_once();
             }
@@ -78,12 +78,12 @@ pub(crate) fn spawn<S: StateMachine, T: Transport<S::Image>>(
         })?,
     ];
     let task = runtime.spawn(run(raft));
-    Ok(Running { task, threads })
+    Ok(LoopHandles { task, threads })
 }
 
 /// Spawns a thread whose exit shuts the node down. Everything that `body` owns is dropped before the node counts as
 /// stopped.
-fn guarded<R: Send + 'static>(
+fn spawn_guarded<R: Send + 'static>(
     name: &'static str,
     shutdown: &Arc<Shutdown<R>>,
     body: impl FnOnce() -> Result<(), FatalError> + Send + 'static,
@@ -94,16 +94,19 @@ fn guarded<R: Send + 'static>(
         match catch_unwind(AssertUnwindSafe(body)) {
             Ok(Ok(())) => shared.close(),
             Ok(Err(error)) => shared.fail(error),
-            Err(panic) => shared.fail(panicked(format!("{name} thread"), &*panic)),
+            Err(panic) => shared.fail(panic_error(format!("{name} thread"), &*panic)),
         }
     })
 }
 
-fn panicked(place: String, panic: &(dyn Any + Send)) -> FatalError {
+fn panic_error(thread: String, panic: &(dyn Any + Send)) -> FatalError {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
-    let fixed = panic.downcast_ref::<&str>().copied();
-    let message = owned.or(fixed).unwrap_or("without a message").into();
-    FatalError::Panic { place, message }
+    let literal = panic.downcast_ref::<&str>().copied();
+    let message = owned.or(literal).unwrap_or("without a message").into();
+    FatalError::Panic {
+        place: thread,
+        message,
+    }
 }
 
 /// Runs the raft loop until the inbox is closed.
@@ -111,36 +114,34 @@ async fn run<R>(mut raft: RaftLoop<R>) {
     let epoch = Instant::now();
     let shared = raft.shared().clone();
     let mut policy = YieldPolicy::new(IN_PROGRESS_MIN);
-    let mut next = raft.next();
-    let mut timer = pin!(sleep_until(epoch + next.at));
+    let mut wakeup = raft.next_wakeup();
+    let mut timer = pin!(sleep_until(epoch + wakeup.deadline));
     loop {
-        let arrived = poll_fn(
-            |cx| match shared.inbox.wake_when_arrived(cx, next.awaits_disk) {
-                Arrived::Nothing => timer.as_mut().poll(cx).map(|()| Arrived::Nothing),
-                arrived => Poll::Ready(arrived),
-            },
-        );
-        if matches!(arrived.await, Arrived::Closed) {
+        let readiness = poll_fn(|cx| match shared.inbox.poll_ready(cx, wakeup.awaits_disk) {
+            InboxPoll::Pending => timer.as_mut().poll(cx).map(|()| InboxPoll::Pending),
+            readiness => Poll::Ready(readiness),
+        });
+        if matches!(readiness.await, InboxPoll::Closed) {
             break;
         }
-        if !shared.is_calm() {
+        if !shared.is_lightly_loaded() {
             // Let runnable tasks enqueue their messages first, so that one iteration handles them all.
             yield_now().await;
         }
-        if policy.yield_if_useful(shared.unapplied() + shared.reads.taken()) {
+        if policy.yield_if_useful(shared.unapplied() + shared.reads.reserved()) {
             // Other threads may have written to the sockets during the yield, so let the socket tasks run.
             yield_now().await;
         }
         match catch_unwind(AssertUnwindSafe(|| raft.run_once(epoch.elapsed()))) {
-            Ok(after) => next = after,
+            Ok(next_wakeup) => wakeup = next_wakeup,
             Err(panic) => {
-                shared.fail(panicked("raft task".into(), &*panic));
+                shared.fail(panic_error("raft task".into(), &*panic));
                 return;
             }
         }
         // Never postpone a pending timer. Moving a deadline earlier costs a system call, and a leader sets an early
         // deadline on every commit. The timer may therefore fire too early, which only costs one extra iteration.
-        let due = epoch + next.at;
+        let due = epoch + wakeup.deadline;
         if due < timer.deadline() || timer.is_elapsed() {
             timer.as_mut().reset(due);
         }

@@ -12,25 +12,25 @@ use transport_core::{failpoint, raftpb::Message};
 
 use crate::{
     DurableLogError, ProposeError,
-    append_responses::keep_newest,
+    append_responses::retain_newest,
     durable_log::LogStore,
-    exchange::{Event, WalTask},
     mailbox::Mailbox,
+    messages::{Event, WalTask},
     shared::Shared,
     transport::SendMessages,
 };
 
 /// Interval between write attempts while the disk is full.
-const SPACE_POLL: Duration = Duration::from_secs(1);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts between log messages about a full disk, which works out to one message per minute.
-const TRIES_PER_REPORT: u32 = 60;
+const ATTEMPTS_PER_LOG_MESSAGE: u32 = 60;
 
 /// Interval between checks that no segment has been deleted, moved or replaced.
-const FILES_CHECK: Duration = Duration::from_secs(2);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The result of a batch.
 #[derive(Default)]
-pub(crate) struct Durable {
+pub(crate) struct PersistedBatch {
     /// Sequence number of the last durable Ready.
     pub number: Option<u64>,
     /// Messages to send now.
@@ -48,7 +48,7 @@ pub(crate) struct WalLoop<R> {
     /// A buffer for the current tasks. It is empty between iterations, and is kept only to reuse its allocation.
     pub tasks: Vec<WalTask>,
     /// Number of consecutive writes that failed because the disk was full.
-    pub tries: u32,
+    pub full_disk_attempts: u32,
 }
 
 impl<R> WalLoop<R> {
@@ -60,11 +60,11 @@ impl<R> WalLoop<R> {
         loop {
             if Instant::now() >= *check_at {
                 self.store.wal.check_files()?;
-                *check_at = Instant::now() + FILES_CHECK;
+                *check_at = Instant::now() + FILE_CHECK_INTERVAL;
             }
-            if self.tries > 0 {
+            if self.full_disk_attempts > 0 {
                 // Tasks left at shutdown are dropped. This is safe because they were never reported as durable.
-                return Ok(self.mailbox.pause(SPACE_POLL));
+                return Ok(self.mailbox.sleep(FULL_DISK_RETRY_INTERVAL));
             } else if let Some(has_tasks) = self.mailbox.wait_until(*check_at) {
                 return Ok(has_tasks);
             }
@@ -75,7 +75,7 @@ impl<R> WalLoop<R> {
     pub(crate) fn unwritten(&self) -> usize {
         self.mailbox.sum(|task| match task {
             WalTask::Ready(job) => job.entries.len(),
-            WalTask::Snapshot(_) | WalTask::Retain(_) | WalTask::GiveBackSpace => 0,
+            WalTask::Snapshot(_) | WalTask::Retain(_) | WalTask::ReclaimSpace => 0,
         })
     }
 
@@ -96,7 +96,7 @@ impl<R> WalLoop<R> {
         })?;
         failpoint!("raftAfterSave");
         *self.shared.log_end.lock() = self.store.wal.end();
-        if !self.tasks.is_empty() || self.tries > 0 {
+        if !self.tasks.is_empty() || self.full_disk_attempts > 0 {
             self.report_full_disk();
             self.mailbox.put_back(&mut self.tasks);
         }
@@ -105,10 +105,10 @@ impl<R> WalLoop<R> {
             (self.send)(durable.messages);
         }
         for index in durable.snapshots {
-            self.shared.inbox.event(Event::SnapshotSaved { index });
+            self.shared.inbox.push_event(Event::SnapshotSaved { index });
         }
         if let Some(number) = durable.number {
-            self.shared.inbox.event(Event::Persisted { number });
+            self.shared.inbox.push_event(Event::Persisted { number });
         }
         Ok(())
     }
@@ -116,22 +116,25 @@ impl<R> WalLoop<R> {
     /// Tells the node that the disk is full, or that it has space again.
     fn report_full_disk(&mut self) {
         let is_full = !self.tasks.is_empty();
-        let log_is_full = &self.shared.numbers.log_is_full;
+        let log_is_full = &self.shared.published.log_is_full;
         log_is_full.store(is_full, Ordering::Relaxed);
         if !is_full {
             tracing::info!("the disk has free space again; resuming WAL writes");
-            self.tries = 0;
+            self.full_disk_attempts = 0;
             return;
         }
         // This member cannot apply an entry before storing it, so no pending proposal can complete.
         self.shared.waiters.fail_all(&ProposeError::DiskFull);
-        self.shared.inbox.event(Event::GiveBackSpace);
-        if self.tries.is_multiple_of(TRIES_PER_REPORT) {
+        self.shared.inbox.push_event(Event::ReclaimSpace);
+        if self
+            .full_disk_attempts
+            .is_multiple_of(ATTEMPTS_PER_LOG_MESSAGE)
+        {
             tracing::error!(
                 "no space left on the disk for the WAL; this member rejects writes until there is free space"
             );
         }
-        self.tries += 1;
+        self.full_disk_attempts += 1;
     }
 
     /// Syncs the records that were written without a sync.
@@ -142,22 +145,25 @@ impl<R> WalLoop<R> {
 
 /// Writes tasks with a single fsync and removes them from `tasks`. If the disk is full, the unwritten `WalTask::Ready`
 /// tasks stay queued in order. Other kinds of tasks may overtake them, because those tasks free space.
-fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, DurableLogError> {
-    let mut durable = Durable::default();
+fn persist(
+    store: &mut LogStore,
+    tasks: &mut Vec<WalTask>,
+) -> Result<PersistedBatch, DurableLogError> {
+    let mut durable = PersistedBatch::default();
     let mut sync = false;
-    let mut newest = None;
-    let mut waiting = Vec::new();
+    let mut newest_snapshot = None;
+    let mut deferred = Vec::new();
     for task in tasks.drain(..) {
-        let must_wait = !waiting.is_empty() && matches!(task, WalTask::Ready(_));
+        let must_wait = !deferred.is_empty() && matches!(task, WalTask::Ready(_));
         if must_wait || !write(store, &task)? {
-            waiting.push(task);
+            deferred.push(task);
             continue;
         }
         match task {
             WalTask::Ready(job) => {
                 sync |= job.sync;
                 let received = job.snapshot.as_ref().and_then(|s| s.metadata.as_ref());
-                newest = newest.max(received.map(|m| m.index));
+                newest_snapshot = newest_snapshot.max(received.map(|m| m.index));
                 durable.number = Some(job.number);
                 durable.messages.extend(job.messages);
             }
@@ -165,20 +171,20 @@ fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, Du
                 sync = true;
                 durable.snapshots.push(record.index);
             }
-            WalTask::Retain(_) | WalTask::GiveBackSpace => {}
+            WalTask::Retain(_) | WalTask::ReclaimSpace => {}
         }
     }
-    tasks.append(&mut waiting);
+    tasks.append(&mut deferred);
     if sync {
         store.wal.sync()?;
     }
-    failpoint!("raftBeforeApplySnap", if newest.is_some());
-    failpoint!("raftAfterApplySnap", if newest.is_some());
-    if let Some(index) = newest.max(durable.snapshots.iter().copied().max()) {
+    failpoint!("raftBeforeApplySnap", if newest_snapshot.is_some());
+    failpoint!("raftAfterApplySnap", if newest_snapshot.is_some());
+    if let Some(index) = newest_snapshot.max(durable.snapshots.iter().copied().max()) {
         store.wal.release_to(index)?;
-        failpoint!("raftAfterWALRelease", if newest.is_some());
+        failpoint!("raftAfterWALRelease", if newest_snapshot.is_some());
     }
-    keep_newest(&mut durable.messages);
+    retain_newest(&mut durable.messages);
     Ok(durable)
 }
 
@@ -186,7 +192,7 @@ fn persist(store: &mut LogStore, tasks: &mut Vec<WalTask>) -> Result<Durable, Du
 fn write(store: &mut LogStore, task: &WalTask) -> Result<bool, DurableLogError> {
     match try_write(store, task) {
         Err(error) if error.is_full() => Ok(false),
-        written => written.map(|()| true),
+        result => result.map(|()| true),
     }
 }
 
@@ -202,7 +208,7 @@ fn try_write(store: &mut LogStore, task: &WalTask) -> Result<(), DurableLogError
         }
         WalTask::Snapshot(record) => store.wal.save_snapshot(record)?,
         WalTask::Retain(retention) => store.wal.retain(*retention)?,
-        WalTask::GiveBackSpace => store.wal.give_back_space()?,
+        WalTask::ReclaimSpace => store.wal.release_space()?,
     }
     Ok(())
 }
@@ -223,7 +229,7 @@ mod tests {
             Disk,
             fault::{FaultDisk, Plan},
         },
-        exchange::Job,
+        messages::Job,
         wal::{Metadata, Prepare},
     };
 
@@ -237,7 +243,7 @@ mod tests {
     }
 
     /// An empty log on a disk of its own.
-    fn log() -> (FaultDisk, LogStore) {
+    fn empty_log() -> (FaultDisk, LogStore) {
         let metadata = Metadata {
             node_id: MemberId(1),
             cluster_id: ClusterId(1),
@@ -249,7 +255,7 @@ mod tests {
     }
 
     /// Indexes of the snapshot and the entries that survive a crash.
-    fn survivors(disk: &FaultDisk) -> (Option<u64>, Vec<u64>) {
+    fn recover_after_crash(disk: &FaultDisk) -> (Option<u64>, Vec<u64>) {
         let log = DurableLog::open(&options(&disk.crash())).expect("a log");
         let entries = log.entries().iter().map(|entry| entry.index);
         (log.snapshot().map(Snapshot::index), entries.collect())
@@ -264,7 +270,7 @@ mod tests {
     }
 
     /// The Ready `number`, which writes the entry with the same index.
-    fn entry(number: u64, bytes: usize) -> Job {
+    fn entry_job(number: u64, bytes: usize) -> Job {
         let entry = Entry {
             term: 1,
             index: number,
@@ -287,8 +293,8 @@ mod tests {
     }
 
     /// Persists these tasks. Also returns the number of writes and syncs.
-    fn run(tasks: Vec<Job>) -> (u64, Durable) {
-        let (disk, mut store) = log();
+    fn run(tasks: Vec<Job>) -> (u64, PersistedBatch) {
+        let (disk, mut store) = empty_log();
         let before = disk.operations();
         let mut tasks = tasks.into_iter().map(WalTask::Ready).collect();
         let durable = persist(&mut store, &mut tasks).expect("nothing fails");
@@ -297,10 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn jobs_share_a_sync_and_answer_once() {
+    fn jobs_share_one_sync_and_one_append_response() {
         let acknowledging = |number| Job {
             messages: acknowledgement(number),
-            ..entry(number, 1)
+            ..entry_job(number, 1)
         };
         let (operations, durable) = run(vec![acknowledging(1), acknowledging(2)]);
         assert_eq!(operations, 3, "two writes and a sync");
@@ -330,13 +336,13 @@ mod tests {
 
     #[test]
     fn snapshots_are_saved_before_later_entries() {
-        let (disk, mut store) = log();
+        let (disk, mut store) = empty_log();
         let metadata = SnapshotMetadata {
             conf_state: Some(ConfState::default()),
             index: 50,
             term: 1,
         };
-        let own = SnapshotMetadata {
+        let local = SnapshotMetadata {
             index: 51,
             ..metadata.clone()
         };
@@ -345,34 +351,39 @@ mod tests {
                 metadata: Some(metadata),
                 ..Snapshot::default()
             }),
-            ..entry(51, 1)
+            ..entry_job(51, 1)
         };
-        let mut tasks: Vec<_> = (1..4).map(|i| WalTask::Ready(entry(i, 10 << 10))).collect();
+        let mut tasks: Vec<_> = (1..4)
+            .map(|i| WalTask::Ready(entry_job(i, 10 << 10)))
+            .collect();
         tasks.push(WalTask::Ready(received));
-        tasks.push(WalTask::Snapshot(own.into()));
+        tasks.push(WalTask::Snapshot(local.into()));
         let durable = persist(&mut store, &mut tasks).expect("nothing fails");
         assert_eq!((durable.number, durable.snapshots), (Some(51), vec![51]));
         let segments = disk.list(Path::new("wal")).expect("a directory");
         assert_eq!(segments.len(), 1, "the others are released");
-        assert_eq!(survivors(&disk), (Some(50), vec![51]));
+        assert_eq!(recover_after_crash(&disk), (Some(50), vec![51]));
     }
 
     #[test]
     fn nothing_is_reported_as_durable_after_a_failure() {
-        for fails_at in 1..=3 {
-            let (disk, mut store) = log();
-            let at = disk.operations() + fails_at;
+        for offset in 1..=3 {
+            let (disk, mut store) = empty_log();
+            let operation = disk.operations() + offset;
             disk.plan(Plan {
-                fail_at: Some((at, ErrorKind::Other)),
+                fail_at: Some((operation, ErrorKind::Other)),
                 ..Plan::default()
             });
-            let mut tasks = vec![WalTask::Ready(entry(1, 1)), WalTask::Ready(entry(2, 1))];
+            let mut tasks = vec![
+                WalTask::Ready(entry_job(1, 1)),
+                WalTask::Ready(entry_job(2, 1)),
+            ];
             assert!(persist(&mut store, &mut tasks).is_err());
-            assert_eq!(disk.operations(), at, "and nothing is tried again");
+            assert_eq!(disk.operations(), operation, "and nothing is tried again");
         }
     }
 
-    fn record(index: u64) -> WalTask {
+    fn snapshot_task(index: u64) -> WalTask {
         let metadata = SnapshotMetadata {
             conf_state: Some(ConfState::default()),
             index,
@@ -382,12 +393,12 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_overtakes_entries_that_wait_and_frees_their_space() {
-        let (disk, mut store) = log();
-        let entries = (1..=5).map(|number| WalTask::Ready(entry(number, 10 << 10)));
+    fn a_snapshot_record_overtakes_blocked_entries_and_frees_space_for_them() {
+        let (disk, mut store) = empty_log();
+        let entries = (1..=5).map(|number| WalTask::Ready(entry_job(number, 10 << 10)));
         let mut tasks: Vec<_> = entries.collect();
         disk.set_capacity(Some(49 << 10));
-        tasks.extend([record(3), record(4)]);
+        tasks.extend([snapshot_task(3), snapshot_task(4)]);
         let durable = persist(&mut store, &mut tasks).expect("no failure");
         assert_eq!((durable.number, durable.snapshots), (Some(4), vec![3, 4]));
         let durable = persist(&mut store, &mut tasks).expect("no failure");
@@ -395,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_space_is_given_back_on_request() {
+    fn unused_wal_space_is_reclaimed_on_request() {
         const MIB: usize = 1 << 20;
         let disk = FaultDisk::new(1);
         let options = DurableLogOptions {
@@ -417,27 +428,37 @@ mod tests {
             let sizes = names.iter().map(|name| content(name).len() / MIB);
             sizes.collect::<Vec<_>>()
         };
-        let ready = |number, bytes| WalTask::Ready(entry(number, bytes));
-        let tasks = vec![ready(1, 7 * MIB), ready(2, MIB), ready(3, 1), record(3)];
+        let ready = |number, bytes| WalTask::Ready(entry_job(number, bytes));
+        let tasks = vec![
+            ready(1, 7 * MIB),
+            ready(2, MIB),
+            ready(3, 1),
+            snapshot_task(3),
+        ];
         assert_eq!(sizes_after(tasks), [7, 8]);
-        assert_eq!(sizes_after(vec![WalTask::GiveBackSpace]), [5]);
-        // The next segment is small, and a covered one is not kept.
-        let tasks = vec![ready(4, 3 * MIB), ready(5, 2 * MIB), ready(6, 1), record(6)];
+        assert_eq!(sizes_after(vec![WalTask::ReclaimSpace]), [5]);
+        // The next segment is small, and a segment that a snapshot covers is not retained.
+        let tasks = vec![
+            ready(4, 3 * MIB),
+            ready(5, 2 * MIB),
+            ready(6, 1),
+            snapshot_task(6),
+        ];
         assert_eq!(sizes_after(tasks), [4]);
     }
 
     #[test]
     fn tasks_wait_in_order_on_a_full_disk() {
-        let (disk, mut store) = log();
+        let (disk, mut store) = empty_log();
         // The second entry needs another segment.
         disk.set_capacity(Some(20 << 10));
-        let tasks = [1, 2, 3].map(|number| WalTask::Ready(entry(number, 10 << 10)));
+        let tasks = [1, 2, 3].map(|number| WalTask::Ready(entry_job(number, 10 << 10)));
         let mut tasks = Vec::from(tasks);
         let durable = persist(&mut store, &mut tasks).expect("no failure");
         assert_eq!((durable.number, tasks.len()), (Some(1), 2));
         disk.set_capacity(None);
         let durable = persist(&mut store, &mut tasks).expect("no failure");
         assert_eq!((durable.number, tasks.len()), (Some(3), 0));
-        assert_eq!(survivors(&disk), (None, vec![1, 2, 3]));
+        assert_eq!(recover_after_crash(&disk), (None, vec![1, 2, 3]));
     }
 }

@@ -17,17 +17,17 @@ use std::{
 /// which use their full time slices of 1.5 to 3 ms without adding any entries to the batch.
 const MEAN_MAX: Duration = Duration::from_micros(1500);
 /// Approximate number of samples in the moving average.
-const MEAN_OVER: u32 = 64;
+const MEAN_WINDOW: u32 = 64;
 /// Initial time for which yielding is suspended. It doubles if yields are slow again soon afterwards.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(16);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(16);
 
 /// Decides whether a thread should yield now.
 pub(crate) struct YieldPolicy {
     entries_min: usize,
     mean: Duration,
-    paused_until: Option<Instant>,
-    pause: Duration,
+    suspended_until: Option<Instant>,
+    backoff: Duration,
 }
 
 impl YieldPolicy {
@@ -36,42 +36,42 @@ impl YieldPolicy {
         YieldPolicy {
             entries_min,
             mean: Duration::ZERO,
-            paused_until: None,
-            pause: PAUSE_MIN,
+            suspended_until: None,
+            backoff: BACKOFF_MIN,
         }
     }
 
     /// Yields if that is worthwhile with this many entries in flight. Returns whether it yielded.
     pub(crate) fn yield_if_useful(&mut self, entries: usize) -> bool {
-        let began = Instant::now();
-        if !self.allows(began, entries) {
+        let started = Instant::now();
+        if !self.allows(started, entries) {
             return false;
         }
         thread::yield_now();
-        self.took(began, Instant::now());
+        self.record_yield(started, Instant::now());
         true
     }
 
     fn allows(&self, now: Instant, entries: usize) -> bool {
-        entries >= self.entries_min && self.paused_until.is_none_or(|until| now >= until)
+        entries >= self.entries_min && self.suspended_until.is_none_or(|until| now >= until)
     }
 
-    /// Records a yield from `began` to `ended`.
-    fn took(&mut self, began: Instant, ended: Instant) {
-        let took = ended.saturating_duration_since(began);
-        self.mean = (self.mean * (MEAN_OVER - 1) + took) / MEAN_OVER;
+    /// Records a yield from `started` to `finished`.
+    fn record_yield(&mut self, started: Instant, finished: Instant) {
+        let elapsed = finished.saturating_duration_since(started);
+        self.mean = (self.mean * (MEAN_WINDOW - 1) + elapsed) / MEAN_WINDOW;
         if self.mean <= MEAN_MAX {
             return;
         }
-        // If yields have stayed fast for longer than the next pause would last, reset the backoff.
-        if let Some(until) = self.paused_until
-            && began.saturating_duration_since(until) > self.pause
+        // If yields have stayed fast for longer than the next suspension would last, reset the backoff.
+        if let Some(until) = self.suspended_until
+            && started.saturating_duration_since(until) > self.backoff
         {
-            self.pause = PAUSE_MIN;
+            self.backoff = BACKOFF_MIN;
         }
         self.mean = Duration::ZERO;
-        self.paused_until = Some(ended + self.pause);
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        self.suspended_until = Some(finished + self.backoff);
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
     }
 }
 
@@ -81,21 +81,21 @@ mod tests {
 
     const MIN: usize = 32;
 
-    /// Yields for `each` until a pause begins, at most `times`. Returns the number of yields and the length of the
-    /// pause.
-    fn go(
+    /// Simulates up to `times` yields that each take `duration`, until yielding is suspended. Returns the number of
+    /// yields and the length of the suspension.
+    fn simulate_yields(
         policy: &mut YieldPolicy,
         now: &mut Instant,
-        each: Duration,
+        duration: Duration,
         times: u32,
     ) -> (u32, Duration) {
         for done in 0..times {
             if !policy.allows(*now, MIN) {
-                let until = policy.paused_until.expect("it pauses");
+                let until = policy.suspended_until.expect("it pauses");
                 return (done, until - *now);
             }
-            policy.took(*now, *now + each);
-            *now += each;
+            policy.record_yield(*now, *now + duration);
+            *now += duration;
         }
         (times, Duration::ZERO)
     }
@@ -109,47 +109,53 @@ mod tests {
     }
 
     #[test]
-    fn short_yields_cause_no_pause() {
+    fn short_yields_cause_no_backoff() {
         let mut policy = YieldPolicy::new(MIN);
         let mut now = Instant::now();
-        let often = 10_000;
-        assert_eq!(go(&mut policy, &mut now, MEAN_MAX, often).0, often);
+        let count = 10_000;
+        assert_eq!(
+            simulate_yields(&mut policy, &mut now, MEAN_MAX, count).0,
+            count
+        );
         // One in eight takes several time slices.
         let short = Duration::from_micros(300);
         let long = Duration::from_millis(7);
         for _ in 0..1000 {
-            assert_eq!(go(&mut policy, &mut now, short, 7).0, 7);
-            assert_eq!(go(&mut policy, &mut now, long, 1).0, 1);
+            assert_eq!(simulate_yields(&mut policy, &mut now, short, 7).0, 7);
+            assert_eq!(simulate_yields(&mut policy, &mut now, long, 1).0, 1);
         }
     }
 
     #[test]
-    fn long_yields_cause_longer_and_longer_pauses() {
+    fn long_yields_cause_exponential_backoff() {
         let mut policy = YieldPolicy::new(MIN);
         let mut now = Instant::now();
         let slice = Duration::from_millis(3);
-        let mut pauses = Vec::new();
+        let mut backoffs = Vec::new();
         for _ in 0..8 {
-            let (times, pause) = go(&mut policy, &mut now, slice, 1000);
+            let (times, backoff) = simulate_yields(&mut policy, &mut now, slice, 1000);
             assert!(times < 80, "{times} slices were lost before it paused");
-            pauses.push(pause.as_millis());
-            now += pause;
+            backoffs.push(backoff.as_millis());
+            now += backoff;
         }
-        assert_eq!(pauses, [250, 500, 1000, 2000, 4000, 8000, 16_000, 16_000]);
+        assert_eq!(backoffs, [250, 500, 1000, 2000, 4000, 8000, 16_000, 16_000]);
     }
 
     #[test]
-    fn pauses_are_short_again_after_a_long_time_of_short_yields() {
+    fn the_backoff_resets_after_a_long_period_of_short_yields() {
         let mut policy = YieldPolicy::new(MIN);
         let mut now = Instant::now();
         let slice = Duration::from_millis(3);
         for _ in 0..3 {
-            let (_, pause) = go(&mut policy, &mut now, slice, 1000);
-            now += pause;
+            let (_, backoff) = simulate_yields(&mut policy, &mut now, slice, 1000);
+            now += backoff;
         }
         let short = Duration::from_micros(100);
-        assert_eq!(go(&mut policy, &mut now, short, 100_000).0, 100_000);
-        let (_, pause) = go(&mut policy, &mut now, slice, 1000);
-        assert_eq!(pause, PAUSE_MIN);
+        assert_eq!(
+            simulate_yields(&mut policy, &mut now, short, 100_000).0,
+            100_000
+        );
+        let (_, backoff) = simulate_yields(&mut policy, &mut now, slice, 1000);
+        assert_eq!(backoff, BACKOFF_MIN);
     }
 }

@@ -1,4 +1,4 @@
-//! Log and snapshot files together: which snapshot a start uses.
+//! The WAL and the snapshot files together: which snapshot is used at startup.
 
 use std::{ops::RangeInclusive, path::Path, sync::Arc};
 
@@ -23,7 +23,7 @@ const METADATA: Metadata = Metadata {
 };
 
 /// A disk with an empty directory for snapshots, and the same disk as a trait object.
-fn memory() -> (FaultDisk, Arc<dyn Disk>) {
+fn in_memory_disk() -> (FaultDisk, Arc<dyn Disk>) {
     let disk = FaultDisk::new(7);
     disk.create_dir(Path::new(SNAP)).expect("create");
     (disk.clone(), Arc::new(disk))
@@ -52,8 +52,8 @@ fn snapshot(index: u64, term: u64) -> WalSnapshot {
 }
 
 /// A log of 20 entries of term 1, with 10 committed and a snapshot at 5.
-fn log() -> (FaultDisk, Arc<dyn Disk>, Wal) {
-    let (disk, shared) = memory();
+fn populated_log() -> (FaultDisk, Arc<dyn Disk>, Wal) {
+    let (disk, shared) = in_memory_disk();
     let mut wal =
         Wal::create(shared.clone(), Path::new(WAL), METADATA, wal_options()).expect("create");
     let state = HardState {
@@ -67,16 +67,16 @@ fn log() -> (FaultDisk, Arc<dyn Disk>, Wal) {
     (disk, shared, wal)
 }
 
-fn recorded_as(record: &WalSnapshot) -> Snapshot {
+fn snapshot_for_record(record: &WalSnapshot) -> Snapshot {
     raftpb::snapshot(record.index, record.term, record.conf_state.clone(), "")
 }
 
 /// Saves the file, then the record, as a member does.
-fn save(disk: &Arc<dyn Disk>, wal: &mut Wal, recorded: &WalSnapshot) {
+fn save(disk: &Arc<dyn Disk>, wal: &mut Wal, record: &WalSnapshot) {
     Snapshotter::new(disk.clone(), SNAP, SnapMetrics::default())
-        .save(&recorded_as(recorded))
+        .save(&snapshot_for_record(record))
         .expect("save");
-    wal.save_snapshot(recorded).expect("record");
+    wal.save_snapshot(record).expect("record");
     wal.sync().expect("sync");
 }
 
@@ -92,75 +92,78 @@ fn open(disk: &Arc<dyn Disk>) -> Result<DurableLog, DurableLogError> {
     DurableLog::open(&options(disk))
 }
 
-fn start(storage: &DurableLog) -> u64 {
+fn snapshot_index(storage: &DurableLog) -> u64 {
     let metadata = storage.snapshot().and_then(|s| s.metadata.as_ref());
     metadata.map_or(0, |m| m.index)
 }
 
 #[test]
-fn an_older_snapshot_replaces_a_broken_one_of_the_same_log() {
-    let (disk, shared, mut wal) = log();
+fn recovery_falls_back_to_an_older_snapshot_if_the_newest_is_broken() {
+    let (disk, shared, mut wal) = populated_log();
     save(&shared, &mut wal, &snapshot(8, 1));
     drop(wal);
     let newest = Path::new(SNAP).join("0000000000000001-0000000000000008.snap");
     disk.set_content(&newest, b"torn").expect("damage");
     let storage = open(&shared).expect("the log contains the newer entries");
-    assert_eq!((start(&storage), storage.last_index()), (5, 20));
+    assert_eq!((snapshot_index(&storage), storage.last_index()), (5, 20));
 }
 
 #[test]
-fn a_missing_snapshot_that_replaced_the_log_is_named() {
+fn the_error_names_a_missing_snapshot_that_replaced_the_log() {
     // The snapshot is within the old log, at its end, or beyond it. Entries may follow.
-    for (index, more) in [(15, 0), (15, 3), (20, 3), (30, 0), (30, 3)] {
-        let (disk, shared, mut wal) = log();
+    for (index, extra_entries) in [(15, 0), (15, 3), (20, 3), (30, 0), (30, 3)] {
+        let (disk, shared, mut wal) = populated_log();
         save(&shared, &mut wal, &snapshot(index, 3));
-        if more > 0 {
-            wal.append(None, &entries(3, index + 1..=index + more))
+        if extra_entries > 0 {
+            wal.append(None, &entries(3, index + 1..=index + extra_entries))
                 .expect("append");
             wal.sync().expect("sync");
         }
         drop(wal);
         let name = format!("0000000000000003-{index:016x}.snap");
         let newest = Path::new(SNAP).join(&name);
-        let whole = disk.content(&newest).expect("its content");
-        disk.set_content(&newest, &whole[..whole.len() - 1])
+        let original = disk.content(&newest).expect("its content");
+        disk.set_content(&newest, &original[..original.len() - 1])
             .expect("damage");
 
         let before = disk.list(Path::new(SNAP)).expect("list");
-        let refused = open(&shared)
+        let error = open(&shared)
             .expect_err("the snapshot file is broken")
             .to_string();
-        assert!(refused.contains(&name), "{refused}");
+        assert!(error.contains(&name), "{error}");
         assert!(
-            refused.contains("the file is not a valid protobuf message"),
-            "{refused}"
+            error.contains("the file is not a valid protobuf message"),
+            "{error}"
         );
         assert_eq!(disk.list(Path::new(SNAP)).expect("list"), before);
         disk.remove(&newest).expect("remove");
-        let refused = open(&shared)
+        let error = open(&shared)
             .expect_err("the snapshot file is missing")
             .to_string();
-        assert!(refused.contains(&name), "{refused}");
+        assert!(error.contains(&name), "{error}");
 
-        disk.set_content(&newest, &whole).expect("put back");
+        disk.set_content(&newest, &original).expect("put back");
         let storage = open(&shared).expect("the file is restored");
         assert_eq!(
-            (start(&storage), storage.last_index()),
-            (index, index + more)
+            (snapshot_index(&storage), storage.last_index()),
+            (index, index + extra_entries)
         );
     }
 }
 
 #[test]
 fn the_record_of_a_snapshot_is_enough_for_a_state_machine_on_disk() {
-    let (disk, shared, mut wal) = log();
+    let (disk, shared, mut wal) = populated_log();
     save(&shared, &mut wal, &snapshot(30, 3));
     wal.append(None, &entries(3, 31..=33)).expect("append");
     wal.close().expect("close");
     let newest = Path::new(SNAP).join("0000000000000003-000000000000001e.snap");
     disk.remove(&newest).expect("remove");
     let storage = DurableLog::open_from_record(&options(&shared)).expect("open");
-    assert_eq!(storage.snapshot(), Some(&recorded_as(&snapshot(30, 3))));
+    assert_eq!(
+        storage.snapshot(),
+        Some(&snapshot_for_record(&snapshot(30, 3)))
+    );
     assert_eq!(storage.last_index(), 33);
     let read = DurableLog::read_entries(&options(&shared)).expect("read");
     assert_eq!(read, storage.entries());
@@ -168,12 +171,12 @@ fn the_record_of_a_snapshot_is_enough_for_a_state_machine_on_disk() {
 
 #[test]
 fn a_restored_cluster_starts_from_a_snapshot_of_its_first_entries() {
-    let (_, shared) = memory();
+    let (_, shared) = in_memory_disk();
     let members = [1, 2].map(|id| (MemberId(id), Bytes::from_static(b"{}")));
     let mut storage = DurableLog::create(&options(&shared), METADATA).expect("create");
     storage.bootstrap(&members).expect("bootstrap");
-    let snapshot = recorded_as(&snapshot(2, 1));
-    storage.begin_with(snapshot.clone()).expect("save");
+    let snapshot = snapshot_for_record(&snapshot(2, 1));
+    storage.reset_to_snapshot(snapshot.clone()).expect("save");
     drop(storage);
     let storage = open(&shared).expect("open");
     assert_eq!(storage.snapshot(), Some(&snapshot));
@@ -181,16 +184,19 @@ fn a_restored_cluster_starts_from_a_snapshot_of_its_first_entries() {
 }
 
 #[test]
-fn a_forced_new_cluster_keeps_all_entries_of_an_only_voter() {
-    let own = METADATA.node_id;
-    for (members, last) in [(vec![own], 1 + 3), (vec![own, MemberId(2)], 2 + 1)] {
-        let (_, shared) = memory();
+fn force_new_cluster_keeps_all_entries_of_a_sole_voter() {
+    let local_id = METADATA.node_id;
+    for (members, last) in [
+        (vec![local_id], 1 + 3),
+        (vec![local_id, MemberId(2)], 2 + 1),
+    ] {
+        let (_, shared) = in_memory_disk();
         let count = members.len() as u64;
         let members: Vec<_> = members.into_iter().map(|id| (id, Bytes::new())).collect();
         let mut storage = DurableLog::create(&options(&shared), METADATA).expect("create");
         storage.bootstrap(&members).expect("bootstrap");
         drop(storage);
-        // Acknowledged by the only voter; the commit index was lost with the power.
+        // The sole voter acknowledged these entries, but a power loss discarded the commit index.
         let (mut wal, _) =
             Wal::open(shared.clone(), Path::new(WAL), None, wal_options()).expect("open");
         wal.append(None, &entries(1, count + 1..=count + 3))

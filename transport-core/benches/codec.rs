@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use transport_core::{
     MemberId,
     frame::{MessageDecoder, MessageEncoder, MsgAppDecoder, MsgAppEncoder},
-    lane::{Budget, Lane, SharedBudget},
+    priority_queue::{Budget, PriorityQueue, SharedBudget},
     raftpb::{ENTRY_CACHE_BYTES, Entry, EntryCache, Message, MessageType, Output},
 };
 
@@ -49,12 +49,12 @@ fn heartbeat() -> Message {
     }
 }
 
-fn report(name: &str, what: &str, best: Duration, messages: usize) {
-    let each = best.as_nanos() as f64 / messages as f64;
-    println!("{name:24} {what:7} {each:9.1} ns/message");
+fn report(name: &str, phase: &str, best: Duration, messages: usize) {
+    let nanos_per_message = best.as_nanos() as f64 / messages as f64;
+    println!("{name:24} {phase:7} {nanos_per_message:9.1} ns/message");
 }
 
-fn best(mut round: impl FnMut() -> Duration) -> Duration {
+fn best_time(mut round: impl FnMut() -> Duration) -> Duration {
     (0..ROUNDS).map(|_| round()).min().unwrap_or_default()
 }
 
@@ -70,7 +70,7 @@ fn appends(entries: u64, bytes: usize) -> Vec<Message> {
 macro_rules! stream {
     ($name:expr, $messages:ident, $encoder:expr, $decoder:expr) => {
         let mut body = BytesMut::with_capacity(2 * BATCH_BYTES);
-        let encode = best(|| {
+        let encode = best_time(|| {
             body.clear();
             let mut encoder = $encoder();
             let start = Instant::now();
@@ -81,7 +81,7 @@ macro_rules! stream {
         });
         report($name, "encode", encode, $messages.len());
         let body = Bytes::copy_from_slice(&body);
-        let decode = best(|| {
+        let decode = best_time(|| {
             let mut decoder = $decoder();
             let start = Instant::now();
             decoder.feed(body.clone());
@@ -94,17 +94,17 @@ macro_rules! stream {
     };
 }
 
-fn lane(name: &str, messages: &[Message]) {
-    let mut lane = Lane::new(Budget::default(), Some(SharedBudget::default()));
+fn bench_queue(name: &str, messages: &[Message]) {
+    let mut queue = PriorityQueue::new(Budget::default(), Some(SharedBudget::default()));
     let mut batch = Vec::with_capacity(messages.len());
-    let time = best(|| {
+    let time = best_time(|| {
         let queued: Vec<Message> = messages.to_vec();
         batch.clear();
         let start = Instant::now();
         for message in queued {
-            black_box(lane.push(message).is_ok());
+            black_box(queue.push(message).is_ok());
         }
-        lane.drain(usize::MAX, &mut batch);
+        queue.drain(usize::MAX, &mut batch);
         start.elapsed()
     });
     report(name, "lane", time, messages.len());
@@ -112,9 +112,9 @@ fn lane(name: &str, messages: &[Message]) {
 
 /// Measures how long a leader takes to encode its appends for all followers, first by encoding the entries separately
 /// for each follower and then by sharing the encoded entries.
-fn fan_out(name: &str, messages: &[Message], followers: usize) {
+fn bench_fan_out(name: &str, messages: &[Message], followers: usize) {
     let mut outputs: Vec<Output> = (0..followers).map(|_| Output::new()).collect();
-    let alone = best(|| {
+    let separate_time = best_time(|| {
         let batch = vec![messages.to_vec(); followers];
         let start = Instant::now();
         for (messages, output) in batch.into_iter().zip(&mut outputs) {
@@ -122,14 +122,14 @@ fn fan_out(name: &str, messages: &[Message], followers: usize) {
             for message in messages {
                 black_box(encoder.encode(&message, output)).ok();
             }
-            while let Some(piece) = output.pop() {
-                black_box(piece);
+            while let Some(chunk) = output.pop() {
+                black_box(chunk);
             }
         }
         start.elapsed()
     });
-    report(name, "alone", alone, messages.len());
-    let once = best(|| {
+    report(name, "alone", separate_time, messages.len());
+    let shared_time = best_time(|| {
         let batch = vec![messages.to_vec(); followers];
         let start = Instant::now();
         let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
@@ -140,13 +140,13 @@ fn fan_out(name: &str, messages: &[Message], followers: usize) {
                     black_box(encoder.encode_shared(message, &entries, output)).ok();
                 }
             }
-            while let Some(piece) = output.pop() {
-                black_box(piece);
+            while let Some(chunk) = output.pop() {
+                black_box(chunk);
             }
         }
         start.elapsed()
     });
-    report(name, "once", once, messages.len());
+    report(name, "once", shared_time, messages.len());
 }
 
 fn main() {
@@ -159,17 +159,27 @@ fn main() {
         let messages = appends(entries, bytes);
         let decoder = || MsgAppDecoder::new(MemberId(2), MemberId(1));
         stream!(name, messages, MsgAppEncoder::new, decoder);
-        let plain = format!("{name}, message");
-        stream!(&plain, messages, MessageEncoder::new, MessageDecoder::new);
-        lane(name, &messages);
+        let message_name = format!("{name}, message");
+        stream!(
+            &message_name,
+            messages,
+            MessageEncoder::new,
+            MessageDecoder::new
+        );
+        bench_queue(name, &messages);
     }
-    let beats = vec![heartbeat(); 4000];
-    stream!("heartbeat", beats, MessageEncoder::new, MessageDecoder::new);
+    let heartbeats = vec![heartbeat(); 4000];
+    stream!(
+        "heartbeat",
+        heartbeats,
+        MessageEncoder::new,
+        MessageDecoder::new
+    );
     for (entries, bytes) in [(1, 64), (1, 256), (64, 256), (1, 16 << 10)] {
         let messages = appends(entries, bytes);
         for followers in [2, 4] {
             let name = format!("{entries} x {bytes} B to {followers}");
-            fan_out(&name, &messages, followers);
+            bench_fan_out(&name, &messages, followers);
         }
     }
 }

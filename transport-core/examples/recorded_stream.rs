@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A recording contains the bytes that one member sent over one connection, as captured by `nc` or `tcpflow`. The
-//! `join` function shows how to use this crate. The rest is HTTP parsing that a client library would normally do for
+//! `decode_recording` function shows how to use this crate. The rest is HTTP parsing that a client library would normally do for
 //! you.
 
 use std::{env, error::Error, fs};
@@ -23,24 +23,24 @@ use transport_core::{
 };
 
 /// The version of the local member.
-const OUR_VERSION: Version = Version::new(3, 6, 0);
+const LOCAL_VERSION: Version = Version::new(3, 6, 0);
 /// Size of the simulated socket reads. Frame boundaries do not have to line up with them.
-const PIECE_BYTES: usize = 100;
+const CHUNK_BYTES: usize = 100;
 
 /// Returns the messages of a recorded stream, in order.
 ///
 /// `to` is the member that requested the stream, and `from` is the sender. The decoder needs both because the append
 /// stream's compact frames omit them.
-pub(crate) fn join(
+pub(crate) fn decode_recording(
     recording: &[u8],
     kind: StreamKind,
     to: MemberId,
     from: MemberId,
 ) -> Result<Vec<Message>, Box<dyn Error>> {
     let (status, headers, rest) = read_head(recording)?;
-    match DialVerdict::read(OUR_VERSION, kind, status, &headers, &[]) {
+    match DialVerdict::read(LOCAL_VERSION, kind, status, &headers, &[]) {
         DialVerdict::Accepted => {}
-        refused => return Err(format!("this is no stream to read from: {refused:?}").into()),
+        rejection => return Err(format!("this is no stream to read from: {rejection:?}").into()),
     }
     // Decoders track the last entry they saw, so each connection needs a new one.
     let mut decoder = match kind {
@@ -48,9 +48,9 @@ pub(crate) fn join(
         StreamKind::MsgAppV2 => Decoder::MsgApp(MsgAppDecoder::new(to, from)),
     };
     let mut messages = Vec::new();
-    let body = unchunk(rest);
-    for start in (0..body.len()).step_by(PIECE_BYTES) {
-        decoder.feed(body.slice(start..body.len().min(start + PIECE_BYTES)));
+    let body = decode_chunked(rest);
+    for start in (0..body.len()).step_by(CHUNK_BYTES) {
+        decoder.feed(body.slice(start..body.len().min(start + CHUNK_BYTES)));
         // One chunk can yield any number of messages, including none.
         while let Some(message) = decoder.next()? {
             messages.push(message);
@@ -66,10 +66,10 @@ enum Decoder {
 }
 
 impl Decoder {
-    fn feed(&mut self, piece: Bytes) {
+    fn feed(&mut self, chunk: Bytes) {
         match self {
-            Decoder::Message(decoder) => decoder.feed(piece),
-            Decoder::MsgApp(decoder) => decoder.feed(piece),
+            Decoder::Message(decoder) => decoder.feed(chunk),
+            Decoder::MsgApp(decoder) => decoder.feed(chunk),
         }
     }
 
@@ -85,7 +85,7 @@ impl Decoder {
 fn read_head(recording: &[u8]) -> Result<(StatusCode, HeaderMap, &[u8]), Box<dyn Error>> {
     let end = recording
         .windows(4)
-        .position(|four| four == b"\r\n\r\n")
+        .position(|window| window == b"\r\n\r\n")
         .ok_or("no end of the head")?;
     let mut lines = str::from_utf8(&recording[..end])?.split("\r\n");
     let status = lines.next().and_then(|line| line.split(' ').nth(1));
@@ -102,9 +102,9 @@ fn read_head(recording: &[u8]) -> Result<(StatusCode, HeaderMap, &[u8]), Box<dyn
 }
 
 /// Decodes a body in chunked transfer encoding. The recording may be truncated at any point.
-fn unchunk(mut rest: &[u8]) -> Bytes {
+fn decode_chunked(mut rest: &[u8]) -> Bytes {
     let mut body = Vec::new();
-    while let Some(end) = rest.windows(2).position(|two| two == b"\r\n") {
+    while let Some(end) = rest.windows(2).position(|window| window == b"\r\n") {
         let size = str::from_utf8(&rest[..end]).ok();
         let size = size.and_then(|digits| usize::from_str_radix(digits, 16).ok());
         let Some(size @ 1..) = size else { break };
@@ -172,7 +172,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     for (kind, file, to, from) in streams {
         println!("{kind} in {file}");
-        for message in join(&fs::read(&file)?, kind, to, from)? {
+        for message in decode_recording(&fs::read(&file)?, kind, to, from)? {
             print(&message);
         }
     }

@@ -1,5 +1,8 @@
 //! Shims that keep the API of earlier releases working. The workspace does not call them.
 
+use crate::http1::body::BodyReader;
+use crate::metrics::Buckets;
+use crate::priority_queue::SharedBudget;
 /// Returns whether the installed handler may block a thread that reaches a failpoint.
 #[deprecated(note = "no thread of the server depends on this any more")]
 #[inline]
@@ -8,4 +11,32 @@ pub fn may_wait() -> bool {
     return crate::failpoint::installed::may_wait();
     #[cfg(not(feature = "failpoints"))]
     false
+}
+#[doc(hidden)]
+pub use crate::priority_queue as lane;
+#[doc(hidden)]
+pub use crate::priority_queue::PriorityQueue as Lane;
+
+impl BodyReader {
+    #[doc(hidden)]
+    pub fn is_over(&self) -> bool {
+        self.is_complete()
+    }
+}
+
+impl SharedBudget {
+    #[doc(hidden)]
+    pub fn give(&self, bytes: usize) {
+        self.release(bytes)
+    }
+
+    #[doc(hidden)]
+    pub fn take(&self, bytes: usize) -> bool {
+        self.try_reserve(bytes)
+    }
+}
+
+impl Buckets {
+    #[doc(hidden)]
+    pub const USUAL: Buckets = Buckets::DEFAULT;
 }

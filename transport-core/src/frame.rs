@@ -90,21 +90,21 @@ fn check_frame(bytes: usize, entries: usize) -> Result<(), EncodeError> {
     Ok(())
 }
 
-/// Writes a frame header followed by the full message, and returns the message's length. `head` builds the header from
-/// that length.
-fn put_whole<E: MessageEntries + ?Sized, H: AsRef<[u8]>>(
+/// Writes a frame header followed by the full message, and returns the message's length. `header` builds the header
+/// from that length.
+fn put_full_message<E: MessageEntries + ?Sized, H: AsRef<[u8]>>(
     message: &Message,
     entries: &E,
-    head: impl FnOnce(usize) -> H,
-    to: &mut impl Target,
+    header: impl FnOnce(usize) -> H,
+    dst: &mut impl Target,
 ) -> Result<usize, EncodeError> {
     let lengths = entries.lengths();
     let length = message_len(message, lengths.nested);
     check_frame(length, lengths.count)?;
-    let head = head(length);
-    let head = head.as_ref();
-    to.reserve(head.len() + copied_len(message, length, lengths.kept));
-    to.put_slice(head);
-    encode_with_entries(message, entries, to);
+    let header = header(length);
+    let header = header.as_ref();
+    dst.reserve(header.len() + copied_len(message, length, lengths.referenced));
+    dst.put_slice(header);
+    encode_with_entries(message, entries, dst);
     Ok(length)
 }

@@ -8,19 +8,19 @@
 //!
 //! etcd: rafthttp/http.go, rafthttp/util.go, rafthttp/stream.go.
 
-mod answer;
 mod headers;
+mod rejection;
 mod request;
-mod verdict;
+mod response;
 mod version;
 
-pub use answer::{DialVerdict, PostVerdict, supports_stream};
 pub use headers::{
     CLUSTER_ID_HEADER, Headers, Identity, Introduction, MIN_CLUSTER_VERSION_HEADER,
     PEER_URLS_HEADER, RAFT_TO_HEADER, SERVER_FROM_HEADER, SERVER_VERSION_HEADER,
 };
+pub use rejection::{Endpoint, Verdict};
 pub use request::{Membership, StreamKind, StreamRequest, check_post, check_stream};
-pub use verdict::{Endpoint, Verdict};
+pub use response::{DialVerdict, PostVerdict, supports_stream};
 pub use version::{MIN_CLUSTER_VERSION, Version, VersionError};
 
 /// Path to which individual messages are posted.

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_those_of_a_real_cluster() {
+    fn derived_ids_match_a_real_etcd_cluster() {
         let ids = [
             ("http://127.0.0.1:41301", 0x5696_c2ec_878f_0ce2),
             ("http://127.0.0.1:41311", 0xbab3_44ef_759b_e6ee),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn printed_without_padding_and_read_back() {
+    fn ids_round_trip_as_unpadded_hex() {
         let id = ClusterId(0x0e28_7c36_e4a5_3caa);
         assert_eq!(id.to_string(), "e287c36e4a53caa");
         assert_eq!("0E287C36E4A53CAA".parse::<ClusterId>(), Ok(id));

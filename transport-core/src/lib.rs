@@ -10,7 +10,7 @@
 //! | [`http1`] | the HTTP heads and chunked body of a stream |
 //! | [`handshake`] | validation of peer requests, and the responses to rejected ones |
 //! | [`route`] | channel selection for outgoing messages |
-//! | [`lane`] | priority queues that are bounded in bytes and send heartbeats first |
+//! | [`priority_queue`] | priority queues that are bounded in bytes and send heartbeats first |
 //! | [`status`] | peer reachability |
 //! | [`metrics`] | metric declarations and handles, for the crates built on this one |
 //! | [`failpoint`](mod@failpoint) | failpoints, where tests can crash or delay a member |
@@ -22,7 +22,7 @@
 //! # How a message travels
 //!
 //! 1. [`route::pick`] selects a channel: the append stream, the message stream, or a POST request.
-//! 2. A [`lane::Lane`] queues the message until the channel is ready to write.
+//! 2. A [`priority_queue::Lane`] queues the message until the channel is ready to write.
 //! 3. The stream's encoder ([`frame::MsgAppEncoder`] or [`frame::MessageEncoder`]) or [`raftpb::encode_message`]
 //!    encodes it. A [`raftpb::Output`] references payloads of 4 KiB or more instead of copying them. With a
 //!    [`raftpb::EntryCache`], entries sent to several members are encoded only once.
@@ -74,7 +74,7 @@
 //!
 //! # Limits and errors
 //!
-//! Every input and every queue is bounded, either by a [`lane::Budget`] or by a constant whose name ends in `_MAX`. The
+//! Every input and every queue is bounded, either by a [`priority_queue::Budget`] or by a constant whose name ends in `_MAX`. The
 //! documentation of each limit explains what happens when it is exceeded.
 //!
 //! After an error, a decoder returns no more messages. Close the connection and use a new decoder for the next one.
@@ -95,10 +95,12 @@ pub mod frame;
 pub mod handshake;
 pub mod http1;
 pub mod id;
-pub mod lane;
 pub mod metrics;
+pub mod priority_queue;
 pub mod raftpb;
 pub mod route;
 pub mod status;
 
+#[doc(hidden)]
+pub use crate::compat::lane;
 pub use id::{ClusterId, MemberId};

@@ -2,11 +2,11 @@
 //!
 //! The handles come from the `metrics` crate. Without a recorder they are no-ops that cost a single comparison.
 
-mod declared;
-mod recorded;
+mod declaration;
+mod recorder;
 
-pub use declared::{Buckets, Labels, Metric, Unit};
-pub use recorded::{Counter, Gauge, Histogram, SharedRecorder};
+pub use declaration::{Buckets, Labels, Metric, Unit};
+pub use recorder::{Counter, Gauge, Histogram, SharedRecorder};
 
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

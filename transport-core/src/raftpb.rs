@@ -33,9 +33,9 @@ pub use shared::{SharedEntries, encode_message_shared, shared_len};
 pub use target::{Output, REFERENCE_BYTES_MIN, Target};
 pub use types::*;
 
-pub(crate) use decode::{entry_into, message_in};
+pub(crate) use decode::{decode_entry_into, decode_message_range};
 pub(crate) use encode::{
-    MessageEntries, append_form_len, copied_len, encode_with_entries, message_len, nested_len,
+    MessageEntries, copied_len, encode_with_entries, full_append_len, message_len, nested_len,
 };
 
 impl Message {

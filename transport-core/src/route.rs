@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_of_go_members() {
+    fn channel_selection_matches_etcd() {
         use Channel::*;
         use MessageType as T;
         for (kind, msgapp, message, channel) in [

@@ -25,30 +25,30 @@ use transport_core::{
     raftpb::*,
 };
 
-use support::pieces;
+use support::chunks;
 
-/// Allowed memory per byte of input, and in addition for any input.
-const MULTIPLE: usize = 16;
-const EXTRA: usize = 64 << 10;
+/// The memory limit: a multiple of the input size, plus a fixed overhead for any input.
+const MAX_BYTES_PER_INPUT_BYTE: usize = 16;
+const MAX_OVERHEAD_BYTES: usize = 64 << 10;
 
-struct Counting;
+struct CountingAllocator;
 
-static LIVE: AtomicUsize = AtomicUsize::new(0);
-static PEAK: AtomicUsize = AtomicUsize::new(0);
-static COUNT: AtomicUsize = AtomicUsize::new(0);
+static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
+static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
+static ALLOCATION_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        COUNT.fetch_add(1, Relaxed);
-        let live = LIVE.fetch_add(layout.size(), Relaxed) + layout.size();
-        PEAK.fetch_max(live, Relaxed);
+        ALLOCATION_COUNT.fetch_add(1, Relaxed);
+        let live = LIVE_BYTES.fetch_add(layout.size(), Relaxed) + layout.size();
+        PEAK_BYTES.fetch_max(live, Relaxed);
         // SAFETY: the caller fulfils the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE.fetch_sub(layout.size(), Relaxed);
+        LIVE_BYTES.fetch_sub(layout.size(), Relaxed);
         // SAFETY: the caller fulfils the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
@@ -56,34 +56,34 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-/// The most bytes allocated at the same time while `work` runs.
-fn peak<R>(work: impl FnOnce() -> R) -> usize {
-    let before = LIVE.load(Relaxed);
-    PEAK.store(before, Relaxed);
+/// Returns the peak number of bytes allocated while `work` runs.
+fn peak_bytes<R>(work: impl FnOnce() -> R) -> usize {
+    let before = LIVE_BYTES.load(Relaxed);
+    PEAK_BYTES.store(before, Relaxed);
     let result = work();
-    let peak = PEAK.load(Relaxed) - before;
+    let peak = PEAK_BYTES.load(Relaxed) - before;
     drop(result);
     peak
 }
 
-fn allocations<R>(work: impl FnOnce() -> R) -> (usize, R) {
-    let before = COUNT.load(Relaxed);
+fn count_allocations<R>(work: impl FnOnce() -> R) -> (usize, R) {
+    let before = ALLOCATION_COUNT.load(Relaxed);
     let result = work();
-    (COUNT.load(Relaxed) - before, result)
+    (ALLOCATION_COUNT.load(Relaxed) - before, result)
 }
 
-/// Decodes the input with all three decoders, in pieces, and keeps the messages.
+/// Decodes the input in chunks with all three decoders, retaining the messages. Returns the peak memory usage.
 fn decode_everything(bytes: &Bytes, sizes: &[usize]) -> usize {
-    let mut worst = peak(|| decode_message(bytes.clone()));
-    worst = worst.max(peak(|| decode_snapshot(bytes.clone())));
-    worst = worst.max(peak(|| decode_conf_state(bytes.clone())));
-    worst = worst.max(peak(|| {
+    let mut max_peak = peak_bytes(|| decode_message(bytes.clone()));
+    max_peak = max_peak.max(peak_bytes(|| decode_snapshot(bytes.clone())));
+    max_peak = max_peak.max(peak_bytes(|| decode_conf_state(bytes.clone())));
+    max_peak = max_peak.max(peak_bytes(|| {
         let mut decoder = MessageDecoder::new();
         let mut messages = Vec::with_capacity(1);
-        for piece in pieces(bytes, sizes) {
-            decoder.feed(piece);
+        for chunk in chunks(bytes, sizes) {
+            decoder.feed(chunk);
             messages.clear();
             while let Ok(Some(message)) = decoder.next() {
                 messages.clear();
@@ -92,11 +92,11 @@ fn decode_everything(bytes: &Bytes, sizes: &[usize]) -> usize {
         }
         (decoder, messages)
     }));
-    worst = worst.max(peak(|| {
+    max_peak = max_peak.max(peak_bytes(|| {
         let mut decoder = MsgAppDecoder::new(MemberId(2), MemberId(1));
         let mut messages = Vec::with_capacity(1);
-        for piece in pieces(bytes, sizes) {
-            decoder.feed(piece);
+        for chunk in chunks(bytes, sizes) {
+            decoder.feed(chunk);
             while let Ok(Some(message)) = decoder.next() {
                 messages.clear();
                 messages.push(message);
@@ -104,11 +104,11 @@ fn decode_everything(bytes: &Bytes, sizes: &[usize]) -> usize {
         }
         (decoder, messages)
     }));
-    worst.max(peak(|| {
+    max_peak.max(peak_bytes(|| {
         let mut decoder = snapshot::EnvelopeDecoder::new(snapshot::ENVELOPE_BYTES_MAX);
         let mut envelope = None;
-        for piece in pieces(bytes, sizes) {
-            match decoder.feed(piece) {
+        for chunk in chunks(bytes, sizes) {
+            match decoder.feed(chunk) {
                 Ok(None) => {}
                 other => {
                     envelope = other.ok();
@@ -120,8 +120,8 @@ fn decode_everything(bytes: &Bytes, sizes: &[usize]) -> usize {
     }))
 }
 
-/// Inputs that are short and would take much memory.
-fn hostile() -> Vec<(&'static str, Vec<u8>)> {
+/// Short inputs that could take a lot of memory to decode.
+fn hostile_inputs() -> Vec<(&'static str, Vec<u8>)> {
     let framed = |tag: Option<u8>, body: &[u8]| {
         let length = (body.len() as u64).to_be_bytes();
         let tag = tag.iter().copied();
@@ -187,16 +187,16 @@ fn hostile() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn hostile_input_is_bounded() {
-    for (name, bytes) in hostile() {
+    for (name, bytes) in hostile_inputs() {
         let bytes = Bytes::from(bytes);
         for sizes in [&[usize::MAX >> 1][..], &[1], &[1000], &[65_536]] {
             // `bytes` allocates a shared handle once, so this is done before counting.
             let _held = bytes.clone();
-            let worst = decode_everything(&bytes, sizes);
-            let bound = MULTIPLE * bytes.len() + EXTRA;
+            let max_peak = decode_everything(&bytes, sizes);
+            let bound = MAX_BYTES_PER_INPUT_BYTE * bytes.len() + MAX_OVERHEAD_BYTES;
             assert!(
-                worst <= bound,
-                "{name} in pieces of {sizes:?}: {worst} > {bound}"
+                max_peak <= bound,
+                "{name} in pieces of {sizes:?}: {max_peak} > {bound}"
             );
         }
     }
@@ -209,10 +209,10 @@ fn random_input_is_bounded() {
     for _ in 0..300 {
         let (bytes, sizes) = strategy.new_tree(&mut runner).unwrap().current();
         let bytes = Bytes::from(bytes);
-        let worst = decode_everything(&bytes, &sizes);
+        let max_peak = decode_everything(&bytes, &sizes);
         assert!(
-            worst <= MULTIPLE * bytes.len() + EXTRA,
-            "{worst} for {bytes:?}"
+            max_peak <= MAX_BYTES_PER_INPUT_BYTE * bytes.len() + MAX_OVERHEAD_BYTES,
+            "{max_peak} for {bytes:?}"
         );
     }
 }
@@ -236,28 +236,28 @@ fn append(index: u64) -> Message {
     }
 }
 
-fn honest_messages_cost_one_allocation() {
+fn valid_messages_cost_one_allocation() {
     const MESSAGES: usize = 1000;
     let messages: Vec<Message> = (1..=MESSAGES as u64).map(append).collect();
-    let mut to = BytesMut::with_capacity(1 << 20);
+    let mut buf = BytesMut::with_capacity(1 << 20);
     let mut encoder = MsgAppEncoder::new();
-    let (count, ()) = allocations(|| {
+    let (count, ()) = count_allocations(|| {
         for message in &messages {
-            encoder.encode(message, &mut to).unwrap();
+            encoder.encode(message, &mut buf).unwrap();
         }
     });
     assert_eq!(count, 0, "encoding appends");
-    let body = to.split().freeze();
+    let body = buf.split().freeze();
     let mut decoder = MsgAppDecoder::new(MemberId(2), MemberId(1));
-    let mut taken = Vec::with_capacity(messages.len());
-    let (count, ()) = allocations(|| {
+    let mut decoded = Vec::with_capacity(messages.len());
+    let (count, ()) = count_allocations(|| {
         decoder.feed(body);
         while let Some(message) = decoder.next().unwrap() {
-            taken.push(message);
+            decoded.push(message);
         }
     });
-    assert_eq!(taken, messages);
-    let slack = 4; // the queue of pieces, and the buffer's reference count
+    assert_eq!(decoded, messages);
+    let slack = 4; // the queue of chunks, and the buffer's reference count
     assert!(count <= MESSAGES + slack, "decoding appends: {count}");
 
     let mut encoder = MessageEncoder::new();
@@ -270,16 +270,16 @@ fn honest_messages_cost_one_allocation() {
         entries: Vec::new(),
         ..heartbeat
     };
-    to.reserve(1 << 20);
-    let (count, ()) = allocations(|| {
+    buf.reserve(1 << 20);
+    let (count, ()) = count_allocations(|| {
         for _ in 0..MESSAGES {
-            encoder.encode(&heartbeat, &mut to).unwrap();
+            encoder.encode(&heartbeat, &mut buf).unwrap();
         }
     });
     assert_eq!(count, 0, "encoding heartbeats");
     let mut decoder = MessageDecoder::new();
-    let (count, ()) = allocations(|| {
-        decoder.feed(to.split().freeze());
+    let (count, ()) = count_allocations(|| {
+        decoder.feed(buf.split().freeze());
         while let Some(message) = decoder.next().unwrap() {
             assert_eq!(message.context, heartbeat.context);
         }
@@ -291,5 +291,5 @@ fn honest_messages_cost_one_allocation() {
 fn memory_is_bounded_by_the_input() {
     hostile_input_is_bounded();
     random_input_is_bounded();
-    honest_messages_cost_one_allocation();
+    valid_messages_cost_one_allocation();
 }

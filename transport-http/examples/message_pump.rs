@@ -26,7 +26,7 @@ use transport_http::{RaftEvent, RaftEvents, Transport, TransportConfig};
 /// Maximum number of unacknowledged messages.
 const WINDOW: u64 = 256;
 /// If no message was acknowledged for this long, the missing ones are sent again.
-const REPEAT: Duration = Duration::from_millis(200);
+const RESEND_INTERVAL: Duration = Duration::from_millis(200);
 /// Overall timeout.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a finished process keeps responding, in case its last acknowledgement was lost.
@@ -51,28 +51,28 @@ struct Pump {
 
 impl Pump {
     async fn run(&mut self, mut events: RaftEvents) -> Result<(), &'static str> {
-        let mut repeat = interval(REPEAT);
-        repeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut before = 0;
+        let mut resend_timer = interval(RESEND_INTERVAL);
+        resend_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_acknowledged = 0;
         while !(self.is_done() && self.remote_is_done) {
             tokio::select! {
                 event = events.recv() => self.handle(event.ok_or("the transport has stopped")?),
-                _ = repeat.tick() => {
-                    if self.acknowledged == before {
+                _ = resend_timer.tick() => {
+                    if self.acknowledged == last_acknowledged {
                         self.sent = self.acknowledged;
                     }
-                    before = self.acknowledged;
+                    last_acknowledged = self.acknowledged;
                     self.report_progress();
                 }
             }
             self.fill_window();
         }
         self.report_progress();
-        let until = Instant::now() + LINGER;
+        let deadline = Instant::now() + LINGER;
         loop {
             tokio::select! {
                 Some(event) = events.recv() => self.handle(event),
-                () = sleep_until(until) => return Ok(()),
+                () = sleep_until(deadline) => return Ok(()),
             }
         }
     }
@@ -99,9 +99,9 @@ impl Pump {
     }
 
     fn fill_window(&mut self) {
-        let upto = self.count.min(self.acknowledged + WINDOW);
+        let window_end = self.count.min(self.acknowledged + WINDOW);
         self.sent = self.sent.max(self.acknowledged);
-        let messages: Vec<Message> = (self.sent..upto)
+        let messages: Vec<Message> = (self.sent..window_end)
             .map(|index| Message {
                 index,
                 entries: vec![Entry {
@@ -113,7 +113,7 @@ impl Pump {
                 ..self.message(MessageType::Append)
             })
             .collect();
-        self.sent = upto;
+        self.sent = window_end;
         // `send` never waits. The messages of one call are written together.
         self.transport.send(messages);
     }
@@ -160,7 +160,7 @@ pub(crate) async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>>
     transport.listen(address).await?;
     transport.add_peer(MemberId(remote), std::slice::from_ref(remote_url))?;
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut pump = Pump {
         local,
         remote,
@@ -179,7 +179,7 @@ pub(crate) async fn pump(arguments: &[String]) -> Result<String, Box<dyn Error>>
         "{local}: {} sent and acknowledged, {} received, in {:?}",
         pump.acknowledged,
         pump.received,
-        begun.elapsed()
+        started.elapsed()
     ))
 }
 

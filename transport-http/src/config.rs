@@ -7,8 +7,8 @@ use transport_core::{
     ClusterId, MemberId,
     frame::snapshot::ENVELOPE_BYTES_MAX,
     handshake::{Identity, Version},
-    lane::{Budget, PIPELINE_BYTES, SharedBudget},
     metrics::SharedRecorder,
+    priority_queue::{Budget, PIPELINE_BYTES, SharedBudget},
 };
 
 use crate::{
@@ -249,7 +249,7 @@ pub struct Limits {
 
 impl Limits {
     /// Returns how long a receiver may take to sync and verify a database of this size. It reports no progress meanwhile.
-    pub(crate) fn snapshot_answer_timeout_for(&self, bytes: u64) -> Duration {
+    pub(crate) fn snapshot_response_timeout_for(&self, bytes: u64) -> Duration {
         const SLOWEST_DISK_BYTES_PER_SECOND: u64 = 4 << 20;
         let extension = Duration::from_secs(bytes / SLOWEST_DISK_BYTES_PER_SECOND);
         self.snapshot_answer_timeout.saturating_add(extension)
@@ -294,7 +294,7 @@ mod tests {
     fn a_receiver_gets_more_time_for_a_larger_snapshot() {
         let seconds = |bytes| {
             Limits::default()
-                .snapshot_answer_timeout_for(bytes)
+                .snapshot_response_timeout_for(bytes)
                 .as_secs()
         };
         assert_eq!([seconds(1 << 20), seconds(32 << 30)], [600, 600 + 8192]);

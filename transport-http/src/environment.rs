@@ -1,6 +1,6 @@
 //! Shared state: `Environment` for the whole transport, and `PeerContext` for the channels of one peer or remote.
 
-pub(crate) mod refusals;
+pub(crate) mod rejections;
 
 use std::{
     future::Future,
@@ -23,7 +23,7 @@ use transport_core::{
 };
 use transport_http_net::internal::LogGate;
 
-use self::refusals::RefusalLog;
+use self::rejections::RejectionLog;
 use crate::{
     config::TransportConfig,
     error::CriticalError,
@@ -34,7 +34,7 @@ use crate::{
         metrics::{Metrics, PeerMetrics},
     },
     queue::encoded_message::SentEntries,
-    raft::{Reports, SnapshotStatus},
+    raft::{RaftCallbacks, SnapshotStatus},
     snapshot::{leader::KnownLeader, limiter::SnapshotLimiter},
 };
 
@@ -47,11 +47,11 @@ pub(crate) struct Environment {
     pub(crate) identity: Identity,
     pub(crate) dialer: Dialer,
     pub(crate) metrics: Metrics,
-    pub(crate) sent: SentEntries,
-    pub(crate) reports: Arc<dyn Reports>,
+    pub(crate) sent_entries: SentEntries,
+    pub(crate) reports: Arc<dyn RaftCallbacks>,
     /// The cached result of [`Raft::takes_wrapped`](crate::Raft::takes_wrapped).
     pub(crate) takes_wrapped: bool,
-    pub(crate) links: broadcast::Sender<LinkEvent>,
+    pub(crate) link_events: broadcast::Sender<LinkEvent>,
     pub(crate) tracker: TaskTracker,
     pub(crate) cancel: CancellationToken,
     /// The runtime in which the transport was started. Peers may be added from threads outside it.
@@ -62,13 +62,13 @@ pub(crate) struct Environment {
     pub(crate) snapshot_sends: Arc<Semaphore>,
     pub(crate) snapshot_limiter: SnapshotLimiter,
     pub(crate) leader: watch::Sender<KnownLeader>,
-    pub(crate) refusals: RefusalLog,
+    pub(crate) rejections: RejectionLog,
 }
 
 impl Environment {
     pub(crate) fn new(
         config: TransportConfig,
-        reports: Arc<dyn Reports>,
+        reports: Arc<dyn RaftCallbacks>,
         runtime: Handle,
     ) -> Environment {
         let metrics = Metrics::new(config.recorder.clone(), config.id);
@@ -76,11 +76,11 @@ impl Environment {
         Environment {
             identity: config.identity(),
             dialer: config.dialer(),
-            sent: SentEntries::new(&metrics),
+            sent_entries: SentEntries::new(&metrics),
             metrics,
             takes_wrapped: reports.takes_wrapped(),
             reports,
-            links: broadcast::Sender::new(LINK_EVENTS_MAX),
+            link_events: broadcast::Sender::new(LINK_EVENTS_MAX),
             tracker: TaskTracker::new(),
             cancel: CancellationToken::new(),
             runtime,
@@ -88,7 +88,7 @@ impl Environment {
             snapshot_sends: Arc::new(Semaphore::new(limits.snapshot_sends)),
             snapshot_limiter: SnapshotLimiter::new(limits.snapshot_bytes_per_second),
             leader: watch::Sender::default(),
-            refusals: RefusalLog::new(config.identity()),
+            rejections: RejectionLog::new(config.identity()),
             config,
         }
     }
@@ -107,8 +107,8 @@ impl Environment {
 
     /// Reports a snapshot failure to Raft if the lost message was a snapshot. Raft stops replicating to a member until
     /// it learns the outcome of that member's snapshot.
-    pub(crate) fn report_if_snapshot(&self, to: MemberId, lost: &Message) {
-        if lost.route_kind() == Some(MessageType::Snapshot) {
+    pub(crate) fn report_if_snapshot(&self, to: MemberId, dropped: &Message) {
+        if dropped.route_kind() == Some(MessageType::Snapshot) {
             self.reports.report_snapshot(to, SnapshotStatus::Failure);
         }
     }
@@ -126,9 +126,9 @@ pub(crate) struct PeerContext {
     pub(crate) cancel: CancellationToken,
     /// Whether a warning has said that the member is not ready to serve streams. Cleared when a stream opens.
     pub(crate) warned_not_ready: AtomicBool,
-    lost_wrapped: LogGate,
+    dropped_wrapped_log: LogGate,
     /// Rate-limits the errors logged when the member rejects a POST as incompatible.
-    pub(crate) ignored_posts: LogGate,
+    pub(crate) ignored_posts_log: LogGate,
 }
 
 impl PeerContext {
@@ -142,13 +142,13 @@ impl PeerContext {
             id,
             env: Arc::clone(env),
             picker: UrlPicker::new(urls),
-            activity: Activity::new(env.config.id, id, &metrics, env.links.clone()),
+            activity: Activity::new(env.config.id, id, &metrics, env.link_events.clone()),
             metrics,
             paused: AtomicBool::new(false),
             cancel: env.cancel.child_token(),
             warned_not_ready: AtomicBool::new(false),
-            lost_wrapped: LogGate::default(),
-            ignored_posts: LogGate::default(),
+            dropped_wrapped_log: LogGate::default(),
+            ignored_posts_log: LogGate::default(),
         })
     }
 
@@ -165,9 +165,11 @@ impl PeerContext {
     }
 
     /// Handles a response saying that the local member has been removed from the cluster.
-    pub(crate) fn says_removed(&self) {
+    pub(crate) fn report_removed(&self) {
         let by = self.id;
-        self.env.reports.critical(CriticalError::Removed { by });
+        self.env
+            .reports
+            .report_critical(CriticalError::Removed { by });
     }
 
     /// Counts a failed send, and reports the peer unreachable to Raft.
@@ -178,14 +180,14 @@ impl PeerContext {
 
     /// Reports a wrapped message that was dropped because the member does not accept wrapped messages.
     #[cold]
-    pub(crate) fn takes_no_wrapped(&self, lost: &Message) {
+    pub(crate) fn report_dropped_wrapped(&self, dropped: &Message) {
         self.send_failed();
-        if let Some(held_back) = self.lost_wrapped.open() {
+        if let Some(suppressed) = self.dropped_wrapped_log.open() {
             tracing::warn!(
-                "message-type" = ?lost.route_kind(),
+                "message-type" = ?dropped.route_kind(),
                 "local-member-id" = %self.env.config.id,
                 "remote-peer-id" = %self.id,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "dropped Raft message with a field that only raft-rs has, such as an entry's context or a priority; the \
                  peer needs this version of the transport, with `TransportConfig::events_take_wrapped` or `Raft::takes_wrapped`"
             );

@@ -110,4 +110,4 @@ pub enum ClientError {
      join, it has probably rejected this member's certificate, which must allow client authentication and list the \
      address that this member connects from; check the peer's log for the reason"
 )]
-pub(crate) struct EndedAfterHandshake(pub(crate) io::Error);
+pub(crate) struct ClosedAfterHandshake(pub(crate) io::Error);

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use transport_core::{MemberId, raftpb::Message};
 
-use crate::raft::{ProcessError, Raft, SnapshotStatus, Tried};
+use crate::raft::{ProcessError, Raft, SnapshotStatus, TryProcess};
 
 /// Maximum number of messages buffered in [`RaftEvents`]. Further messages wait in per-peer queues, which are bounded
 /// by [`Limits::receive`](crate::Limits::receive) and [`Limits::proposal`](crate::Limits::proposal).
@@ -34,7 +34,7 @@ pub enum RaftEvent {
 
 /// Creates the event queue for member `local`.
 pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender, RaftEvents) {
-    let (messages, received) = mpsc::channel(EVENT_MESSAGES_MAX);
+    let (messages, receiver) = mpsc::channel(EVENT_MESSAGES_MAX);
     let reports = Arc::<Reports>::default();
     let sender = EventSender {
         local,
@@ -43,9 +43,9 @@ pub(crate) fn event_queue(local: MemberId, takes_wrapped: bool) -> (EventSender,
         reports: Arc::clone(&reports),
     };
     let events = RaftEvents {
-        messages: received,
+        messages: receiver,
         reports,
-        refusal_waited: 0,
+        delivered_since_refusal: 0,
         stopped: CancellationToken::new(),
     };
     (sender, events)
@@ -70,7 +70,7 @@ pub struct RaftEvents {
     messages: mpsc::Receiver<Message>,
     reports: Arc<Reports>,
     /// Number of messages that have been delivered while a refusal was pending.
-    refusal_waited: usize,
+    delivered_since_refusal: usize,
     pub(crate) stopped: CancellationToken,
 }
 
@@ -89,7 +89,7 @@ impl RaftEvents {
             tokio::select! {
                 biased;
                 message = self.messages.recv() => return message.map(RaftEvent::Message),
-                () = self.reports.arrived.notified() => {}
+                () = self.reports.notify.notified() => {}
                 () = self.stopped.cancelled() => return None,
             }
         }
@@ -102,16 +102,16 @@ impl RaftEvents {
     }
 
     fn take_refusal(&mut self) -> Option<RaftEvent> {
-        let refused = &mut self.reports.waiting.lock().refused;
+        let refused = &mut self.reports.pending.lock().refused;
         // Other peers may never let the buffer drain, so wait only for as many messages as it can hold.
         if !refused.is_empty()
             && !self.messages.is_empty()
-            && self.refusal_waited < EVENT_MESSAGES_MAX
+            && self.delivered_since_refusal < EVENT_MESSAGES_MAX
         {
-            self.refusal_waited += 1;
+            self.delivered_since_refusal += 1;
             return None;
         }
-        self.refusal_waited = 0;
+        self.delivered_since_refusal = 0;
         refused.pop_first().map(RaftEvent::Refused)
     }
 }
@@ -126,7 +126,7 @@ pub struct EventSender {
 
 impl EventSender {
     /// Rejects a message addressed to another member, which can happen when a URL is reassigned.
-    fn check(&self, message: &Message) -> Result<(), ProcessError> {
+    fn check_recipient(&self, message: &Message) -> Result<(), ProcessError> {
         if message.to == self.local.0 {
             return Ok(());
         }
@@ -136,19 +136,21 @@ impl EventSender {
 
 impl Raft for EventSender {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        self.check(&message)?;
+        self.check_recipient(&message)?;
         let sent = self.messages.send(message).await;
         sent.map_err(|_| ProcessError::Stopped)
     }
 
-    fn try_process(&self, message: Message) -> Tried {
-        if let Err(error) = self.check(&message) {
-            return Tried::Done(Err(error));
+    fn try_process(&self, message: Message) -> TryProcess {
+        if let Err(error) = self.check_recipient(&message) {
+            return TryProcess::Done(Err(error));
         }
         match self.messages.try_send(message) {
-            Ok(()) => Tried::Done(Ok(())),
-            Err(mpsc::error::TrySendError::Full(message)) => Tried::Busy(message),
-            Err(mpsc::error::TrySendError::Closed(_)) => Tried::Done(Err(ProcessError::Stopped)),
+            Ok(()) => TryProcess::Done(Ok(())),
+            Err(mpsc::error::TrySendError::Full(message)) => TryProcess::Busy(message),
+            Err(mpsc::error::TrySendError::Closed(_)) => {
+                TryProcess::Done(Err(ProcessError::Stopped))
+            }
         }
     }
 
@@ -161,18 +163,18 @@ impl Raft for EventSender {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        self.reports.waiting.lock().unreachable.insert(id);
-        self.reports.arrived.notify_one();
+        self.reports.pending.lock().unreachable.insert(id);
+        self.reports.notify.notify_one();
     }
 
     fn report_refused(&self, id: MemberId) {
-        self.reports.waiting.lock().refused.insert(id);
-        self.reports.arrived.notify_one();
+        self.reports.pending.lock().refused.insert(id);
+        self.reports.notify.notify_one();
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
-        self.reports.waiting.lock().snapshots.insert(id, status);
-        self.reports.arrived.notify_one();
+        self.reports.pending.lock().snapshots.insert(id, status);
+        self.reports.notify.notify_one();
     }
 }
 
@@ -182,13 +184,13 @@ impl Raft for EventSender {
 /// example, Raft stops replicating to a member until it learns the outcome of that member's snapshot.
 #[derive(Default)]
 struct Reports {
-    waiting: Mutex<WaitingReports>,
-    arrived: Notify,
+    pending: Mutex<PendingReports>,
+    notify: Notify,
 }
 
 /// The pending reports, at most one of each kind per member. A newer report replaces the older one.
 #[derive(Default)]
-struct WaitingReports {
+struct PendingReports {
     unreachable: BTreeSet<MemberId>,
     refused: BTreeSet<MemberId>,
     snapshots: BTreeMap<MemberId, SnapshotStatus>,
@@ -196,11 +198,11 @@ struct WaitingReports {
 
 impl Reports {
     fn take(&self) -> Option<RaftEvent> {
-        let mut waiting = self.waiting.lock();
-        if let Some((id, status)) = waiting.snapshots.pop_first() {
+        let mut pending = self.pending.lock();
+        if let Some((id, status)) = pending.snapshots.pop_first() {
             return Some(RaftEvent::Snapshot(id, status));
         }
-        waiting.unreachable.pop_first().map(RaftEvent::Unreachable)
+        pending.unreachable.pop_first().map(RaftEvent::Unreachable)
     }
 }
 
@@ -233,11 +235,13 @@ mod tests {
     fn a_full_queue_delays_messages_but_not_reports() {
         let (sender, mut events) = event_queue(LOCAL, false);
         for index in 0..EVENT_MESSAGES_MAX {
-            let tried = sender.try_process(message(index));
-            assert!(matches!(tried, Tried::Done(Ok(()))));
+            let outcome = sender.try_process(message(index));
+            assert!(matches!(outcome, TryProcess::Done(Ok(()))));
         }
         let last = message(EVENT_MESSAGES_MAX);
-        assert!(matches!(sender.try_process(last.clone()), Tried::Busy(back) if back == last));
+        assert!(
+            matches!(sender.try_process(last.clone()), TryProcess::Busy(returned) if returned == last)
+        );
         let mut processing = Box::pin(sender.process(last));
         assert_eq!(processing.as_mut().now_or_never(), None);
         sender.report_unreachable(PEER);
@@ -267,12 +271,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_report_wakes_the_owner() {
+    async fn a_report_wakes_the_receiver() {
         let (sender, mut events) = event_queue(LOCAL, false);
-        let waiting = tokio::spawn(async move { events.recv().await });
+        let receiver = tokio::spawn(async move { events.recv().await });
         tokio::task::yield_now().await;
         sender.report_unreachable(PEER);
-        assert_eq!(waiting.await.unwrap(), Some(RaftEvent::Unreachable(PEER)));
+        assert_eq!(receiver.await.unwrap(), Some(RaftEvent::Unreachable(PEER)));
     }
 
     #[tokio::test]
@@ -287,11 +291,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_to_another_member_is_refused() {
+    async fn a_message_to_another_member_is_rejected() {
         let (sender, mut events) = event_queue(PEER, false);
-        let refused = Err(ProcessError::NotForUs(LOCAL));
-        assert_eq!(sender.process(message(1)).await, refused);
-        assert!(matches!(sender.try_process(message(1)), Tried::Done(tried) if tried == refused));
+        let rejected = Err(ProcessError::NotForUs(LOCAL));
+        assert_eq!(sender.process(message(1)).await, rejected);
+        assert!(
+            matches!(sender.try_process(message(1)), TryProcess::Done(outcome) if outcome == rejected)
+        );
         assert_eq!(events.try_recv(), None);
     }
 }

@@ -77,6 +77,7 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 mod config;
 mod environment;
 mod error;
@@ -93,6 +94,7 @@ mod observe;
 #[cfg(feature = "test-util")]
 mod pause;
 mod peer;
+mod peer_table;
 mod pipeline;
 mod port;
 mod prober;
@@ -102,13 +104,14 @@ mod raft;
 mod raft_rs;
 mod rate_limit;
 mod remote;
-mod roster;
 mod snapshot;
 mod snapshot_sender;
 mod stream;
 mod transport;
 mod wrapped;
 
+#[doc(hidden)]
+pub use crate::compat::{EndedSeries, Tried};
 pub use config::{DEFAULT_SERVER_VERSION, Limits, TransportConfig};
 pub use error::{ClientError, CriticalError, StartError};
 pub use events::{EVENT_MESSAGES_MAX, EventSender, RaftEvent, RaftEvents};
@@ -119,15 +122,15 @@ pub use net::{
     connection_limit::{ConnectionLimit, ConnectionPermit},
 };
 pub use observe::{
-    ended_series::EndedSeries,
     link::{LinkEvent, LinkEvents, PeerStats},
     registry::{declared_metrics, histogram_buckets},
+    stale_series::StaleSeries,
 };
 pub use port::{
     listener::{serve_connection, serve_peers},
     response_body::PeerBody,
 };
-pub use raft::{ProcessError, Raft, SnapshotStatus, Tried};
+pub use raft::{ProcessError, Raft, SnapshotStatus, TryProcess};
 #[cfg(feature = "raft")]
 pub use raft_rs::StepError;
 pub use snapshot::{
@@ -138,8 +141,8 @@ pub use snapshot::{
 pub use transport::Transport;
 pub use transport_core::{
     ClusterId, MemberId,
-    lane::{DropReason, NotQueued},
     metrics::{Metric, SharedRecorder},
+    priority_queue::{DropReason, NotQueued},
     raftpb::Message,
 };
 pub use transport_http_net::{HandshakeCause, HandshakeError, HandshakeFailures, UrlError};

@@ -4,9 +4,9 @@
 
 pub(crate) mod activity;
 pub(crate) mod counter_vec;
-pub(crate) mod ended_series;
 pub(crate) mod link;
 pub(crate) mod log_fields;
 pub(crate) mod metrics;
 pub(crate) mod progress;
 pub(crate) mod registry;
+pub(crate) mod stale_series;

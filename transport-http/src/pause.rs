@@ -19,23 +19,23 @@ impl<R: Raft> Transport<R> {
 
     /// Drops all messages to and from all peers. Connections stay open.
     pub fn pause(&self) {
-        let roster = self.roster();
-        self.set_paused(true, |member| roster.peers.contains_key(&member.id.0));
+        let peer_table = self.peer_table();
+        self.set_paused(true, |member| peer_table.peers.contains_key(&member.id.0));
     }
 
     /// Undoes [`pause`](Self::pause).
     pub fn resume(&self) {
-        let roster = self.roster();
-        self.set_paused(false, |member| roster.peers.contains_key(&member.id.0));
+        let peer_table = self.peer_table();
+        self.set_paused(false, |member| peer_table.peers.contains_key(&member.id.0));
     }
 
-    fn set_paused(&self, paused: bool, is_meant: impl Fn(&PeerContext) -> bool) {
-        let roster = self.roster();
-        let peers = roster.peers.values().map(|peer| &peer.context);
-        let remotes = roster.remotes.values().map(|remote| &remote.context);
+    fn set_paused(&self, paused: bool, filter: impl Fn(&PeerContext) -> bool) {
+        let peer_table = self.peer_table();
+        let peers = peer_table.peers.values().map(|peer| &peer.context);
+        let remotes = peer_table.remotes.values().map(|remote| &remote.context);
         peers
             .chain(remotes)
-            .filter(|member| is_meant(member))
+            .filter(|member| filter(member))
             .for_each(|member| member.paused.store(paused, Ordering::Relaxed));
     }
 }

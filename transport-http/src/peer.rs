@@ -7,7 +7,7 @@ use std::{iter, sync::Arc};
 use transport_core::{
     MemberId,
     handshake::StreamKind,
-    lane::{DropReason, NotQueued},
+    priority_queue::{DropReason, NotQueued},
     raftpb::{Message, MessageType},
     route::{Channel, pick},
 };
@@ -23,7 +23,7 @@ use crate::{
     pipeline::Pipeline,
     prober::Prober,
     queue::encoded_message::{EncodedMessage, EncodedMessages},
-    raft::{Owner, Raft},
+    raft::{Raft, RaftHandle},
     snapshot_sender::SnapshotSender,
     stream::{
         inbox::Inbox,
@@ -45,7 +45,7 @@ pub(crate) struct Peer {
     append_pipeline: Option<Arc<Pipeline>>,
     pub(crate) snapshots: Arc<SnapshotSender>,
     inbox: Arc<Inbox>,
-    dropped: LogGate,
+    drop_log: LogGate,
 }
 
 impl Peer {
@@ -60,14 +60,14 @@ impl Peer {
                 .then(|| Pipeline::for_appends(&context)),
             snapshots: SnapshotSender::new(&context),
             inbox: Arc::new(Inbox::new(&context)),
-            dropped: LogGate::default(),
+            drop_log: LogGate::default(),
             context,
         }
     }
 
     /// Starts all tasks of the peer.
-    pub(crate) fn start<R: Raft>(&self, owner: &Arc<Owner<R>>) {
-        self.inbox.start(owner);
+    pub(crate) fn start<R: Raft>(&self, raft_handle: &Arc<RaftHandle<R>>) {
+        self.inbox.start(raft_handle);
         for kind in StreamKind::ALL {
             let reader = StreamReader::new(kind, &self.context, &self.inbox);
             self.context.spawn(reader.run(Arc::clone(&self.message)));
@@ -79,35 +79,43 @@ impl Peer {
     }
 
     /// Takes messages from the front of `messages` for as long as they are addressed to this peer, and queues each on
-    /// its channel. Messages that cannot be queued are passed to `dropped`.
+    /// its channel. Messages that cannot be queued are passed to `on_drop`.
     pub(crate) fn send(
         &self,
         messages: &mut EncodedMessages<'_>,
         pending_writes: &mut PendingWrites,
-        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+        on_drop: &mut impl FnMut(EncodedMessage, DropReason),
     ) {
         let PeerContext { id, env, .. } = &*self.context;
         let paused = self.context.is_paused();
-        let mut msgapp = self.msgapp.is_attached();
-        let mut other = self.message.is_attached();
+        let mut msgapp_attached = self.msgapp.is_attached();
+        let mut message_attached = self.message.is_attached();
         while let Some(first) = messages.first().filter(|first| first.to == id.0) {
-            let channel_of = |message: &Message| Some(pick(message.route_kind()?, msgapp, other));
-            let channel = channel_of(first);
-            let belongs = |next: &Message| next.to == id.0 && channel_of(next) == channel;
-            let run = iter::from_fn(|| messages.next_if(belongs));
+            let channel_for = |message: &Message| {
+                Some(pick(
+                    message.route_kind()?,
+                    msgapp_attached,
+                    message_attached,
+                ))
+            };
+            let channel = channel_for(first);
+            let is_same_batch = |next: &Message| next.to == id.0 && channel_for(next) == channel;
+            let batch = iter::from_fn(|| messages.next_if(is_same_batch));
             match channel {
-                _ if paused => run.for_each(|message| {
-                    self.message.dropped(DropReason::Paused);
+                _ if paused => batch.for_each(|message| {
+                    self.message.count_dropped(DropReason::Paused);
                     env.report_if_snapshot(*id, message.as_ref());
-                    dropped(message, DropReason::Paused);
+                    on_drop(message, DropReason::Paused);
                 }),
-                None => run.for_each(|message| {
-                    self.message.dropped(DropReason::UnknownType);
-                    dropped(message, DropReason::UnknownType);
+                None => batch.for_each(|message| {
+                    self.message.count_dropped(DropReason::UnknownType);
+                    on_drop(message, DropReason::UnknownType);
                 }),
-                Some(Channel::Pipeline) => run
-                    .filter_map(|message| self.pipeline_of(message.as_ref()).send(message).err())
-                    .for_each(|refused| self.not_queued(Channel::Pipeline, refused, dropped)),
+                Some(Channel::Pipeline) => batch
+                    .filter_map(|message| self.pipeline_for(message.as_ref()).send(message).err())
+                    .for_each(|rejected| {
+                        self.report_not_queued(Channel::Pipeline, rejected, on_drop)
+                    }),
                 Some(stream) => {
                     let is_msgapp = stream == Channel::MsgAppV2;
                     let outbox = if is_msgapp {
@@ -115,20 +123,20 @@ impl Peer {
                     } else {
                         &self.message
                     };
-                    match outbox.push_all(run, pending_writes) {
-                        Ok(refused) => refused
-                            .into_iter()
-                            .for_each(|back| self.not_queued(stream, back, dropped)),
+                    match outbox.push_all(batch, pending_writes) {
+                        Ok(rejected) => rejected.into_iter().for_each(|not_queued| {
+                            self.report_not_queued(stream, not_queued, on_drop)
+                        }),
                         // The stream closed after the channel was picked, so fall back to another channel.
-                        Err(NotAttached) if is_msgapp => msgapp = false,
-                        Err(NotAttached) => other = false,
+                        Err(NotAttached) if is_msgapp => msgapp_attached = false,
+                        Err(NotAttached) => message_attached = false,
                     }
                 }
             }
         }
     }
 
-    fn pipeline_of(&self, message: &Message) -> &Arc<Pipeline> {
+    fn pipeline_for(&self, message: &Message) -> &Arc<Pipeline> {
         match (&self.append_pipeline, message.route_kind()) {
             (Some(ordered), Some(MessageType::Append)) => ordered,
             _ => &self.pipeline,
@@ -146,19 +154,19 @@ impl Peer {
         }
     }
 
-    fn not_queued(
+    fn report_not_queued(
         &self,
         channel: Channel,
-        refused: NotQueued<EncodedMessage>,
-        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+        rejected: NotQueued<EncodedMessage>,
+        on_drop: &mut impl FnMut(EncodedMessage, DropReason),
     ) {
-        let message = refused.message.as_ref();
+        let message = rejected.message.as_ref();
         let PeerContext { id, env, .. } = &*self.context;
         self.context.send_failed();
         env.report_if_snapshot(*id, message);
-        if let Some(held_back) = self.dropped.open() {
+        if let Some(suppressed) = self.drop_log.open() {
             // The first warning uses the wording of current etcd releases. The second one adds the reason.
-            if is_buffer_full(refused.reason) {
+            if is_buffer_full(rejected.reason) {
                 tracing::warn!(
                     "message-type" = message_type(message),
                     "local-member-id" = %env.config.id,
@@ -166,7 +174,7 @@ impl Peer {
                     "remote-peer-id" = %id,
                     "remote-peer-name" = %channel,
                     "remote-peer-active" = self.context.activity.is_active(),
-                    "held-back" = held_back,
+                    "held-back" = suppressed,
                     "dropped internal Raft message since sending buffer is full"
                 );
             }
@@ -177,12 +185,12 @@ impl Peer {
                 "remote-peer-id" = %id,
                 "remote-peer-name" = %channel,
                 "remote-peer-active" = self.context.activity.is_active(),
-                reason = %refused.reason,
-                "held-back" = held_back,
+                reason = %rejected.reason,
+                "held-back" = suppressed,
                 "dropped internal Raft message since sending buffer is full (overloaded network)"
             );
         }
-        dropped(refused.message, refused.reason);
+        on_drop(rejected.message, rejected.reason);
     }
 
     /// Returns the send queue for the given kind of stream. The connection of an accepted stream request attaches to

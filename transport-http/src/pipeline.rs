@@ -18,23 +18,23 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode, header, response::Parts};
 use transport_core::{
     handshake::RAFT_PATH,
-    lane::{DropReason, NotQueued},
+    priority_queue::{DropReason, NotQueued},
     raftpb::{Message, MessageType},
     status::{Action, Source},
 };
 
 use self::{
     merge::Merged,
-    post_error::{PostError, check_answer},
+    post_error::{PostError, check_response},
     queue::PipelineQueue,
 };
 use crate::{
     environment::PeerContext,
     net::{
         dialer::Dialer,
-        http_connection::{ANSWER_BYTES_MAX, HttpConnection, has_hung_up},
+        http_connection::{HttpConnection, RESPONSE_BYTES_MAX, is_connection_closed},
     },
-    queue::{encoded_message::EncodedMessage, metered_lane::TakenOut},
+    queue::{encoded_message::EncodedMessage, metered_queue::InFlightMessages},
     raft::SnapshotStatus,
     wrapped,
 };
@@ -84,7 +84,7 @@ impl Pipeline {
         self: &Arc<Self>,
         message: EncodedMessage,
     ) -> Result<(), NotQueued<EncodedMessage>> {
-        let start_worker = || self.peer.spawn(Arc::clone(self).work());
+        let start_worker = || self.peer.spawn(Arc::clone(self).run_worker());
         self.queue.push(message, start_worker)
     }
 
@@ -115,21 +115,21 @@ impl Pipeline {
     }
 
     /// Runs one worker until it is idle for too long.
-    async fn work(self: Arc<Self>) {
-        let mut kept = None;
+    async fn run_worker(self: Arc<Self>) {
+        let mut cached = None;
         let mut messages = Vec::new();
-        let mut taken = TakenOut {
-            left: 0,
+        let mut in_flight = InFlightMessages {
+            remaining: 0,
             dropped: &self.queue.dropped,
         };
         while self.queue.pop(&mut messages).await {
-            taken.left = messages.len();
+            in_flight.remaining = messages.len();
             let mut rest = messages.drain(..).peekable();
             while let Some(first) = rest.next() {
                 let merged = merge::encode(&first, &mut rest);
                 let count = merged.messages;
-                self.post_and_report(&mut kept, first, merged).await;
-                taken.left -= count;
+                self.post_and_report(&mut cached, first, merged).await;
+                in_flight.remaining -= count;
             }
         }
     }
@@ -137,7 +137,7 @@ impl Pipeline {
     /// Posts the request body `merged` and reports the outcome. `message` is the first message in that body.
     async fn post_and_report(
         &self,
-        kept: &mut Option<HttpConnection>,
+        cached: &mut Option<HttpConnection>,
         message: EncodedMessage,
         merged: Merged,
     ) {
@@ -154,24 +154,24 @@ impl Pipeline {
             env.metrics.entry_encodes.increment(merged.encoded_entries);
         }
         let limits = &env.config.limits;
-        let answer_timeout = match snapshot {
+        let response_timeout = match snapshot {
             Some(_) => limits.snapshot_answer_timeout,
             None => limits.post_timeout,
         };
         let is_wrapped = message.as_ref().is_wrapped();
-        let may_repeat = self.queue.is_ordered && kept.is_some();
+        let may_retry = self.queue.is_ordered && cached.is_some();
         let body = merged.body;
-        let posted = match self
-            .post(kept, body.clone(), is_wrapped, answer_timeout)
+        let result = match self
+            .post(cached, body.clone(), is_wrapped, response_timeout)
             .await
         {
             // A proxy may close a connection between requests. Retrying is safe because duplicate appends are harmless.
-            Err(PostError::Client(error)) if may_repeat && has_hung_up(&error) => {
-                self.post(kept, body, is_wrapped, answer_timeout).await
+            Err(PostError::Client(error)) if may_retry && is_connection_closed(&error) => {
+                self.post(cached, body, is_wrapped, response_timeout).await
             }
-            posted => posted,
+            result => result,
         };
-        match posted {
+        match result {
             Ok(()) => {
                 activity.activate();
                 if let Some(snapshot) = &mut snapshot {
@@ -179,14 +179,14 @@ impl Pipeline {
                 }
                 self.peer.count_sent(bytes as u64);
             }
-            Err(PostError::TakesNoWrapped) => {
+            Err(PostError::WrappedNotAccepted) => {
                 self.queue.dropped.count(DropReason::UnknownType, 1);
-                self.peer.takes_no_wrapped(message.as_ref());
+                self.peer.report_dropped_wrapped(message.as_ref());
             }
             Err(error) => {
                 self.takes_wrapped.store(false, Relaxed);
                 if matches!(error, PostError::Removed) {
-                    self.peer.says_removed();
+                    self.peer.report_removed();
                 }
                 activity.deactivate(Source::Pipeline, Action::Write, &error);
                 self.peer.send_failed();
@@ -197,8 +197,8 @@ impl Pipeline {
                     // The failed append leaves a gap in the peer's log, so the peer would reject the queued ones.
                     self.drop_queued();
                 } else if matches!(error, PostError::Client(_)) {
-                    for lost in self.queue.drop_backlog() {
-                        env.report_if_snapshot(self.peer.id, lost.as_ref());
+                    for dropped in self.queue.drop_backlog() {
+                        env.report_if_snapshot(self.peer.id, dropped.as_ref());
                     }
                 }
             }
@@ -208,30 +208,30 @@ impl Pipeline {
     /// Posts a message. Before posting the first wrapped message, checks that the peer accepts wrapped messages.
     async fn post(
         &self,
-        kept: &mut Option<HttpConnection>,
+        cached: &mut Option<HttpConnection>,
         message: Bytes,
         is_wrapped: bool,
-        answer_timeout: Duration,
+        response_timeout: Duration,
     ) -> Result<(), PostError> {
         let env = &self.peer.env;
         if is_wrapped && !self.takes_wrapped.load(Relaxed) {
-            let judge = |head: &Parts, body: &[u8]| match head.status {
+            let check = |head: &Parts, body: &[u8]| match head.status {
                 StatusCode::NOT_FOUND => Ok(false),
-                _ => check_answer(&self.peer, head, body)
+                _ => check_response(&self.peer, head, body)
                     .map(|()| wrapped::is_accepted(&head.headers)),
             };
-            let within = env.config.limits.post_timeout;
+            let time_limit = env.config.limits.post_timeout;
             if !self
-                .request(kept, wrapped::PATH, None, within, judge)
+                .request(cached, wrapped::PATH, None, time_limit, check)
                 .await?
             {
-                return Err(PostError::TakesNoWrapped);
+                return Err(PostError::WrappedNotAccepted);
             }
             self.takes_wrapped.store(true, Relaxed);
         }
         let path = if is_wrapped { wrapped::PATH } else { RAFT_PATH };
-        let judge = |head: &Parts, body: &[u8]| check_answer(&self.peer, head, body);
-        self.request(kept, path, Some(message), answer_timeout, judge)
+        let check = |head: &Parts, body: &[u8]| check_response(&self.peer, head, body);
+        self.request(cached, path, Some(message), response_timeout, check)
             .await
     }
 
@@ -239,14 +239,14 @@ impl Pipeline {
     /// picker advances to the next URL.
     async fn request<T>(
         &self,
-        kept: &mut Option<HttpConnection>,
+        cached: &mut Option<HttpConnection>,
         path: &str,
         message: Option<Bytes>,
-        within: Duration,
-        judge: impl FnOnce(&Parts, &[u8]) -> Result<T, PostError>,
+        time_limit: Duration,
+        check: impl FnOnce(&Parts, &[u8]) -> Result<T, PostError>,
     ) -> Result<T, PostError> {
         let PeerContext { env, picker, .. } = &*self.peer;
-        let mut connection = match HttpConnection::reuse(kept, &picker.pick()).await {
+        let mut connection = match HttpConnection::reuse(cached, &picker.pick()).await {
             Some(connection) => connection,
             None => self.dialer.connect_any(picker).await?,
         };
@@ -255,14 +255,23 @@ impl Pipeline {
         headers.insert(header::CONTENT_TYPE, protobuf);
         let method = message.as_ref().map_or(Method::GET, |_| Method::POST);
         let requesting = async {
-            let sent = connection.send(&method, path, headers, message.unwrap_or_default(), within);
-            let head = sent.await?;
-            judge(&head, &connection.collect(within, ANSWER_BYTES_MAX).await?)
+            let sending = connection.send(
+                &method,
+                path,
+                headers,
+                message.unwrap_or_default(),
+                time_limit,
+            );
+            let head = sending.await?;
+            check(
+                &head,
+                &connection.collect(time_limit, RESPONSE_BYTES_MAX).await?,
+            )
         };
-        let answer = requesting.await;
-        let answer = answer.inspect_err(|_| picker.unreachable(connection.url()))?;
-        *kept = Some(connection);
-        Ok(answer)
+        let result = requesting.await;
+        let result = result.inspect_err(|_| picker.mark_unreachable(connection.url()))?;
+        *cached = Some(connection);
+        Ok(result)
     }
 }
 

@@ -18,17 +18,17 @@ use crate::{
     error::ClientError,
     net::{
         PeerUrl,
-        http_connection::{HttpConnection, has_hung_up},
+        http_connection::{HttpConnection, is_connection_closed},
     },
 };
 
 /// etcd's probe interval. It is shorter than the peer's idle timeout, so the connection stays open.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-const REPORT_UNHEALTHY: Duration = Duration::from_secs(5);
-const REPORT_HEALTHY: Duration = Duration::from_secs(30);
+const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const HEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 /// Maximum size of a probe response, in bytes. A larger response fails the probe. Normal ones are about 50 bytes.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// The names of the two probers that etcd runs for each peer, as they appear in its logs.
 const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
@@ -44,7 +44,7 @@ struct Health {
 }
 
 /// Builds a probe response: one line of JSON with the current time.
-pub(crate) fn answer() -> String {
+pub(crate) fn response_body() -> String {
     let health = Health {
         ok: true,
         now: jiff::Timestamp::now().to_string(),
@@ -81,14 +81,14 @@ struct ProbeStats {
     /// Exponentially weighted moving average, in which a new sample has weight 1/8.
     round_trip: Option<Duration>,
     /// Local clock minus the peer's clock, corrected by half a round trip, in seconds.
-    clock_ahead: f64,
+    clock_drift: f64,
     error: Option<ProbeError>,
 }
 
 impl ProbeStats {
     /// A peer that has never responded has probably not started yet, so its error is reported only when it changes. Any
     /// other peer is reported periodically, as in etcd.
-    fn is_worth_reporting(&self, last_warning: &mut Option<String>) -> bool {
+    fn should_report(&self, last_warning: &mut Option<String>) -> bool {
         let (None, Some(error)) = (self.round_trip, &self.error) else {
             return true;
         };
@@ -109,11 +109,11 @@ impl ProbeStats {
 impl Prober {
     /// Runs the probe and report loop.
     pub(crate) async fn run(self) {
-        let mut measured: [ProbeStats; ROUND_TRIPPERS.len()] = Default::default();
-        let mut kept = None;
+        let mut stats: [ProbeStats; ROUND_TRIPPERS.len()] = Default::default();
+        let mut cached = None;
         let mut probes = interval(PROBE_INTERVAL);
         probes.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut report_at = Instant::now() + REPORT_UNHEALTHY;
+        let mut report_at = Instant::now() + UNHEALTHY_REPORT_INTERVAL;
         let mut last_warning = None;
         loop {
             tokio::select! {
@@ -121,71 +121,75 @@ impl Prober {
                 // Check the report timer first. An unanswered probe takes longer than the probe interval, so the next
                 // probe would always be due and no report would be made.
                 () = sleep_until(report_at) => {
-                    for (round_tripper, measured) in ROUND_TRIPPERS.iter().zip(&measured) {
-                        if measured.is_worth_reporting(&mut last_warning) {
-                            self.report(round_tripper, measured);
+                    for (round_tripper, stats) in ROUND_TRIPPERS.iter().zip(&stats) {
+                        if stats.should_report(&mut last_warning) {
+                            self.report(round_tripper, stats);
                         }
                     }
-                    let healthy = measured.iter().all(ProbeStats::is_healthy);
-                    report_at = Instant::now() + if healthy { REPORT_HEALTHY } else { REPORT_UNHEALTHY };
+                    let healthy = stats.iter().all(ProbeStats::is_healthy);
+                    report_at = Instant::now() + if healthy { HEALTHY_REPORT_INTERVAL } else { UNHEALTHY_REPORT_INTERVAL };
                 }
-                _ = probes.tick() => for measured in &mut measured {
-                    self.probe(&mut kept, measured).await;
+                _ = probes.tick() => for stats in &mut stats {
+                    self.probe(&mut cached, stats).await;
                 },
             }
         }
     }
 
-    async fn probe(&self, kept: &mut Option<HttpConnection>, measured: &mut ProbeStats) {
+    async fn probe(&self, cached: &mut Option<HttpConnection>, stats: &mut ProbeStats) {
         let url = self.peer.picker.pick();
-        let was_kept = kept.is_some();
-        let mut answer = self.exchange(kept, &url).await;
-        if was_kept && matches!(&answer, Err(ProbeError::Client(error)) if has_hung_up(error)) {
+        let was_cached = cached.is_some();
+        let mut result = self.exchange(cached, &url).await;
+        if was_cached
+            && matches!(&result, Err(ProbeError::Client(error)) if is_connection_closed(error))
+        {
             // A proxy may silently close a connection between requests.
-            *kept = None;
-            answer = self.exchange(kept, &url).await;
+            *cached = None;
+            result = self.exchange(cached, &url).await;
         }
-        match answer {
-            Ok((now, took)) => {
-                let smoothed = measured
+        match result {
+            Ok((peer_time, elapsed)) => {
+                let smoothed = stats
                     .round_trip
-                    .map_or(took, |before| before - before / 8 + took / 8);
-                measured.round_trip = Some(smoothed);
+                    .map_or(elapsed, |previous| previous - previous / 8 + elapsed / 8);
+                stats.round_trip = Some(smoothed);
                 // Record every probe. etcd records a sample only every 30 s, when it reports, so a short observation
                 // window may contain none.
                 self.peer.metrics.round_trip.record(smoothed);
-                self.peer.activity.measured(smoothed);
-                let apart = jiff::Timestamp::now().duration_since(now).as_secs_f64();
-                measured.clock_ahead = apart - smoothed.as_secs_f64() / 2.0;
-                measured.error = None;
+                self.peer.activity.record_round_trip(smoothed);
+                let clock_offset = jiff::Timestamp::now()
+                    .duration_since(peer_time)
+                    .as_secs_f64();
+                stats.clock_drift = clock_offset - smoothed.as_secs_f64() / 2.0;
+                stats.error = None;
                 return;
             }
-            Err(error) => measured.error = Some(error),
+            Err(error) => stats.error = Some(error),
         }
-        *kept = None;
+        *cached = None;
     }
 
     async fn exchange(
         &self,
-        kept: &mut Option<HttpConnection>,
+        cached: &mut Option<HttpConnection>,
         url: &Arc<PeerUrl>,
     ) -> Result<(jiff::Timestamp, Duration), ProbeError> {
-        let open = match HttpConnection::reuse(kept, url).await {
-            Some(open) => open,
+        let connection = match HttpConnection::reuse(cached, url).await {
+            Some(connection) => connection,
             None => {
                 let connected = self.peer.env.dialer.connect(url).await;
-                connected.inspect_err(|_| self.peer.picker.unreachable(url))?
+                connected.inspect_err(|_| self.peer.picker.mark_unreachable(url))?
             }
         };
-        let connection = kept.insert(open);
-        let within = self.peer.env.config.read_timeout;
+        let connection = cached.insert(connection);
+        let time_limit = self.peer.env.config.read_timeout;
         let headers = HeaderMap::new();
-        let nothing = Bytes::new();
-        let begun = Instant::now();
-        let sent = connection.send(&Method::GET, PROBING_PATH, headers, nothing, within);
-        let head = sent.await?;
-        let body = connection.collect(within, ANSWER_BYTES_MAX).await?;
-        let took = begun.elapsed();
+        let empty_body = Bytes::new();
+        let started = Instant::now();
+        let sending = connection.send(&Method::GET, PROBING_PATH, headers, empty_body, time_limit);
+        let head = sending.await?;
+        let body = connection.collect(time_limit, RESPONSE_BYTES_MAX).await?;
+        let elapsed = started.elapsed();
         if head.status != StatusCode::OK {
             return Err(ProbeError::Status(head.status));
         }
@@ -193,12 +197,12 @@ impl Prober {
         if !health.ok {
             return Err(ProbeError::NotOk);
         }
-        Ok((health.now.parse()?, took))
+        Ok((health.now.parse()?, elapsed))
     }
 
-    fn report(&self, round_tripper: &'static str, measured: &ProbeStats) {
-        let rtt = measured.round_trip.unwrap_or_default();
-        if let Some(error) = &measured.error {
+    fn report(&self, round_tripper: &'static str, stats: &ProbeStats) {
+        let rtt = stats.round_trip.unwrap_or_default();
+        if let Some(error) = &stats.error {
             tracing::warn!(
                 "round-tripper-name" = round_tripper,
                 "remote-peer-id" = %self.peer.id,
@@ -206,11 +210,11 @@ impl Prober {
                 error = %error,
                 "prober detected unhealthy status"
             );
-        } else if measured.clock_ahead > CLOCK_DRIFT_MAX.as_secs_f64() {
+        } else if stats.clock_drift > CLOCK_DRIFT_MAX.as_secs_f64() {
             tracing::warn!(
                 "round-tripper-name" = round_tripper,
                 "remote-peer-id" = %self.peer.id,
-                "clock-drift" = format_args!("{:.6}s", measured.clock_ahead),
+                "clock-drift" = format_args!("{:.6}s", stats.clock_drift),
                 rtt = ?rtt,
                 "prober found high clock drift"
             );
@@ -223,19 +227,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answer_is_in_the_form_of_go_members() {
-        let text = answer();
+    fn the_probe_response_format_matches_etcd() {
+        let text = response_body();
         assert!(
             text.starts_with(r#"{"OK":true,"Now":"20"#) && text.ends_with("Z\"}\n"),
             "{text}"
         );
-        let go: Health =
+        let etcd_health: Health =
             serde_json::from_str(r#"{"OK":true,"Now":"2026-11-23T21:29:20.32034754Z"}"#).unwrap();
-        assert!(go.ok);
-        let now: jiff::Timestamp = go.now.parse().unwrap();
+        assert!(etcd_health.ok);
+        let now: jiff::Timestamp = etcd_health.now.parse().unwrap();
         assert_eq!(
             now.to_string(),
-            go.now,
+            etcd_health.now,
             "Go drops trailing zeros, and so do we"
         );
     }

@@ -58,8 +58,8 @@ pub trait Raft: Send + Sync + 'static {
     ///
     /// The task that reads the peer's stream calls this, so it must not block. It is called only when all earlier
     /// messages from the peer have been processed, and never for proposals.
-    fn try_process(&self, message: Message) -> Tried {
-        Tried::Busy(message)
+    fn try_process(&self, message: Message) -> TryProcess {
+        TryProcess::Busy(message)
     }
 
     /// Whether this implementation accepts [wrapped](Message::is_wrapped) messages. Called once, when the transport
@@ -90,7 +90,7 @@ pub trait Raft: Send + Sync + 'static {
 
 /// The result of [`Raft::try_process`].
 #[derive(Debug)]
-pub enum Tried {
+pub enum TryProcess {
     /// The message was accepted or rejected.
     Done(Result<(), ProcessError>),
     /// Processing the message would have to wait.
@@ -130,36 +130,36 @@ pub enum ProcessError {
 /// The non-blocking [`Raft`] callbacks as a trait object, so that only the tasks that deliver messages are generic.
 ///
 /// Invariant: none of these methods blocks or panics.
-pub(crate) trait Reports: Send + Sync {
+pub(crate) trait RaftCallbacks: Send + Sync {
     /// Calls [`Raft::try_process`] for each message in turn. Stops at the first message that Raft hands back, and
-    /// returns it. The errors for rejected messages are passed to `refused`.
+    /// returns it. The errors for rejected messages are passed to `on_rejected`.
     fn try_process_all(
         &self,
         messages: &mut dyn Iterator<Item = Message>,
-        refused: &dyn Fn(&ProcessError),
+        on_rejected: &dyn Fn(&ProcessError),
     ) -> Option<Message>;
     fn takes_wrapped(&self) -> bool;
     fn report_unreachable(&self, id: MemberId);
     fn report_refused(&self, id: MemberId);
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus);
-    fn critical(&self, error: CriticalError);
+    fn report_critical(&self, error: CriticalError);
 }
 
 /// Holds the application's [`Raft`] and the first critical error. All calls into Raft go through this type.
 ///
 /// It catches panics, which would otherwise kill the calling task and stop a peer's traffic.
-pub(crate) struct Owner<R> {
+pub(crate) struct RaftHandle<R> {
     raft: Arc<R>,
-    pub(crate) critical: Arc<SetOnce<CriticalError>>,
+    pub(crate) critical_error: Arc<SetOnce<CriticalError>>,
     /// The IDs that have been passed to [`remove_member`](crate::Transport::remove_member).
     pub(crate) removed: RwLock<BTreeSet<MemberId>>,
 }
 
-impl<R: Raft> Owner<R> {
+impl<R: Raft> RaftHandle<R> {
     pub(crate) fn new(raft: Arc<R>) -> Self {
-        Owner {
+        RaftHandle {
             raft,
-            critical: Arc::default(),
+            critical_error: Arc::default(),
             removed: RwLock::default(),
         }
     }
@@ -171,74 +171,74 @@ impl<R: Raft> Owner<R> {
             return Err(ProcessError::Removed(from));
         }
         let processing = AssertUnwindSafe(async { self.raft.process(message).await });
-        processing.catch_unwind().await.map_err(panicked)?
+        processing.catch_unwind().await.map_err(panic_to_error)?
     }
 
     /// Calls [`Raft::is_id_removed`]. Returns false on panic, because a wrong `true` would permanently stop an etcd
     /// member.
     pub(crate) fn is_id_removed(&self, id: MemberId) -> bool {
         let is_listed = self.removed.read().contains(&id);
-        is_listed || guard(|| self.raft.is_id_removed(id)).unwrap_or(false)
+        is_listed || catch_panic(|| self.raft.is_id_removed(id)).unwrap_or(false)
     }
 }
 
-impl<R: Raft> Reports for Owner<R> {
+impl<R: Raft> RaftCallbacks for RaftHandle<R> {
     fn try_process_all(
         &self,
         messages: &mut dyn Iterator<Item = Message>,
-        refused: &dyn Fn(&ProcessError),
+        on_rejected: &dyn Fn(&ProcessError),
     ) -> Option<Message> {
         loop {
             // Use one panic guard for the whole batch, because moving each message through a guard would copy it.
-            let delivered = guard(|| {
+            let result = catch_panic(|| {
                 for message in &mut *messages {
                     match self.raft.try_process(message) {
-                        Tried::Done(Ok(())) => {}
-                        Tried::Done(Err(error)) => refused(&error),
-                        Tried::Busy(returned) => return Some(returned),
+                        TryProcess::Done(Ok(())) => {}
+                        TryProcess::Done(Err(error)) => on_rejected(&error),
+                        TryProcess::Busy(returned) => return Some(returned),
                     }
                 }
                 None
             });
-            match delivered {
+            match result {
                 Ok(returned) => return returned,
                 // A panic loses only the current message. The loop continues with the remaining ones.
-                Err(panicked) => refused(&panicked),
+                Err(error) => on_rejected(&error),
             }
         }
     }
 
     fn takes_wrapped(&self) -> bool {
-        guard(|| self.raft.takes_wrapped()).unwrap_or(false)
+        catch_panic(|| self.raft.takes_wrapped()).unwrap_or(false)
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        // `guard` logs the panic, and no caller needs the error.
-        let _ = guard(|| self.raft.report_unreachable(id));
+        // `catch_panic` logs the panic, and no caller needs the error.
+        let _ = catch_panic(|| self.raft.report_unreachable(id));
     }
 
     fn report_refused(&self, id: MemberId) {
-        let _ = guard(|| self.raft.report_refused(id));
+        let _ = catch_panic(|| self.raft.report_refused(id));
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
-        let _ = guard(|| self.raft.report_snapshot(id, status));
+        let _ = catch_panic(|| self.raft.report_snapshot(id, status));
     }
 
-    fn critical(&self, error: CriticalError) {
-        if self.critical.set(error.clone()).is_ok() {
+    fn report_critical(&self, error: CriticalError) {
+        if self.critical_error.set(error.clone()).is_ok() {
             tracing::error!(error = %error, "the local member must stop");
         }
     }
 }
 
 /// Turns a panic in `call` into an error. This is safe because Raft and the transport share no mutable state.
-fn guard<T>(call: impl FnOnce() -> T) -> Result<T, ProcessError> {
-    catch_unwind(AssertUnwindSafe(call)).map_err(panicked)
+fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, ProcessError> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(panic_to_error)
 }
 
 #[cold]
-fn panicked(panic: Box<dyn Any + Send>) -> ProcessError {
+fn panic_to_error(panic: Box<dyn Any + Send>) -> ProcessError {
     let text = match panic.downcast_ref::<String>() {
         Some(text) => text,
         None => panic

@@ -28,8 +28,8 @@ impl RateLimit {
 
     /// Waits until `cells` are available, which must not exceed the burst size. A cancelled wait consumes nothing.
     pub(crate) async fn wait(&self, cells: NonZeroU32) {
-        while let Ok(Err(early)) = self.limiter.check_n(cells) {
-            sleep(early.wait_time_from(self.clock.now())).await;
+        while let Ok(Err(not_until)) = self.limiter.check_n(cells) {
+            sleep(not_until.wait_time_from(self.clock.now())).await;
         }
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use transport_core::{
     MemberId,
-    lane::{DropReason, NotQueued},
+    priority_queue::{DropReason, NotQueued},
 };
 use transport_http_net::internal::LogGate;
 
@@ -30,7 +30,7 @@ pub(crate) struct Remote {
     pub(crate) pinned: bool,
     pipeline: Arc<Pipeline>,
     last_used: Mutex<Instant>,
-    full: LogGate,
+    drop_log: LogGate,
 }
 
 impl Remote {
@@ -44,7 +44,7 @@ impl Remote {
         let metrics = if pinned {
             env.metrics.peer(id)
         } else {
-            env.metrics.introduced(id)
+            env.metrics.discovered_remote(id)
         };
         let context = PeerContext::new(env, id, urls, metrics);
         // Reachability is tracked only for peers, so disable it for this remote.
@@ -53,24 +53,24 @@ impl Remote {
             pinned,
             pipeline: Pipeline::new(&context),
             last_used: Mutex::new(Instant::now()),
-            full: LogGate::default(),
+            drop_log: LogGate::default(),
             context,
         }
     }
 
-    /// Queues a message, or passes it to `dropped` if the queue is full. A dropped message is reported to Raft only if
+    /// Queues a message, or passes it to `on_drop` if the queue is full. A dropped message is reported to Raft only if
     /// it is a snapshot.
     pub(crate) fn send(
         &self,
         message: EncodedMessage,
-        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+        on_drop: &mut impl FnMut(EncodedMessage, DropReason),
     ) {
         *self.last_used.lock() = Instant::now();
         if let Err(NotQueued { message, reason }) = self.pipeline.send(message) {
             let PeerContext { id, env, .. } = &*self.context;
             self.context.count_failure();
             env.report_if_snapshot(*id, message.as_ref());
-            if let Some(held_back) = self.full.open() {
+            if let Some(suppressed) = self.drop_log.open() {
                 let from = MemberId(message.as_ref().from);
                 let is_active = self.context.activity.is_active();
                 // etcd logs a different message if the remote is active.
@@ -81,7 +81,7 @@ impl Remote {
                         %from,
                         "remote-peer-id" = %id,
                         "remote-peer-active" = is_active,
-                        "held-back" = held_back,
+                        "held-back" = suppressed,
                         "dropped internal Raft message since sending buffer is full (overloaded network)"
                     );
                 }
@@ -92,11 +92,11 @@ impl Remote {
                     "remote-peer-id" = %id,
                     "remote-peer-active" = is_active,
                     reason = %reason,
-                    "held-back" = held_back,
+                    "held-back" = suppressed,
                     "dropped Raft message since sending buffer is full (overloaded network)"
                 );
             }
-            dropped(message, reason);
+            on_drop(message, reason);
         }
     }
 

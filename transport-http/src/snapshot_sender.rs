@@ -24,7 +24,7 @@ use crate::{
     observe::link::LinkEvent,
     pipeline::post_error::PostError,
     raft::SnapshotStatus,
-    snapshot::traits::{OutgoingSnapshot, snapshot_index, tell},
+    snapshot::traits::{OutgoingSnapshot, notify_done, snapshot_index},
 };
 
 /// Sends snapshots to a peer, one at a time.
@@ -51,7 +51,7 @@ impl SnapshotSender {
     /// Sends a snapshot in a separate task. Fails immediately if another snapshot is being sent to the peer. Snapshots
     /// are sent even while the peer is paused.
     pub(crate) fn send(self: &Arc<Self>, snapshot: OutgoingSnapshot) {
-        match self.begin(&snapshot.message) {
+        match self.acquire_slot(&snapshot.message) {
             Ok((slot, cancel)) => {
                 let sending = Arc::clone(self).run(snapshot, slot, cancel);
                 self.peer.env.spawn(sending);
@@ -59,14 +59,17 @@ impl SnapshotSender {
             Err(reason) => {
                 tracing::warn!("remote-peer-id" = %self.peer.id, reason, "refused to send database snapshot");
                 self.peer.count_failure();
-                self.failed(reason.into());
-                tell(snapshot.done, false);
+                self.report_failure(reason.into());
+                notify_done(snapshot.done, false);
             }
         }
     }
 
     /// Acquires the permits and the cancellation token for a new transfer.
-    fn begin(&self, message: &Message) -> Result<(SnapshotSlot, CancellationToken), &'static str> {
+    fn acquire_slot(
+        &self,
+        message: &Message,
+    ) -> Result<(SnapshotSlot, CancellationToken), &'static str> {
         if message.is_wrapped() {
             return Err(
                 "the message has a field that etcd's wire format does not support; move it into the snapshot's data, \
@@ -74,14 +77,15 @@ impl SnapshotSender {
             );
         }
         let term = message.term;
-        let Ok(of_all) = Arc::clone(&self.peer.env.snapshot_sends).try_acquire_owned() else {
+        let Ok(transport_permit) = Arc::clone(&self.peer.env.snapshot_sends).try_acquire_owned()
+        else {
             return Err("too many snapshots are being sent");
         };
         if self.peer.cancel.is_cancelled() {
             return Err("the peer is stopped");
         }
         let mut last = self.last.lock();
-        let Ok(of_peer) = Arc::clone(&self.permits).try_acquire_owned() else {
+        let Ok(peer_permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             if term > last.0 {
                 // Cancel the transfer from the earlier term, which the receiver's Raft would ignore. The new snapshot
                 // fails for now, but Raft soon retries it.
@@ -91,7 +95,7 @@ impl SnapshotSender {
         };
         let cancel = self.peer.cancel.child_token();
         *last = (term, cancel.clone());
-        Ok(([of_all, of_peer], cancel))
+        Ok(([transport_permit, peer_permit], cancel))
     }
 
     /// Sends the snapshot, and reports the result to Raft and to [`OutgoingSnapshot::done`].
@@ -111,10 +115,10 @@ impl SnapshotSender {
             bytes = total,
             "sending database snapshot"
         );
-        let begun = Instant::now();
+        let started = Instant::now();
         metrics.inflights.increment(1.0);
-        let within = env.config.limits.snapshot_chunk_timeout;
-        let database = Database::new(snapshot.source, slot, within);
+        let chunk_timeout = env.config.limits.snapshot_chunk_timeout;
+        let database = Database::new(snapshot.source, slot, chunk_timeout);
         let upload = Upload::new(&self.peer, snapshot.message, &database);
         let outcome = cancel.run_until_cancelled(upload.run()).await;
         let outcome = outcome.unwrap_or(Err(SendError::Stopped));
@@ -130,31 +134,31 @@ impl SnapshotSender {
                 error = %error,
                 "failed to send database snapshot"
             );
-            if matches!(error, SendError::Refused(PostError::Removed)) {
-                self.peer.says_removed();
+            if matches!(error, SendError::Rejected(PostError::Removed)) {
+                self.peer.report_removed();
             }
             // A failure caused by an election does not mean that the link is down.
-            if !matches!(error, SendError::TermOver) {
+            if !matches!(error, SendError::TermChanged) {
                 (self.peer.activity).deactivate(Source::SendSnapshot, Action::Post, error);
                 self.peer.send_failed();
             }
-            self.failed(error.to_string());
+            self.report_failure(error.to_string());
         } else {
             self.peer.activity.activate();
             env.reports.report_snapshot(*id, SnapshotStatus::Finish);
             metrics.success.increment(1);
-            metrics.seconds.record(begun.elapsed());
+            metrics.seconds.record(started.elapsed());
             self.peer.count_sent(total);
             tracing::info!("snapshot-index" = index, "remote-peer-id" = %id, "sent database snapshot");
         }
-        tell(snapshot.done, outcome.is_ok());
+        notify_done(snapshot.done, outcome.is_ok());
     }
 
-    fn failed(&self, cause: String) {
+    fn report_failure(&self, cause: String) {
         let PeerContext {
             id, env, activity, ..
         } = &*self.peer;
-        activity.tell(LinkEvent::SnapshotFailed { peer: *id, cause });
+        activity.publish(LinkEvent::SnapshotFailed { peer: *id, cause });
         env.metrics.snapshot_send(*id).failures.increment(1);
         env.reports.report_snapshot(*id, SnapshotStatus::Failure);
     }

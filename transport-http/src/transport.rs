@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use transport_core::{
     MemberId,
     handshake::{Introduction, Membership},
-    lane::SharedBudget,
+    priority_queue::SharedBudget,
 };
 use transport_http_net::{UrlError, internal::LogGate};
 
@@ -28,13 +28,13 @@ use crate::{
     events::{EventSender, RaftEvents, event_queue},
     net::{PeerUrl, client::Client, url_picker::UrlOrder},
     observe::{
-        ended_series::EndedSeries,
         link::{LinkEvents, PeerStats},
+        stale_series::StaleSeries,
     },
     peer::Peer,
-    raft::{Owner, Raft},
+    peer_table::{PeerTable, REMOTE_SWEEP_INTERVAL, SharedPeerTable},
+    raft::{Raft, RaftHandle},
     remote::Remote,
-    roster::{CurrentRoster, REMOTE_SWEEP, Roster},
     snapshot::incoming::Transfers,
 };
 
@@ -61,29 +61,31 @@ pub struct Transport<R: Raft = EventSender>(pub(crate) Arc<TransportState<R>>);
 
 pub(crate) struct TransportState<R: Raft> {
     pub(crate) env: Arc<Environment>,
-    pub(crate) owner: Arc<Owner<R>>,
-    roster: CurrentRoster,
+    pub(crate) raft_handle: Arc<RaftHandle<R>>,
+    peer_table: SharedPeerTable,
     /// Limits the snapshots that are received at the same time.
     pub(crate) snapshot_receives: Arc<Semaphore>,
     pub(crate) transfers: Transfers,
     /// Limits the memory for posted messages.
-    pub(crate) posted: SharedBudget,
-    refused_remotes: LogGate,
+    pub(crate) post_budget: SharedBudget,
+    rejected_remotes_log: LogGate,
 }
 
 impl<R: Raft> UrlOrder for Weak<TransportState<R>> {
     fn rank(&self, url: &str) -> usize {
         let position = |state: Arc<TransportState<R>>| {
-            let roster = state.roster.get();
-            roster.contexts().find_map(|peer| peer.picker.position(url))
+            let peer_table = state.peer_table.get();
+            peer_table
+                .contexts()
+                .find_map(|peer| peer.picker.position(url))
         };
         self.upgrade().and_then(position).unwrap_or(usize::MAX)
     }
 
-    fn failed(&self, url: &PeerUrl) {
+    fn record_failure(&self, url: &PeerUrl) {
         if let Some(state) = self.upgrade() {
-            for peer in state.roster.get().contexts() {
-                peer.picker.unreachable(url);
+            for peer in state.peer_table.get().contexts() {
+                peer.picker.mark_unreachable(url);
             }
         }
     }
@@ -123,16 +125,20 @@ impl<R: Raft> Transport<R> {
         if let Some(name) = config.reserved_header() {
             return Err(StartError::ReservedHeader(name.to_string()));
         }
-        let owner = Arc::new(Owner::new(raft));
-        let env = Arc::new(Environment::new(config, Arc::clone(&owner) as _, runtime));
+        let raft_handle = Arc::new(RaftHandle::new(raft));
+        let env = Arc::new(Environment::new(
+            config,
+            Arc::clone(&raft_handle) as _,
+            runtime,
+        ));
         let limits = &env.config.limits;
         let transport = Transport(Arc::new(TransportState {
-            owner,
-            roster: CurrentRoster::default(),
+            raft_handle,
+            peer_table: SharedPeerTable::default(),
             snapshot_receives: Arc::new(Semaphore::new(limits.snapshot_receives)),
             transfers: Transfers::default(),
-            posted: SharedBudget::new(limits.post_total_bytes),
-            refused_remotes: LogGate::default(),
+            post_budget: SharedBudget::new(limits.post_total_bytes),
+            rejected_remotes_log: LogGate::default(),
             env,
         }));
         let env = &transport.0.env;
@@ -150,16 +156,16 @@ impl<R: Raft> Transport<R> {
         let parsed = PeerUrl::parse_list(urls)?;
         // Hold a tracker token, so that a concurrent `stop` also waits for the tasks that are started here.
         let _token = self.0.env.tracker.token();
-        let added = self.0.roster.change(|roster| {
-            let is_new = !self.refuses(id) && !roster.peers.contains_key(&id.0);
+        let added = self.0.peer_table.update(|peer_table| {
+            let is_new = !self.is_forbidden_id(id) && !peer_table.peers.contains_key(&id.0);
             let peer = is_new.then(|| Arc::new(Peer::new(&self.0.env, id, parsed)))?;
-            roster.peers.insert(id.0, Arc::clone(&peer));
+            peer_table.peers.insert(id.0, Arc::clone(&peer));
             Some(peer)
         });
         let Some(peer) = added else {
             return Ok(());
         };
-        peer.start(&self.0.owner);
+        peer.start(&self.0.raft_handle);
         tracing::info!(
             "local-member-id" = %self.0.env.config.id,
             "remote-peer-id" = %id,
@@ -179,7 +185,7 @@ impl<R: Raft> Transport<R> {
     /// Replaces the URLs of a peer. Open connections are kept. Unknown IDs are ignored.
     pub fn update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
         let parsed = PeerUrl::parse_list(urls)?;
-        let Some(peer) = self.roster().peers.get(&id.0).cloned() else {
+        let Some(peer) = self.peer_table().peers.get(&id.0).cloned() else {
             return Ok(());
         };
         peer.update(parsed);
@@ -197,15 +203,15 @@ impl<R: Raft> Transport<R> {
     pub fn add_or_update_peer(&self, id: MemberId, urls: &[String]) -> Result<(), UrlError> {
         self.add_peer(id, urls)?;
         let parsed = PeerUrl::parse_list(urls)?;
-        match self.roster().peers.get(&id.0) {
-            Some(peer) if !peer.context.picker.has_same(&parsed) => self.update_peer(id, urls),
+        match self.peer_table().peers.get(&id.0) {
+            Some(peer) if !peer.context.picker.has_same_urls(&parsed) => self.update_peer(id, urls),
             _ => Ok(()),
         }
     }
 
     /// Removes a peer and closes its streams gracefully. Unknown IDs are ignored.
     pub fn remove_peer(&self, id: MemberId) {
-        let (peer, remote) = self.0.roster.change(|roster| roster.remove(id));
+        let (peer, remote) = self.0.peer_table.update(|peer_table| peer_table.remove(id));
         if let Some(remote) = remote {
             remote.stop();
         }
@@ -220,15 +226,19 @@ impl<R: Raft> Transport<R> {
     ///
     /// Call this when the removal is applied, and again after every restart, because the transport persists nothing.
     pub fn remove_member(&self, id: MemberId) {
-        self.0.owner.removed.write().insert(id);
+        self.0.raft_handle.removed.write().insert(id);
         self.remove_peer(id);
-        let pinned = self.0.roster.change(|roster| roster.remotes.remove(&id.0));
+        let pinned = self
+            .0
+            .peer_table
+            .update(|peer_table| peer_table.remotes.remove(&id.0));
         pinned.iter().for_each(|remote| remote.stop());
     }
 
     /// Calls [`remove_peer`](Self::remove_peer) for all peers. Remotes are kept.
     pub fn remove_all_peers(&self) {
-        let removed = (self.0.roster).change(|roster| std::mem::take(&mut roster.peers));
+        let removed =
+            (self.0.peer_table).update(|peer_table| std::mem::take(&mut peer_table.peers));
         for (id, peer) in removed {
             self.stop_peer(MemberId(id), &peer);
         }
@@ -236,7 +246,7 @@ impl<R: Raft> Transport<R> {
 
     /// Returns when the peer last became reachable, or `None` if it is unreachable or unknown.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
-        self.roster()
+        self.peer_table()
             .peers
             .get(&id.0)?
             .context
@@ -246,20 +256,20 @@ impl<R: Raft> Transport<R> {
 
     /// The state and the traffic of a peer; `None` if it is unknown.
     pub fn peer_stats(&self, id: MemberId) -> Option<PeerStats> {
-        Some(self.roster().peers.get(&id.0)?.stats())
+        Some(self.peer_table().peers.get(&id.0)?.stats())
     }
 
     /// Subscribes to future changes in peer reachability and to snapshot failures.
     pub fn link_events(&self) -> LinkEvents {
         LinkEvents {
-            events: self.0.env.links.subscribe(),
+            events: self.0.env.link_events.subscribe(),
             stopped: self.0.env.cancel.clone(),
         }
     }
 
     /// Number of reachable peers.
     pub fn active_peers(&self) -> usize {
-        self.roster()
+        self.peer_table()
             .peers
             .values()
             .filter(|peer| peer.context.activity.is_active())
@@ -268,25 +278,30 @@ impl<R: Raft> Transport<R> {
 
     /// IDs of the peers, in ascending order.
     pub fn peers(&self) -> Vec<MemberId> {
-        self.roster().peers.keys().copied().map(MemberId).collect()
+        self.peer_table()
+            .peers
+            .keys()
+            .copied()
+            .map(MemberId)
+            .collect()
     }
 
     /// Returns the IDs of the remotes in ascending order. These are the members [added](Self::add_remote) explicitly,
     /// and cluster members that sent a request while they were not peers.
     pub fn remotes(&self) -> Vec<MemberId> {
-        let roster = self.roster();
-        roster.remotes.keys().copied().map(MemberId).collect()
+        let peer_table = self.peer_table();
+        peer_table.remotes.keys().copied().map(MemberId).collect()
     }
 
     /// Waits for a fatal error, after which the application must stop the member.
     pub fn critical_error(&self) -> impl Future<Output = CriticalError> + Send + use<R> {
-        let critical = Arc::clone(&self.0.owner.critical);
+        let critical = Arc::clone(&self.0.raft_handle.critical_error);
         async move { critical.wait().await.clone() }
     }
 
     /// Returns a filter that removes the metric series of removed peers from a scrape.
-    pub fn ended_series(&self) -> EndedSeries {
-        self.0.env.metrics.ended.clone()
+    pub fn stale_series(&self) -> StaleSeries {
+        self.0.env.metrics.stale_series.clone()
     }
 
     /// The configuration the transport was started with.
@@ -301,28 +316,28 @@ impl<R: Raft> Transport<R> {
         Client::with_order(self.config().dialer(), Arc::new(Arc::downgrade(&self.0)))
     }
 
-    pub(crate) fn roster(&self) -> Arc<Roster> {
-        self.0.roster.get()
+    pub(crate) fn peer_table(&self) -> Arc<PeerTable> {
+        self.0.peer_table.get()
     }
 
     /// Adds the sender of a request as a remote, unless it is known or was removed from the cluster.
-    pub(crate) fn introduce(&self, introduction: &Introduction) {
+    pub(crate) fn discover_remote(&self, introduction: &Introduction) {
         let id = introduction.id;
         // Most senders are already peers, so check that before parsing the URLs.
-        if self.refuses(id) || self.roster().context(id).is_some() {
+        if self.is_forbidden_id(id) || self.peer_table().context(id).is_some() {
             return;
         }
-        if self.0.owner.is_id_removed(id) {
+        if self.0.raft_handle.is_id_removed(id) {
             return;
         }
         match PeerUrl::parse_list(&introduction.urls) {
             Ok(urls) => self.insert_remote(id, urls, false),
             Err(error) => {
-                if let Some(held_back) = self.0.refused_remotes.open() {
+                if let Some(suppressed) = self.0.rejected_remotes_log.open() {
                     tracing::warn!(
                         "remote-peer-id" = %id,
                         error = %error,
-                        "held-back" = held_back,
+                        "held-back" = suppressed,
                         "ignored the peer URLs that another member announced in its request"
                     );
                 }
@@ -331,13 +346,13 @@ impl<R: Raft> Transport<R> {
     }
 
     /// Warns that Raft's replies to an unknown sender will be lost.
-    pub(crate) fn warn_of_missing_urls(&self, id: MemberId) {
-        let is_wanted = !self.refuses(id) && !self.0.owner.is_id_removed(id);
-        if is_wanted && let Some(held_back) = self.0.refused_remotes.open() {
+    pub(crate) fn warn_about_missing_urls(&self, id: MemberId) {
+        let is_eligible = !self.is_forbidden_id(id) && !self.0.raft_handle.is_id_removed(id);
+        if is_eligible && let Some(suppressed) = self.0.rejected_remotes_log.open() {
             tracing::warn!(
                 "local-member-id" = %self.0.env.config.id,
                 "remote-peer-id" = %id,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "cannot answer a member whose URL is unknown; set `TransportConfig::advertise_urls` on every member, or \
                  call `add_peer` here"
             );
@@ -345,31 +360,31 @@ impl<R: Raft> Transport<R> {
     }
 
     /// Whether this ID must not be added as a peer or remote.
-    fn refuses(&self, id: MemberId) -> bool {
+    fn is_forbidden_id(&self, id: MemberId) -> bool {
         id == MemberId(0)
             || id == self.0.env.config.id
             || self.0.env.cancel.is_cancelled()
-            || self.0.owner.removed.read().contains(&id)
+            || self.0.raft_handle.removed.read().contains(&id)
     }
 
     fn insert_remote(&self, id: MemberId, urls: Vec<PeerUrl>, pinned: bool) {
         let env = &self.0.env;
         let _token = env.tracker.token();
-        let (added, ended) = self.0.roster.change(|roster| {
-            if self.refuses(id) || roster.context(id).is_some() {
+        let (added, evicted) = self.0.peer_table.update(|peer_table| {
+            if self.is_forbidden_id(id) || peer_table.context(id).is_some() {
                 return (None, Vec::new());
             }
-            let (has_room, ended) = match pinned {
+            let (has_capacity, evicted) = match pinned {
                 true => (true, Vec::new()),
-                false => roster.make_room(env.config.limits.remotes),
+                false => peer_table.evict_remotes(env.config.limits.remotes),
             };
-            if has_room {
+            if has_capacity {
                 let remote = Arc::new(Remote::new(env, id, urls, pinned));
-                roster.remotes.insert(id.0, remote);
+                peer_table.remotes.insert(id.0, remote);
             }
-            (Some(has_room), ended)
+            (Some(has_capacity), evicted)
         });
-        ended.iter().for_each(|remote| remote.stop());
+        evicted.iter().for_each(|remote| remote.stop());
         match added {
             Some(true) => tracing::info!(
                 "local-member-id" = %env.config.id,
@@ -377,8 +392,8 @@ impl<R: Raft> Transport<R> {
                 "started remote peer pipeline"
             ),
             Some(false) => {
-                if let Some(held_back) = self.0.refused_remotes.open() {
-                    tracing::warn!("remote-peer-id" = %id, "held-back" = held_back, "ignored an unknown remote peer, because too many are already connected");
+                if let Some(suppressed) = self.0.rejected_remotes_log.open() {
+                    tracing::warn!("remote-peer-id" = %id, "held-back" = suppressed, "ignored an unknown remote peer, because too many are already connected");
                 }
             }
             None => {}
@@ -400,15 +415,20 @@ async fn remove_expired_remotes<R: Raft>(
     shared: Weak<TransportState<R>>,
     cancel: CancellationToken,
 ) {
-    while (cancel.run_until_cancelled(sleep(REMOTE_SWEEP)).await).is_some()
+    while (cancel
+        .run_until_cancelled(sleep(REMOTE_SWEEP_INTERVAL))
+        .await)
+        .is_some()
         && let Some(shared) = shared.upgrade()
     {
-        let roster = shared.roster.get();
-        let mut removed: Vec<u64> = roster.remotes.keys().copied().collect();
-        removed.retain(|id| shared.owner.is_id_removed(MemberId(*id)));
-        if !roster.remotes.is_empty() {
-            let ended = shared.roster.change(|roster| roster.sweep(&removed));
-            ended.iter().for_each(|remote| remote.stop());
+        let peer_table = shared.peer_table.get();
+        let mut removed: Vec<u64> = peer_table.remotes.keys().copied().collect();
+        removed.retain(|id| shared.raft_handle.is_id_removed(MemberId(*id)));
+        if !peer_table.remotes.is_empty() {
+            let evicted = shared
+                .peer_table
+                .update(|peer_table| peer_table.sweep(&removed));
+            evicted.iter().for_each(|remote| remote.stop());
         }
     }
 }
@@ -418,7 +438,7 @@ async fn remove_expired_remotes<R: Raft>(
 async fn clear_idle_cache(env: Arc<Environment>) {
     let period = env.config.link_heartbeat_period();
     while (env.cancel.run_until_cancelled(sleep(period)).await).is_some() {
-        env.sent.clear_if_idle();
+        env.sent_entries.clear_if_idle();
     }
 }
 
@@ -426,19 +446,19 @@ async fn clear_idle_cache(env: Arc<Environment>) {
 impl<R: Raft> Drop for TransportState<R> {
     fn drop(&mut self) {
         self.env.cancel.cancel();
-        let roster = self.roster.get();
-        roster.peers.values().for_each(|peer| peer.stop());
-        roster.remotes.values().for_each(|remote| remote.stop());
+        let peer_table = self.peer_table.get();
+        peer_table.peers.values().for_each(|peer| peer.stop());
+        peer_table.remotes.values().for_each(|remote| remote.stop());
     }
 }
 
 impl<R: Raft> Membership for Transport<R> {
     fn is_removed(&self, id: MemberId) -> bool {
-        self.0.owner.is_id_removed(id)
+        self.0.raft_handle.is_id_removed(id)
     }
 
     fn is_peer(&self, id: MemberId) -> bool {
-        self.roster().peers.contains_key(&id.0)
+        self.peer_table().peers.contains_key(&id.0)
     }
 }
 

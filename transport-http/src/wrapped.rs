@@ -12,11 +12,11 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 pub(crate) const PATH: &str = "/raft/wrapped";
 /// The header that advertises support for wrapped messages.
-pub(crate) const ACCEPTED: (HeaderName, HeaderValue) = (
+pub(crate) const SUPPORT_HEADER: (HeaderName, HeaderValue) = (
     HeaderName::from_static("x-raft-wrapped"),
     HeaderValue::from_static("raft-rs"),
 );
 
 pub(crate) fn is_accepted(headers: &HeaderMap) -> bool {
-    headers.get(ACCEPTED.0) == Some(&ACCEPTED.1)
+    headers.get(SUPPORT_HEADER.0) == Some(&SUPPORT_HEADER.1)
 }

@@ -1,4 +1,4 @@
-//! The memory of idle peers and of kept messages, and the allocations per message.
+//! Measures the memory used by idle peers and retained messages, and the allocations per message.
 //!
 //! This binary has only one test, because the allocator counts for the whole process. The memory of the metrics
 //! recorder is not counted. The test moves the clock itself: on a busy machine, timers would add their allocations.
@@ -27,22 +27,22 @@ use transport_core::{
 };
 use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, TransportConfig};
 
-struct Counting;
+struct CountingAllocator;
 
-static LIVE: AtomicUsize = AtomicUsize::new(0);
-static COUNT: AtomicUsize = AtomicUsize::new(0);
+static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
+static ALLOCATION_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: every call is passed unchanged to the system's allocator, and the counters do not touch the memory.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        COUNT.fetch_add(1, Relaxed);
-        LIVE.fetch_add(layout.size(), Relaxed);
+        ALLOCATION_COUNT.fetch_add(1, Relaxed);
+        LIVE_BYTES.fetch_add(layout.size(), Relaxed);
         // SAFETY: the caller fulfils the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        LIVE.fetch_sub(layout.size(), Relaxed);
+        LIVE_BYTES.fetch_sub(layout.size(), Relaxed);
         // SAFETY: the caller fulfils the contract of `dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
@@ -50,7 +50,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 const SPOKES: u64 = 8;
 /// A test that waits this long has failed.
@@ -59,37 +59,39 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const STEP: Duration = Duration::from_millis(20);
 const IDLE_PEER_BYTES_MAX: usize = 256 << 10;
 /// For a payload of 256 bytes. A read buffer has at least 8 KiB.
-const KEPT_MESSAGE_BYTES_MAX: usize = 1 << 10;
-/// One for the list of a message's entries, and a part of one for buffers that many messages share.
+const RETAINED_MESSAGE_BYTES_MAX: usize = 1 << 10;
+/// One allocation for a message's entry list, plus a fraction for buffers shared by many messages.
 const ALLOCATIONS_MAX: f64 = 1.1;
 
 /// A raft that counts messages.
 #[derive(Default)]
-struct Counter {
+struct CountingRaft {
     messages: AtomicUsize,
-    came: Notify,
-    /// Takes the messages, if it is set.
-    kept: Mutex<Option<Vec<Message>>>,
+    arrived: Notify,
+    /// If set, received messages are stored here.
+    retained: Mutex<Option<Vec<Message>>>,
 }
 
-impl Counter {
-    async fn until(&self, messages: usize) {
-        let came = async {
+impl CountingRaft {
+    async fn wait_for_messages(&self, messages: usize) {
+        let all_arrived = async {
             while self.messages.load(Relaxed) < messages {
-                self.came.notified().await;
+                self.arrived.notified().await;
             }
         };
-        timeout(TIMEOUT, came).await.expect("all messages in time");
+        timeout(TIMEOUT, all_arrived)
+            .await
+            .expect("all messages in time");
     }
 }
 
-impl Raft for Counter {
+impl Raft for CountingRaft {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        if let Some(kept) = &mut *self.kept.lock() {
-            kept.push(message);
+        if let Some(retained) = &mut *self.retained.lock() {
+            retained.push(message);
         }
         self.messages.fetch_add(1, Relaxed);
-        self.came.notify_one();
+        self.arrived.notify_one();
         Ok(())
     }
 
@@ -103,15 +105,15 @@ impl Raft for Counter {
 }
 
 struct Member {
-    transport: Transport<Counter>,
-    raft: Arc<Counter>,
+    transport: Transport<CountingRaft>,
+    raft: Arc<CountingRaft>,
     url: String,
 }
 
 impl Member {
     async fn start(id: u64) -> Member {
         let config = TransportConfig::new(MemberId(id), ClusterId(7));
-        let raft = Arc::new(Counter::default());
+        let raft = Arc::new(CountingRaft::default());
         let transport = Transport::start(config, Arc::clone(&raft)).unwrap();
         let url = format!("http://{}", transport.listen("127.0.0.1:0").await.unwrap());
         Member {
@@ -121,14 +123,14 @@ impl Member {
         }
     }
 
-    fn add(&self, id: u64, other: &Member) {
+    fn add_peer(&self, id: u64, other: &Member) {
         let urls = [other.url.clone()];
         self.transport.add_peer(MemberId(id), &urls).unwrap();
     }
 
     /// Sends until the other side receives something, which means that its stream works.
-    async fn reach(&self, from: u64, to: u64, other: &Member) {
-        let reaching = async {
+    async fn wait_for_stream(&self, from: u64, to: u64, other: &Member) {
+        let send_until_received = async {
             while other.raft.messages.load(Relaxed) == 0 {
                 self.transport.send(appends(from, to, 1));
                 for _ in 0..50 {
@@ -136,7 +138,9 @@ impl Member {
                 }
             }
         };
-        timeout(TIMEOUT, reaching).await.expect("a stream in time");
+        timeout(TIMEOUT, send_until_received)
+            .await
+            .expect("a stream in time");
     }
 
     /// Sends prepared messages, and waits until all of them have arrived.
@@ -144,7 +148,7 @@ impl Member {
         let before = other.raft.messages.load(Relaxed);
         let count = messages.len();
         self.transport.send(messages);
-        other.raft.until(before + count).await;
+        other.raft.wait_for_messages(before + count).await;
     }
 }
 
@@ -157,38 +161,38 @@ fn appends(from: u64, to: u64, count: u64) -> Vec<Message> {
 #[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
     // While a blocking task runs, the paused clock does not jump to the next timer.
-    let (_running, ended) = mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || ended.recv_timeout(TIMEOUT));
+    let (_running, test_done) = mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || test_done.recv_timeout(TIMEOUT));
     let hub = Member::start(1).await;
     let mut spokes = Vec::new();
     for id in 2..2 + SPOKES {
         spokes.push((id, Member::start(id).await));
     }
-    let without_peers = LIVE.load(Relaxed);
+    let without_peers = LIVE_BYTES.load(Relaxed);
     for (id, spoke) in &spokes {
-        hub.add(*id, spoke);
-        spoke.add(1, &hub);
+        hub.add_peer(*id, spoke);
+        spoke.add_peer(1, &hub);
     }
     for (id, spoke) in &spokes {
-        hub.reach(1, *id, spoke).await;
+        hub.wait_for_stream(1, *id, spoke).await;
     }
     // The hub has all others as peers, and each of them has the hub.
     let peers = 2 * SPOKES as usize;
-    let idle = LIVE.load(Relaxed).saturating_sub(without_peers) / peers;
+    let idle = LIVE_BYTES.load(Relaxed).saturating_sub(without_peers) / peers;
     println!("{idle} bytes for a new peer");
 
     const MESSAGES: u64 = 4096;
     for (id, spoke) in &spokes {
         let messages = appends(1, *id, MESSAGES);
-        let before = COUNT.load(Relaxed);
+        let before = ALLOCATION_COUNT.load(Relaxed);
         hub.exchange(messages, spoke).await;
-        let allocations = (COUNT.load(Relaxed) - before) as f64 / MESSAGES as f64;
+        let allocations = (ALLOCATION_COUNT.load(Relaxed) - before) as f64 / MESSAGES as f64;
         println!("{allocations:.3} allocations per message");
         assert!(allocations <= ALLOCATIONS_MAX);
     }
     // hyper keeps the read buffers that have grown. So all streams get a burst, in both directions.
     for (id, spoke) in &spokes {
-        spoke.reach(*id, 1, &hub).await;
+        spoke.wait_for_stream(*id, 1, &hub).await;
         for kind in [MessageType::Append, MessageType::Propose] {
             let burst = |from, to| {
                 let mut messages = appends(from, to, MESSAGES / 2);
@@ -201,7 +205,7 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
     }
     let shrunk = async {
         loop {
-            let idle = LIVE.load(Relaxed).saturating_sub(without_peers) / peers;
+            let idle = LIVE_BYTES.load(Relaxed).saturating_sub(without_peers) / peers;
             if idle <= IDLE_PEER_BYTES_MAX {
                 return idle;
             }
@@ -214,17 +218,17 @@ async fn an_idle_peer_is_small_and_a_message_takes_one_allocation() {
         .expect("an idle peer gives back what it took");
     println!("{idle} bytes for an idle peer");
 
-    // Each message arrives in a read of its own, and raft keeps it.
-    const SINGLE: usize = 1000;
+    // Each message arrives in a separate read, and raft retains it.
+    const SINGLE_MESSAGES: usize = 1000;
     let (id, spoke) = &spokes[0];
-    *spoke.raft.kept.lock() = Some(Vec::with_capacity(SINGLE));
-    let before = LIVE.load(Relaxed);
-    for _ in 0..SINGLE {
+    *spoke.raft.retained.lock() = Some(Vec::with_capacity(SINGLE_MESSAGES));
+    let before = LIVE_BYTES.load(Relaxed);
+    for _ in 0..SINGLE_MESSAGES {
         hub.exchange(appends(1, *id, 1), spoke).await;
     }
-    let kept = LIVE.load(Relaxed).saturating_sub(before) / SINGLE;
+    let bytes_per_message = LIVE_BYTES.load(Relaxed).saturating_sub(before) / SINGLE_MESSAGES;
     assert!(
-        kept <= KEPT_MESSAGE_BYTES_MAX,
-        "{kept} bytes for a kept message"
+        bytes_per_message <= RETAINED_MESSAGE_BYTES_MAX,
+        "{bytes_per_message} bytes for a kept message"
     );
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask api [--since REVISION] [--new]`: fails if a change of the public API breaks callers.
+//! `cargo xtask api [--since REVISION] [--new]`: fails if a change to the public API would break callers.
 //!
-//! Rustdoc describes the published crates of the older revision and of the working tree, with all features. Each
-//! description becomes a list of facts, and every old fact must still hold. An item may move, also to another crate, if
-//! its old paths still lead to it.
+//! Rustdoc generates JSON for the published crates of the older revision and of the working tree, with all features
+//! enabled. The JSON is turned into a list of facts, and every old fact must still hold. An item may move, even to
+//! another crate, as long as its old paths still resolve to it.
 //!
 //! An item with `#[doc(hidden)]` is for sibling crates and may change, unless [`FIRST_RELEASE`] has it. The same
 //! goes for the paths and features of a crate that sets `package.metadata.api.internal`: its items count only where
@@ -29,85 +29,88 @@ use xtask::workspace;
 
 use self::{
     crates::Crates,
-    facts::{Facts, facts},
+    facts::{Facts, collect_facts},
 };
 
-/// All paths of this release hold, hidden or not. Hiding became a rule only after it.
+/// All paths in this release must remain valid, hidden or not, because the rule for hidden items was only introduced
+/// after it.
 const FIRST_RELEASE: &str = "ce58276";
 /// The script that cargo runs in place of rustdoc.
-const RUSTDOC: &str = "xtask/src/api/rustdoc.sh";
+const RUSTDOC_WRAPPER: &str = "xtask/src/api/rustdoc.sh";
 
 /// Compares the working tree with a revision: by default the last tag, else `origin/main`, else the first release.
-pub fn api(since: Option<String>, shows_new: bool) -> Result<()> {
+pub fn api(since: Option<String>, show_new: bool) -> Result<()> {
     let root = workspace::root();
     let since = since
         .or_else(|| git(&root, "describe --tags --abbrev=0").ok())
         .or_else(|| git(&root, "rev-parse --verify --abbrev-ref origin/main").ok())
         .unwrap_or_else(|| FIRST_RELEASE.into());
-    let commit_of =
+    let resolve_commit =
         |revision: &str| git(&root, &format!("rev-parse --verify {revision}^{{commit}}"));
-    let commit = commit_of(&since)?;
-    let first = commit_of(FIRST_RELEASE)?;
-    let new = workspace::folder("api")?.join("now");
-    describe(&root, &new)?;
-    let new = read(&new)?;
+    let commit = resolve_commit(&since)?;
+    let first_release_commit = resolve_commit(FIRST_RELEASE)?;
+    let new_dir = workspace::target_subdir("api")?.join("now");
+    generate_rustdoc_json(&root, &new_dir)?;
+    let new = read_rustdoc_json(&new_dir)?;
 
-    let closed = new_exhaustive_errors(&described_at(&commit)?, &new);
+    let exhaustive_errors = new_exhaustive_errors(&rustdoc_json_at(&commit)?, &new);
     ensure!(
-        closed.is_empty(),
+        exhaustive_errors.is_empty(),
         "a new error enum must be able to grow; give `#[non_exhaustive]` to {}",
-        closed.join(", ")
+        exhaustive_errors.join(", ")
     );
-    let first_release = check(
+    let first_release_result = check(
         FIRST_RELEASE,
-        compare(&described_at(&first)?, &new, true),
-        shows_new && commit == first,
+        comparable_facts(&rustdoc_json_at(&first_release_commit)?, &new, true),
+        show_new && commit == first_release_commit,
     );
-    if commit == first {
-        return first_release;
+    if commit == first_release_commit {
+        return first_release_result;
     }
     check(
         &since,
-        compare(&described_at(&commit)?, &new, false),
-        shows_new,
+        comparable_facts(&rustdoc_json_at(&commit)?, &new, false),
+        show_new,
     )
-    .and(first_release)
+    .and(first_release_result)
 }
 
 /// Prints the facts of a revision that no longer hold, and fails if there are any.
-fn check(revision: &str, (old, new): (Facts, Facts), shows_new: bool) -> Result<()> {
+fn check(revision: &str, (old, new): (Facts, Facts), show_new: bool) -> Result<()> {
     let broken = missing(&old, &new);
     broken.iter().for_each(|fact| println!("- {fact}"));
-    // A changed item is on both sides.
+    // A changed item appears on both sides.
     let changed: BTreeSet<&str> = broken.iter().map(|fact| subject(fact)).collect();
     let added = missing(&new, &old);
     let is_documented = |fact: &&&str| !new[**fact];
     let is_shown =
-        |fact: &&&str| shows_new && is_documented(fact) || changed.contains(subject(fact));
+        |fact: &&&str| show_new && is_documented(fact) || changed.contains(subject(fact));
     for fact in added.iter().filter(is_shown) {
         println!("+ {fact}");
     }
-    let all = old.len();
+    let total = old.len();
     let added = added.iter().filter(is_documented).count();
     match broken.len() {
-        0 => println!("no change breaks the {all} facts of the API at {revision}; {added} are new"),
+        0 => {
+            println!("no change breaks the {total} facts of the API at {revision}; {added} are new")
+        }
         count => {
-            bail!("{count} of {all} facts at {revision} no longer hold");
+            bail!("{count} of {total} facts at {revision} no longer hold");
         }
     }
     Ok(())
 }
 
-/// The old facts that must hold and all new ones, with the same names for the same items.
-fn compare(old: &[Value], new: &[Value], holds_hidden: bool) -> (Facts, Facts) {
+/// Returns the old facts that must still hold and all new facts, using the same names for the same items.
+fn comparable_facts(old: &[Value], new: &[Value], include_hidden: bool) -> (Facts, Facts) {
     let old = Crates::new(old);
     let new = Crates::new(new);
-    let mut held = facts(&old, &old);
-    held.retain(|_, is_hidden| holds_hidden || !*is_hidden);
-    (held, facts(&new, &old))
+    let mut required = collect_facts(&old, &old);
+    required.retain(|_, is_hidden| include_hidden || !*is_hidden);
+    (required, collect_facts(&new, &old))
 }
 
-/// The documented error enums of `new` that are exhaustive, and that `old` does not hold yet.
+/// The documented error enums in `new` that are exhaustive and that are not in `old` yet.
 fn new_exhaustive_errors(old: &[Value], new: &[Value]) -> Vec<String> {
     let enums = |facts: &Facts| {
         let is_enum = |fact: &&String| fact.split(' ').nth(1) == Some("enum") && !facts[*fact];
@@ -118,84 +121,86 @@ fn new_exhaustive_errors(old: &[Value], new: &[Value]) -> Vec<String> {
                 .map(|fact| subject(fact).to_owned()),
         )
     };
-    let (old, new) = compare(old, new, false);
-    // The subject of an implementation goes on with its generics.
-    let has = |name: &str, words: &str| {
+    let (old, new) = comparable_facts(old, new, false);
+    // The subject of an impl is followed by its generics.
+    let has_fact = |name: &str, needle: &str| {
         new.keys()
-            .any(|fact| fact.contains(words) && fact.split([' ', '<', '[']).next() == Some(name))
+            .any(|fact| fact.contains(needle) && fact.split([' ', '<', '[']).next() == Some(name))
     };
     let added = (&enums(&new) - &enums(&old)).into_iter();
     added
-        .filter(|name| has(name, " implements core::error::Error") && has(name, " consists of "))
+        .filter(|name| {
+            has_fact(name, " implements core::error::Error") && has_fact(name, " consists of ")
+        })
         .collect()
 }
 
-/// The facts that `others` lacks.
+/// The facts that are missing from `others`.
 fn missing<'a>(facts: &'a Facts, others: &Facts) -> Vec<&'a str> {
     let missing = facts.keys().filter(|fact| !others.contains_key(*fact));
     missing.map(String::as_str).collect()
 }
 
-/// The descriptions of a commit. They are made once.
-fn described_at(commit: &str) -> Result<Vec<Value>> {
-    // Paths in the standard library differ between compilers, so each compiler has its own description.
+/// Returns the rustdoc JSON for a commit. It is generated only once.
+fn rustdoc_json_at(commit: &str) -> Result<Vec<Value>> {
+    // Paths in the standard library differ between compiler versions, so the JSON is cached per compiler.
     let compiler = workspace::output_of(&mut workspace::command("rustc --version"))?;
     let compiler = compiler.split(' ').nth(1).unwrap_or_default();
-    let folder = workspace::folder("api")?.join(format!("{commit}-{compiler}"));
-    if !folder.is_dir() {
-        describe(&check_out(commit)?, &folder)?;
+    let dir = workspace::target_subdir("api")?.join(format!("{commit}-{compiler}"));
+    if !dir.is_dir() {
+        generate_rustdoc_json(&check_out(commit)?, &dir)?;
     }
-    read(&folder)
+    read_rustdoc_json(&dir)
 }
 
-/// The path with which a fact begins.
+/// The path at the start of a fact.
 fn subject(fact: &str) -> &str {
     fact.split(' ').next().unwrap_or(fact)
 }
 
-/// Checks out a commit in the target directory and returns the folder. The working tree is not touched.
+/// Checks out a commit under the target directory and returns the checkout's path. The working tree is not touched.
 fn check_out(commit: &str) -> Result<PathBuf> {
-    let folder = workspace::target().join("api/source");
-    if !folder.is_dir() {
+    let dir = workspace::target().join("api/source");
+    if !dir.is_dir() {
         let mut clone = workspace::command("git clone --quiet --shared --no-checkout .");
-        workspace::run(clone.arg(&folder))?;
+        workspace::run(clone.arg(&dir))?;
     }
-    git(&folder, &format!("checkout -q --force --detach {commit}"))?;
-    Ok(folder)
+    git(&dir, &format!("checkout -q --force --detach {commit}"))?;
+    Ok(dir)
 }
 
-/// Fills a folder with rustdoc's JSON for each published library of a workspace, with the package's features and
-/// its `internal` setting added. The folder exists only if it is complete.
-fn describe(source: &Path, folder: &Path) -> Result<()> {
+/// Fills a directory with rustdoc's JSON for each published library of a workspace, adding the package's features and
+/// its `internal` setting. The directory exists only once it is complete.
+fn generate_rustdoc_json(source: &Path, dir: &Path) -> Result<()> {
     let libraries: Vec<_> = workspace::packages(source)?
         .into_iter()
         .filter(|package| package.is_published)
         .filter_map(|package| Some((package.library?, package.features, package.is_internal)))
         .collect();
     let output = workspace::target().join("doc");
-    let partial = folder.with_file_name("partial");
+    let partial = dir.with_file_name("partial");
     // None of these exists before the first run. Cargo runs rustdoc again for a crate whose pages are missing.
     let pages = libraries.iter().map(|(name, ..)| output.join(name));
-    for stale in pages.chain([folder.into(), partial.clone()]) {
+    for stale in pages.chain([dir.into(), partial.clone()]) {
         let _ = fs::remove_dir_all(stale);
     }
 
-    let mut cargo = workspace::cargo(workspace::DOCUMENT);
+    let mut cargo = workspace::cargo(workspace::DOC_ARGS);
     cargo
         .current_dir(source)
         .env("CARGO_TARGET_DIR", workspace::target())
-        .env("RUSTDOC", workspace::root().join(RUSTDOC));
+        .env("RUSTDOC", workspace::root().join(RUSTDOC_WRAPPER));
     if source != workspace::root() {
-        // Both trees share the builds of dependencies. Cargo keeps builds of the workspace's own crates apart by their
-        // wrapper; without one, it would take those of one tree for the other.
+        // Both trees share the builds of their dependencies. Cargo distinguishes builds of the workspace's own crates
+        // by their wrapper; without one, it would mistake one tree's builds for the other's.
         cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
-        // Releases up to `cf685a98` bring their `protoc`, and refuse a current one.
+        // Releases up to `cf685a98` bundle their own `protoc`, and reject a current one.
         cargo.env_remove("PROTOC");
     }
     workspace::run(&mut cargo)?;
 
-    let cannot = || format!("cannot create {}", folder.display());
-    fs::create_dir(&partial).with_context(cannot)?;
+    let error_context = || format!("cannot create {}", dir.display());
+    fs::create_dir(&partial).with_context(error_context)?;
     for (name, features, is_internal) in libraries {
         let file = format!("{name}.json");
         let json = workspace::read(&output.join(&file))?;
@@ -204,23 +209,23 @@ fn describe(source: &Path, folder: &Path) -> Result<()> {
         let json = format!(r#"{{"features":{features},"internal":{is_internal},{rest}"#);
         workspace::write(&partial.join(file), json)?;
     }
-    fs::rename(partial, folder).with_context(cannot)
+    fs::rename(partial, dir).with_context(error_context)
 }
 
-/// Reads the descriptions in a folder.
-fn read(folder: &Path) -> Result<Vec<Value>> {
-    let cannot = || format!("cannot read {}", folder.display());
-    let files = fs::read_dir(folder).with_context(cannot)?;
+/// Reads the rustdoc JSON files in a directory.
+fn read_rustdoc_json(dir: &Path) -> Result<Vec<Value>> {
+    let error_context = || format!("cannot read {}", dir.display());
+    let files = fs::read_dir(dir).with_context(error_context)?;
     files
         .map(|file| {
-            let json = workspace::read(&file.with_context(cannot)?.path())?;
-            serde_json::from_str(&json).with_context(cannot)
+            let json = workspace::read(&file.with_context(error_context)?.path())?;
+            serde_json::from_str(&json).with_context(error_context)
         })
         .collect()
 }
 
-/// Runs git in a folder and returns the line that it printed.
-fn git(folder: &Path, words: &str) -> Result<String> {
-    let mut git = workspace::command(&format!("git {words}"));
-    workspace::output_of(git.current_dir(folder)).map(|line| line.trim().into())
+/// Runs git in a directory and returns the line that it printed.
+fn git(dir: &Path, args: &str) -> Result<String> {
+    let mut git = workspace::command(&format!("git {args}"));
+    workspace::output_of(git.current_dir(dir)).map(|line| line.trim().into())
 }

@@ -18,18 +18,18 @@ const DOCS: &str = "node-bin/docs/";
 /// The page that `index.html` redirects to.
 const FIRST_PAGE: &str = "node-bin/docs/introduction.html";
 /// Extensions of the files that pages can embed.
-const IMAGES: [&str; 2] = [".png", ".svg"];
+const IMAGE_EXTENSIONS: [&str; 2] = [".png", ".svg"];
 
 /// Paths relative to the root of the repository, or to that of the book.
 type Paths = BTreeSet<String>;
 
 /// Runs the workflow.
 pub fn book() -> Result<()> {
-    let Some(mdbook) = workspace::or_skip(obtain())? else {
+    let Some(mdbook) = workspace::or_skip(find_or_install_mdbook())? else {
         return Ok(());
     };
-    let listed = "git ls-files -z --cached --others --exclude-standard";
-    let files: Paths = workspace::output_of(&mut workspace::command(listed))?
+    let list_command = "git ls-files -z --cached --others --exclude-standard";
+    let files: Paths = workspace::output_of(&mut workspace::command(list_command))?
         .split('\0')
         .filter(|file| workspace::root().join(file).is_file())
         .map(String::from)
@@ -37,8 +37,8 @@ pub fn book() -> Result<()> {
 
     let source = empty_dir("book-source")?;
     let html = empty_dir("book")?;
-    let mut problems = stage(&files, &source)?;
-    let mut build = workspace::program(mdbook);
+    let mut problems = prepare_sources(&files, &source)?;
+    let mut build = workspace::new_command(mdbook);
     build.arg("build").arg(source).arg("--dest-dir").arg(&html);
     workspace::run(build.env("MDBOOK_LOG", "warn"))?;
     // mdBook copies the first page here, where its relative links would break.
@@ -68,18 +68,18 @@ pub fn book() -> Result<()> {
 }
 
 /// Finds mdBook 0.5, or installs conda-forge's in the target directory.
-fn obtain() -> Result<PathBuf> {
+fn find_or_install_mdbook() -> Result<PathBuf> {
     let version = workspace::output_of(&mut workspace::command("mdbook --version"));
     if version.is_ok_and(|version| version.starts_with("mdbook v0.5.")) {
         return Ok("mdbook".into());
     }
-    workspace::conda_program("mdbook=0.5", "mdbook")
+    workspace::conda_binary("mdbook=0.5", "mdbook")
         .context("this needs `cargo install --locked mdbook@^0.5`, or micromamba")
 }
 
 fn empty_dir(name: &str) -> Result<PathBuf> {
-    workspace::remove_dir(&workspace::folder(name)?)?;
-    workspace::folder(name)
+    workspace::remove_dir(&workspace::target_subdir(name)?)?;
+    workspace::target_subdir(name)
 }
 
 fn write_with_parents(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
@@ -88,10 +88,13 @@ fn write_with_parents(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
 }
 
 /// Writes mdBook's input to `dir`, and returns the problems with the table of contents.
-fn stage(files: &Paths, dir: &Path) -> Result<Vec<String>> {
+fn prepare_sources(files: &Paths, dir: &Path) -> Result<Vec<String>> {
     let root = workspace::root();
     let is_input = |file: &&String| {
-        file.ends_with(".md") || IMAGES.iter().any(|extension| file.ends_with(extension))
+        file.ends_with(".md")
+            || IMAGE_EXTENSIONS
+                .iter()
+                .any(|extension| file.ends_with(extension))
     };
     for file in files.iter().filter(is_input) {
         let bytes = fs::read(root.join(file)).with_context(|| format!("cannot read {file}"))?;
@@ -195,7 +198,8 @@ impl Site {
         for (page, mut html) in self.pages.clone() {
             for link in links(&html.clone()) {
                 let (path, anchor) = split_anchor(link);
-                let Some(target) = resolve(&page, path).filter(|it| !self.contains(it)) else {
+                let Some(target) = resolve(&page, path).filter(|target| !self.contains(target))
+                else {
                     continue;
                 };
                 let directory = format!("{target}/");
@@ -240,7 +244,7 @@ impl Site {
             return false;
         };
         match (anchor.strip_prefix('#'), self.pages.get(&target)) {
-            (Some(id), Some(html)) => attributes(html, "id").any(|it| it == id),
+            (Some(id), Some(html)) => attributes(html, "id").any(|candidate| candidate == id),
             _ => self.contains(&target),
         }
     }
@@ -250,7 +254,7 @@ impl Site {
         for (page, html) in &self.pages {
             for link in links(html)
                 .into_iter()
-                .filter(|it| !self.is_valid(page, it))
+                .filter(|link| !self.is_valid(page, link))
             {
                 problems.push(format!("{page}: broken link to {link}").replace(".html", ".md"));
             }

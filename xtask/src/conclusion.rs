@@ -1,4 +1,4 @@
-//! How a check ends: passed, failed or not tried. The exit status of a workflow says which.
+//! The outcome of a check: passed, failed or skipped ("not tried"). A workflow's exit status reports which one.
 
 use std::{fmt, process::ExitCode};
 
@@ -9,41 +9,47 @@ use crate::workspace;
 /// The result of a check, with its exit status.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Conclusion {
-    /// It has done all of its work, and found nothing wrong.
+    /// The check ran completely and found nothing wrong.
     Passed = 0,
-    /// It has found something wrong, or an error has ended it.
+    /// The check found a problem, or was aborted by an error.
     Failed = 1,
-    /// It has skipped all or a part of its work. Automake's tests use the same status.
-    NotTried = 77,
+    /// The check was skipped, fully or in part. Automake's tests use the same status.
+    Skipped = 77,
 }
 
 impl Conclusion {
-    /// The conclusion of a process with this exit status. A process that a signal ends has none.
-    pub fn of_code(code: Option<i32>) -> Conclusion {
-        let mut others = [Conclusion::Passed, Conclusion::NotTried].into_iter();
-        let found = others.find(|conclusion| Some(*conclusion as i32) == code);
+    /// The conclusion of a process with this exit code. A process that was killed by a signal has no exit code.
+    pub fn from_exit_code(code: Option<i32>) -> Conclusion {
+        let mut non_failures = [Conclusion::Passed, Conclusion::Skipped].into_iter();
+        let found = non_failures.find(|conclusion| Some(*conclusion as i32) == code);
         found.unwrap_or(Conclusion::Failed)
     }
 }
 
 impl fmt::Display for Conclusion {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.pad(match self {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
             Conclusion::Passed => "passed",
             Conclusion::Failed => "failed",
-            Conclusion::NotTried => "not tried",
+            Conclusion::Skipped => "not tried",
         })
     }
 }
 
-/// Concludes from the parts of a workflow, which `parts` names. It passes only if there are some, and each has passed.
-pub fn conclude(all: &[Conclusion], parts: &str) -> Result<()> {
-    let count = |wanted| all.iter().filter(|one| **one == wanted).count();
+/// Combines the conclusions of a workflow's parts, which are called `label` in the summary. The workflow passes only if
+/// it has at least one part and all of them passed.
+pub fn conclude(conclusions: &[Conclusion], label: &str) -> Result<()> {
+    let count = |wanted| {
+        conclusions
+            .iter()
+            .filter(|conclusion| **conclusion == wanted)
+            .count()
+    };
     let failed = count(Conclusion::Failed);
-    let not_tried = count(Conclusion::NotTried);
+    let skipped = count(Conclusion::Skipped);
     let passed = count(Conclusion::Passed);
-    let counts = format!("{parts}: {passed} passed, {failed} failed, {not_tried} not tried");
-    match (failed, not_tried) {
+    let counts = format!("{label}: {passed} passed, {failed} failed, {skipped} not tried");
+    match (failed, skipped) {
         (0, 0) if passed > 0 => {
             println!("{counts}");
             Ok(())
@@ -53,13 +59,13 @@ pub fn conclude(all: &[Conclusion], parts: &str) -> Result<()> {
     }
 }
 
-/// The exit status of the workflow of this process. Prints why, unless it has passed.
-pub fn exit_code(verb: &str, outcome: Result<()>) -> ExitCode {
-    let (conclusion, why) = match (outcome, workspace::first_skip()) {
+/// Returns the exit status for this process's workflow, and prints the reason unless it passed.
+pub fn exit_code(command: &str, outcome: Result<()>) -> ExitCode {
+    let (conclusion, reason) = match (outcome, workspace::first_skip()) {
         (Ok(()), None) => return ExitCode::SUCCESS,
-        (Ok(()), Some(why)) => (Conclusion::NotTried, format!("not all was tried: {why}")),
+        (Ok(()), Some(reason)) => (Conclusion::Skipped, format!("not all was tried: {reason}")),
         (Err(error), _) => (Conclusion::Failed, format!("{error:#}")),
     };
-    eprintln!("xtask {verb}: {why}");
+    eprintln!("xtask {command}: {reason}");
     ExitCode::from(conclusion as u8)
 }

@@ -5,23 +5,21 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use xtask::workspace;
 
-/// Runs the workflow.
-pub fn deny(skips_advisories: bool) -> Result<()> {
-    let Some(program) = workspace::or_skip(obtain())? else {
+/// Runs the `deny` command.
+pub fn deny(skip_advisories: bool) -> Result<()> {
+    let Some(binary) = workspace::or_skip(find_or_install())? else {
         return Ok(());
     };
-    let command = |words: &str| {
-        let mut command = workspace::program(&program);
-        command
-            .current_dir(workspace::root())
-            .args(words.split(' '));
+    let command = |args: &str| {
+        let mut command = workspace::new_command(&binary);
+        command.current_dir(workspace::root()).args(args.split(' '));
         command
     };
     workspace::run(&mut command("--locked check licenses sources bans"))?;
-    if skips_advisories {
+    if skip_advisories {
         return Ok(());
     }
-    // Their database is not in a registry, so some machines cannot have it.
+    // The advisory database is not in a package registry, so some machines cannot fetch it.
     let fetched = workspace::output_of(&mut command("fetch db"));
     match workspace::or_skip(fetched.context("the database of advisories is out of reach"))? {
         Some(_) => workspace::run(&mut command("--locked check --disable-fetch advisories")),
@@ -29,11 +27,11 @@ pub fn deny(skips_advisories: bool) -> Result<()> {
     }
 }
 
-/// Finds cargo-deny, or installs conda-forge's in the target directory.
-fn obtain() -> Result<PathBuf> {
+/// Finds cargo-deny, or installs it from conda-forge into the target directory.
+fn find_or_install() -> Result<PathBuf> {
     if workspace::is_installed("cargo-deny") {
         return Ok("cargo-deny".into());
     }
-    workspace::conda_program("cargo-deny", "cargo-deny")
+    workspace::conda_binary("cargo-deny", "cargo-deny")
         .context("this needs `cargo install --locked cargo-deny`, or micromamba")
 }

@@ -1,13 +1,12 @@
-//! `cargo xtask layers [--at REVISION]`: checks that the parts of the workspace depend only downwards.
+//! `cargo xtask layers [--at REVISION]`: checks that the workspace's crates and modules depend only on lower layers.
 //!
-//! 1. A crate does not depend on packages that its layer must not know ([`NEVER`]).
-//! 2. The parts of a folder, which are files or folders themselves, import only from parts below them ([`ORDERS`]).
-//! 3. In other folders, parts do not import each other in a circle.
-//! 4. The top level holds the crates and a few well-known files, nothing else. The module file of `foo/` is `foo.rs`
-//!    beside it; in tests it may be `foo/mod.rs`, where cargo needs that.
-//! 5. The lock file of the fuzz targets, which are a workspace of their own, is up to date.
-//! 6. `cargo xtask test CRATE` builds dependencies with the features that they have in the whole workspace.
-//! 7. Nothing imports from a crate's `compat` module, except to export an item under its released path.
+//! 1. A crate does not depend on packages that are forbidden for its layer ([`FORBIDDEN_DEPENDENCIES`]).\n2. The
+//!    modules in a directory import only from sibling modules below them ([`MODULE_LAYERS`]).\n3. In other directories,
+//!    there are no import cycles between modules.\n4. The top level holds only the crates and a few well-known files.
+//!    The module file of `foo/` is `foo.rs`; in\n   tests it may be `foo/mod.rs`, where cargo requires that.\n5. The
+//!    lock file of the fuzz targets, which are a separate workspace, is up to date.\n6. `cargo xtask test CRATE` builds
+//!    dependencies with the same features as a build of the whole workspace.\n7. Nothing imports from a crate's
+//!    `compat` module, except to re-export an item under its released path.
 //!
 //! With a revision, only the imports of that revision are checked.
 
@@ -18,10 +17,10 @@ use std::{collections::BTreeSet, fs};
 use anyhow::{Result, bail};
 use xtask::workspace;
 
-use self::modules::{Arrow, COMPAT, Modules};
+use self::modules::{COMPAT, ImportEdge, Modules};
 
-/// The parts of some folders, from top to bottom. Parts on the same line do not import each other.
-const ORDERS: &[(&str, &str)] = &[
+/// The module layers of some directories, from top to bottom. Modules on the same line must not import each other.
+const MODULE_LAYERS: &[(&str, &str)] = &[
     (
         "node-bin/member/core/src",
         "raft_thread
@@ -32,7 +31,7 @@ const ORDERS: &[(&str, &str)] = &[
         bootstrap
         peers
         lease_timers request
-        damage deadlines",
+        data_fault deadlines",
     ),
     (
         "node-bin/backup/src",
@@ -54,7 +53,7 @@ const ORDERS: &[(&str, &str)] = &[
         auth
         response
         mvcc
-        alarm cancellation config corruption lease membership own_file position
+        alarm cancellation config corruption lease membership file_identity position
         convert error
         backend operation
         quota request
@@ -71,19 +70,19 @@ const ORDERS: &[(&str, &str)] = &[
         shared
         inbox driver
         fatal waiters recovery
-        exchange
+        messages
         durable_log
         conf_change metrics observation
         admit append_responses backpressure bootstrap config log mailbox state_machine transport yielding
         error status
-        damage health",
+        corruption health",
     ),
     (
         "raft-node/replica/src",
         "node_transport testing
          builder
          replica start
-         supervisor founding
+         supervisor bootstrap
          boot
          port directory
          machine
@@ -92,11 +91,11 @@ const ORDERS: &[(&str, &str)] = &[
          bookmark entry state subscription
          token
          error fields
-         codec membership metrics turn watches",
+         codec membership metrics snapshot_slot watches",
     ),
     (
         "transport-core/src",
-        "frame lane route status
+        "frame priority_queue route status
         raftpb handshake
         failpoint http1 id metrics",
     ),
@@ -104,7 +103,7 @@ const ORDERS: &[(&str, &str)] = &[
         "transport-http/src",
         "port pause raft_rs
         transport
-        roster
+        peer_table
         peer remote
         snapshot_sender
         stream pipeline prober
@@ -120,7 +119,7 @@ const ORDERS: &[(&str, &str)] = &[
         "verify
         api book deny layers macos nightly oldest test up
         traffic
-        cli contents gateway series
+        cli sbom gateway series
         conclusion",
     ),
     (
@@ -149,29 +148,29 @@ const ORDERS: &[(&str, &str)] = &[
         crash layouts
         load steps
         etcdctl history kubernetes
-        certificates debian relay sandbox watching workers
+        certificates debian relay sandbox watch_stream workers
         client",
     ),
 ];
 
-/// Packages that must not be in the tree of a crate with default features, from the top crate down. Cargo itself
-/// refuses a dependency on a crate that depends on this one.
-const NEVER: &[(&str, &str)] = &[
+/// Packages that must not be in a crate's dependency tree with default features, from the top crate down. Cargo itself
+/// rejects cyclic dependencies.
+const FORBIDDEN_DEPENDENCIES: &[(&str, &str)] = &[
     // Every workflow must first build this crate.
     ("xtask", "tokio transport-core"),
     ("test-harness", "clap tokio transport-core"),
-    // The tests of these crates use the kit, and its model must share no code with the store.
+    // These crates' tests use the test kit, and its reference model must share no code with the store.
     ("testkit", "kvstore raft transport-http xtask"),
     ("node-client", "kvstore kvstore-bolt raft raft-node"),
     // The server uses neither the facade nor the replica library.
     ("node-proxy", "node-member raft-node-replica"),
     ("node-console", "node-member"),
-    // Programs that embed a member do not build the tools, and build backup and profiling only on request.
+    // Applications that embed a member do not build the tools, and build backup and profiling only if they opt in.
     (
         "node-embed",
         "node-tools node-cli node-proxy node-backup object_store age rpprof mimalloc",
     ),
-    // Objects go through our connector, and are signed with ring.
+    // Object store requests go through this workspace's connector, and are signed with ring.
     ("node-backup", "node-member-core reqwest aws-lc-rs openssl"),
     ("node-checks", "tokio transport-core"),
     // The tools reach a member only through its API or its files.
@@ -194,36 +193,36 @@ const NEVER: &[(&str, &str)] = &[
     ("transport-core", "tokio hyper raft tonic"),
 ];
 
-/// What the top level holds besides dotfiles.
-const TOP_LEVEL: &str = "Cargo.lock Cargo.toml LICENSE README.md kvstore node-bin raft-node transport-core transport-http xtask";
+/// The entries allowed at the top level of the repository, besides dotfiles.
+const TOP_LEVEL_ENTRIES: &str = "Cargo.lock Cargo.toml LICENSE README.md kvstore node-bin raft-node transport-core transport-http xtask";
 
 /// Checks all rules and prints every problem.
 pub fn layers(revision: Option<String>) -> Result<()> {
-    let source = |path: &str| match &revision {
-        Some(revision) => ask(&format!("git show {revision}:{path}")).ok(),
+    let read_source = |path: &str| match &revision {
+        Some(revision) => command_output(&format!("git show {revision}:{path}")).ok(),
         None => fs::read_to_string(workspace::root().join(path)).ok(),
     };
     let mut problems = Vec::new();
     for package in workspace::packages(&workspace::root())? {
         for root in ["lib.rs", "main.rs"] {
-            let modules = Modules::read(&format!("{}/src/{root}", package.folder), &source);
-            problems.extend(import_problems(ORDERS, &modules.arrows()));
+            let modules = Modules::read(&format!("{}/src/{root}", package.dir), &read_source);
+            problems.extend(import_problems(MODULE_LAYERS, &modules.edges()));
         }
     }
     if revision.is_none() {
-        for (package, never) in NEVER {
-            let tree = ask(&format!("cargo tree -p {package} -e normal --prefix none"))?;
-            problems.extend(package_problems(package, never, &tree));
+        for (package, forbidden) in FORBIDDEN_DEPENDENCIES {
+            let tree = command_output(&format!("cargo tree -p {package} -e normal --prefix none"))?;
+            problems.extend(package_problems(package, forbidden, &tree));
         }
         let tree = "cargo tree -e normal,build,dev --prefix none --format {p}:{f}";
         problems.extend(feature_problems(
-            &ask(&format!("{tree} --workspace --all-features"))?,
-            &ask(&format!("{tree} {}", workspace::WORKSPACE_FEATURES))?,
+            &command_output(&format!("{tree} --workspace --all-features"))?,
+            &command_output(&format!("{tree} {}", workspace::WORKSPACE_FEATURES))?,
         ));
-        problems.extend(place_problems(&ask("git ls-files")?));
+        problems.extend(layout_problems(&command_output("git ls-files")?));
         // No other build updates this file.
         let lock = "cargo update --workspace --locked --manifest-path xtask/fuzz/Cargo.toml";
-        problems.extend(ask(lock).err().map(|error| format!("{error:#}")));
+        problems.extend(command_output(lock).err().map(|error| format!("{error:#}")));
     }
     for problem in &problems {
         println!("layers: {problem}");
@@ -234,108 +233,116 @@ pub fn layers(revision: Option<String>) -> Result<()> {
     }
 }
 
-/// The imports that do not go down, and in folders without a list those in a circle.
-fn import_problems(orders: &[(&str, &str)], arrows: &BTreeSet<Arrow>) -> Vec<String> {
+/// Reports imports that violate the layer order, and import cycles in directories that have no declared order.
+fn import_problems(module_layers: &[(&str, &str)], edges: &BTreeSet<ImportEdge>) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut others = Vec::new();
-    for arrow in arrows {
-        if arrow.to == COMPAT {
+    let mut unlayered_edges = Vec::new();
+    for edge in edges {
+        if edge.to == COMPAT {
             problems.push(format!(
                 "{} imports from {COMPAT}, which only serves released APIs",
-                arrow.file
+                edge.file
             ));
             continue;
         }
-        if arrow.from == COMPAT {
+        if edge.from == COMPAT {
             continue;
         }
-        let Some((_, order)) = orders.iter().find(|(folder, _)| *folder == arrow.folder) else {
-            others.push(arrow);
+        let Some((_, layers)) = module_layers.iter().find(|(dir, _)| *dir == edge.dir) else {
+            unlayered_edges.push(edge);
             continue;
         };
-        let level = |part: &str| {
-            let mut levels = order.lines();
-            levels.position(|level| level.split_whitespace().any(|name| name == part))
+        let level = |module: &str| {
+            let mut levels = layers.lines();
+            levels.position(|level| level.split_whitespace().any(|name| name == module))
         };
-        let Arrow {
-            folder,
+        let ImportEdge {
+            dir,
             from,
             to,
             file,
-        } = arrow;
+        } = edge;
         match (level(from), level(to)) {
             (Some(above), Some(below)) if above < below => {}
             (Some(_), Some(_)) => problems.push(format!(
                 "{file} imports from {to}, which is not below {from}"
             )),
-            (None, _) => problems.push(format!("{from} is not in the list of {folder}")),
-            (_, None) => problems.push(format!("{to} is not in the list of {folder}")),
+            (None, _) => problems.push(format!("{from} is not in the list of {dir}")),
+            (_, None) => problems.push(format!("{to} is not in the list of {dir}")),
         }
     }
     problems.dedup();
-    let in_circle = |arrow: &&&Arrow| leads_back(arrow, &others);
-    let circle = |arrow: &&Arrow| format!("{} imports from {}, in a circle", arrow.file, arrow.to);
-    problems.extend(others.iter().filter(in_circle).map(circle));
+    let is_in_cycle = |edge: &&&ImportEdge| is_part_of_cycle(edge, &unlayered_edges);
+    let describe_cycle =
+        |edge: &&ImportEdge| format!("{} imports from {}, in a circle", edge.file, edge.to);
+    problems.extend(
+        unlayered_edges
+            .iter()
+            .filter(is_in_cycle)
+            .map(describe_cycle),
+    );
     problems
 }
 
-/// Whether imports lead from the end of an arrow to its beginning.
-fn leads_back(arrow: &Arrow, arrows: &[&Arrow]) -> bool {
-    let mut reached = BTreeSet::from([&arrow.to]);
+/// Whether a chain of imports leads from the edge's target back to its source.
+fn is_part_of_cycle(edge: &ImportEdge, edges: &[&ImportEdge]) -> bool {
+    let mut reached = BTreeSet::from([&edge.to]);
     loop {
         let before = reached.len();
-        let same_folder = arrows.iter().filter(|other| other.folder == arrow.folder);
-        for next in same_folder {
+        let sibling_edges = edges.iter().filter(|other| other.dir == edge.dir);
+        for next in sibling_edges {
             if reached.contains(&next.from) {
                 reached.insert(&next.to);
             }
         }
         if reached.len() == before {
-            return reached.contains(&arrow.from);
+            return reached.contains(&edge.from);
         }
     }
 }
 
 /// The forbidden packages in the output of `cargo tree --prefix none`.
-fn package_problems(package: &str, never: &str, tree: &str) -> Vec<String> {
-    let is_there = |name: &&str| {
+fn package_problems(package: &str, forbidden: &str, tree: &str) -> Vec<String> {
+    let is_in_tree = |name: &&str| {
         tree.lines()
             .any(|line| line.split(' ').next() == Some(*name))
     };
-    let found = never.split(' ').filter(is_there);
+    let found = forbidden.split(' ').filter(is_in_tree);
     found
         .map(|name| format!("{package} depends on {name}; `cargo tree -p {package} -e normal -i {name}` shows why"))
         .collect()
 }
 
-/// The packages that have other features in a part of the workspace than in the whole, from the output of `cargo tree`.
-fn feature_problems(whole: &str, part: &str) -> Vec<String> {
+/// Reports packages whose features in a single-crate build differ from those in a workspace build, given the output of
+/// `cargo tree` for both.
+fn feature_problems(workspace_tree: &str, crate_tree: &str) -> Vec<String> {
     fn lines(tree: &str) -> BTreeSet<&str> {
         tree.lines()
             .map(|line| line.trim_end_matches(" (*)"))
             .collect()
     }
-    let whole = lines(whole);
-    let part = lines(part);
+    let workspace_packages = lines(workspace_tree);
+    let crate_packages = lines(crate_tree);
     let advice = "add what it lacks to the dev-dependencies in xtask/workflows/Cargo.toml";
-    part.difference(&whole)
+    crate_packages.difference(&workspace_packages)
         .map(|package| format!("`xtask test CRATE` would build {package} with fewer features than the workspace; {advice}"))
         .collect()
 }
 
-/// Files that do not belong where they are, from the output of `git ls-files`.
-fn place_problems(tracked: &str) -> Vec<String> {
-    let entries: BTreeSet<&str> = tracked
+/// Reports misplaced files, given the output of `git ls-files`.
+fn layout_problems(tracked_files: &str) -> Vec<String> {
+    let entries: BTreeSet<&str> = tracked_files
         .lines()
         .filter_map(|path| path.split('/').next())
         .collect();
-    let is_wrong =
-        |entry: &&str| !entry.starts_with('.') && TOP_LEVEL.split(' ').all(|name| name != *entry);
-    let wrong = entries.into_iter().filter(is_wrong);
-    let mut problems: Vec<_> = wrong
+    let is_misplaced = |entry: &&str| {
+        !entry.starts_with('.') && TOP_LEVEL_ENTRIES.split(' ').all(|name| name != *entry)
+    };
+    let misplaced = entries.into_iter().filter(is_misplaced);
+    let mut problems: Vec<_> = misplaced
         .map(|entry| format!("{entry} does not belong at the top level"))
         .collect();
-    let module_files = tracked
+    let module_files = tracked_files
         .lines()
         .filter(|path| path.ends_with("/mod.rs") && !path.contains("/tests/"));
     problems.extend(
@@ -346,7 +353,7 @@ fn place_problems(tracked: &str) -> Vec<String> {
 }
 
 /// Runs a command in the workspace's root and returns what it printed.
-fn ask(line: &str) -> Result<String> {
+fn command_output(line: &str) -> Result<String> {
     workspace::output_of(&mut workspace::command(line))
 }
 
@@ -354,11 +361,11 @@ fn ask(line: &str) -> Result<String> {
 mod tests {
     use super::*;
 
-    fn arrow(folder: &str, from: &str, to: &str) -> Arrow {
+    fn edge(dir: &str, from: &str, to: &str) -> ImportEdge {
         let file = format!("{from}.rs");
-        let [folder, from, to] = [folder, from, to].map(Into::into);
-        Arrow {
-            folder,
+        let [dir, from, to] = [dir, from, to].map(Into::into);
+        ImportEdge {
+            dir,
             from,
             to,
             file,
@@ -366,9 +373,9 @@ mod tests {
     }
 
     #[test]
-    fn parts_import_only_from_parts_below_them() {
-        let orders = [("src", "top\nleft right\nlow")];
-        let problems = |from, to| import_problems(&orders, &[arrow("src", from, to)].into());
+    fn modules_import_only_from_lower_layers() {
+        let module_layers = [("src", "top\nleft right\nlow")];
+        let problems = |from, to| import_problems(&module_layers, &[edge("src", from, to)].into());
         assert_eq!(problems("top", "low"), [""; 0]);
         assert_eq!(
             problems("low", "top"),
@@ -380,50 +387,51 @@ mod tests {
     }
 
     #[test]
-    fn compat_is_above_all_other_parts() {
-        for orders in [&[("src", "top")][..], &[]] {
-            let problems = |from, to| import_problems(orders, &[arrow("src", from, to)].into());
+    fn compat_is_above_all_other_modules() {
+        for module_layers in [&[("src", "top")][..], &[]] {
+            let problems =
+                |from, to| import_problems(module_layers, &[edge("src", from, to)].into());
             assert_eq!(problems("compat", "top"), [""; 0]);
             assert_eq!(problems("top", "compat").len(), 1);
         }
     }
 
     #[test]
-    fn other_parts_do_not_import_each_other_in_a_circle() {
-        let ways = [("a", "b"), ("b", "c"), ("c", "d"), ("z", "a")];
-        let mut arrows: BTreeSet<_> = ways.map(|(from, to)| arrow("folder", from, to)).into();
-        assert_eq!(import_problems(&[], &arrows), [""; 0]);
-        arrows.insert(arrow("other", "c", "a"));
-        assert_eq!(import_problems(&[], &arrows), [""; 0]);
-        arrows.insert(arrow("folder", "c", "a"));
+    fn import_cycles_are_reported_in_unlayered_directories() {
+        let pairs = [("a", "b"), ("b", "c"), ("c", "d"), ("z", "a")];
+        let mut edges: BTreeSet<_> = pairs.map(|(from, to)| edge("folder", from, to)).into();
+        assert_eq!(import_problems(&[], &edges), [""; 0]);
+        edges.insert(edge("other", "c", "a"));
+        assert_eq!(import_problems(&[], &edges), [""; 0]);
+        edges.insert(edge("folder", "c", "a"));
         let imports = [
             "a.rs imports from b",
             "b.rs imports from c",
             "c.rs imports from a",
         ];
         let expected = imports.map(|import| format!("{import}, in a circle"));
-        assert_eq!(import_problems(&[], &arrows), expected);
+        assert_eq!(import_problems(&[], &edges), expected);
     }
 
     #[test]
-    fn forbidden_dependencies_are_found_near_and_far() {
+    fn transitive_forbidden_dependencies_are_found() {
         let problems = |tree| package_problems("low", "tokio high", tree);
         assert_eq!(
             problems("low v1.0.0 (/somewhere/low)\nhigher v1.0.0\n"),
             [""; 0]
         );
-        let far = problems("low v1.0.0\nmiddle v1.0.0\nhigh v1.0.0 (*)\n");
+        let transitive = problems("low v1.0.0\nmiddle v1.0.0\nhigh v1.0.0 (*)\n");
         assert!(
-            far.len() == 1 && far[0].starts_with("low depends on high"),
-            "{far:?}"
+            transitive.len() == 1 && transitive[0].starts_with("low depends on high"),
+            "{transitive:?}"
         );
     }
 
     #[test]
-    fn a_part_may_lack_packages_but_no_features() {
-        let whole = "a v1:std\nb v1:fs,net\nb v1:fs,net (*)\n";
-        assert_eq!(feature_problems(whole, "a v1:std (*)\n"), [""; 0]);
-        let problems = feature_problems(whole, "a v1:std\nb v1:fs\n");
+    fn a_crate_build_may_omit_packages_but_not_features() {
+        let workspace_tree = "a v1:std\nb v1:fs,net\nb v1:fs,net (*)\n";
+        assert_eq!(feature_problems(workspace_tree, "a v1:std (*)\n"), [""; 0]);
+        let problems = feature_problems(workspace_tree, "a v1:std\nb v1:fs\n");
         assert!(
             problems.len() == 1 && problems[0].contains("b v1:fs "),
             "{problems:?}"
@@ -431,11 +439,11 @@ mod tests {
     }
 
     #[test]
-    fn files_are_where_they_belong() {
-        let fine = "Cargo.toml\nCargo.lock\nREADME.md\nLICENSE\n.gitignore\n.ci/run\nxtask/src/a b.rs\nkvstore/tests/common/mod.rs\n";
-        assert_eq!(place_problems(fine), [""; 0]);
-        let wrong = place_problems("docs/a.md\ndocs/b.md\nnotes.txt\nkvstore/src/a/mod.rs\n");
-        assert_eq!(wrong.len(), 3, "{wrong:?}");
-        assert!(wrong[0].starts_with("docs "), "{wrong:?}");
+    fn misplaced_files_are_reported() {
+        let valid_files = "Cargo.toml\nCargo.lock\nREADME.md\nLICENSE\n.gitignore\n.ci/run\nxtask/src/a b.rs\nkvstore/tests/common/mod.rs\n";
+        assert_eq!(layout_problems(valid_files), [""; 0]);
+        let misplaced = layout_problems("docs/a.md\ndocs/b.md\nnotes.txt\nkvstore/src/a/mod.rs\n");
+        assert_eq!(misplaced.len(), 3, "{misplaced:?}");
+        assert!(misplaced[0].starts_with("docs "), "{misplaced:?}");
     }
 }

@@ -5,8 +5,8 @@
 
 pub mod cli;
 pub mod conclusion;
-pub mod contents;
 pub mod gateway;
+pub mod sbom;
 pub mod series;
 pub mod traffic;
 

@@ -7,11 +7,11 @@ use xtask::workspace;
 
 const TARGET: &str = "aarch64-apple-darwin";
 /// The packages whose build scripts compile C, which would need Apple's headers.
-const WITH_C: [&str; 3] = ["libmimalloc-sys", "ring", "zstd-sys"];
+const PACKAGES_WITH_C_CODE: [&str; 3] = ["libmimalloc-sys", "ring", "zstd-sys"];
 
 /// Checks all targets of all packages.
 pub fn macos() -> Result<()> {
-    let Some(rustc) = workspace::or_skip(compiler())? else {
+    let Some(rustc) = workspace::or_skip(find_or_install_rustc())? else {
         return Ok(());
     };
     let mut check = workspace::cargo("check --workspace --all-targets --all-features --keep-going");
@@ -27,19 +27,20 @@ pub fn macos() -> Result<()> {
     workspace::run(&mut check)
 }
 
-/// The toolchain's compiler if it has the target, else that of conda-forge.
-fn compiler() -> Result<PathBuf> {
+/// Returns the toolchain's rustc if it has the target installed, and otherwise rustc from conda-forge.
+fn find_or_install_rustc() -> Result<PathBuf> {
     let prefix = workspace::target().join("macos");
     let installed = prefix.join("bin/rustc");
-    let mut known = ["rustc".into(), installed.clone()].into_iter();
-    if let Some(rustc) = known.find(|rustc| has_target(rustc)) {
+    let mut candidates = ["rustc".into(), installed.clone()].into_iter();
+    if let Some(rustc) = candidates.find(|rustc| has_target(rustc)) {
         return Ok(rustc);
     }
     eprintln!("installing Rust for {TARGET} in {}, once", prefix.display());
     let mut create = workspace::command(
         "micromamba create --yes --override-channels --channel conda-forge --prefix",
     );
-    // A standard library fits only one compiler, and the channel may lack it for the toolchain's version.
+    // A standard library works with only one compiler version, and the channel may not have it for the toolchain's
+    // version.
     let library = format!("rust-std-{TARGET}>={}", env!("CARGO_PKG_RUST_VERSION"));
     workspace::output_of(create.arg(prefix).args(["rust", &library])).with_context(|| {
         format!("this needs `rustup target add {TARGET}`, or micromamba and conda-forge")
@@ -48,18 +49,23 @@ fn compiler() -> Result<PathBuf> {
 }
 
 fn has_target(rustc: &Path) -> bool {
-    let mut ask = workspace::program(rustc);
-    ask.args(["--print", "target-libdir", "--target", TARGET]);
-    workspace::output_of(&mut ask).is_ok_and(|folder| Path::new(folder.trim()).is_dir())
+    let mut command = workspace::new_command(rustc);
+    command.args(["--print", "target-libdir", "--target", TARGET]);
+    workspace::output_of(&mut command).is_ok_and(|dir| Path::new(dir.trim()).is_dir())
 }
 
-/// The `links` names of [`WITH_C`]. That of ring changes with its version.
+/// Returns the `links` names of [`PACKAGES_WITH_C_CODE`]. ring's name changes with its version.
 fn c_libraries() -> Result<Vec<String>> {
-    let mut ask = workspace::cargo("metadata --format-version 1 --all-features --filter-platform");
-    let metadata = workspace::parsed(&workspace::output_of(ask.arg(TARGET))?)?;
+    let mut command =
+        workspace::cargo("metadata --format-version 1 --all-features --filter-platform");
+    let metadata = workspace::parse_json(&workspace::output_of(command.arg(TARGET))?)?;
     let packages = metadata["packages"].as_array().into_iter().flatten();
     Ok(packages
-        .filter(|package| WITH_C.iter().any(|name| package["name"] == *name))
+        .filter(|package| {
+            PACKAGES_WITH_C_CODE
+                .iter()
+                .any(|name| package["name"] == *name)
+        })
         .filter_map(|package| Some(package["links"].as_str()?.into()))
         .collect())
 }

@@ -1,6 +1,6 @@
 //! `cargo xtask COMMAND`: runs a workflow of this workspace.
 //!
-//! [`xtask::cli`] declares the verbs and the exit statuses. The product does not need this package.
+//! [`xtask::cli`] declares the subcommands and the exit statuses. The product does not need this package.
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
@@ -19,34 +19,34 @@ use std::{env, os::unix::process::CommandExt, path::Path, process::ExitCode};
 
 use anyhow::{Result, bail};
 use xtask::{
-    cli::{self, Verb},
-    contents, go_etcd, workspace,
+    cli::{self, XtaskCommand},
+    go_etcd, sbom, workspace,
 };
 
 fn main() -> ExitCode {
-    let words = cli::verbs_first(env::args().skip(1).collect());
-    cli::run(None, |verb| match verb {
-        Verb::Up(options) => up::up(options),
-        Verb::Test(options) => test::test(options),
-        Verb::Verify { no_tests } => verify::verify(no_tests),
-        Verb::Fix => verify::fix(),
-        Verb::CheckCrates(options) => verify::check_crates(options),
-        Verb::Layers { at } => layers::layers(at),
-        Verb::Api { since, new } => api::api(since, new),
-        Verb::Deny { no_advisories } => deny::deny(no_advisories),
-        Verb::Book => book::book(),
-        Verb::Sbom { dir } => contents::write(&dir, None, Vec::new()),
-        Verb::Nightly(options) => nightly::nightly(options),
-        Verb::Macos => macos::macos(),
-        Verb::BuildGoTools => go_etcd::build_for_ci(),
-        Verb::Codegen { .. } => become_program(&workspace::build("codegen")?, &words[1..]),
-        Verb::Simulate(_) => become_program(&workspace::build_simulator()?, &words[1..]),
-        Verb::Workflow(_) => become_program(&workspace::build("workflows")?, &words),
+    let args = cli::move_subcommands_first(env::args().skip(1).collect());
+    cli::run(None, |subcommand| match subcommand {
+        XtaskCommand::Up(options) => up::up(options),
+        XtaskCommand::Test(options) => test::test(options),
+        XtaskCommand::Verify { no_tests } => verify::verify(no_tests),
+        XtaskCommand::Fix => verify::fix(),
+        XtaskCommand::CheckCrates(options) => verify::check_crates(options),
+        XtaskCommand::Layers { at } => layers::layers(at),
+        XtaskCommand::Api { since, new } => api::api(since, new),
+        XtaskCommand::Deny { no_advisories } => deny::deny(no_advisories),
+        XtaskCommand::Book => book::book(),
+        XtaskCommand::Sbom { dir } => sbom::write(&dir, None, Vec::new()),
+        XtaskCommand::Nightly(options) => nightly::nightly(options),
+        XtaskCommand::Macos => macos::macos(),
+        XtaskCommand::BuildGoTools => go_etcd::build_for_ci(),
+        XtaskCommand::Codegen { .. } => exec_binary(&workspace::build("codegen")?, &args[1..]),
+        XtaskCommand::Simulate(_) => exec_binary(&workspace::build_simulator()?, &args[1..]),
+        XtaskCommand::Workflow(_) => exec_binary(&workspace::build("workflows")?, &args),
     })
 }
 
-/// Replaces this process with a program, so signals and exit codes need no forwarding.
-fn become_program(path: &Path, args: &[String]) -> Result<()> {
-    let error = workspace::program(path).args(args).exec();
+/// Replaces this process with the given binary, so signals and exit codes need no forwarding.
+fn exec_binary(path: &Path, args: &[String]) -> Result<()> {
+    let error = workspace::new_command(path).args(args).exec();
     bail!("cannot run {}: {error}", path.display())
 }

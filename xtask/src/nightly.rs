@@ -1,6 +1,6 @@
-//! `cargo xtask nightly`: runs the checks of correctness that CI lacks, and prints a table of their last results.
+//! `cargo xtask nightly`: runs the correctness checks that CI does not, and prints a table of their latest results.
 
-mod rows;
+mod jobs;
 
 use std::{collections::BTreeSet, thread};
 
@@ -8,82 +8,86 @@ use anyhow::{Context, Result, anyhow, ensure};
 use xtask::{
     cli,
     conclusion::Conclusion,
-    series::{Record, Series, select},
+    series::{RunRecord, Series, select},
     workspace,
 };
 
-/// Runs the rows that lack a pass, or those that contain the text. It goes on after a failure.
+/// Runs the jobs that have not passed yet, or those that match the filter. Continues after a failure.
 pub fn nightly(cli::Nightly { text, long }: cli::Nightly) -> Result<()> {
     ensure!(
         !workspace::uses_test_builds(),
         "its results are about an optimised server, so unset SERVER_PROFILE"
     );
-    let (stages, folder) = match long {
+    let (stages, dir) = match long {
         true => (
-            rows::LONG,
+            jobs::LONG,
             concat!("nightly/long-", env!("CARGO_PKG_VERSION")),
         ),
-        false => (rows::GATE, "nightly/gate"),
+        false => (jobs::GATE, "nightly/gate"),
     };
-    let series = Series::open(folder)?;
+    let series = Series::open(dir)?;
     let names = stages.concat().concat();
-    let counts = |record: Record| {
+    let is_valid_pass = |record: RunRecord| {
         let is_current = record.commit.is_some() && record.commit == series.commit;
         record.conclusion == Conclusion::Passed && (long || is_current)
     };
-    let mut due = BTreeSet::from_iter(select(&names, text.as_deref().unwrap_or_default())?);
-    due.retain(|name| text.is_some() || !series.result(name).is_some_and(counts));
+    let mut pending = BTreeSet::from_iter(select(&names, text.as_deref().unwrap_or_default())?);
+    pending.retain(|name| text.is_some() || !series.result(name).is_some_and(is_valid_pass));
 
     workspace::build("workflows")?;
-    if due.len() > 1 {
-        // Otherwise one row would build, and the others would wait for it in silence.
+    if pending.len() > 1 {
+        // Otherwise one job would build the server while the others wait for it with no output.
         workspace::build_server()?;
     }
     let seed = commit_seed()?;
     let run = |name: &&str| {
         let line = command_line(name, series.result(name), seed);
-        series.run_as(name, &line, rows::COMPUTING.contains(name))
+        series.run_as(name, &line, jobs::CPU_BOUND.contains(name))
     };
-    for lanes in stages {
-        let run_lane = |lane: &[&str]| {
-            lane.iter()
-                .filter(|name| due.contains(*name))
+    for queues in stages {
+        let run_queue = |queue: &[&str]| {
+            queue
+                .iter()
+                .filter(|name| pending.contains(*name))
                 .try_for_each(run)
         };
         thread::scope(|scope| {
-            let lanes = Vec::from_iter(lanes.iter().map(|lane| scope.spawn(|| run_lane(lane))));
-            lanes
+            let queues =
+                Vec::from_iter(queues.iter().map(|queue| scope.spawn(|| run_queue(queue))));
+            queues
                 .into_iter()
-                .try_for_each(|lane| lane.join().map_err(|_| anyhow!("a row has panicked"))?)
+                .try_for_each(|queue| queue.join().map_err(|_| anyhow!("a row has panicked"))?)
         })?;
     }
-    series.conclude(&names)
+    series.summarize(&names)
 }
 
-/// Each commit tries new seeds and samples. CI takes the first digits of the hash, so this takes the next ones.
+/// Derives a seed from the commit hash, so that each commit tries new seeds and samples. CI uses the first digits of
+/// the hash, so this uses the next ones.
 fn commit_seed() -> Result<u64> {
     let hash = workspace::output_of(&mut workspace::command("git rev-parse HEAD"))?;
     let digits = hash.get(8..16).context("git has printed no hash")?;
     Ok(u64::from_str_radix(digits, 16)?)
 }
 
-/// Fills in a row's seed. A row that has failed keeps its old one, or the next commit would hide the failure.
-fn command_line(row: &str, last: Option<Record>, seed: u64) -> String {
-    if let Some(failed) = last.filter(|last| last.conclusion != Conclusion::Passed) {
-        return failed.line;
+/// Substitutes the seed into a job's command line. A failed job keeps its previous seed, because otherwise the next
+/// commit would hide the failure.
+fn command_line(job: &str, last_run: Option<RunRecord>, seed: u64) -> String {
+    if let Some(failed) = last_run.filter(|last| last.conclusion != Conclusion::Passed) {
+        return failed.command_line;
     }
     let mut bits = seed;
     let word = |word: &str| match word.strip_prefix("SEED+").map(str::parse::<u64>) {
         Some(Ok(count)) => format!("{seed}..{}", seed + count),
         _ => match word.split_once('|') {
-            Some((one, other)) => {
+            Some((left, right)) => {
                 bits /= 2;
-                [one, other][bits as usize % 2].into()
+                [left, right][bits as usize % 2].into()
             }
             None => word.replace("SEED", &seed.to_string()),
         },
     };
-    Vec::from_iter(row.split(' ').map(word)).join(" ")
+    Vec::from_iter(job.split(' ').map(word)).join(" ")
 }
 
 #[cfg(test)]
@@ -93,9 +97,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_is_a_command() {
-        for row in [rows::GATE, rows::LONG].concat().concat().concat() {
-            let line = command_line(row, None, 7);
+    fn every_job_is_a_valid_command_line() {
+        for job in [jobs::GATE, jobs::LONG].concat().concat().concat() {
+            let line = command_line(job, None, 7);
             let parsed = cli::parse(&Vec::from_iter(line.split(' ')));
             assert!(parsed.is_ok(), "{line}: {parsed:?}");
         }
@@ -103,21 +107,24 @@ mod tests {
 
     #[test]
     fn the_gate_has_every_part_of_interop() {
-        let gate = rows::GATE.concat().concat();
+        let gate = jobs::GATE.concat().concat();
         for part in cli::InteropPart::value_variants() {
-            let row = format!("interop {part:?}").to_lowercase();
-            assert!(gate.iter().any(|any| any.starts_with(&row)), "{row}");
+            let job = format!("interop {part:?}").to_lowercase();
+            assert!(
+                gate.iter().any(|gate_job| gate_job.starts_with(&job)),
+                "{job}"
+            );
         }
     }
 
     #[test]
-    fn only_a_row_that_has_passed_gets_a_new_seed() {
+    fn only_a_job_that_passed_gets_a_new_seed() {
         let line = |conclusion| {
-            let last = Record {
+            let last = RunRecord {
                 conclusion,
                 seconds: 1,
                 commit: None,
-                line: "old".into(),
+                command_line: "old".into(),
             };
             command_line("a|b c|d e|f SEED SEED+10", Some(last), 7)
         };

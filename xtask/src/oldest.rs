@@ -16,10 +16,10 @@ const LIBRARIES: &str = "transport-core transport-http transport-http-net transp
 /// Builds the libraries with all features, then runs the transport's integration tests and its tonic example.
 pub fn check() -> Result<()> {
     let root = workspace::root();
-    let dir = workspace::folder("oldest")?;
+    let dir = workspace::target_subdir("oldest")?;
     workspace::write(&dir.join("Cargo.toml"), manifest(&root)?)?;
-    let cargo = |words| {
-        let mut command = workspace::cargo(words);
+    let cargo = |args| {
+        let mut command = workspace::cargo(args);
         command.current_dir(&dir).env_remove("CARGO_TARGET_DIR");
         command
     };
@@ -28,7 +28,7 @@ pub fn check() -> Result<()> {
     let tests = workspace::executable(&mut build, "transport")?;
     workspace::run(&mut cargo("run --quiet --example tonic"))?;
     workspace::run(
-        workspace::program(tests)
+        workspace::new_command(tests)
             .current_dir(root.join("transport-http"))
             // These tests read the sources, which are not in the application's directory.
             .args(["--skip", "limits::"])
@@ -46,12 +46,12 @@ pub fn check() -> Result<()> {
 fn manifest(root: &Path) -> Result<String> {
     let example = root.join("transport-http/examples/tonic");
     let mut pinned = BTreeMap::new();
-    let mut for_tests = BTreeMap::new();
+    let mut dev_dependencies = BTreeMap::new();
     for package in [packages(root)?, packages(&example)?].concat() {
-        let name = text(&package["name"])?;
+        let name = as_str(&package["name"])?;
         let is_library = LIBRARIES.split(' ').any(|library| library == name);
         if is_library {
-            let path = json!(Path::new(text(&package["manifest_path"])?).parent());
+            let path = json!(Path::new(as_str(&package["manifest_path"])?).parent());
             let features = package["features"].as_object().context("no features")?;
             let features = json!(features.keys().collect::<Vec<_>>());
             pinned.insert(
@@ -60,22 +60,22 @@ fn manifest(root: &Path) -> Result<String> {
             );
         }
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
-            let key = text(&dependency["name"])?.to_owned();
+            let key = as_str(&dependency["name"])?.to_owned();
             let is_dev = dependency["kind"] == "dev";
             if is_library && !is_dev && dependency["path"].is_null() {
-                let version = minimum(text(&dependency["req"])?)?;
+                let version = min_version(as_str(&dependency["req"])?)?;
                 pinned.insert(
                     key,
                     format!("version = '={version}', default-features = false"),
                 );
             } else if name == "transport-http" && is_dev || name == "shared-port" {
-                for_tests
+                dev_dependencies
                     .entry(key)
-                    .or_insert_with(|| as_declared(dependency));
+                    .or_insert_with(|| manifest_keys(dependency));
             }
         }
     }
-    let [pinned, for_tests] = [pinned, for_tests].map(|table| {
+    let [pinned, dev_dependencies] = [pinned, dev_dependencies].map(|table| {
         let lines = table
             .iter()
             .map(|(name, keys)| format!("{name} = {{ {keys} }}"));
@@ -96,7 +96,7 @@ profile.dev.debug = false
 {pinned}
 
 [dev-dependencies]
-{for_tests}
+{dev_dependencies}
 ",
         rust = env!("CARGO_PKG_RUST_VERSION")
     ))
@@ -105,18 +105,18 @@ profile.dev.debug = false
 /// Returns Cargo's metadata for each member of the workspace in `dir`.
 fn packages(dir: &Path) -> Result<Vec<Value>> {
     let mut command = workspace::cargo("metadata --no-deps --format-version 1");
-    let mut metadata = workspace::parsed(&workspace::output_of(command.current_dir(dir))?)?;
+    let mut metadata = workspace::parse_json(&workspace::output_of(command.current_dir(dir))?)?;
     Ok(serde_json::from_value(metadata["packages"].take())?)
 }
 
-fn text(value: &Value) -> Result<&str> {
+fn as_str(value: &Value) -> Result<&str> {
     value
         .as_str()
         .context("cannot read the output of `cargo metadata`")
 }
 
 /// Converts a dependency's metadata back to the keys in a manifest.
-fn as_declared(dependency: &Value) -> String {
+fn manifest_keys(dependency: &Value) -> String {
     let source = match &dependency["path"] {
         Value::Null => format!("version = {}", dependency["req"]),
         path => format!("path = {path}"),
@@ -127,7 +127,7 @@ fn as_declared(dependency: &Value) -> String {
 }
 
 /// Returns the lowest version that a requirement allows, such as `1.6.0` for `^1.6`.
-fn minimum(requirement: &str) -> Result<String> {
+fn min_version(requirement: &str) -> Result<String> {
     let version = requirement.strip_prefix('^');
     let version = version.with_context(|| format!("`{requirement}` is not a caret requirement"))?;
     let parts: Vec<_> = version.split('.').chain(["0", "0"]).take(3).collect();

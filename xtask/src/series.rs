@@ -1,4 +1,4 @@
-//! Runs long workflows and keeps their results, so that a later call can continue.
+//! Runs long workflows and saves their results, so that a later invocation can resume.
 
 use std::{
     env, fs,
@@ -15,23 +15,23 @@ use crate::{
     workspace,
 };
 
-/// Time between two lines of progress.
-const PROGRESS: Duration = Duration::from_secs(60);
-/// Longest time for one workflow.
-const DEADLINE: Duration = Duration::from_secs(3 * 3600);
-/// Stands for the commit if the sources have changes.
+/// The interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum run time of one workflow.
+const WORKFLOW_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
+/// Recorded instead of the commit if the working tree has uncommitted changes.
 const UNCOMMITTED: &str = "uncommitted";
 
 /// The last run of a workflow.
-pub struct Record {
-    /// How it has ended.
+pub struct RunRecord {
+    /// The outcome of the run.
     pub conclusion: Conclusion,
     /// How long it took.
     pub seconds: u64,
-    /// `None` if the sources had changes.
+    /// The commit that was tested, or `None` if there were uncommitted changes.
     pub commit: Option<String>,
-    /// The words after `cargo xtask`.
-    pub line: String,
+    /// The arguments after `cargo xtask`.
+    pub command_line: String,
 }
 
 /// The last result of each workflow.
@@ -39,130 +39,135 @@ pub struct Series {
     /// `None` if the sources have changes that are not committed.
     pub commit: Option<String>,
     dir: PathBuf,
-    program: PathBuf,
+    executable: PathBuf,
 }
 
 impl Series {
-    /// Opens `target/FOLDER`, which has the results of any commit.
-    pub fn open(folder: &str) -> Result<Series> {
+    /// Opens `target/DIR`, whose results may come from any commit.
+    pub fn open(dir: &str) -> Result<Series> {
         Ok(Series {
-            dir: workspace::folder(folder)?,
-            program: env::current_exe().context("cannot find this program")?,
+            dir: workspace::target_subdir(dir)?,
+            executable: env::current_exe().context("cannot find this program")?,
             commit: clean_commit()?,
         })
     }
 
-    /// A file that belongs to a workflow.
+    /// Returns the path of a workflow's file with the given extension.
     pub fn file(&self, name: &str, extension: &str) -> PathBuf {
         let name = name.replace(' ', "-");
         self.dir.join(format!("{name}.{extension}"))
     }
 
     /// The result of a workflow, if it has run.
-    pub fn result(&self, name: &str) -> Option<Record> {
+    pub fn result(&self, name: &str) -> Option<RunRecord> {
         let text = fs::read_to_string(self.file(name, "result")).ok()?;
         let mut fields = text.splitn(4, ' ');
-        Some(Record {
-            conclusion: Conclusion::of_code(fields.next()?.parse().ok()),
+        Some(RunRecord {
+            conclusion: Conclusion::from_exit_code(fields.next()?.parse().ok()),
             seconds: fields.next()?.parse().ok()?,
             commit: Some(fields.next()?.into()).filter(|commit| commit != UNCOMMITTED),
-            line: fields.next()?.into(),
+            command_line: fields.next()?.into(),
         })
     }
 
-    /// Runs a workflow of this program with more arguments, and keeps its result. A failure of it is no error.
-    pub fn run(&self, name: &str, more: &[&Path]) -> Result<()> {
-        let mut command = workspace::program(&self.program);
-        self.record(name, name, command.args(name.split(' ')).args(more))
+    /// Runs a workflow of this binary with extra arguments and saves its result. A failed workflow is not an error.
+    pub fn run(&self, name: &str, extra_args: &[&Path]) -> Result<()> {
+        let mut command = workspace::new_command(&self.executable);
+        self.run_and_record(name, name, command.args(name.split(' ')).args(extra_args))
     }
 
-    /// Runs a command line of this program, and keeps its result under a name. A failure of it is no error.
-    /// The program `workflows` must be built.
+    /// Runs this binary with the given command line and saves the result under `name`. A failed workflow is not an
+    /// error. The `workflows` binary must already be built.
     pub fn run_as(&self, name: &str, line: &str, has_low_priority: bool) -> Result<()> {
         let mut command = workspace::command("nice -n");
         command.arg(if has_low_priority { "15" } else { "0" });
-        // Otherwise it would wait for cargo's lock while a row beside it builds.
+        // Otherwise the child would wait for cargo's lock while a concurrent job builds.
         command.env("XTASK_BUILT", "1");
-        self.record(name, line, command.arg(&self.program).args(line.split(' ')))
+        self.run_and_record(
+            name,
+            line,
+            command.arg(&self.executable).args(line.split(' ')),
+        )
     }
 
-    fn record(&self, name: &str, line: &str, command: &mut Command) -> Result<()> {
+    fn run_and_record(&self, name: &str, line: &str, command: &mut Command) -> Result<()> {
         println!("== {line}");
         let commit = clean_commit().ok().flatten();
-        let begun = Instant::now();
+        let started = Instant::now();
         let code = run(line, command, &self.file(name, "log"))? as u8;
         let commit = commit.filter(|commit| clean_commit().ok().flatten().as_ref() == Some(commit));
         let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
-        let seconds = begun.elapsed().as_secs();
+        let seconds = started.elapsed().as_secs();
         workspace::write(
             &self.file(name, "result"),
             format!("{code} {seconds} {commit} {line}"),
         )
     }
 
-    /// Prints the table of these workflows, and concludes from all of them. One that has not run is not tried.
-    pub fn conclude(&self, names: &[&str]) -> Result<()> {
+    /// Prints a results table for these workflows and returns the overall outcome. A workflow that has not run counts
+    /// as skipped.
+    pub fn summarize(&self, names: &[&str]) -> Result<()> {
         println!(
             "\nThe output of each workflow is in {}.",
             self.dir.display()
         );
-        let row = |name: &&str| {
-            let Some(Record {
+        let print_row = |name: &&str| {
+            let Some(RunRecord {
                 conclusion,
                 seconds,
                 commit,
-                line,
+                command_line: line,
             }) = self.result(name)
             else {
                 println!("{:<29} {name}", "not run");
-                return Conclusion::NotTried;
+                return Conclusion::Skipped;
             };
             let commit = commit.as_deref().unwrap_or(UNCOMMITTED);
             println!("{conclusion:<9} {seconds:>5} s {commit:<11} {line}");
             conclusion
         };
-        conclusion::conclude(&Vec::from_iter(names.iter().map(row)), "workflows")
+        conclusion::conclude(&Vec::from_iter(names.iter().map(print_row)), "workflows")
     }
 }
 
-/// The names that contain the text.
-pub fn select<'a>(names: &[&'a str], text: &str) -> Result<Vec<&'a str>> {
-    let names = Vec::from_iter(names.iter().copied().filter(|name| name.contains(text)));
+/// Returns the names that contain `filter`.
+pub fn select<'a>(names: &[&'a str], filter: &str) -> Result<Vec<&'a str>> {
+    let names = Vec::from_iter(names.iter().copied().filter(|name| name.contains(filter)));
     match names.is_empty() {
-        true => bail!("no workflow contains `{text}`"),
+        true => bail!("no workflow contains `{filter}`"),
         false => Ok(names),
     }
 }
 
 /// The current commit, or `None` if the work tree has uncommitted changes.
 pub fn clean_commit() -> Result<Option<String>> {
-    let ask = |line| workspace::output_of(&mut workspace::command(line));
-    let changes = ask("git status --porcelain")?;
-    let commit = ask("git rev-parse --short=8 HEAD")?;
+    let command_output = |line| workspace::output_of(&mut workspace::command(line));
+    let changes = command_output("git status --porcelain")?;
+    let commit = command_output("git rev-parse --short=8 HEAD")?;
     Ok(changes.is_empty().then(|| commit.trim().into()))
 }
 
-/// Runs a command with its output in a file, and prints the last line of it every minute.
+/// Runs a command with its output redirected to `log`, and prints the log's last line every minute.
 fn run(line: &str, command: &mut Command, log: &Path) -> Result<Conclusion> {
     workspace::log_to(command, log)?;
     let mut process = Process::start(command)?;
-    let begun = Instant::now();
-    while begun.elapsed() < DEADLINE {
-        let ended = process.wait(PROGRESS);
+    let started = Instant::now();
+    while started.elapsed() < WORKFLOW_TIMEOUT {
+        let exit_status = process.wait(PROGRESS_INTERVAL);
         let output = workspace::read(log)?;
-        let last = output.lines().last().unwrap_or_default();
-        if let Ok(status) = ended {
-            let conclusion = Conclusion::of_code(status.code());
-            println!("{conclusion}: {line}: {last:.150}");
+        let last_line = output.lines().last().unwrap_or_default();
+        if let Ok(status) = exit_status {
+            let conclusion = Conclusion::from_exit_code(status.code());
+            println!("{conclusion}: {line}: {last_line:.150}");
             return Ok(conclusion);
         }
         println!(
-            "{:>4} min: {line}: {last:.150}",
-            begun.elapsed().as_secs() / 60
+            "{:>4} min: {line}: {last_line:.150}",
+            started.elapsed().as_secs() / 60
         );
     }
-    println!("failed: {line} did not end within {DEADLINE:?}");
-    // Its members would disturb the later workflows. It may have none.
+    println!("failed: {line} did not end within {WORKFLOW_TIMEOUT:?}");
+    // Kill any members that it started, because they would disturb later workflows.
     let _ = workspace::command(&format!("pkill -KILL -P {}", process.child.id())).status();
     Ok(Conclusion::Failed)
 }
@@ -172,15 +177,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_status_decides_and_a_later_call_finds_the_result() {
+    fn the_exit_status_determines_the_outcome_and_is_persisted() {
         let series = || Series {
             commit: None,
-            dir: workspace::folder("nightly/test").unwrap(),
-            program: "sh".into(),
+            dir: workspace::target_subdir("nightly/test").unwrap(),
+            executable: "sh".into(),
         };
         let conclusion = |name| series().result(name).map(|record| record.conclusion);
         for (script, expected) in [
-            ("echo passed; exit 77", Conclusion::NotTried),
+            ("echo passed; exit 77", Conclusion::Skipped),
             ("echo passed; kill $$", Conclusion::Failed),
             ("echo passed; exit 1", Conclusion::Failed),
             ("echo passed", Conclusion::Passed),

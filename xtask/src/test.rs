@@ -1,10 +1,10 @@
-//! `cargo xtask test`: builds the tests, chooses a tier, and runs each test in a process of its own.
+//! `cargo xtask test`: builds the tests, selects a tier, and runs each test in its own process.
 //!
-//! The first tier needs only Rust and a C compiler. The second is marked `#[ignore = "needs …"]`. A test that is ignored
-//! for another reason is in neither.
+//! First-tier tests need only Rust and a C compiler. Second-tier tests are marked `#[ignore = "needs …"]`. A test that
+//! is ignored for any other reason is in neither tier.
 
+mod binary;
 mod pool;
-mod program;
 
 use std::{
     collections::BTreeMap,
@@ -19,129 +19,137 @@ use xtask::{
 };
 
 use self::{
+    binary::TestBinary,
     pool::{Job, Pool},
-    program::Program,
 };
 
-/// Tests that run at the same time, for each core and at most. Most wait for timers, disks and other processes.
+/// The number of concurrent tests, per core and in total. Most tests wait for timers, disks and other processes.
 const JOBS_PER_CORE: usize = 6;
 const JOBS_MAX: usize = 32;
-/// A test that takes this long hangs. The slowest take a few minutes beside the others.
-const DEADLINE: Duration = Duration::from_secs(1800);
+/// A test that runs this long is considered hung. The slowest take a few minutes when run concurrently with the others.
+const TEST_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Unit tests that simulate thousands of crashes. `--fast` leaves them out.
-const CRASHES: [&str; 2] = ["tests::crashes::", "sim::"];
-/// The slowest tests have this in their names. They start first, so that none of them runs alone at the end.
-const LONGEST: [&str; 2] = ["simulation::", "tls::certificates::"];
-/// A test with this need runs last, and alone.
+const CRASH_TESTS: [&str; 2] = ["tests::crashes::", "sim::"];
+/// Name patterns of the slowest tests. They start first, so that none of them is left running alone at the end.
+const SLOWEST_TESTS: [&str; 2] = ["simulation::", "tls::certificates::"];
+/// A test with this requirement runs last, with no other test running.
 const IDLE_CORES: &str = "idle cores";
 
-/// Runs the tests of a crate or of all, and of these the ones whose names contain the filter.
+/// Runs the tests of one crate or of the whole workspace, optionally filtered by name.
 pub fn test(options: cli::Test) -> Result<()> {
-    let all = workspace::packages(&workspace::root())?;
-    let wanted = options
+    let all_packages = workspace::packages(&workspace::root())?;
+    let package_arg = options
         .package
         .as_deref()
-        .map(|word| word.trim_end_matches('/'));
-    let package = all
+        .map(|arg| arg.trim_end_matches('/'));
+    let package = all_packages
         .iter()
-        .find(|package| [Some(&*package.name), Some(&*package.folder)].contains(&wanted));
+        .find(|package| [Some(&*package.name), Some(&*package.dir)].contains(&package_arg));
     let filter = match (package, &options.package) {
-        (None, Some(word)) => {
-            ensure!(options.filter.is_none(), "no crate is called `{word}`");
-            Some(word)
+        (None, Some(arg)) => {
+            ensure!(options.filter.is_none(), "no crate is called `{arg}`");
+            Some(arg)
         }
         _ => options.filter.as_ref(),
     };
-    let is_chosen = |name: &str| {
-        let is_slow = CRASHES.iter().any(|part| name.contains(part));
+    let is_selected = |name: &str| {
+        let is_slow = CRASH_TESTS.iter().any(|pattern| name.contains(pattern));
         filter.is_none_or(|filter| name.contains(filter)) && !(options.fast && is_slow)
     };
 
-    let (packages, targets) = selection(package, options.fast);
+    let (packages, targets) = cargo_selection_args(package, options.fast);
     let build = format!("test --no-run {packages}{targets}");
     let artifacts = workspace::artifacts(&mut workspace::cargo(&build))?;
-    let begun = Instant::now();
-    let mut programs = Vec::new();
-    let mut alone = Vec::new();
-    let mut left_out = BTreeMap::new();
-    for program in artifacts.iter().filter_map(Program::new) {
+    let started = Instant::now();
+    let mut jobs_by_binary = Vec::new();
+    let mut exclusive_jobs = Vec::new();
+    let mut skipped = BTreeMap::new();
+    for binary in artifacts.iter().filter_map(TestBinary::new) {
         let mut jobs = Vec::new();
-        for (name, need) in program
+        for (name, requirement) in binary
             .tests()?
             .into_iter()
-            .filter(|(name, _)| is_chosen(name))
+            .filter(|(name, _)| is_selected(name))
         {
-            match need {
+            match requirement {
                 None if options.ignored => {}
-                Some(need) if !(options.all || options.ignored) => {
-                    *left_out.entry(need).or_insert(0) += 1
+                Some(requirement) if !(options.all || options.ignored) => {
+                    *skipped.entry(requirement).or_insert(0) += 1
                 }
-                Some(need) if need == IDLE_CORES => alone.push(program.job(&name)),
-                _ => jobs.push(program.job(&name)),
+                Some(requirement) if requirement == IDLE_CORES => {
+                    exclusive_jobs.push(binary.job(&name))
+                }
+                _ => jobs.push(binary.job(&name)),
             }
         }
-        programs.push(jobs);
+        jobs_by_binary.push(jobs);
     }
     let has_library = package.is_none_or(|package| package.library.is_some());
     if has_library && filter.is_none() && !options.fast && !options.ignored {
-        // Only cargo can build the examples.
-        programs.push(vec![Job {
+        // Only cargo can build doc tests.
+        jobs_by_binary.push(vec![Job {
             name: "the examples in the documentation".into(),
             command: workspace::cargo(&format!("test --doc {packages}")),
         }]);
     }
-    let mut jobs = interleaved(programs);
-    jobs.sort_by_key(|job| !LONGEST.iter().any(|part| job.name.contains(part)));
-    if let (Some(filter), 0) = (filter, jobs.len() + alone.len()) {
-        match left_out.keys().next() {
-            Some(need) => bail!("the tests with `{filter}` in their names need {need}; add --all"),
+    let mut jobs = interleave(jobs_by_binary);
+    jobs.sort_by_key(|job| {
+        !SLOWEST_TESTS
+            .iter()
+            .any(|pattern| job.name.contains(pattern))
+    });
+    if let (Some(filter), 0) = (filter, jobs.len() + exclusive_jobs.len()) {
+        match skipped.keys().next() {
+            Some(requirement) => {
+                bail!("the tests with `{filter}` in their names need {requirement}; add --all")
+            }
             None => bail!("no crate is called `{filter}`, and no test has that in its name"),
         }
     }
 
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let at_once = options.jobs.unwrap_or(JOBS_MAX.min(JOBS_PER_CORE * cores));
-    let mut pool = Pool::new("test-output", DEADLINE)?;
+    let concurrency = options.jobs.unwrap_or(JOBS_MAX.min(JOBS_PER_CORE * cores));
+    let mut pool = Pool::new("test-output", TEST_TIMEOUT)?;
     pool.stop_on_signals()?;
-    pool.run(jobs, at_once.max(1))?;
-    pool.run(alone, 1)?;
-    summarize(&pool, &left_out, begun.elapsed())
+    pool.run(jobs, concurrency.max(1))?;
+    pool.run(exclusive_jobs, 1)?;
+    summarize(&pool, &skipped, started.elapsed())
 }
 
-/// Spreads the tests of each program evenly over the run, so that those that wait run beside those that compute.
-fn interleaved<T>(programs: Vec<Vec<T>>) -> Vec<T> {
-    let mut placed = Vec::new();
-    for tests in programs {
+/// Spreads each binary's tests evenly over the run, so that tests that mostly wait overlap with CPU-bound ones.
+fn interleave<T>(jobs_by_binary: Vec<Vec<T>>) -> Vec<T> {
+    let mut positioned = Vec::new();
+    for tests in jobs_by_binary {
         let count = tests.len() as f64;
-        placed.extend(
+        positioned.extend(
             tests
                 .into_iter()
                 .enumerate()
-                .map(|(at, test)| (at as f64 / count, test)),
+                .map(|(index, test)| (index as f64 / count, test)),
         );
     }
-    placed.sort_by(|(one, _), (other, _)| one.total_cmp(other));
-    placed.into_iter().map(|(_, test)| test).collect()
+    positioned.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    positioned.into_iter().map(|(_, test)| test).collect()
 }
 
-/// Prints the last lines. `left_out` counts the tests of the second tier that have not run, by their need.
-fn summarize(pool: &Pool, left_out: &BTreeMap<String, usize>, took: Duration) -> Result<()> {
+/// Prints the summary. `skipped` counts the second-tier tests that did not run, by requirement.
+fn summarize(pool: &Pool, skipped: &BTreeMap<String, usize>, elapsed: Duration) -> Result<()> {
     let passed = pool.passed;
     let failed = pool.failures.len();
     println!(
         "\nThe tests took {} s.\n{passed} passed, {failed} failed",
-        took.as_secs()
+        elapsed.as_secs()
     );
-    if !left_out.is_empty() {
-        let needs = Vec::from_iter(
-            left_out
+    if !skipped.is_empty() {
+        let requirements = Vec::from_iter(
+            skipped
                 .iter()
-                .map(|(need, count)| format!("{need} ({count})")),
+                .map(|(requirement, count)| format!("{requirement} ({count})")),
         );
-        let count: usize = left_out.values().sum();
+        let count: usize = skipped.values().sum();
         println!(
             "{count} more did not run, because they need: {}.",
-            needs.join(", ")
+            requirements.join(", ")
         );
         println!("`cargo xtask test --all` runs them too.");
     }
@@ -153,15 +161,15 @@ fn summarize(pool: &Pool, left_out: &BTreeMap<String, usize>, took: Duration) ->
     Ok(())
 }
 
-/// Cargo's options for the packages, and those for their targets with a space before each.
-fn selection(package: Option<&Package>, fast: bool) -> (String, String) {
+/// Returns cargo's package options and its target options. Each target option has a leading space.
+fn cargo_selection_args(package: Option<&Package>, fast: bool) -> (String, String) {
     let Some(package) = package else {
         let targets = if fast { " --lib --bins" } else { "" };
         return ("--workspace --all-features".into(), targets.into());
     };
     let library = package.library.as_ref().map(|_| "--lib");
-    let others = package.targets.iter().map(String::as_str);
-    let targets = library.into_iter().chain(others);
+    let other_targets = package.targets.iter().map(String::as_str);
+    let targets = library.into_iter().chain(other_targets);
     let targets = targets.filter(|target| !(fast && target.starts_with("--test")));
     (
         format!(
@@ -179,20 +187,20 @@ mod tests {
 
     #[test]
     fn only_the_targets_of_a_nested_crate_are_built() {
-        let all = workspace::packages(&workspace::root()).unwrap();
-        let simulator = all
+        let all_packages = workspace::packages(&workspace::root()).unwrap();
+        let simulator = all_packages
             .iter()
-            .find(|package| package.folder == "xtask/simulator");
+            .find(|package| package.dir == "xtask/simulator");
         assert_eq!(
-            selection(simulator, false).1,
+            cargo_selection_args(simulator, false).1,
             " --bin simulator --test plans"
         );
-        assert_eq!(selection(simulator, true).1, " --bin simulator");
+        assert_eq!(cargo_selection_args(simulator, true).1, " --bin simulator");
     }
 
     #[test]
-    fn programs_take_turns_by_their_sizes() {
-        let order = interleaved(vec![vec![1, 2, 3, 4], vec![], vec![10, 20]]);
+    fn binaries_are_interleaved_in_proportion_to_their_test_counts() {
+        let order = interleave(vec![vec![1, 2, 3, 4], vec![], vec![10, 20]]);
         assert_eq!(order, [1, 10, 2, 3, 20, 4]);
     }
 }

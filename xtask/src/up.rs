@@ -1,15 +1,15 @@
-//! `cargo xtask up`: starts three members on loopback, with a put, a get and a watch at each.
+//! `cargo xtask up`: starts three members on loopback, and tries a put, a get and a watch on each.
 //!
-//! It builds only the server, without optimisation unless `--release` is given. With `--check` it also runs the commands
-//! that it prints, checks the streams between members and a clean exit on SIGTERM, and then ends. With `--load` it runs
-//! clients, so that the console has something to show. With `--backup` the first member sends a continuous backup to a
-//! folder.
+//! It builds only the server, without optimisation unless `--release` is given. With `--check` it also runs the
+//! commands that it prints, checks the peer streams and a clean exit on SIGTERM, and then exits. With `--load` it runs
+//! clients, so that the console has something to show. With `--backup` the first member writes a continuous backup to a
+//! directory.
 //!
-//! If `curl` is installed, it also prints two commands that show a member's stream: a peer port answers every request
-//! with the right headers and the id of a known member. The first one stops a follower, which would reconnect and take
-//! its stream back. The second one opens the stream in its place. It prints the response headers, and then a heartbeat
-//! every 1.7 s: `00 00 00 00 00 00 00 02 08 08` is a length and a message of type 8. For an unknown member the port
-//! answers 404 `error sender not found`.
+//! If `curl` is installed, it also prints two commands that show a member's peer stream: a peer port accepts any
+//! request that has the right headers and the id of a known member. The first command stops a follower, which would
+//! otherwise reconnect and take its stream back. The second opens the stream in its place. It prints the response
+//! headers, and then a heartbeat every 1.7 s: `00 00 00 00 00 00 00 02 08 08` is a length followed by a message of type
+//! 8. For an unknown member the port responds with 404 `error sender not found`.
 
 use std::{
     net::{TcpListener, UdpSocket},
@@ -34,46 +34,46 @@ use xtask::{
 };
 
 const MEMBERS: usize = 3;
-/// The client ports of etcd's own local cluster. Each peer port is the next one.
-const USUAL_PORTS: [u16; MEMBERS] = [2379, 22379, 32379];
-/// Longest time between healthy members and attached streams.
-const STREAMS_DEADLINE: Duration = Duration::from_secs(60);
-/// Longest time until the console has rates.
-const CONSOLE_DEADLINE: Duration = Duration::from_secs(60);
-/// Longest time until the backup has a base.
-const BACKUP_DEADLINE: Duration = Duration::from_secs(60);
+/// The client ports of etcd's own local cluster. Each peer port is the client port plus one.
+const DEFAULT_CLIENT_PORTS: [u16; MEMBERS] = [2379, 22379, 32379];
+/// How long to wait for the peer streams to attach once the members are healthy.
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the console to show rates.
+const CONSOLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the backup's first base snapshot.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A line that the user can paste into a shell, in any folder.
+/// A command that the user can paste into a shell, in any directory.
 struct Hint {
     purpose: &'static str,
     line: String,
-    /// A part of its output. `None` if it runs until Ctrl-C.
-    prints: Option<&'static str>,
+    /// A substring of its output, or `None` if it runs until Ctrl-C.
+    expected_output: Option<&'static str>,
 }
 
-/// Runs the workflow. If it fails, it keeps the logs.
+/// Runs the `up` command. The logs are retained on failure.
 pub fn up(options: cli::Up) -> Result<()> {
-    let checks = options.check;
+    let is_check = options.check;
     let release = options.release;
     let has_load = options.load;
     let has_backup = options.backup;
     println!("building the server; the first time this takes some minutes");
     let server = workspace::build_server_with(if release { "release" } else { "dev" })?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut cluster = Cluster::new(&[server.as_path(); MEMBERS], &[])?;
-    let _claim = take_usual_ports(&mut cluster);
+    let _port_lock = assign_default_ports(&mut cluster);
     let backup = has_backup
-        .then(|| back_up(&mut cluster.members[0]))
+        .then(|| enable_backup(&mut cluster.members[0]))
         .transpose()?;
     cluster.run(|cluster| {
         println!(
             "{MEMBERS} members are healthy after {:.1} s",
-            begun.elapsed().as_secs_f64()
+            started.elapsed().as_secs_f64()
         );
         let urls = cluster.members.iter().map(|member| &member.client_url);
         let gateways: Vec<Gateway> = urls.map(|url| Gateway::new(url)).collect();
         put_and_get(&gateways)?;
-        watch(&gateways)?;
+        check_watches(&gateways)?;
         print_endpoints(cluster);
         let mut hints = client_hints(&server, cluster);
         if let Some(url) = &backup {
@@ -83,7 +83,7 @@ pub fn up(options: cli::Up) -> Result<()> {
             println!("\n{purpose}:\n  {line}");
         }
         let traffic = has_load.then(|| Traffic::start(&cluster.endpoints()));
-        if checks {
+        if is_check {
             check_hints(&hints)?;
             check_streams(cluster)?;
             check_console(cluster, has_load)?;
@@ -93,8 +93,8 @@ pub fn up(options: cli::Up) -> Result<()> {
         if workspace::is_installed("curl") {
             print_stream_request(cluster)?;
         }
-        let folder = cluster.members[0].log.with_file_name("");
-        println!("\nTheir data and logs are in {}", folder.display());
+        let dir = cluster.members[0].log.with_file_name("");
+        println!("\nTheir data and logs are in {}", dir.display());
         println!("Ctrl-C stops them, and deletes that folder.");
         let signals = Signals::new([SIGINT, SIGTERM]);
         let mut signals = signals.context("cannot wait for Ctrl-C")?;
@@ -103,45 +103,46 @@ pub fn up(options: cli::Up) -> Result<()> {
     })
 }
 
-/// A member keeps its other port where the usual one is taken. The members bind later, so the returned socket keeps
-/// a second `up` from choosing the same ports meanwhile.
-fn take_usual_ports(cluster: &mut Cluster) -> Option<UdpSocket> {
-    let claim = UdpSocket::bind(("127.0.0.1", USUAL_PORTS[0])).ok();
-    for (member, port) in cluster.members.iter_mut().zip(USUAL_PORTS) {
+/// Assigns etcd's default ports to the members. A member keeps its current port if the default one is in use. The
+/// members bind later, so the returned socket stops a concurrent `up` from choosing the same ports in the meantime.
+fn assign_default_ports(cluster: &mut Cluster) -> Option<UdpSocket> {
+    let port_lock = UdpSocket::bind(("127.0.0.1", DEFAULT_CLIENT_PORTS[0])).ok();
+    for (member, port) in cluster.members.iter_mut().zip(DEFAULT_CLIENT_PORTS) {
         for (url, port) in [
             (&mut member.client_url, port),
             (&mut member.peer_url, port + 1),
         ] {
-            match claim.is_some() && TcpListener::bind(("127.0.0.1", port)).is_ok() {
+            match port_lock.is_some() && TcpListener::bind(("127.0.0.1", port)).is_ok() {
                 true => *url = format!("http://127.0.0.1:{port}"),
                 false => println!("port {port} is taken, so {} uses {url}", member.name),
             }
         }
     }
-    claim
+    port_lock
 }
 
-/// Lets a member back up to a folder beside its data. Returns the URL.
-fn back_up(member: &mut Member) -> Result<String> {
-    let folder = member.data_dir.with_file_name("backup");
-    workspace::create_dir(&folder)?;
-    let url = format!("file://{}", folder.display());
-    member.extra.extend([
+/// Configures a member to back up to a directory next to its data directory. Returns the backup URL.
+fn enable_backup(member: &mut Member) -> Result<String> {
+    let dir = member.data_dir.with_file_name("backup");
+    workspace::create_dir(&dir)?;
+    let url = format!("file://{}", dir.display());
+    member.extra_flags.extend([
         format!("--backup-url={url}"),
         "--backup-recipient=none".into(),
     ]);
     Ok(url)
 }
 
-/// Waits until the backup covers something, verifies it, and returns commands for it.
+/// Waits until the backup has data, verifies it, and returns example commands for it.
 fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> {
-    eventually(BACKUP_DEADLINE, || {
+    eventually(BACKUP_TIMEOUT, || {
         let covered = member.metric("node_bin_backup_covered_timestamp_seconds");
         ensure!(covered > Some(0.0), "the backup covers nothing");
         Ok(())
     })?;
-    let run =
-        |words: &[&str]| workspace::output_of(workspace::program(server).arg("backup").args(words));
+    let run = |args: &[&str]| {
+        workspace::output_of(workspace::new_command(server).arg("backup").args(args))
+    };
     let table = run(&["list", url])?;
     let row = table.lines().find(|row| row.contains(" to "));
     let history = row.and_then(|row| row.split_whitespace().nth(1));
@@ -152,24 +153,24 @@ fn backup_hints(server: &Path, url: &str, member: &Member) -> Result<[Hint; 2]> 
         member.name,
         table.trim_end(),
     );
-    let server = quoted(server.display());
-    let url = quoted(url);
-    let file = quoted(member.data_dir.with_file_name("out.db").display());
+    let server = shell_quote(server.display());
+    let url = shell_quote(url);
+    let file = shell_quote(member.data_dir.with_file_name("out.db").display());
     Ok([
         Hint {
             purpose: "See who has changed what",
             line: format!("{server} backup log {url} {history}"),
-            prints: Some(""),
+            expected_output: Some(""),
         },
         Hint {
             purpose: "Export the last state; for an earlier one, name a new file and `--before INDEX`",
             line: format!("{server} backup export {url} {history} {file} --end"),
-            prints: Some("out.db"),
+            expected_output: Some("out.db"),
         },
     ])
 }
 
-/// Puts a key at each member and reads it at all members.
+/// Puts a key through each member and reads it from all members.
 fn put_and_get(gateways: &[Gateway]) -> Result<()> {
     for (writer, gateway) in gateways.iter().enumerate() {
         let key = format!("up/{writer}");
@@ -187,18 +188,18 @@ fn put_and_get(gateways: &[Gateway]) -> Result<()> {
     Ok(())
 }
 
-/// Opens a watch at each member. It must report the earlier puts, and a new one at the next member.
-fn watch(gateways: &[Gateway]) -> Result<()> {
-    for (watched, gateway) in gateways.iter().enumerate() {
-        let value = format!("seen via member {watched}");
+/// Opens a watch on each member. It must report the earlier puts, and a new put made through the next member.
+fn check_watches(gateways: &[Gateway]) -> Result<()> {
+    for (index, gateway) in gateways.iter().enumerate() {
+        let value = format!("seen via member {index}");
         let mut watch = gateway.watch("up/", "up0", 1)?;
-        let put = gateways[(watched + 1) % gateways.len()].put("up/watched", &value)?;
+        let put_revision = gateways[(index + 1) % gateways.len()].put("up/watched", &value)?;
         let mut events = Vec::new();
-        while events.last() != Some(&(put, value.clone())) {
-            events.extend(watch.puts()?);
+        while events.last() != Some(&(put_revision, value.clone())) {
+            events.extend(watch.next_puts()?);
         }
-        if events.len() != gateways.len() + watched + 1 || !events.is_sorted() {
-            bail!("a watch via member {watched} saw {events:?}");
+        if events.len() != gateways.len() + index + 1 || !events.is_sorted() {
+            bail!("a watch via member {index} saw {events:?}");
         }
     }
     println!("a watch at each member reports earlier puts and new ones at another member");
@@ -219,14 +220,14 @@ fn print_endpoints(cluster: &Cluster) {
     println!("\nopen: {}/console", cluster.members[0].client_url);
 }
 
-/// The server's program is also `etcdctl`.
+/// Returns example client commands. The server binary also acts as `etcdctl`.
 fn client_hints(server: &Path, cluster: &Cluster) -> Vec<Hint> {
-    let server = quoted(server.display());
+    let server = shell_quote(server.display());
     let endpoints = cluster.endpoints();
-    let etcdctl = |purpose, member: usize, words, prints| Hint {
+    let etcdctl = |purpose, member: usize, args, expected_output| Hint {
         purpose,
-        line: format!("{server} etcdctl --endpoints {} {words}", endpoints[member]),
-        prints,
+        line: format!("{server} etcdctl --endpoints {} {args}", endpoints[member]),
+        expected_output,
     };
     let mut hints = vec![
         etcdctl(
@@ -246,24 +247,24 @@ fn client_hints(server: &Path, cluster: &Cluster) -> Vec<Hint> {
     hints.extend(workspace::is_installed("curl").then(|| Hint {
         purpose: "Put and read it as JSON",
         line: gateway_request(cluster),
-        prints: Some(r#""value":"aGVsbG8=""#),
+        expected_output: Some(r#""value":"aGVsbG8=""#),
     }));
     hints
 }
 
-/// One word for a shell.
-fn quoted(word: impl ToString) -> String {
-    let word = word.to_string();
-    match word
+/// Quotes a shell argument if necessary.
+fn shell_quote(arg: impl ToString) -> String {
+    let arg = arg.to_string();
+    match arg
         .chars()
         .all(|c| c.is_alphanumeric() || "/:._-".contains(c))
     {
-        true => word,
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+        true => arg,
+        false => format!("'{}'", arg.replace('\'', r"'\''")),
     }
 }
 
-/// A shell command that puts `greeting` at the JSON gateway of one member and reads it at another.
+/// Returns a shell command that puts `greeting` through one member's JSON gateway and reads it through another's.
 fn gateway_request(cluster: &Cluster) -> String {
     let [put, get] = [0, 1].map(|member| format!("{}/v3/kv", cluster.members[member].client_url));
     format!(
@@ -272,8 +273,15 @@ fn gateway_request(cluster: &Cluster) -> String {
 }
 
 fn check_hints(hints: &[Hint]) -> Result<()> {
-    for Hint { line, prints, .. } in hints {
-        let Some(expected) = prints else { continue };
+    for Hint {
+        line,
+        expected_output,
+        ..
+    } in hints
+    {
+        let Some(expected) = expected_output else {
+            continue;
+        };
         let output = workspace::output_of(workspace::command("sh -c").arg(line))?;
         ensure!(output.contains(expected), "`{line}` has printed {output:?}");
     }
@@ -285,34 +293,34 @@ fn check_hints(hints: &[Hint]) -> Result<()> {
 /// reconnect and take its stream back.
 fn print_stream_request(cluster: &mut Cluster) -> Result<()> {
     let leader = cluster.leader()?;
-    let [asked, ended] = [1, 2].map(|next| &cluster.members[(leader + next) % MEMBERS]);
-    let asked_ids = Gateway::new(&asked.client_url).ids()?;
-    let ended_ids = Gateway::new(&ended.client_url).ids()?;
+    let [sender, receiver] = [1, 2].map(|next| &cluster.members[(leader + next) % MEMBERS]);
+    let sender_ids = Gateway::new(&sender.client_url).ids()?;
+    let receiver_ids = Gateway::new(&receiver.client_url).ids()?;
     println!(
         "\nLook at a stream; end {} and read what {} tells it, until Ctrl-C:\n  kill {}\n  \
          curl -sNi {}/raft/stream/message/{:x} -H 'X-Etcd-Cluster-ID: {:x}' -H 'X-Raft-To: {:x}' \
          -H 'X-Server-Version: 3.6.0' -H 'X-Min-Cluster-Version: 3.0.0' | od -Ax -c",
-        ended.name,
-        asked.name,
-        ended.process()?.child.id(),
-        asked.peer_url,
-        ended_ids.member,
-        asked_ids.cluster,
-        asked_ids.member,
+        receiver.name,
+        sender.name,
+        receiver.process()?.child.id(),
+        sender.peer_url,
+        receiver_ids.member,
+        sender_ids.cluster,
+        sender_ids.member,
     );
     Ok(())
 }
 
 /// Checks that every member has both streams to every other member and has sent bytes on them.
 fn check_streams(cluster: &Cluster) -> Result<()> {
-    eventually(STREAMS_DEADLINE, || {
-        cluster.members.iter().try_for_each(has_streams)
+    eventually(STREAMS_TIMEOUT, || {
+        cluster.members.iter().try_for_each(check_member_streams)
     })?;
     println!("every member has both streams to every other member and has sent bytes");
     Ok(())
 }
 
-fn has_streams(
+fn check_member_streams(
     Member {
         name, client_url, ..
     }: &Member,
@@ -325,12 +333,12 @@ fn has_streams(
         attached == expected as f64,
         "{name} has {attached} outgoing streams attached, not {expected}"
     );
-    // Sent link heartbeats count for their receiver. Received ones count for no member, so two followers may have
-    // received nothing from each other.
+    // Sent link heartbeats are attributed to their receiver, but received ones are not attributed to any member, so two
+    // followers may show no bytes received from each other.
     let sent = scrape::select(&scrape, "etcd_network_peer_sent_bytes_total");
-    let carried = sent.filter(|sample| sample.value > 0.0).count();
-    if carried != MEMBERS - 1 {
-        bail!("{name} has sent bytes to {carried} other members");
+    let peers_sent_to = sent.filter(|sample| sample.value > 0.0).count();
+    if peers_sent_to != MEMBERS - 1 {
+        bail!("{name} has sent bytes to {peers_sent_to} other members");
     }
     if sum("etcd_network_peer_received_bytes_total") <= 0.0 {
         bail!("{name} has received no bytes");
@@ -338,15 +346,15 @@ fn has_streams(
     Ok(())
 }
 
-/// Checks that the console has the numbers of every member, and that they show the load.
+/// Checks that the console has statistics for every member, and that they reflect the load.
 fn check_console(cluster: &Cluster, has_load: bool) -> Result<()> {
     let url = format!("{}/console/data", cluster.members[0].client_url);
-    eventually(CONSOLE_DEADLINE, || {
+    eventually(CONSOLE_TIMEOUT, || {
         let text = http_client::get(&url)?;
         let data: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-        let is_shown = |at: usize| {
-            let numbers = &data["members"][at]["numbers"];
-            numbers.is_object() && (!has_load || numbers["requests"].as_f64() > Some(1.0))
+        let is_shown = |index: usize| {
+            let stats = &data["members"][index]["numbers"];
+            stats.is_object() && (!has_load || stats["requests"].as_f64() > Some(1.0))
         };
         ensure!((0..MEMBERS).all(is_shown), "the console shows {text}");
         Ok(())

@@ -1,4 +1,4 @@
-//! `cargo xtask verify`, `check-crates` and `fix`: the checks for every change, and the fixes that need no person.
+//! `cargo xtask verify`, `check-crates` and `fix`: the checks to run for every change, and the automatic fixes.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -13,21 +13,21 @@ const LIGHT_BUILDS: [(&str, &str); 2] = [
     ("node-client", "tls-light"),
 ];
 
-/// Most crates in a light build, with the crate itself and the dependencies of build scripts.
+/// The maximum number of crates in a light build, including the crate itself and build dependencies.
 const LIGHT_CRATES_MAX: usize = 140;
 
-/// Runs all checks, with `--no-tests` all but the tests. Changes no file.
-pub fn verify(skips_tests: bool) -> Result<()> {
+/// Runs all checks; `--no-tests` skips the tests. Does not modify any file.
+pub fn verify(skip_tests: bool) -> Result<()> {
     let lints = "clippy --workspace --all-targets --all-features --quiet -- -D warnings";
-    // Not `--bins`: a program with the name of a library would overwrite its pages.
-    let programs = "--bin codegen --bin simulator --bin workflows";
-    let documentation = format!("{} {programs}", workspace::DOCUMENT);
-    for (name, words) in [
+    // Not `--bins`: a binary with the same name as a library would overwrite the library's docs.
+    let binaries = "--bin codegen --bin simulator --bin workflows";
+    let documentation = format!("{} {binaries}", workspace::DOC_ARGS);
+    for (name, args) in [
         ("format", "fmt --all --check"),
         ("lints", lints),
         ("documentation", &documentation),
     ] {
-        let mut check = workspace::cargo(words);
+        let mut check = workspace::cargo(args);
         timed(name, || {
             workspace::run(check.env("RUSTDOCFLAGS", "-D warnings"))
         })?;
@@ -38,26 +38,26 @@ pub fn verify(skips_tests: bool) -> Result<()> {
     })?;
     let codegen = workspace::build("codegen")?;
     timed("generated code", || {
-        workspace::run(workspace::program(codegen).arg("--check"))
+        workspace::run(workspace::new_command(codegen).arg("--check"))
     })?;
-    if skips_tests {
+    if skip_tests {
         return Ok(());
     }
     timed("tests", || test::test(cli::Test::default()))
 }
 
-/// Checks these crates, or all published ones, each by itself: in the workspace, a crate may use a feature that only
-/// another one asks for. With `--minimal` their default features are off. `--light` checks the light builds instead, and
-/// `--abort` one with `panic = "abort"`. `--oldest` checks the minimum versions of dependencies.
+/// Checks the given crates, or all published ones, individually, because in a workspace build a crate can use a feature
+/// that only another crate enables. `--minimal` disables their default features. `--light` checks the light builds
+/// instead, and `--abort` a build with `panic = "abort"`. `--oldest` checks the minimum versions of dependencies.
 pub fn check_crates(options: cli::CheckCrates) -> Result<()> {
     if options.oldest {
         return timed("minimum versions", oldest::check);
     }
     if options.abort {
-        return aborting_build();
+        return check_panic_abort_build();
     }
     if options.light {
-        return light_builds();
+        return check_light_builds();
     }
     let minimal = options.minimal.then_some("--no-default-features");
     let mut names = options.crates;
@@ -81,11 +81,11 @@ pub fn check_crates(options: cli::CheckCrates) -> Result<()> {
 
 /// Checks that the light builds are small and compile, and that they name the missing feature when they reject an unusual
 /// certificate or a flag.
-fn light_builds() -> Result<()> {
+fn check_light_builds() -> Result<()> {
     for (name, features) in LIGHT_BUILDS {
         let build = format!("--package {name} --no-default-features --features {features}");
         let tree = format!("cargo tree {build} --edges normal,build --prefix none");
-        let count = crates_in(&workspace::output_of(&mut workspace::command(&tree))?);
+        let count = count_crates(&workspace::output_of(&mut workspace::command(&tree))?);
         println!("{name} with {features} needs {count} crates");
         if count > LIGHT_CRATES_MAX {
             bail!("the limit is {LIGHT_CRATES_MAX} crates; `{tree}` lists them");
@@ -93,7 +93,7 @@ fn light_builds() -> Result<()> {
         let mut lints = workspace::cargo(&format!("clippy --quiet {build} -- -D warnings"));
         timed(name, || workspace::run(&mut lints))?;
     }
-    // The tests of the workspace turn all features on.
+    // Workspace tests enable all features, so these run separately.
     let mut tests =
         workspace::cargo("test --quiet --package transport-http-tls-core --test features");
     timed("certificates", || workspace::run(&mut tests))?;
@@ -101,22 +101,22 @@ fn light_builds() -> Result<()> {
     timed("node-embed", || workspace::run(&mut tests))
 }
 
-/// Checks that a replica names the cause of its end, although that ends the process.
-fn aborting_build() -> Result<()> {
+/// Checks that a replica reports the cause of a fatal error even though the process aborts.
+fn check_panic_abort_build() -> Result<()> {
     let mut build = workspace::cargo(
         "build --package raft-node-replica --example abort --config profile.dev.panic='abort'",
     );
-    let program = workspace::executable(&mut build, "abort")?;
+    let binary = workspace::executable(&mut build, "abort")?;
     let port = cluster::free_ports(1)?[0];
-    let dir = workspace::folder(&format!("clusters/abort-{}", std::process::id()))?;
-    let mut replica = workspace::program(program);
-    let ended = workspace::output_of(replica.arg(&dir).arg(format!("http://127.0.0.1:{port}")));
+    let dir = workspace::target_subdir(&format!("clusters/abort-{}", std::process::id()))?;
+    let mut replica = workspace::new_command(binary);
+    let result = workspace::output_of(replica.arg(&dir).arg(format!("http://127.0.0.1:{port}")));
     // `cargo clean` deletes what is left.
     let _ = std::fs::remove_dir_all(dir);
-    match ended {
-        Err(why)
-            if format!("{why:#}").contains("SIGABRT")
-                && format!("{why:#}").contains("the planted cause") =>
+    match result {
+        Err(error)
+            if format!("{error:#}").contains("SIGABRT")
+                && format!("{error:#}").contains("the planted cause") =>
         {
             Ok(())
         }
@@ -126,12 +126,12 @@ fn aborting_build() -> Result<()> {
 }
 
 /// Counts the crates in the output of `cargo tree --prefix none`. Each version of a crate counts.
-fn crates_in(tree: &str) -> usize {
+fn count_crates(tree: &str) -> usize {
     let crates = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     crates.collect::<BTreeSet<_>>().len()
 }
 
-/// Formats, and applies the fixes that lints suggest.
+/// Formats the code and applies the fixes that clippy suggests.
 pub fn fix() -> Result<()> {
     let lints =
         "clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged";
@@ -141,10 +141,10 @@ pub fn fix() -> Result<()> {
 
 /// Runs a step and prints how long it took.
 fn timed(name: &str, step: impl FnOnce() -> Result<()>) -> Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     println!("== {name}");
     step()?;
-    println!("== {name}: {:.0} s", begun.elapsed().as_secs_f64());
+    println!("== {name}: {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn each_version_of_a_crate_counts_once() {
         assert_eq!(
-            crates_in("a v1\nb v1 (proc-macro)\na v2\nb v1 (proc-macro) (*)\na v1\n"),
+            count_crates("a v1\nb v1 (proc-macro)\na v2\nb v1 (proc-macro) (*)\na v1\n"),
             3
         );
     }

@@ -1,4 +1,4 @@
-//! What `cargo xtask` does with its first argument.
+//! Tests of how `cargo xtask` handles subcommands.
 
 use std::process::{Command, Output};
 
@@ -8,24 +8,28 @@ fn xtask(args: &[&str]) -> Output {
 }
 
 #[test]
-fn without_a_verb_it_knows_all_of_them_are_listed() {
+fn a_missing_or_unknown_subcommand_lists_all_subcommands() {
     for args in [&[][..], &["code"], &[""]] {
         let output = xtask(args);
         assert_eq!(output.status.code(), Some(2), "{args:?}");
         let list = String::from_utf8(output.stderr).unwrap();
-        for verb in ["up", "test", "layers", "simulate", "crash", "dist"] {
-            assert!(list.contains(&format!("\n  {verb} ")), "{list}");
+        for subcommand in ["up", "test", "layers", "simulate", "crash", "dist"] {
+            assert!(list.contains(&format!("\n  {subcommand} ")), "{list}");
         }
     }
 }
 
 #[test]
 fn help_builds_nothing() {
-    for verb in ["codegen", "simulate", "bench storms", "interop tls"] {
+    for subcommand in ["codegen", "simulate", "bench storms", "interop tls"] {
         let mut xtask = Command::new(env!("CARGO_BIN_EXE_xtask"));
         xtask.env("CARGO", "false").env_remove("XTASK_BUILT");
-        let output = xtask.args(verb.split(' ')).arg("--help").output().unwrap();
-        assert!(output.status.success(), "{verb}");
+        let output = xtask
+            .args(subcommand.split(' '))
+            .arg("--help")
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{subcommand}");
         assert!(
             String::from_utf8(output.stdout)
                 .unwrap()
@@ -35,7 +39,7 @@ fn help_builds_nothing() {
 }
 
 #[test]
-fn arguments_that_a_verb_does_not_take_are_refused() {
+fn unexpected_subcommand_arguments_are_rejected() {
     for args in [
         ["test", "--faster"],
         ["up", "--now"],

@@ -26,12 +26,12 @@ use tokio_rustls::{
     },
 };
 
-use crate::{Outcome, error_text, socket::Socket};
+use crate::{BenchResult, error_text, socket::Socket};
 
-/// Timeout of connecting.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout of one call.
-const CALL_DEADLINE: Duration = Duration::from_secs(8);
+/// Timeout for connecting.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for one RPC.
+const RPC_TIMEOUT: Duration = Duration::from_secs(8);
 /// Bytes before each gRPC message: one flag and four bytes of length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// HTTP/2 window of streams and connection.
@@ -45,41 +45,44 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects to a member. `authority` is the PEM certificate of the server's authority; without it there is no TLS.
-    pub(crate) async fn open(url: &str, authority: Option<&str>) -> Outcome<Connection> {
-        let connected = timeout(CONNECT_DEADLINE, Connection::connect(url, authority)).await;
+    /// Connects to a member. `ca_pem` is the server's CA certificate; without it, TLS is not used.
+    pub(crate) async fn open(url: &str, ca_pem: Option<&str>) -> BenchResult<Connection> {
+        let connected = timeout(CONNECT_TIMEOUT, Connection::connect(url, ca_pem)).await;
         let connected = connected.unwrap_or_else(|_| Err("it does not answer".into()));
         connected.map_err(|error| format!("cannot connect to {url}: {error}"))
     }
 
-    /// Speaks to a member over a socket that is connected already.
-    pub(crate) async fn over(url: &str, socket: Socket) -> Outcome<Connection> {
+    /// Creates a connection over a socket that is already connected.
+    pub(crate) async fn from_socket(url: &str, socket: Socket) -> BenchResult<Connection> {
         Ok(Connection {
             url: url.parse().map_err(error_text)?,
-            requests: start(socket).await?,
+            requests: handshake(socket).await?,
         })
     }
 
-    async fn connect(url: &str, authority: Option<&str>) -> Outcome<Connection> {
+    async fn connect(url: &str, ca_pem: Option<&str>) -> BenchResult<Connection> {
         let url: Uri = url.parse().map_err(error_text)?;
         let address = url.authority().ok_or("the URL has no host")?;
         let stream = TcpStream::connect(address.as_str())
             .await
             .map_err(error_text)?;
         stream.set_nodelay(true).map_err(error_text)?;
-        let requests = match authority {
-            None => start(stream).await?,
-            Some(authority) => {
+        let requests = match ca_pem {
+            None => handshake(stream).await?,
+            Some(ca_pem) => {
                 let name = ServerName::try_from(address.host().to_owned()).map_err(error_text)?;
-                let connector = TlsConnector::from(Arc::new(tls(authority)?));
-                start(connector.connect(name, stream).await.map_err(error_text)?).await?
+                let connector = TlsConnector::from(Arc::new(tls_config(ca_pem)?));
+                handshake(connector.connect(name, stream).await.map_err(error_text)?).await?
             }
         };
         Ok(Connection { requests, url })
     }
 
-    /// Starts a call. Does not wait for the response.
-    pub(crate) async fn call(&self, path: &str) -> Outcome<(ResponseFuture, SendStream<Bytes>)> {
+    /// Starts an RPC without waiting for the response.
+    pub(crate) async fn start_rpc(
+        &self,
+        path: &str,
+    ) -> BenchResult<(ResponseFuture, SendStream<Bytes>)> {
         let mut uri = self.url.clone().into_parts();
         uri.path_and_query = Some(path.parse().map_err(error_text)?);
         let request = Request::builder()
@@ -93,50 +96,50 @@ impl Connection {
         requests.send_request(request, false).map_err(error_text)
     }
 
-    /// Whether the connection takes further calls.
-    pub(crate) async fn probe(&self) -> bool {
+    /// Returns whether the connection accepts further RPCs.
+    pub(crate) async fn is_ready(&self) -> bool {
         self.requests.clone().ready().await.is_ok()
     }
 
     /// Sends a request and waits for the end of the response.
-    pub(crate) async fn unary(&self, path: &str, request: Bytes) -> Outcome {
-        match timeout(CALL_DEADLINE, self.exchange(path, request, true)).await {
+    pub(crate) async fn unary(&self, path: &str, request: Bytes) -> BenchResult {
+        match timeout(RPC_TIMEOUT, self.exchange(path, request, true)).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(format!("a call took longer than {CALL_DEADLINE:?}")),
+            Err(_) => Err(format!("a call took longer than {RPC_TIMEOUT:?}")),
         }
     }
 
     /// Sends a request and returns its response, without a deadline.
-    pub(crate) async fn answer<A: Message + Default>(
+    pub(crate) async fn request_response<A: Message + Default>(
         &self,
         path: &str,
         request: &impl Message,
-    ) -> Outcome<A> {
-        let (response, mut body) = self.call(path).await?;
+    ) -> BenchResult<A> {
+        let (response, mut body) = self.start_rpc(path).await?;
         body.send_data(framed(request), true).map_err(error_text)?;
         let response = response.await.map_err(error_text)?;
         status(response.headers()).transpose()?;
         let mut received = BytesMut::new();
-        read(response.into_body(), |data| received.put(data)).await?;
+        read_body(response.into_body(), |data| received.put(data)).await?;
         let message = received.split_off(PREFIX_BYTES.min(received.len()));
         A::decode(message.freeze()).map_err(error_text)
     }
 
     /// Sends a request and reads all responses, without a deadline. Unless `is_last`, the stream of requests stays open.
-    pub(crate) async fn exchange(&self, path: &str, request: Bytes, is_last: bool) -> Outcome {
-        let (response, mut body) = self.call(path).await?;
+    pub(crate) async fn exchange(&self, path: &str, request: Bytes, is_last: bool) -> BenchResult {
+        let (response, mut body) = self.start_rpc(path).await?;
         body.send_data(request, is_last).map_err(error_text)?;
         let response = response.await.map_err(error_text)?;
         // An error has its status in the first headers.
         match status(response.headers()) {
             Some(status) => status,
-            None => end(response.into_body()).await.map(drop),
+            None => drain_body(response.into_body()).await.map(drop),
         }
     }
 }
 
 /// Starts HTTP/2 on a stream.
-async fn start<S>(stream: S) -> Outcome<SendRequest<Bytes>>
+async fn handshake<S>(stream: S) -> BenchResult<SendRequest<Bytes>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -150,9 +153,9 @@ where
     Ok(requests)
 }
 
-fn tls(authority: &str) -> Outcome<ClientConfig> {
+fn tls_config(ca_pem: &str) -> BenchResult<ClientConfig> {
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
         roots
             .add(certificate.map_err(error_text)?)
             .map_err(error_text)?;
@@ -177,20 +180,20 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 }
 
 /// Reads a response to its end. Returns its length in bytes, or the error of the call.
-pub(crate) async fn end(body: RecvStream) -> Outcome<usize> {
+pub(crate) async fn drain_body(body: RecvStream) -> BenchResult<usize> {
     let mut bytes = 0;
-    read(body, |data| bytes += data.len()).await?;
+    read_body(body, |data| bytes += data.len()).await?;
     Ok(bytes)
 }
 
-/// Passes each part of a response to `take`. Returns the status of the call.
-async fn read(mut body: RecvStream, mut take: impl FnMut(Bytes)) -> Outcome {
+/// Passes each chunk of a response to `on_chunk`. Returns the status of the RPC.
+async fn read_body(mut body: RecvStream, mut on_chunk: impl FnMut(Bytes)) -> BenchResult {
     while let Some(data) = body.data().await {
         let data = data.map_err(error_text)?;
         body.flow_control()
             .release_capacity(data.len())
             .map_err(error_text)?;
-        take(data);
+        on_chunk(data);
     }
     let trailers = body.trailers().await.map_err(error_text)?;
     let outcome = trailers.as_ref().and_then(status);
@@ -198,7 +201,7 @@ async fn read(mut body: RecvStream, mut take: impl FnMut(Bytes)) -> Outcome {
 }
 
 /// The status of a call, if the headers contain it.
-pub(crate) fn status(headers: &HeaderMap) -> Option<Outcome> {
+pub(crate) fn status(headers: &HeaderMap) -> Option<BenchResult> {
     let status = headers.get("grpc-status")?;
     Some(match status.as_bytes() {
         b"0" => Ok(()),

@@ -4,12 +4,12 @@
 //! JSON when it ends. It is a separate program so that it can be optimised: slow clients would hide the speed of the
 //! server. It lives in this crate because it needs only the protobuf messages, which build quickly.
 
-mod calls;
 mod connection;
 mod nodes;
+mod overload;
 mod paced;
+mod rpcs;
 mod socket;
-mod storm;
 mod watches;
 
 use std::{
@@ -22,18 +22,18 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::runtime;
 
-use connection::{Connection, end, framed};
+use connection::{Connection, drain_body, framed};
 
-type Outcome<T = ()> = Result<T, String>;
+type BenchResult<T = ()> = Result<T, String>;
 
 /// What the clients do.
 #[derive(Deserialize)]
 #[serde(tag = "load", rename_all = "snake_case")]
 enum Load {
     /// Put or read as fast as the server responds.
-    Calls(calls::Load),
+    Calls(rpcs::Load),
     /// Put a fixed number of times.
-    Burst(calls::Burst),
+    Burst(rpcs::Burst),
     /// Put at a fixed rate.
     Paced(paced::Load),
     /// Renew the leases of Kubernetes' nodes, and watch them.
@@ -42,35 +42,35 @@ enum Load {
     PutToEvent(watches::PutToEvent),
     /// Watch one key with many watchers while others put it.
     FanOut(watches::FanOut),
-    /// Ask for more than the server can give.
-    Storm(storm::Load),
+    /// Overload the server.
+    Storm(overload::Load),
     /// Receive one snapshot.
     Snapshot { url: String },
 }
 
 /// The time span of the measurement.
 #[derive(Clone, Copy, Deserialize)]
-struct Span {
+struct MeasurementWindow {
     /// Warm-up before the measurement.
     warm_up_ms: u64,
     /// Length of the measurement.
     length_ms: u64,
 }
 
-impl Span {
+impl MeasurementWindow {
     /// Waits until the measurement begins, and prints a line then.
-    async fn begin(self) {
+    async fn warm_up(self) {
         tokio::time::sleep(Duration::from_millis(self.warm_up_ms)).await;
         println!("measuring");
     }
 
     /// Waits until the measurement ends.
-    async fn pass(self) {
+    async fn wait_until_end(self) {
         tokio::time::sleep(Duration::from_millis(self.length_ms)).await;
     }
 }
 
-fn main() -> Outcome {
+fn main() -> BenchResult {
     let mut line = String::new();
     io::stdin().read_line(&mut line).map_err(error_text)?;
     let load: Load = serde_json::from_str(&line).map_err(error_text)?;
@@ -81,45 +81,45 @@ fn main() -> Outcome {
         _ => runtime::Builder::new_current_thread(),
     };
     let runtime = runtime.enable_all().build().map_err(error_text)?;
-    let figures = runtime.block_on(async {
+    let results = runtime.block_on(async {
         match load {
-            Load::Calls(load) => calls::run(load).await,
-            Load::Burst(load) => calls::burst(load).await,
+            Load::Calls(load) => rpcs::run(load).await,
+            Load::Burst(load) => rpcs::burst(load).await,
             Load::Paced(load) => paced::run(load).await,
             Load::Nodes(load) => nodes::run(load).await,
             Load::PutToEvent(load) => watches::put_to_event(load).await,
             Load::FanOut(load) => watches::fan_out(load).await,
-            Load::Storm(load) => storm::run(load).await,
+            Load::Storm(load) => overload::run(load).await,
             Load::Snapshot { url } => snapshot(&url).await,
         }
     })?;
-    println!("{figures}");
+    println!("{results}");
     Ok(())
 }
 
 /// Receives a snapshot. Returns how long that took.
-async fn snapshot(url: &str) -> Outcome<Value> {
+async fn snapshot(url: &str) -> BenchResult<Value> {
     let connection = Connection::open(url, None).await?;
     println!("measuring");
-    let begun = Instant::now();
+    let started = Instant::now();
     let (response, mut request) = connection
-        .call("/etcdserverpb.Maintenance/Snapshot")
+        .start_rpc("/etcdserverpb.Maintenance/Snapshot")
         .await?;
     request
         .send_data(framed(&SnapshotRequest {}), true)
         .map_err(error_text)?;
-    let bytes = end(response.await.map_err(error_text)?.into_body()).await?;
-    Ok(json!({ "bytes": bytes, "seconds": begun.elapsed().as_secs_f64() }))
+    let bytes = drain_body(response.await.map_err(error_text)?.into_body()).await?;
+    Ok(json!({ "bytes": bytes, "seconds": started.elapsed().as_secs_f64() }))
 }
 
-/// Median and 99 % of latencies, in microseconds.
+/// Returns the median and the 99th percentile of the latencies, in microseconds.
 fn percentiles(mut times: Vec<Duration>) -> Value {
     times.sort_unstable();
-    let at = |part: f64| {
-        let time = times.get((times.len() as f64 * part) as usize);
+    let percentile = |fraction: f64| {
+        let time = times.get((times.len() as f64 * fraction) as usize);
         time.map_or(0.0, |time| time.as_secs_f64() * 1e6)
     };
-    json!({ "p50": at(0.5), "p99": at(0.99) })
+    json!({ "p50": percentile(0.5), "p99": percentile(0.99) })
 }
 
 fn error_text(error: impl ToString) -> String {

@@ -1,7 +1,7 @@
 //! The kubelets of a large cluster renew their leases, through one API server for each member.
 //!
 //! As in Kubernetes, an update compares the key's `mod_revision`, and each API server watches all leases with their
-//! previous values. One compaction runs beside the updates, and deletes a row for each.
+//! previous values. One compaction runs concurrently with the updates, and deletes a row for each.
 
 use std::{
     cmp::Reverse,
@@ -24,7 +24,7 @@ use testkit::request;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    Outcome, calls::RANGE, connection::Connection, error_text, percentiles, watches::Watch,
+    BenchResult, connection::Connection, error_text, percentiles, rpcs::RANGE, watches::Watch,
 };
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -34,13 +34,13 @@ const FIRST_KEY: &str = "/registry/leases/kube-node-lease/";
 const END_KEY: &str = "/registry/leases/kube-node-lease0";
 /// GKE's largest node pool. The nodes of a pool share most of their names.
 const POOL_NODES: u64 = 1000;
-/// A kubelet waits up to this share longer than its interval. So the order of the renewals keeps changing.
+/// A kubelet waits up to this fraction longer than its interval, so the order of the renewals keeps changing.
 const JITTER: f64 = 0.04;
 /// Keys in one transaction that creates them, and in one page of a list.
-const CREATED_AT_ONCE: usize = 100;
+const CREATE_BATCH_KEYS: usize = 100;
 const PAGE_KEYS: i64 = 10_000;
-/// Longest time for the whole load.
-const DEADLINE: Duration = Duration::from_secs(1800);
+/// Timeout for the entire load.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The servers and the size of the load.
 #[derive(Deserialize)]
@@ -83,21 +83,21 @@ impl Schedule {
     }
 }
 
-/// What all callers share.
+/// State shared by all clients.
 struct Kubelets {
     load: Load,
     schedule: Mutex<Schedule>,
-    begun: Instant,
+    started: Instant,
 }
 
 /// Runs the load until all events have arrived and the compaction has ended. Returns the time of the updates, their
 /// latencies, and the delays of their events.
-pub(crate) async fn run(load: Load) -> Outcome<Value> {
-    let measured = timeout(DEADLINE, measure(load)).await;
-    measured.map_err(|_| format!("the load took longer than {DEADLINE:?}"))?
+pub(crate) async fn run(load: Load) -> BenchResult<Value> {
+    let measured = timeout(LOAD_TIMEOUT, measure(load)).await;
+    measured.map_err(|_| format!("the load took longer than {LOAD_TIMEOUT:?}"))?
 }
 
-async fn measure(load: Load) -> Outcome<Value> {
+async fn measure(load: Load) -> BenchResult<Value> {
     let mut connections = Vec::new();
     for url in &load.urls {
         connections.push(Connection::open(url, None).await?);
@@ -114,24 +114,29 @@ async fn measure(load: Load) -> Outcome<Value> {
     let kubelets = Arc::new(Kubelets {
         load,
         schedule: Mutex::new(schedule),
-        begun: Instant::now(),
+        started: Instant::now(),
     });
-    let mut callers = JoinSet::new();
+    let mut clients = JoinSet::new();
     let mut watchers = JoinSet::new();
     for (connection, watch) in connections.iter().zip(watches) {
         for _ in 0..kubelets.load.callers_per_connection {
-            callers.spawn(kubelets.clone().renew(connection.clone()));
+            clients.spawn(kubelets.clone().renew(connection.clone()));
         }
-        watchers.spawn(kubelets.clone().follow(watch));
+        watchers.spawn(kubelets.clone().receive_events(watch));
     }
-    let updates = async { Ok((all_times(callers).await?, kubelets.begun.elapsed())) };
+    let updates = async {
+        Ok((
+            collect_durations(clients).await?,
+            kubelets.started.elapsed(),
+        ))
+    };
     let compaction = request::physical_compaction(revision);
-    let compaction = first.answer::<CompactionResponse>(COMPACT, &compaction);
-    let ((latencies, took), delays, _) =
-        tokio::try_join!(updates, all_times(watchers), compaction)?;
+    let compaction = first.request_response::<CompactionResponse>(COMPACT, &compaction);
+    let ((latencies, elapsed), delays, _) =
+        tokio::try_join!(updates, collect_durations(watchers), compaction)?;
     Ok(json!({
         "updates": latencies.len(),
-        "seconds": took.as_secs_f64(),
+        "seconds": elapsed.as_secs_f64(),
         "latency_us": percentiles(latencies),
         "event_us": percentiles(delays),
     }))
@@ -139,14 +144,14 @@ async fn measure(load: Load) -> Outcome<Value> {
 
 impl Kubelets {
     /// Renews leases until no update is left. Returns the latencies. A value begins with the time of its update.
-    async fn renew(self: Arc<Self>, connection: Connection) -> Outcome<Vec<Duration>> {
+    async fn renew(self: Arc<Self>, connection: Connection) -> BenchResult<Vec<Duration>> {
         let mut latencies = Vec::new();
         let mut value = vec![b'v'; self.load.value_bytes];
         loop {
             let Some(Lease { key, revision, .. }) = self.schedule.lock().take() else {
                 return Ok(latencies);
             };
-            let sent = self.begun.elapsed();
+            let sent = self.started.elapsed();
             value[..8].copy_from_slice(&(sent.as_micros() as u64).to_be_bytes());
             let is_unchanged = TargetUnion::ModRevision(revision);
             let update = TxnRequest {
@@ -154,22 +159,22 @@ impl Kubelets {
                 success: vec![request::op(request::put(&key, &value))],
                 failure: vec![request::op(request::get(&key))],
             };
-            let answer: TxnResponse = connection.answer(TXN, &update).await?;
-            latencies.push(self.begun.elapsed() - sent);
-            let header = answer.header.filter(|_| answer.succeeded);
+            let response: TxnResponse = connection.request_response(TXN, &update).await?;
+            latencies.push(self.started.elapsed() - sent);
+            let header = response.header.filter(|_| response.succeeded);
             let header = header.ok_or("an update has met a conflict")?;
             self.schedule.lock().add(key, header.revision);
         }
     }
 
     /// Receives the event of each update. Returns the delays since the updates began.
-    async fn follow(self: Arc<Self>, mut watch: Watch) -> Outcome<Vec<Duration>> {
+    async fn receive_events(self: Arc<Self>, mut watch: Watch) -> BenchResult<Vec<Duration>> {
         let mut delays = Vec::with_capacity(self.load.updates);
         while delays.len() < self.load.updates {
-            let each = |received: &Bytes, message: &[u8]| {
+            let on_message = |received: &Bytes, message: &[u8]| {
                 let response = WatchResponse::decode(received.slice_ref(message));
                 let response = response.map_err(error_text)?;
-                let now = self.begun.elapsed();
+                let now = self.started.elapsed();
                 if response.canceled {
                     return Err("the watch was canceled".into());
                 }
@@ -180,16 +185,18 @@ impl Kubelets {
                 }
                 Ok(())
             };
-            watch.each_message(each).await?;
+            watch.for_each_message(on_message).await?;
         }
         Ok(delays)
     }
 }
 
-async fn all_times(mut tasks: JoinSet<Outcome<Vec<Duration>>>) -> Outcome<Vec<Duration>> {
+async fn collect_durations(
+    mut tasks: JoinSet<BenchResult<Vec<Duration>>>,
+) -> BenchResult<Vec<Duration>> {
     let mut times = Vec::new();
-    while let Some(ended) = tasks.join_next().await {
-        times.append(&mut ended.map_err(error_text)??);
+    while let Some(joined) = tasks.join_next().await {
+        times.append(&mut joined.map_err(error_text)??);
     }
     Ok(times)
 }
@@ -199,32 +206,34 @@ fn key(node: u64, nodes: u64) -> String {
     let pools = nodes.div_ceil(POOL_NODES);
     let scrambled = |number: u64| number.wrapping_mul(0x9e37_79b9) as u32;
     let pool = node % pools;
-    let within = node / pools;
+    let index_in_pool = node / pools;
     let group = scrambled(pool + 1);
-    let suffix = scrambled(within) as u16;
+    let suffix = scrambled(index_in_pool) as u16;
     format!("{FIRST_KEY}gke-production-pool-{pool}-{group:08x}-{suffix:04x}")
 }
 
 /// Creates all leases, unless they exist; those of a smaller cluster are among them. Also leaves as much history as a run
 /// does.
-async fn create(connection: &Connection, load: &Load) -> Outcome {
+async fn create(connection: &Connection, load: &Load) -> BenchResult {
     let count = request::count_only(request::range(FIRST_KEY, END_KEY));
-    let found: RangeResponse = connection.answer(RANGE, &count).await?;
-    if found.count as u64 == load.nodes {
+    let existing: RangeResponse = connection.request_response(RANGE, &count).await?;
+    if existing.count as u64 == load.nodes {
         return Ok(());
     }
     let value = vec![b'v'; load.value_bytes];
-    let all = load.nodes + load.updates as u64;
-    for first in (0..all).step_by(CREATED_AT_ONCE) {
+    let total_puts = load.nodes + load.updates as u64;
+    for first in (0..total_puts).step_by(CREATE_BATCH_KEYS) {
         let put = |number| request::put(key(number % load.nodes, load.nodes), &value);
-        let puts = request::txn((first..all).take(CREATED_AT_ONCE).map(put));
-        connection.answer::<TxnResponse>(TXN, &puts).await?;
+        let puts = request::txn((first..total_puts).take(CREATE_BATCH_KEYS).map(put));
+        connection
+            .request_response::<TxnResponse>(TXN, &puts)
+            .await?;
     }
     Ok(())
 }
 
 /// Lists the leases. Returns their schedule and the current revision.
-async fn list(connection: &Connection, load: &Load) -> Outcome<(Schedule, i64)> {
+async fn list(connection: &Connection, load: &Load) -> BenchResult<(Schedule, i64)> {
     let mut schedule = Schedule {
         leases: BinaryHeap::new(),
         jitter_max: (load.nodes as f64 * JITTER) as i64,
@@ -236,7 +245,7 @@ async fn list(connection: &Connection, load: &Load) -> Outcome<(Schedule, i64)> 
         ..request::keys_only(request::range(FIRST_KEY, END_KEY))
     };
     loop {
-        let page: RangeResponse = connection.answer(RANGE, &request).await?;
+        let page: RangeResponse = connection.request_response(RANGE, &request).await?;
         let next = page.kvs.last().map(|last| [&last.key[..], b"\0"].concat());
         for record in page.kvs {
             schedule.add(record.key, record.mod_revision);

@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::{
-    Outcome,
-    calls::{PUT, put},
+    BenchResult,
     connection::Connection,
     error_text,
+    rpcs::{PUT, put},
 };
 
 /// Each client waits for its response, so it keeps up as long as the mean latency is below 200 ms.
-const PUTS_PER_CLIENT_AND_SECOND: u32 = 5;
+const PUTS_PER_CLIENT_PER_SECOND: u32 = 5;
 
 #[derive(Deserialize)]
 pub(crate) struct Load {
@@ -32,20 +32,21 @@ pub(crate) struct Load {
 }
 
 /// Runs the load until another line arrives on stdin. Returns the rate of successful puts.
-pub(crate) async fn run(load: Load) -> Outcome<Value> {
+pub(crate) async fn run(load: Load) -> BenchResult<Value> {
     let connection = Connection::open(&load.url, None).await?;
     let value = Bytes::from(vec![b'w'; load.value_bytes]);
-    let period = Duration::from_secs(1) / PUTS_PER_CLIENT_AND_SECOND;
-    let count = load.puts_per_second / PUTS_PER_CLIENT_AND_SECOND;
+    let period = Duration::from_secs(1) / PUTS_PER_CLIENT_PER_SECOND;
+    let count = load.puts_per_second / PUTS_PER_CLIENT_PER_SECOND;
     let successes = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::<()>::new();
     println!("measuring");
-    let begun = Instant::now();
+    let started = Instant::now();
     for number in 0..count {
         let url = load.url.clone();
         let mut connection = connection.clone();
         let request = put(format!("writer/{number}").into(), value.clone());
-        let mut ticks = tokio::time::interval_at((begun + period * number / count).into(), period);
+        let mut ticks =
+            tokio::time::interval_at((started + period * number / count).into(), period);
         let successes = successes.clone();
         clients.spawn(async move {
             loop {
@@ -60,6 +61,6 @@ pub(crate) async fn run(load: Load) -> Outcome<Value> {
     }
     let stop = spawn_blocking(|| io::stdin().read_line(&mut String::new()));
     stop.await.map_err(error_text)?.map_err(error_text)?;
-    let rate = successes.load(Relaxed) as f64 / begun.elapsed().as_secs_f64();
+    let rate = successes.load(Relaxed) as f64 / started.elapsed().as_secs_f64();
     Ok(json!({ "puts_per_second": rate }))
 }

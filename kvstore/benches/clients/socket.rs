@@ -18,17 +18,17 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use crate::{Outcome, error_text};
+use crate::{BenchResult, error_text};
 
 /// Time that a slow socket takes for a byte: 1 MB a second.
-const SLOW_BYTE: Duration = Duration::from_micros(1);
+const SLOW_DELAY_PER_BYTE: Duration = Duration::from_micros(1);
 
 pub(crate) type Socket = Join<Reader, tcp::OwnedWriteHalf>;
 
 pub(crate) struct Reader {
     stream: tcp::OwnedReadHalf,
-    /// Of a slow socket: until the next read.
-    pause: Option<Pin<Box<Sleep>>>,
+    /// For a slow socket, the delay until the next read.
+    delay: Option<Pin<Box<Sleep>>>,
     received_bytes: Arc<AtomicU64>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn connect(
     address: &str,
     is_slow: bool,
     received_bytes: Arc<AtomicU64>,
-) -> Outcome<Socket> {
+) -> BenchResult<Socket> {
     let socket = TcpSocket::new_v4().map_err(error_text)?;
     socket.bind((source, 0).into()).map_err(error_text)?;
     let address = address.parse().map_err(error_text)?;
@@ -46,7 +46,7 @@ pub(crate) async fn connect(
     let (stream, writer) = stream.into_split();
     let reader = Reader {
         stream,
-        pause: is_slow.then(|| Box::pin(sleep(Duration::ZERO))),
+        delay: is_slow.then(|| Box::pin(sleep(Duration::ZERO))),
         received_bytes,
     };
     Ok(join(reader, writer))
@@ -58,17 +58,17 @@ impl AsyncRead for Reader {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(pause) = &mut self.pause {
-            ready!(pause.as_mut().poll(context));
+        if let Some(delay) = &mut self.delay {
+            ready!(delay.as_mut().poll(context));
         }
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
         let read = buffer.filled().len() - before;
         self.received_bytes.fetch_add(read as u64, Relaxed);
-        if let Some(pause) = &mut self.pause {
-            pause
+        if let Some(delay) = &mut self.delay {
+            delay
                 .as_mut()
-                .reset(Instant::now() + SLOW_BYTE * read as u32);
+                .reset(Instant::now() + SLOW_DELAY_PER_BYTE * read as u32);
         }
         Poll::Ready(Ok(()))
     }

@@ -18,17 +18,17 @@ use testkit::request;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    Outcome, Span,
-    calls::{Clients, PUT, put},
+    BenchResult, MeasurementWindow,
     connection::{Connection, PREFIX_BYTES, framed, status},
     error_text, percentiles,
+    rpcs::{Clients, PUT, put},
 };
 
 /// Field numbers of `WatchResponse`.
 const CREATED: u32 = 3;
 const EVENTS: u32 = 11;
 /// Timeout of an expected response.
-const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One client that puts a key, and one that watches it.
 #[derive(Deserialize)]
@@ -37,36 +37,36 @@ pub(crate) struct PutToEvent {
     key: String,
     value_bytes: usize,
     #[serde(flatten)]
-    span: Span,
+    span: MeasurementWindow,
 }
 
 /// Puts a key repeatedly, each time after the previous response and event. Returns the latencies of responses and
 /// events in microseconds.
-pub(crate) async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
-    let putting = Connection::open(&load.url, None).await?;
-    let watching = Connection::open(&load.url, None).await?;
-    let mut watch = Watch::open(&watching, request::watch(&load.key, "", 0), 1).await?;
+pub(crate) async fn put_to_event(load: PutToEvent) -> BenchResult<Value> {
+    let put_connection = Connection::open(&load.url, None).await?;
+    let watch_connection = Connection::open(&load.url, None).await?;
+    let mut watch = Watch::open(&watch_connection, request::watch(&load.key, "", 0), 1).await?;
     let value = vec![b'v'; load.value_bytes];
     let request = put(load.key.clone().into(), value.into());
-    let mut answers = Vec::new();
-    let mut events = Vec::new();
+    let mut response_latencies = Vec::new();
+    let mut event_latencies = Vec::new();
     let mut run = async |length_ms| {
-        answers.clear();
-        events.clear();
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_millis(length_ms) {
+        response_latencies.clear();
+        event_latencies.clear();
+        let phase_started = Instant::now();
+        while phase_started.elapsed() < Duration::from_millis(length_ms) {
             let started = Instant::now();
-            let answer = async {
-                putting.unary(PUT, request.clone()).await?;
+            let response = async {
+                put_connection.unary(PUT, request.clone()).await?;
                 Ok(started.elapsed())
             };
             let event = async {
-                watch.event().await?;
+                watch.wait_for_event().await?;
                 Ok::<_, String>(started.elapsed())
             };
-            let (answer, event) = tokio::try_join!(answer, event)?;
-            answers.push(answer);
-            events.push(event);
+            let (response, event) = tokio::try_join!(response, event)?;
+            response_latencies.push(response);
+            event_latencies.push(event);
         }
         Ok::<_, String>(())
     };
@@ -74,8 +74,8 @@ pub(crate) async fn put_to_event(load: PutToEvent) -> Outcome<Value> {
     println!("measuring");
     run(load.span.length_ms).await?;
     Ok(json!({
-        "answer_us": percentiles(answers),
-        "event_us": percentiles(events),
+        "answer_us": percentiles(response_latencies),
+        "event_us": percentiles(event_latencies),
     }))
 }
 
@@ -91,13 +91,13 @@ pub(crate) struct FanOut {
     putters: usize,
     value_bytes: usize,
     #[serde(flatten)]
-    span: Span,
+    span: MeasurementWindow,
 }
 
 /// Runs the load. Returns the number of events during the measurement.
-pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
+pub(crate) async fn fan_out(load: FanOut) -> BenchResult<Value> {
     let events = Arc::new(AtomicU64::new(0));
-    let mut readers = JoinSet::<Outcome>::new();
+    let mut readers = JoinSet::<BenchResult>::new();
     for _ in 0..load.streams {
         let connection = Connection::open(&load.url, None).await?;
         let watcher = request::watch(&load.key, "", 0);
@@ -116,19 +116,19 @@ pub(crate) async fn fan_out(load: FanOut) -> Outcome<Value> {
         let value = vec![b'v'; load.value_bytes];
         clients.put(connection, value.into(), move |_| key.clone());
     }
-    load.span.begin().await;
+    load.span.warm_up().await;
     let before = events.load(Ordering::Relaxed);
-    let begun = Instant::now();
+    let started = Instant::now();
     tokio::select! {
-        () = load.span.pass() => {}
-        Some(ended) = readers.join_next() => ended.map_err(error_text)??,
+        () = load.span.wait_until_end() => {}
+        Some(joined) = readers.join_next() => joined.map_err(error_text)??,
     }
-    let figures = json!({
+    let results = json!({
         "events": events.load(Ordering::Relaxed) - before,
-        "seconds": begun.elapsed().as_secs_f64(),
+        "seconds": started.elapsed().as_secs_f64(),
     });
     clients.stop().await?;
-    Ok(figures)
+    Ok(results)
 }
 
 /// A watch stream.
@@ -146,15 +146,15 @@ impl Watch {
         connection: &Connection,
         watcher: WatchCreateRequest,
         watchers: usize,
-    ) -> Outcome<Watch> {
-        let (response, mut requests) = connection.call("/etcdserverpb.Watch/Watch").await?;
-        let create = framed(&request::create(watcher));
+    ) -> BenchResult<Watch> {
+        let (response, mut requests) = connection.start_rpc("/etcdserverpb.Watch/Watch").await?;
+        let create = framed(&request::create_watch(watcher));
         for _ in 0..watchers {
             requests
                 .send_data(create.clone(), false)
                 .map_err(error_text)?;
         }
-        let response = timeout(RESPONSE_DEADLINE, response);
+        let response = timeout(RESPONSE_TIMEOUT, response);
         let response = response.await.map_err(error_text)?.map_err(error_text)?;
         if let Some(status) = status(response.headers()) {
             status?;
@@ -166,15 +166,15 @@ impl Watch {
         };
         let mut missing = watchers as u64;
         while missing > 0 {
-            let counted = timeout(RESPONSE_DEADLINE, watch.next()).await;
-            missing -= counted.map_err(error_text)??.created;
+            let counts = timeout(RESPONSE_TIMEOUT, watch.next()).await;
+            missing -= counts.map_err(error_text)??.created;
         }
         Ok(watch)
     }
 
     /// Waits for an event.
-    async fn event(&mut self) -> Outcome {
-        while timeout(RESPONSE_DEADLINE, self.next())
+    async fn wait_for_event(&mut self) -> BenchResult {
+        while timeout(RESPONSE_TIMEOUT, self.next())
             .await
             .map_err(error_text)??
             .events
@@ -184,18 +184,18 @@ impl Watch {
     }
 
     /// Counts what the next part of the stream contains.
-    async fn next(&mut self) -> Outcome<Counted> {
-        let mut counted = Counted::default();
-        self.each_message(|_, message| counted.add(message).map_err(error_text))
+    async fn next(&mut self) -> BenchResult<ResponseCounts> {
+        let mut counts = ResponseCounts::default();
+        self.for_each_message(|_, message| counts.add(message).map_err(error_text))
             .await?;
-        Ok(counted)
+        Ok(counts)
     }
 
     /// Waits for the next part of the stream. Calls `visit` for each message that it completes, with the buffer that holds it.
-    pub(crate) async fn each_message(
+    pub(crate) async fn for_each_message(
         &mut self,
-        mut visit: impl FnMut(&Bytes, &[u8]) -> Outcome,
-    ) -> Outcome {
+        mut visit: impl FnMut(&Bytes, &[u8]) -> BenchResult,
+    ) -> BenchResult {
         let data = self.responses.data().await.ok_or("the stream has ended")?;
         let data = data.map_err(error_text)?;
         let window = self.responses.flow_control();
@@ -221,13 +221,13 @@ impl Watch {
 
 /// The contents of responses.
 #[derive(Default)]
-struct Counted {
+struct ResponseCounts {
     /// Number of created watchers.
     created: u64,
     events: u64,
 }
 
-impl Counted {
+impl ResponseCounts {
     fn add(&mut self, mut response: &[u8]) -> Result<(), prost::DecodeError> {
         while response.has_remaining() {
             match decode_key(&mut response)? {

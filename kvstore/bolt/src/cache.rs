@@ -69,16 +69,16 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Cache<K, V> {
             return Some(value.clone());
         }
         let value = shard.old.remove(&key)?;
-        let forgotten = shard.insert(key, value.clone());
+        let evicted = shard.insert(key, value.clone());
         drop(shard);
-        drop(forgotten);
+        drop(evicted);
         Some(value)
     }
 
     /// Caches a value, unless it is larger than half of a shard's budget.
     pub fn insert(&self, key: K, value: V) {
-        let forgotten = self.shard(key).lock().insert(key, value);
-        drop(forgotten);
+        let evicted = self.shard(key).lock().insert(key, value);
+        drop(evicted);
     }
 
     /// Removes a value.
@@ -106,19 +106,19 @@ impl<K: Key, V: Clone + AsRef<[u8]>> Shard<K, V> {
     /// after releasing the lock.
     fn insert(&mut self, key: K, value: V) -> Generation<K, V> {
         let weight = weight(&value);
-        let mut forgotten = Generation::default();
+        let mut evicted = Generation::default();
         if weight > self.half_bytes {
-            return forgotten;
+            return evicted;
         }
         if self.new_bytes + weight > self.half_bytes {
             let full = std::mem::take(&mut self.new);
-            forgotten = std::mem::replace(&mut self.old, full);
+            evicted = std::mem::replace(&mut self.old, full);
             self.new_bytes = 0;
         }
         if self.new.insert(key, value).is_none() {
             self.new_bytes += weight;
         }
-        forgotten
+        evicted
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    fn bytes<K>(cache: &Cache<K, Bytes>) -> usize {
+    fn cached_bytes<K>(cache: &Cache<K, Bytes>) -> usize {
         let weigh = |map: &Generation<K, Bytes>| -> usize { map.values().map(weight).sum() };
         let shards = cache.shards.iter().map(Mutex::lock);
         shards
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn never_heavier_than_its_budget() {
+    fn size_never_exceeds_the_budget() {
         let budget = 64 * 1024;
         let cache = Cache::<u64, Bytes>::new(budget);
         for key in 0..10_000 {
@@ -146,14 +146,14 @@ mod tests {
                 cache.get(key / 2);
             }
         }
-        assert!(bytes(&cache) <= budget);
-        assert!(bytes(&cache) > budget / 4);
+        assert!(cached_bytes(&cache) <= budget);
+        assert!(cached_bytes(&cache) > budget / 4);
         assert!(cache.get(9_999).is_some());
         assert!(cache.get(1).is_none());
     }
 
     #[test]
-    fn rows_that_are_read_stay() {
+    fn frequently_read_rows_are_not_evicted() {
         let cache = Cache::<u64, Bytes>::new(64 * 1024);
         let hot = 1;
         cache.insert(hot, "hot".into());
@@ -170,19 +170,19 @@ mod tests {
         (0..128).for_each(|key| cache.insert(key, page()));
         (0..128).for_each(|key| cache.remove(key));
         assert!((0..128).all(|key| cache.get(key).is_none()));
-        assert_eq!(bytes(&cache), 0);
+        assert_eq!(cached_bytes(&cache), 0);
         // The space is free again.
         (0..32).for_each(|key| cache.insert(key, page()));
         assert!((0..32).all(|key| cache.get(key).is_some()));
     }
 
     #[test]
-    fn too_heavy_rows_and_empty_budgets_cache_nothing() {
+    fn oversized_rows_and_zero_budgets_cache_nothing() {
         let cache = Cache::<u64, Bytes>::new(16 * 1024);
         cache.insert(1, vec![0; 16 * 1024].into());
         assert!(cache.get(1).is_none());
-        let none = Cache::<u64, Bytes>::new(0);
-        none.insert(1, "x".into());
-        assert_eq!(bytes(&none), 0);
+        let disabled = Cache::<u64, Bytes>::new(0);
+        disabled.insert(1, "x".into());
+        assert_eq!(cached_bytes(&disabled), 0);
     }
 }

@@ -22,12 +22,12 @@ use bytes::Bytes;
 
 use super::{
     BoltError,
-    file::{Fetched, PageFile},
-    meta::{Meta, meta},
+    file::{PageFile, PageOrOutline},
+    freelist::Freelist,
+    meta::{Meta, new_meta},
     node::Node,
     outline::Outline,
     page::{Header, Page},
-    space::Space,
 };
 
 /// Adjacent pages are coalesced into writes of about this size. A larger buffer would leave the CPU cache, and every
@@ -35,35 +35,35 @@ use super::{
 const WRITE_BYTES: usize = 256 << 10;
 /// When the file grows, an extra eighth of its size is preallocated, within the bounds below. The upper bound matches
 /// bbolt (db.go, `AllocSize`).
-const RESERVE_SHARE: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 const RESERVE_BYTES_MIN: u64 = 64 << 10;
 const RESERVE_BYTES_MAX: u64 = 16 << 20;
-/// The file counts as fragmented when more than `1 / FRAGMENTED_SHARE` of its pages, and more than
+/// The file counts as fragmented when more than `1 / FRAGMENTED_DIVISOR` of its pages, and more than
 /// `FRAGMENTED_PAGES_MIN` pages, are free. In a fragmented file, leaves are kept short enough to fit into the existing
 /// runs of free pages. This is not done otherwise, because short leaves waste more space.
-const FRAGMENTED_SHARE: u64 = 64;
+const FRAGMENTED_DIVISOR: u64 = 64;
 const FRAGMENTED_PAGES_MIN: u64 = 64;
-/// Readers are considered to block page reuse when the pages pinned only by readers exceed both `1 / HELD_SHARE` of the
-/// file and `HELD_PAGES_MIN`.
-const HELD_SHARE: u64 = 32;
-const HELD_PAGES_MIN: u64 = 32;
+/// Readers are considered to block page reuse when the pages pinned only by readers exceed both `1 / PINNED_DIVISOR` of
+/// the file and `PINNED_PAGES_MIN`.
+const PINNED_DIVISOR: u64 = 32;
+const PINNED_PAGES_MIN: u64 = 32;
 
 /// The writer's page bookkeeping, which persists across transactions.
 #[derive(Debug, Default)]
 pub(super) struct Writer {
-    pub space: Space,
+    pub freelist: Freelist,
     /// Pending pages, keyed by the ID of the newest retained transaction that can still see them.
     pending: BTreeMap<u64, Vec<Pending>>,
     pending_pages: u64,
     /// The ID of the transaction that wrote each page. Pages written before the oldest open reader started are omitted.
-    born: HashMap<u64, u64>,
-    born_since: u64,
+    alloc_txids: HashMap<u64, u64>,
+    tracked_since_txid: u64,
     /// Pages of the current bucket list, as (first page, length).
-    list: Vec<(u64, u64)>,
+    bucket_list: Vec<(u64, u64)>,
     /// Length of the file in bytes.
     reserved: u64,
     /// File length in pages according to each of the two meta pages, as (older, newer).
-    ends: (u64, u64),
+    meta_high_waters: (u64, u64),
     /// Whether a write has failed, leaving the on-disk contents unknown.
     pub has_failed: bool,
     /// Total time that this writer has spent syncing and truncating the file.
@@ -78,52 +78,59 @@ struct Pending {
     page: u64,
     pages: u64,
     /// The ID of the transaction that wrote these pages.
-    born: u64,
+    alloc_txid: u64,
     /// The ID of the transaction that freed these pages.
-    died: u64,
+    free_txid: u64,
 }
 
 impl Writer {
-    /// Creates the writer for a file of `reserved` bytes whose bucket list occupies the pages in `list`. `ends` is the
+    /// Creates the writer for a file of `reserved` bytes whose bucket list occupies the pages in `bucket_list`. `meta_high_waters` is the
     /// file length in pages according to the older and the newer meta page.
-    pub(crate) fn new(list: Vec<(u64, u64)>, reserved: u64, ends: (u64, u64)) -> Writer {
+    pub(crate) fn new(
+        bucket_list: Vec<(u64, u64)>,
+        reserved: u64,
+        meta_high_waters: (u64, u64),
+    ) -> Writer {
         Writer {
-            list,
+            bucket_list,
             reserved,
-            ends,
+            meta_high_waters,
             ..Writer::default()
         }
     }
 
-    /// Marks a run of pages as pending. `reader` is the ID of the last transaction that can see the pages. `born` is
+    /// Marks a run of pages as pending. `reader` is the ID of the last transaction that can see the pages. `alloc_txid` is
     /// the ID of the transaction that wrote them, or 0 if that is no longer tracked.
-    pub(crate) fn add_pending(&mut self, reader: u64, (page, pages): (u64, u64), born: u64) {
-        let died = reader + 1;
+    pub(crate) fn add_pending(&mut self, reader: u64, (page, pages): (u64, u64), alloc_txid: u64) {
+        let free_txid = reader + 1;
         let pending = Pending {
             page,
             pages,
-            born,
-            died,
+            alloc_txid,
+            free_txid,
         };
         self.pending.entry(reader).or_default().push(pending);
         self.pending_pages += pages;
-        self.space.retire(page);
+        self.freelist.retire(page);
     }
 
     /// Frees the pending pages that no reader needs at the start of transaction `txid`. `readers` holds the transaction
     /// IDs at which read views are open.
     fn release(&mut self, file: &PageFile, txid: u64, readers: &BTreeSet<u64>) {
         // Keep the pages of the last two commits even if they have no readers, because the meta pages point to them.
-        let kept_from = txid.saturating_sub(2);
-        let ended: Vec<u64> = self
+        let retained_from = txid.saturating_sub(2);
+        let closed_readers: Vec<u64> = self
             .pending
-            .range(..kept_from)
+            .range(..retained_from)
             .map(|(reader, _)| *reader)
             .filter(|reader| !readers.contains(reader))
             .collect();
-        for reader in ended {
+        for reader in closed_readers {
             for pending in self.pending.remove(&reader).unwrap_or_default() {
-                match readers.range(pending.born..pending.died).next_back() {
+                match readers
+                    .range(pending.alloc_txid..pending.free_txid)
+                    .next_back()
+                {
                     Some(next) => self.pending.entry(*next).or_default().push(pending),
                     None => {
                         self.pending_pages -= pending.pages;
@@ -132,20 +139,32 @@ impl Writer {
                 }
             }
         }
-        let oldest = readers.first().map_or(kept_from, |r| kept_from.min(*r));
-        if oldest > self.born_since {
-            self.born_since = oldest;
-            self.born.retain(|_, born| *born > oldest);
+        let oldest = readers
+            .first()
+            .map_or(retained_from, |r| retained_from.min(*r));
+        if oldest > self.tracked_since_txid {
+            self.tracked_since_txid = oldest;
+            self.alloc_txids
+                .retain(|_, alloc_txid| *alloc_txid > oldest);
         }
     }
 
     /// Returns whether readers prevent transaction `txid` from reusing a significant part of the file. While they do,
     /// rewriting a page allocates a new one and may not free the old one.
-    pub(crate) fn is_held(&mut self, file: &PageFile, txid: u64, readers: &BTreeSet<u64>) -> bool {
+    pub(crate) fn is_blocked_by_readers(
+        &mut self,
+        file: &PageFile,
+        txid: u64,
+        readers: &BTreeSet<u64>,
+    ) -> bool {
         self.release(file, txid, readers);
-        let of_metas = self.pending.range(txid.saturating_sub(2)..);
-        let of_metas: u64 = of_metas.flat_map(|(_, all)| all).map(|run| run.pages).sum();
-        self.pending_pages - of_metas > HELD_PAGES_MIN.max(self.space.high_water() / HELD_SHARE)
+        let pinned_by_metas = self.pending.range(txid.saturating_sub(2)..);
+        let pinned_by_metas: u64 = pinned_by_metas
+            .flat_map(|(_, runs)| runs)
+            .map(|run| run.pages)
+            .sum();
+        self.pending_pages - pinned_by_metas
+            > PINNED_PAGES_MIN.max(self.freelist.high_water() / PINNED_DIVISOR)
     }
 
     pub(crate) fn has_pending(&self) -> bool {
@@ -155,22 +174,22 @@ impl Writer {
     fn free(&mut self, file: &PageFile, page: u64, pages: u64) {
         // The page number may soon be reused for other content.
         file.cache.remove(page);
-        self.space.release(page, pages);
+        self.freelist.release(page, pages);
     }
 
     /// Truncates up to `bytes` of the preallocated space after the last page. Returns `true` if none is left.
     pub(crate) fn truncate(&mut self, file: &PageFile, bytes: u64) -> Result<bool, BoltError> {
         // Either meta page may be the newest after a crash, so the file must be long enough for both.
-        let end = self.ends.0.max(self.ends.1) * file.page_size as u64;
-        let to = end.max(self.reserved.saturating_sub(bytes));
-        if to < self.reserved {
+        let end = self.meta_high_waters.0.max(self.meta_high_waters.1) * file.page_size as u64;
+        let new_len = end.max(self.reserved.saturating_sub(bytes));
+        if new_len < self.reserved {
             // Even if the call fails, the file may already be shorter.
-            self.reserved = to;
-            let began = Instant::now();
-            file.disk.truncate(to)?;
-            self.disk_time += began.elapsed();
+            self.reserved = new_len;
+            let started = Instant::now();
+            file.disk.truncate(new_len)?;
+            self.disk_time += started.elapsed();
         }
-        Ok(to == end)
+        Ok(new_len == end)
     }
 
     /// Returns the file length in pages, including the space preallocated after the last page.
@@ -188,17 +207,17 @@ impl Writer {
     ) -> Result<(), BoltError> {
         let page_size = file.page_size;
         let zeros = vec![0; bytes];
-        let mut left = (bytes / page_size) as u64;
+        let mut remaining = (bytes / page_size) as u64;
         pages.end = pages.end.min(self.reserved_pages(page_size));
         let mut has_written = false;
-        while left > 0 && !pages.is_empty() {
-            let run = self.space.unused_run(pages.start);
-            let end = run.end.min(run.start + left).min(pages.end);
+        while remaining > 0 && !pages.is_empty() {
+            let run = self.freelist.unused_run(pages.start);
+            let end = run.end.min(run.start + remaining).min(pages.end);
             if let Some(len @ 1..) = end.checked_sub(run.start) {
                 let zeros = &zeros[..len as usize * page_size];
                 let written = file.disk.write(run.start * page_size as u64, zeros);
-                written.map_err(|error| self.failure(error))?;
-                left = left - len;
+                written.map_err(|error| self.handle_write_error(error))?;
+                remaining = remaining - len;
                 has_written = true;
             }
             pages.start = end;
@@ -207,15 +226,15 @@ impl Writer {
     }
 
     fn sync(&mut self, file: &PageFile) -> Result<(), BoltError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let synced = file.disk.sync();
-        self.disk_time += began.elapsed();
+        self.disk_time += started.elapsed();
         Ok(synced.inspect_err(|_| self.has_failed = true)?)
     }
 
     /// Handles a failed page write. A full disk is recoverable, because nothing has changed; any other error is fatal.
-    fn failure(&mut self, error: io::Error) -> BoltError {
-        if is_full(&error) {
+    fn handle_write_error(&mut self, error: io::Error) -> BoltError {
+        if is_disk_full(&error) {
             return BoltError::Full;
         }
         self.has_failed = true;
@@ -224,9 +243,9 @@ impl Writer {
 
     /// Returns the file size and the size of the pages in use, in bytes.
     pub(crate) fn sizes(&self, page_size: usize) -> (u64, u64) {
-        let all = self.space.high_water();
-        let used = all - self.space.free_pages() - self.pending_pages;
-        (all * page_size as u64, used * page_size as u64)
+        let total = self.freelist.high_water();
+        let used = total - self.freelist.free_pages() - self.pending_pages;
+        (total * page_size as u64, used * page_size as u64)
     }
 }
 
@@ -242,7 +261,7 @@ pub(super) struct Transaction<'a> {
     /// Pages that this transaction has removed from the database, as (first page, length).
     removed: Vec<(u64, u64)>,
     /// New branches and outlines, which are added to the cache when the transaction commits.
-    to_cache: Vec<Fetched>,
+    to_cache: Vec<PageOrOutline>,
     /// Maximum file length in pages. A write that would exceed it fails as if the disk were full.
     pub ceiling: u64,
     /// If set, leaves get their optimal length even if they then fit into no run of free pages and the file has to
@@ -259,7 +278,7 @@ impl<'a> Transaction<'a> {
         readers: &BTreeSet<u64>,
     ) -> Self {
         writer.release(file, txid, readers);
-        writer.space.begin();
+        writer.freelist.begin();
         Transaction {
             file,
             writer,
@@ -277,42 +296,45 @@ impl<'a> Transaction<'a> {
         self.file.page_size
     }
 
-    /// Returns whether a leaf may grow from `from` pages to `to` pages. In a fragmented file, growth is denied if the
+    /// Returns whether a leaf may grow from `from_pages` pages to `to_pages` pages. In a fragmented file, growth is denied if the
     /// leaf currently fits into a run of free pages but would no longer fit afterwards.
-    pub(crate) fn may_grow(&mut self, from: usize, to: usize) -> bool {
-        let space = &mut self.writer.space;
-        let end = space.high_water();
+    pub(crate) fn may_grow(&mut self, from_pages: usize, to_pages: usize) -> bool {
+        let freelist = &mut self.writer.freelist;
+        let end = freelist.high_water();
         self.packs_tightly
-            || space.free_pages() <= FRAGMENTED_PAGES_MIN.max(end / FRAGMENTED_SHARE)
-            || space.place_for(to as u64) < end
-            || space.place_for(from as u64) == end
+            || freelist.free_pages() <= FRAGMENTED_PAGES_MIN.max(end / FRAGMENTED_DIVISOR)
+            || freelist.find_free_run(to_pages as u64) < end
+            || freelist.find_free_run(from_pages as u64) == end
     }
 
     /// Returns whether saving space matters more than keeping leaves cheap to rewrite.
     pub(crate) fn packs_densely(&self) -> bool {
-        let size = self.writer.space.high_water() * self.page_size() as u64;
+        let size = self.writer.freelist.high_water() * self.page_size() as u64;
         self.packs_tightly || self.writer.quota.is_some_and(|quota| size >= quota / 2)
     }
 
     /// Returns the freelist, which also records where each used page starts.
-    pub(crate) fn space(&mut self) -> &mut Space {
-        &mut self.writer.space
+    pub(crate) fn freelist(&mut self) -> &mut Freelist {
+        &mut self.writer.freelist
     }
 
     /// Returns whether a page belongs to the bucket list, which every commit with changes rewrites.
-    pub(crate) fn is_of_list(&self, number: u64) -> bool {
-        self.writer.list.iter().any(|(page, _)| *page == number)
+    pub(crate) fn is_bucket_list_page(&self, number: u64) -> bool {
+        self.writer
+            .bucket_list
+            .iter()
+            .any(|(page, _)| *page == number)
     }
 
     /// Returns whether the transaction has removed more pages than it has written.
     pub(crate) fn saves_pages(&self) -> bool {
         let sum = |runs: &[(u64, u64)]| runs.iter().map(|(_, pages)| pages).sum::<u64>();
-        sum(&self.removed) > sum(self.writer.space.taken())
+        sum(&self.removed) > sum(self.writer.freelist.allocated())
     }
 
     /// Returns whether the transaction needs more pages than its ceiling allows.
     pub(crate) fn is_too_large(&self) -> bool {
-        self.writer.space.high_water() > self.ceiling
+        self.writer.freelist.high_water() > self.ceiling
     }
 
     /// Reads a page and removes it from the database as of this transaction.
@@ -328,17 +350,19 @@ impl<'a> Transaction<'a> {
     }
 
     pub(crate) fn read(&self, number: u64) -> Result<Page, BoltError> {
-        let high_water = self.writer.space.high_water();
+        let high_water = self.writer.freelist.high_water();
         let page_size = self.page_size();
-        let buffered = number.checked_sub(self.buffer_page).map(|at| at as usize);
-        match buffered.and_then(|at| self.buffer.get(at * page_size..)) {
+        let buffered = number
+            .checked_sub(self.buffer_page)
+            .map(|index| index as usize);
+        match buffered.and_then(|index| self.buffer.get(index * page_size..)) {
             Some(bytes) if !bytes.is_empty() => {
                 let header = Header::parse(number, bytes, page_size, high_water)?;
                 let bytes = &bytes[..header.pages as usize * page_size];
                 Page::parse(number, header, Bytes::copy_from_slice(bytes))
             }
             _ => match self.file.cache.get(number) {
-                Some(Fetched::Page(page)) => Ok(page),
+                Some(PageOrOutline::Page(page)) => Ok(page),
                 _ => self.file.load(number, high_water),
             },
         }
@@ -347,8 +371,8 @@ impl<'a> Transaction<'a> {
     /// Writes a node to free pages and returns its page number.
     pub(crate) fn write(&mut self, node: &Node) -> Result<u64, BoltError> {
         let page_size = self.page_size();
-        let render = |number, out: &mut Vec<u8>| node.render_pages(number, page_size, out);
-        self.place(node.pages(page_size) as u64, node.is_branch(), render)
+        let encode = |number, out: &mut Vec<u8>| node.encode_pages(number, page_size, out);
+        self.allocate_and_encode(node.pages(page_size) as u64, node.is_branch(), encode)
     }
 
     /// Replaces a page with a copy and returns the copy's page number. `children` lists the child pointers to update,
@@ -360,38 +384,38 @@ impl<'a> Transaction<'a> {
     ) -> Result<u64, BoltError> {
         let pages = page.pages(self.page_size());
         self.discard(page.number, pages);
-        self.place(pages, !page.is_leaf, |number, out| {
+        self.allocate_and_encode(pages, !page.is_leaf, |number, out| {
             page.copy_to(number, children, out);
         })
     }
 
-    /// Allocates a run of pages and calls `render` to append their contents to the write buffer.
-    fn place(
+    /// Allocates a run of pages and calls `encode` to append their contents to the write buffer.
+    fn allocate_and_encode(
         &mut self,
         pages: u64,
         is_branch: bool,
-        render: impl FnOnce(u64, &mut Vec<u8>),
+        encode: impl FnOnce(u64, &mut Vec<u8>),
     ) -> Result<u64, BoltError> {
         let page_size = self.page_size();
-        let number = self.writer.space.take(pages);
+        let number = self.writer.freelist.allocate(pages);
         if self.is_too_large() {
             return Err(BoltError::Full);
         }
-        let behind = self.buffer_page + (self.buffer.len() / page_size) as u64;
-        if number != behind || self.buffer.len() >= WRITE_BYTES {
+        let next_buffered_page = self.buffer_page + (self.buffer.len() / page_size) as u64;
+        if number != next_buffered_page || self.buffer.len() >= WRITE_BYTES {
             self.flush()?;
             self.buffer_page = number;
         }
         let start = self.buffer.len();
-        render(number, &mut self.buffer);
+        encode(number, &mut self.buffer);
         if is_branch {
             let bytes = Bytes::copy_from_slice(&self.buffer[start..]);
-            let high_water = self.writer.space.high_water();
+            let high_water = self.writer.freelist.high_water();
             let header = Header::parse(number, &bytes, page_size, high_water)?;
             let branch = Page::parse(number, header, bytes)?;
             self.to_cache.push(branch.into());
-        } else if let Some(outline) = Outline::of(number, &self.buffer[start..], page_size) {
-            self.to_cache.push(Fetched::Outline(outline));
+        } else if let Some(outline) = Outline::from_leaf(number, &self.buffer[start..], page_size) {
+            self.to_cache.push(PageOrOutline::Outline(outline));
         }
         Ok(number)
     }
@@ -400,11 +424,11 @@ impl<'a> Transaction<'a> {
         if self.buffer.is_empty() {
             return Ok(());
         }
-        let at = self.buffer_page * self.page_size() as u64;
-        self.reserve(at + self.buffer.len() as u64)?;
+        let offset = self.buffer_page * self.page_size() as u64;
+        self.reserve(offset + self.buffer.len() as u64)?;
         // No committed transaction refers to these pages, so a failed write cannot corrupt anything.
-        let written = self.file.disk.write(at, &self.buffer);
-        written.map_err(|error| self.writer.failure(error))?;
+        let written = self.file.disk.write(offset, &self.buffer);
+        written.map_err(|error| self.writer.handle_write_error(error))?;
         self.buffer.clear();
         Ok(())
     }
@@ -415,29 +439,33 @@ impl<'a> Transaction<'a> {
             return Ok(());
         }
         let disk = &self.file.disk;
-        let ahead = (end / RESERVE_SHARE).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
-        let ample = (end + ahead).next_multiple_of(self.page_size() as u64);
-        let reserved = match disk.reserve(ample) {
-            Err(error) if is_full(&error) => disk.reserve(end).map(|()| end),
-            other => other.map(|()| ample),
+        let extra = (end / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
+        let preallocated_end = (end + extra).next_multiple_of(self.page_size() as u64);
+        let reserved = match disk.reserve(preallocated_end) {
+            Err(error) if is_disk_full(&error) => disk.reserve(end).map(|()| end),
+            other => other.map(|()| preallocated_end),
         };
-        self.writer.reserved = reserved.map_err(|error| self.writer.failure(error))?;
+        self.writer.reserved = reserved.map_err(|error| self.writer.handle_write_error(error))?;
         Ok(())
     }
 
     /// Returns the number of nodes written so far. Each node occupies one run of pages.
-    pub(crate) fn written(&self) -> usize {
-        self.writer.space.taken().len()
+    pub(crate) fn nodes_written(&self) -> usize {
+        self.writer.freelist.allocated().len()
     }
 
     /// Makes the transaction durable by syncing its pages, and then writing and syncing the meta page. `root` is the
-    /// root page of the bucket list. `before` is the number of nodes written before the bucket list, which must be
+    /// root page of the bucket list. `nodes_before_list` is the number of nodes written before the bucket list, which must be
     /// written last.
-    pub(crate) fn commit(&mut self, root: u64, before: usize) -> Result<Meta, BoltError> {
-        let list = self.writer.space.taken()[before..].to_vec();
+    pub(crate) fn commit(
+        &mut self,
+        root: u64,
+        nodes_before_list: usize,
+    ) -> Result<Meta, BoltError> {
+        let bucket_list = self.writer.freelist.allocated()[nodes_before_list..].to_vec();
         self.flush()?;
         self.sync()?;
-        for (page, pages) in std::mem::replace(&mut self.writer.list, list) {
+        for (page, pages) in std::mem::replace(&mut self.writer.bucket_list, bucket_list) {
             self.discard(page, pages);
         }
         self.account_pages();
@@ -447,15 +475,15 @@ impl<'a> Transaction<'a> {
     /// Writes and syncs a meta page that points to the bucket list at `root`. All pages reachable from `root` must
     /// already be durable.
     pub(crate) fn write_meta(&mut self, root: u64) -> Result<Meta, BoltError> {
-        self.writer.space.trim();
-        let high_water = self.writer.space.high_water();
-        let meta = meta(self.page_size(), root, high_water, self.txid);
+        self.writer.freelist.trim();
+        let high_water = self.writer.freelist.high_water();
+        let meta = new_meta(self.page_size(), root, high_water, self.txid);
         let number = self.txid % 2;
-        let at = number * self.page_size() as u64;
-        let written = self.file.disk.write(at, &meta.render(number));
+        let offset = number * self.page_size() as u64;
+        let written = self.file.disk.write(offset, &meta.encode(number));
         written.inspect_err(|_| self.writer.has_failed = true)?;
         self.sync()?;
-        self.writer.ends = (self.writer.ends.1, high_water);
+        self.writer.meta_high_waters = (self.writer.meta_high_waters.1, high_water);
         Ok(meta)
     }
 
@@ -466,20 +494,20 @@ impl<'a> Transaction<'a> {
     /// Updates the page bookkeeping once the new pages are on the disk.
     fn account_pages(&mut self) {
         let writer = &mut *self.writer;
-        for (page, _) in writer.space.taken() {
-            writer.born.insert(*page, self.txid);
+        for (page, _) in writer.freelist.allocated() {
+            writer.alloc_txids.insert(*page, self.txid);
         }
         for node in self.to_cache.drain(..) {
             self.file.cache.insert(node.keys().number, node);
         }
         let newest = self.txid - 1;
         for (page, pages) in self.removed.drain(..) {
-            let born = writer.born.remove(&page).unwrap_or_default();
-            if born == self.txid {
+            let alloc_txid = writer.alloc_txids.remove(&page).unwrap_or_default();
+            if alloc_txid == self.txid {
                 writer.free(self.file, page, pages);
                 continue;
             }
-            writer.add_pending(newest, (page, pages), born);
+            writer.add_pending(newest, (page, pages), alloc_txid);
         }
     }
 
@@ -487,12 +515,12 @@ impl<'a> Transaction<'a> {
     pub(crate) fn roll_back(self) {
         // After a failed write nothing will be written again, so the bookkeeping does not matter.
         if !self.writer.has_failed {
-            self.writer.space.roll_back();
+            self.writer.freelist.roll_back();
         }
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded

@@ -16,33 +16,33 @@ use super::{
     commit::{Transaction, Writer},
     disk::{DatabaseFile, Disk},
     file::PageFile,
-    meta::{Meta, meta},
+    meta::{Meta, new_meta},
     node::Node,
     open,
     state::{Bucket, Readers, State},
     tree::{self, Change, Edit, Root},
     view::FileView,
 };
-use crate::files::{beside, exists, rename, sync_parent};
+use crate::files::{exists, rename, sync_parent, with_suffix};
 
 /// Page size of new files. Existing files keep theirs.
-const PAGE: usize = 4096;
+const DEFAULT_PAGE_SIZE: usize = 4096;
 
-/// A size-limited commit may use `1 / ROOM_SHARE` of the pages that remain below the limit. The rest is left for the
-/// following commits, because the pages that a commit releases only become free two commits later.
-const ROOM_SHARE: u64 = 8;
+/// A size-limited commit may use `1 / HEADROOM_DIVISOR` of the pages that remain below the limit. The rest is left for
+/// the following commits, because the pages that a commit releases only become free two commits later.
+const HEADROOM_DIVISOR: u64 = 8;
 /// Even if the file has reached its size limit, a commit may allocate 1% of that limit, clamped to these page counts.
 /// Otherwise it would be impossible to free space in a full file.
 const SPARE_PAGES_MIN: u64 = 8;
 const SPARE_PAGES_MAX: u64 = 64;
 /// Number of further commits after which the pages released by a commit become free.
-pub(super) const SETTLING: u32 = 2;
+pub(super) const COMMITS_UNTIL_FREE: u32 = 2;
 /// While views pin old pages, a size-limited commit may only grow the file to this percentage of the limit.
-const HELD_PERCENT: u64 = 80;
+const PINNED_LIMIT_PERCENT: u64 = 80;
 
 /// The outcome of [`Database::commit_below`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fit {
+pub enum CommitOutcome {
     /// The changes are durable.
     Committed,
     /// Nothing was committed, because the batch is too large. A smaller batch will fit.
@@ -93,8 +93,8 @@ impl Database {
     }
 
     /// Opens a database on any [`Disk`]. An empty disk is formatted with a page size of 4096 bytes.
-    pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<Database, BoltError> {
-        UncheckedDatabase::on(disk, cache_bytes)?.check()
+    pub fn with_disk(disk: impl Disk, cache_bytes: usize) -> Result<Database, BoltError> {
+        UncheckedDatabase::with_disk(disk, cache_bytes)?.check()
     }
 
     /// Makes commits pack rows as densely as possible once the file has reached half of `bytes`. This enforces no limit.
@@ -116,12 +116,12 @@ impl Database {
     /// Like [`Self::commit`], but for changes that can be postponed or split. `limit` is the maximum
     /// [`size`](Self::size) of the file in bytes. The commit is declined if it would use too much of the space that
     /// remains below the limit. Even a deletion needs space, because it copies the rest of its page. A single change is
-    /// never [`Fit::TooLarge`].
+    /// never [`CommitOutcome::TooLarge`].
     pub fn commit_below(
         &self,
         changes: &[BucketChanges<'_>],
         limit: u64,
-    ) -> Result<Fit, BoltError> {
+    ) -> Result<CommitOutcome, BoltError> {
         self.retry_if_full(|| self.try_commit(changes, Some(limit)))
     }
 
@@ -136,7 +136,7 @@ impl Database {
             self.transact(|txn, before| {
                 let mut buckets = before.buckets.clone();
                 parts(&mut |changes: &[BucketChanges<'_>]| {
-                    if !changes.iter().flat_map(|(_, rows)| rows).all(fits) {
+                    if !changes.iter().flat_map(|(_, rows)| rows).all(is_valid_size) {
                         return Err(BoltError::Row);
                     }
                     update_buckets(txn, &mut buckets, changes)
@@ -152,7 +152,7 @@ impl Database {
             // Pending pages only become free after further commits. On a full disk, only empty commits can succeed, so
             // make those here and then retry.
             Err(BoltError::Full) if self.writer.lock().has_pending() => {
-                (0..SETTLING).try_for_each(|_| self.advance())?;
+                (0..COMMITS_UNTIL_FREE).try_for_each(|_| self.commit_empty())?;
                 commit()
             }
             outcome => outcome,
@@ -163,24 +163,28 @@ impl Database {
         &self,
         changes: &[BucketChanges<'_>],
         limit: Option<u64>,
-    ) -> Result<Fit, BoltError> {
-        let writer = &mut *self.working_writer()?;
+    ) -> Result<CommitOutcome, BoltError> {
+        let writer = &mut *self.lock_writer()?;
         let mut rows = changes.iter().flat_map(|(_, changes)| changes);
-        if !rows.clone().all(fits) {
+        if !rows.clone().all(is_valid_size) {
             return Err(BoltError::Row);
         }
-        let (before, readers) = self.readers.now();
+        let (before, readers) = self.readers.current();
         let txid = before.txid + 1;
         let size = before.high_water;
-        let (ceiling, refusal) = match limit.map(|bytes| bytes / self.file.page_size as u64) {
-            Some(limit) if writer.is_held(&self.file, txid, &readers) => {
-                (size.max(limit * HELD_PERCENT / 100), Fit::Held)
-            }
+        let (ceiling, rejection) = match limit.map(|bytes| bytes / self.file.page_size as u64) {
+            Some(limit) if writer.is_blocked_by_readers(&self.file, txid, &readers) => (
+                size.max(limit * PINNED_LIMIT_PERCENT / 100),
+                CommitOutcome::Held,
+            ),
             Some(limit) if rows.nth(1).is_some() => {
-                let room = limit.saturating_sub(size) / ROOM_SHARE;
-                (size + room.max(spare_pages(limit)), Fit::TooLarge)
+                let headroom = limit.saturating_sub(size) / HEADROOM_DIVISOR;
+                (
+                    size + headroom.max(spare_pages(limit)),
+                    CommitOutcome::TooLarge,
+                )
             }
-            _ => (u64::MAX, Fit::TooLarge),
+            _ => (u64::MAX, CommitOutcome::TooLarge),
         };
         let mut txn = Transaction::begin(&self.file, writer, txid, &readers);
         txn.ceiling = ceiling;
@@ -191,10 +195,10 @@ impl Database {
             Err(error) => {
                 let is_too_large = txn.is_too_large();
                 txn.roll_back();
-                return is_too_large.then_some(refusal).ok_or(error);
+                return is_too_large.then_some(rejection).ok_or(error);
             }
         }
-        Ok(Fit::Committed)
+        Ok(CommitOutcome::Committed)
     }
 
     /// Runs a transaction and returns its ID if it committed. `work` must commit the transaction and return the
@@ -203,8 +207,8 @@ impl Database {
         &self,
         work: impl FnOnce(&mut Transaction<'_>, &State) -> Result<Option<State>, BoltError>,
     ) -> Result<Option<u64>, BoltError> {
-        let writer = &mut *self.working_writer()?;
-        let (before, readers) = self.readers.now();
+        let writer = &mut *self.lock_writer()?;
+        let (before, readers) = self.readers.current();
         let mut txn = Transaction::begin(&self.file, writer, before.txid + 1, &readers);
         match work(&mut txn, &before) {
             Ok(Some(state)) => {
@@ -219,17 +223,17 @@ impl Database {
     }
 
     /// Makes an empty commit. This allocates no pages and brings the pending pages one commit closer to being free.
-    pub(super) fn advance(&self) -> Result<(), BoltError> {
-        let advanced = self.transact(|txn, before| {
-            let meta = txn.write_meta(before.list)?;
+    pub(super) fn commit_empty(&self) -> Result<(), BoltError> {
+        let result = self.transact(|txn, before| {
+            let meta = txn.write_meta(before.bucket_list)?;
             Ok(Some(State {
                 txid: meta.txid,
-                list: before.list,
+                bucket_list: before.bucket_list,
                 high_water: meta.high_water,
                 buckets: before.buckets.clone(),
             }))
         });
-        advanced.map(drop)
+        result.map(drop)
     }
 
     fn publish(&self, writer: &Writer, state: State) {
@@ -240,7 +244,7 @@ impl Database {
     }
 
     /// Locks the writer, or returns an error if an earlier write has failed.
-    pub(super) fn working_writer(&self) -> Result<MutexGuard<'_, Writer>, BoltError> {
+    pub(super) fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>, BoltError> {
         let writer = self.writer.lock();
         match writer.has_failed {
             true => Err(BoltError::Failed),
@@ -269,19 +273,19 @@ impl Database {
 pub struct UncheckedDatabase(Arc<PageFile>);
 
 impl UncheckedDatabase {
-    /// See [`Database::open`].
+    /// See [`Database::state`].
     pub fn open(path: &Path, cache_bytes: usize) -> Result<Self, BoltError> {
         if !exists(path)? {
-            let unfinished = beside(path, ".tmp.new");
-            let file = DatabaseFile::create(&unfinished)?;
-            create(&file, PAGE)?;
+            let temp_path = with_suffix(path, ".tmp.new");
+            let file = DatabaseFile::create(&temp_path)?;
+            create(&file, DEFAULT_PAGE_SIZE)?;
             drop(file);
-            rename(&unfinished, path)?;
+            rename(&temp_path, path)?;
         }
         // Sync the directory even if the file already existed. The process that created the file may have been killed
         // before its rename was durable.
         sync_parent(path)?;
-        Self::on(DatabaseFile::open(path)?, cache_bytes)
+        Self::with_disk(DatabaseFile::open(path)?, cache_bytes)
     }
 
     /// See [`Database::open_existing`].
@@ -290,9 +294,9 @@ impl UncheckedDatabase {
         Ok(Self(Arc::new(file)))
     }
 
-    pub(super) fn on(disk: impl Disk, cache_bytes: usize) -> Result<Self, BoltError> {
+    pub(super) fn with_disk(disk: impl Disk, cache_bytes: usize) -> Result<Self, BoltError> {
         if disk.size()? == 0 {
-            create(&disk, PAGE)?;
+            create(&disk, DEFAULT_PAGE_SIZE)?;
         }
         Ok(Self(Arc::new(PageFile::new(disk, cache_bytes)?)))
     }
@@ -322,7 +326,7 @@ impl UncheckedDatabase {
                 leaf.elements().for_each(|row| visit(row.key, row.value));
             }
         })?;
-        renew_meta(&file, state.txid)?;
+        rewrite_meta(&file, state.txid)?;
         let (size, size_in_use) = writer.sizes(file.page_size);
         Ok(Database {
             file,
@@ -337,11 +341,11 @@ impl UncheckedDatabase {
 /// Rewrites the newest meta page unchanged and syncs it, because the page may exist only in the kernel's page cache.
 /// That happens if the previous process was killed before its last sync. It also happens if that sync failed, because
 /// Linux then treats the page as clean.
-fn renew_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
-    let at = txid % 2 * file.page_size as u64;
+fn rewrite_meta(file: &PageFile, txid: u64) -> Result<(), BoltError> {
+    let offset = txid % 2 * file.page_size as u64;
     let mut page = vec![0; file.page_size];
-    file.disk.read(at, &mut page)?;
-    file.disk.write(at, &page)?;
+    file.disk.read(offset, &mut page)?;
+    file.disk.write(offset, &page)?;
     Ok(file.disk.sync()?)
 }
 
@@ -350,7 +354,7 @@ pub(super) fn spare_pages(limit: u64) -> u64 {
     (limit / 100).clamp(SPARE_PAGES_MIN, SPARE_PAGES_MAX)
 }
 
-fn fits(change: &Change<'_>) -> bool {
+fn is_valid_size(change: &Change<'_>) -> bool {
     let value = match change.edit {
         Edit::Put(value) => value.len(),
         Edit::Delete | Edit::Keep => 0,
@@ -360,8 +364,8 @@ fn fits(change: &Change<'_>) -> bool {
 
 /// Formats an empty database that has no buckets.
 pub(super) fn create(disk: &impl Disk, page_size: usize) -> Result<(), BoltError> {
-    let mut pages = meta(page_size, 2, 3, 2).render_both();
-    Node::default().render_pages(2, page_size, &mut pages);
+    let mut pages = new_meta(page_size, 2, 3, 2).encode_both();
+    Node::default().encode_pages(2, page_size, &mut pages);
     disk.write(0, &pages)?;
     Ok(disk.sync()?)
 }
@@ -384,20 +388,20 @@ fn update_buckets(
 ) -> Result<(), BoltError> {
     for (name, changes) in changes {
         let found = buckets.binary_search_by(|bucket| bucket.name[..].cmp(name));
-        let place = match found {
-            Ok(place) => place,
-            Err(place) => {
+        let index = match found {
+            Ok(index) => index,
+            Err(index) => {
                 let bucket = Bucket {
                     name: Bytes::copy_from_slice(name),
                     sequence: 0,
                     root: Root::inline(&Node::default())?,
                 };
-                buckets.insert(place, bucket);
-                place
+                buckets.insert(index, bucket);
+                index
             }
         };
         if !changes.is_empty() {
-            let bucket = &mut buckets[place];
+            let bucket = &mut buckets[index];
             bucket.root = tree::update(txn, &bucket.root, changes)?;
         }
     }
@@ -411,14 +415,14 @@ pub(super) fn commit_buckets(
 ) -> Result<State, BoltError> {
     let values: Vec<_> = buckets.iter().map(Bucket::value).collect();
     let rows = buckets.iter().zip(&values);
-    let before = txn.written();
-    let list = tree::build(txn, rows.map(|(bucket, value)| bucket.element(value)))?;
+    let nodes_before_list = txn.nodes_written();
+    let bucket_list = tree::build(txn, rows.map(|(bucket, value)| bucket.element(value)))?;
     let Meta {
         txid, high_water, ..
-    } = txn.commit(list, before)?;
+    } = txn.commit(bucket_list, nodes_before_list)?;
     Ok(State {
         txid,
-        list,
+        bucket_list,
         high_water,
         buckets,
     })

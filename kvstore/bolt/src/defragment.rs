@@ -21,29 +21,29 @@ mod relocate;
 use std::{ops::Range, time::Duration};
 
 use self::{
-    pack::Waste,
-    relocate::{Blocked, relocate},
+    pack::PackPlan,
+    relocate::{OnBlocked, relocate},
 };
 use super::{
     BoltError, Database,
-    database::{SETTLING, spare_pages},
+    database::{COMMITS_UNTIL_FREE, spare_pages},
 };
 
-/// Defragmentation may leave one free page for every `SLACK_SHARE` used pages, plus [`SLACK_PAGES`]. The last few free
-/// pages cannot be reclaimed, because a page must be copied before its old location becomes free.
-const SLACK_SHARE: u64 = 64;
+/// Defragmentation may leave one free page for every `SLACK_DIVISOR` used pages, plus [`SLACK_PAGES`]. The last few
+/// free pages cannot be reclaimed, because a page must be copied before its old location becomes free.
+const SLACK_DIVISOR: u64 = 64;
 const SLACK_PAGES: u64 = 32;
-/// During defragmentation, the file may grow by `1 / GROWTH_SHARE` of its size or by [`GROWTH_PAGES`], whichever is
+/// During defragmentation, the file may grow by `1 / GROWTH_DIVISOR` of its size or by [`GROWTH_PAGES`], whichever is
 /// more.
-const GROWTH_SHARE: u64 = 8;
+const GROWTH_DIVISOR: u64 = 8;
 const GROWTH_PAGES: u64 = 1024;
-/// Maximum number of consecutive rounds of each way of moving pages (`Phase::Lower` and `Phase::Slide`). A round can
+/// Maximum number of consecutive rounds of each way of moving pages (`Phase::MoveDown` and `Phase::Slide`). A round can
 /// leave a few branch pages near the end of the file, which the next round moves.
-const LOWERINGS_MAX: u32 = 3;
-const SLIDES_MAX: u32 = 2;
+const MAX_MOVE_DOWN_ROUNDS: u32 = 3;
+const MAX_SLIDE_ROUNDS: u32 = 2;
 /// Maximum number of packing rounds. Packing pauses when it runs out of space, and resumes after other rounds have
 /// freed some.
-const PACKINGS_MAX: u32 = 16;
+const MAX_PACK_ROUNDS: u32 = 16;
 /// Number of bytes truncated per step. Truncation takes time in proportion to the amount removed.
 const TRUNCATE_BYTES: u64 = 32 << 20;
 /// Number of bytes of free pages zeroed per step.
@@ -53,12 +53,12 @@ const ERASE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug, Default)]
 pub struct Defragmentation {
     phase: Phase,
-    waste: Waste,
+    pack_plan: PackPlan,
     rounds: Rounds,
     /// File length in pages when the defragmentation started.
-    began_with: u64,
+    initial_pages: u64,
     /// The ID of the last transaction that packed or moved pages.
-    wrote: u64,
+    last_write_txid: u64,
     /// Whether the current round has committed a transaction that packed or moved pages.
     has_written: bool,
     /// Maximum number of leaves per commit. Set once a commit has turned out too large.
@@ -74,15 +74,14 @@ pub struct Defragmentation {
     /// Whether each phase waits until the pages released by the previous phase are free.
     awaits_views: bool,
     /// The next step waits until all views older than this transaction are closed.
-    awaited: Option<u64>,
+    awaited_txid: Option<u64>,
     is_waiting: bool,
 }
 
 impl Defragmentation {
     /// Creates a defragmentation that waits for readers. Its steps do nothing while older read views prevent the reuse
     /// of pages.
-    #[doc(alias = "wait_for_readers")]
-    pub fn patient() -> Self {
+    pub fn waiting_for_readers() -> Self {
         Defragmentation {
             awaits_views: true,
             ..Defragmentation::default()
@@ -91,7 +90,7 @@ impl Defragmentation {
 
     /// Keeps the file below `limit` bytes. A file that is already at the limit may grow by a few pages or by one leaf.
     #[must_use]
-    pub fn below(self, limit: u64) -> Self {
+    pub fn with_limit(self, limit: u64) -> Self {
         Defragmentation {
             limit: Some(limit),
             ..self
@@ -101,7 +100,7 @@ impl Defragmentation {
     /// Disables leaf repacking, so that only the pages being moved are read.
     #[doc(hidden)]
     pub fn skip_packing(&mut self) {
-        self.waste = Waste::none();
+        self.pack_plan = PackPlan::none();
     }
 
     /// Returns whether the last step did nothing because an older read view prevents the reuse of pages.
@@ -109,33 +108,38 @@ impl Defragmentation {
         self.is_waiting
     }
 
-    /// Chooses the next round. `is_read` is true if an older read view prevents the reuse of pages.
-    fn choose(&mut self, database: &Database, is_read: bool) -> Phase {
+    /// Chooses the next round. `has_old_readers` is true if an older read view prevents the reuse of pages.
+    fn next_round(&mut self, database: &Database, has_old_readers: bool) -> Phase {
         let Usage { end, used, free } = database.usage();
         let rounds = &mut self.rounds;
         let slack = slack(used);
-        let is_worth = self.waste.gain + self.began_with.saturating_sub(used) >= slack;
-        if is_read || (rounds.packings == 0 && !is_worth) {
-            self.waste = Waste::none();
+        let is_worth_packing =
+            self.pack_plan.reclaimable_pages + self.initial_pages.saturating_sub(used) >= slack;
+        if has_old_readers || (rounds.pack == 0 && !is_worth_packing) {
+            self.pack_plan = PackPlan::none();
         }
-        let dense = (used + slack / 2).min(self.began_with.max(used + SLACK_PAGES / 4));
-        let has_grown = end > self.began_with && used + SLACK_PAGES / 2 < self.began_with;
+        let dense_end = (used + slack / 2).min(self.initial_pages.max(used + SLACK_PAGES / 4));
+        let has_grown = end > self.initial_pages && used + SLACK_PAGES / 2 < self.initial_pages;
         // Pack once before moving anything. Otherwise the repacked leaves would be moved twice.
-        let moves = rounds.packings > 0 || self.waste.is_empty();
-        if moves && rounds.lowerings < LOWERINGS_MAX && end > dense {
-            rounds.lowerings += 1;
-            Phase::Lower(dense..end)
-        } else if moves && rounds.slides < SLIDES_MAX && !is_read && (free > slack || has_grown) {
-            rounds.slides = rounds.slides + 1;
-            rounds.lowerings = 0;
+        let may_move = rounds.pack > 0 || self.pack_plan.is_empty();
+        if may_move && rounds.move_down < MAX_MOVE_DOWN_ROUNDS && end > dense_end {
+            rounds.move_down += 1;
+            Phase::MoveDown(dense_end..end)
+        } else if may_move
+            && rounds.slide < MAX_SLIDE_ROUNDS
+            && !has_old_readers
+            && (free > slack || has_grown)
+        {
+            rounds.slide = rounds.slide + 1;
+            rounds.move_down = 0;
             // If the start of the file is already dense, leave it in place.
-            let from = database.writer.lock().space.after_free_pages(slack / 4);
+            let from = database.writer.lock().freelist.after_free_pages(slack / 4);
             Phase::Slide(from..end)
-        } else if !self.waste.is_empty() && rounds.packings < PACKINGS_MAX {
-            rounds.packings += 1;
+        } else if !self.pack_plan.is_empty() && rounds.pack < MAX_PACK_ROUNDS {
+            rounds.pack += 1;
             Phase::Pack
         } else {
-            Phase::Close
+            Phase::FinalCommit
         }
     }
 
@@ -143,17 +147,17 @@ impl Defragmentation {
     /// other writers.
     fn ceiling(&self, database: &Database) -> u64 {
         let Usage { end, used, .. } = database.usage();
-        let base = self.began_with.max(used);
-        let growth = GROWTH_PAGES.max(base / GROWTH_SHARE);
+        let base = self.initial_pages.max(used);
+        let growth = GROWTH_PAGES.max(base / GROWTH_DIVISOR);
         let limit = self
             .limit
             .map(|bytes| bytes / database.file.page_size as u64);
-        let room = limit.map_or(growth, |limit| {
+        let headroom = limit.map_or(growth, |limit| {
             (limit.saturating_sub(base) / 2).max(spare_pages(limit))
         });
         match self.disk_is_full {
             true => end,
-            false => end.max(base + growth.min(room)),
+            false => end.max(base + growth.min(headroom)),
         }
     }
 }
@@ -161,27 +165,27 @@ impl Defragmentation {
 /// Counts the rounds of packing and moving pages that a defragmentation has run, by type.
 #[derive(Clone, Debug, Default)]
 struct Rounds {
-    packings: u32,
-    lowerings: u32,
-    slides: u32,
+    pack: u32,
+    move_down: u32,
+    slide: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 enum Phase {
     #[default]
-    Begin,
+    Start,
     Survey,
     /// Frees the pages released by the last round, and then chooses the next round.
-    Settle {
+    ReleasePending {
         commits: u32,
     },
     Pack,
     /// Moves each page in this range to an earlier free location, if there is one.
-    Lower(Range<u64>),
+    MoveDown(Range<u64>),
     /// Moves all used pages in this range, so that the space they vacate merges with the free pages between them.
     Slide(Range<u64>),
     /// Commits once more, so that both meta pages record the final length.
-    Close,
+    FinalCommit,
     Truncate,
     /// Zeroes the free pages in this range.
     Erase(Range<u64>),
@@ -195,7 +199,7 @@ struct Usage {
 }
 
 fn slack(used: u64) -> u64 {
-    used / SLACK_SHARE + SLACK_PAGES
+    used / SLACK_DIVISOR + SLACK_PAGES
 }
 
 impl Database {
@@ -211,7 +215,7 @@ impl Database {
             return Ok(false);
         }
         let before = self.writer.lock().disk_time;
-        let is_complete = self.defragment_some(progress)?;
+        let is_complete = self.defragment_step(progress)?;
         progress.disk_time = self.writer.lock().disk_time - before;
         match is_complete && progress.has_given_up {
             true => Err(BoltError::Full),
@@ -221,81 +225,85 @@ impl Database {
 
     fn must_wait(&self, progress: &Defragmentation) -> bool {
         let mut writer = self.writer.lock();
-        let (newest, readers) = self.readers.now();
+        let (newest, readers) = self.readers.current();
         // While a view pins many pages, each step would only use up free pages that other commits need.
-        let rewrites = matches!(
+        let is_rewriting = matches!(
             progress.phase,
-            Phase::Pack | Phase::Lower(_) | Phase::Slide(_)
+            Phase::Pack | Phase::MoveDown(_) | Phase::Slide(_)
         );
         progress.awaits_views
-            && (progress.awaited.is_some_and(|txid| self.is_read(txid))
-                || (rewrites && writer.is_held(&self.file, newest.txid + 1, &readers)))
+            && (progress
+                .awaited_txid
+                .is_some_and(|txid| self.has_reader_before(txid))
+                || (is_rewriting
+                    && writer.is_blocked_by_readers(&self.file, newest.txid + 1, &readers)))
     }
 
     /// Returns whether any open read view predates transaction `txid`.
-    fn is_read(&self, txid: u64) -> bool {
-        let (_, readers) = self.readers.now();
+    fn has_reader_before(&self, txid: u64) -> bool {
+        let (_, readers) = self.readers.current();
         readers.first().is_some_and(|oldest| *oldest < txid)
     }
 
-    fn newest(&self) -> u64 {
-        self.readers.now().0.txid
+    fn newest_txid(&self) -> u64 {
+        self.readers.current().0.txid
     }
 
     fn usage(&self) -> Usage {
         let writer = self.writer.lock();
         let page_size = self.file.page_size;
         Usage {
-            end: writer.space.high_water(),
+            end: writer.freelist.high_water(),
             used: writer.sizes(page_size).1 / page_size as u64,
-            free: writer.space.free_pages(),
+            free: writer.freelist.free_pages(),
         }
     }
 
-    fn defragment_some(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
+    fn defragment_step(&self, progress: &mut Defragmentation) -> Result<bool, BoltError> {
         match progress.phase.clone() {
-            Phase::Begin => {
-                (progress.began_with, progress.phase) = (self.usage().end, Phase::Survey)
+            Phase::Start => {
+                (progress.initial_pages, progress.phase) = (self.usage().end, Phase::Survey)
             }
             Phase::Survey => {
-                if progress.waste.survey(&self.file, self.view().state())? {
+                if progress.pack_plan.survey(&self.file, self.view().state())? {
                     self.end_round(progress);
                 }
             }
-            Phase::Settle { commits } => {
-                self.advance()?;
+            Phase::ReleasePending { commits } => {
+                self.commit_empty()?;
                 progress.phase = match commits + 1 {
-                    SETTLING => {
-                        let is_read = !progress.awaits_views && self.is_read(self.newest());
-                        progress.choose(self, is_read)
+                    COMMITS_UNTIL_FREE => {
+                        let has_old_readers =
+                            !progress.awaits_views && self.has_reader_before(self.newest_txid());
+                        progress.next_round(self, has_old_readers)
                     }
-                    commits => Phase::Settle { commits },
+                    commits => Phase::ReleasePending { commits },
                 };
             }
-            Phase::Pack => self.pack_some(progress)?,
-            Phase::Lower(pages) => self.move_some(progress, pages, Blocked::Skip)?,
+            Phase::Pack => self.pack_batch(progress)?,
+            Phase::MoveDown(pages) => self.move_batch(progress, pages, OnBlocked::Skip)?,
             Phase::Slide(pages) => {
                 // Do not move a page towards the end of the file until the pages released by the last commit are free.
                 // They may enlarge the free space in front of that page enough to hold it.
-                let blocked = match self.is_settled(progress) {
-                    true => Blocked::Evacuate(progress.ceiling(self)),
-                    false => Blocked::Stop,
+                let on_blocked = match self.can_reuse_released_pages(progress) {
+                    true => OnBlocked::Evacuate(progress.ceiling(self)),
+                    false => OnBlocked::Stop,
                 };
-                self.move_some(progress, pages, blocked)?;
+                self.move_batch(progress, pages, on_blocked)?;
             }
-            Phase::Close => {
-                self.advance()?;
+            Phase::FinalCommit => {
+                self.commit_empty()?;
                 progress.phase = Phase::Truncate;
             }
             Phase::Truncate => {
-                let mut writer = self.working_writer()?;
+                let mut writer = self.lock_writer()?;
                 if writer.truncate(&self.file, TRUNCATE_BYTES)? {
                     // Pages 0 and 1 are the meta pages.
                     progress.phase = Phase::Erase(2..writer.reserved_pages(self.file.page_size));
                 }
             }
             Phase::Erase(mut pages) => {
-                let mut writer = self.working_writer()?;
+                let mut writer = self.lock_writer()?;
                 writer.erase(&self.file, &mut pages, ERASE_BYTES)?;
                 progress.phase = Phase::Erase(pages.clone());
                 return Ok(pages.is_empty());
@@ -305,18 +313,19 @@ impl Database {
     }
 
     /// Returns whether the next transaction can reuse all pages that this defragmentation has released.
-    fn is_settled(&self, progress: &Defragmentation) -> bool {
-        self.newest() > progress.wrote && !self.is_read(progress.wrote)
+    fn can_reuse_released_pages(&self, progress: &Defragmentation) -> bool {
+        self.newest_txid() > progress.last_write_txid
+            && !self.has_reader_before(progress.last_write_txid)
     }
 
-    /// Makes progress towards [`Self::is_settled`]. Ends the current round if a read view pins the released pages and
+    /// Makes progress towards [`Self::can_reuse_released_pages`]. Ends the current round if a read view pins the released pages and
     /// this defragmentation does not wait for views.
-    fn settle(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
-        if self.newest() == progress.wrote {
-            return self.advance();
+    fn release_pending(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
+        if self.newest_txid() == progress.last_write_txid {
+            return self.commit_empty();
         }
         match progress.awaits_views {
-            true => progress.awaited = Some(progress.wrote),
+            true => progress.awaited_txid = Some(progress.last_write_txid),
             false => self.end_round(progress),
         }
         Ok(())
@@ -325,49 +334,50 @@ impl Database {
     fn end_round(&self, progress: &mut Defragmentation) {
         let rounds = &mut progress.rounds;
         match (&progress.phase, std::mem::take(&mut progress.has_written)) {
-            (Phase::Pack, true) => (rounds.lowerings, rounds.slides) = (0, 0),
+            (Phase::Pack, true) => (rounds.move_down, rounds.slide) = (0, 0),
             // Nothing could be packed even after moving pages to make room, so stop packing.
-            (Phase::Pack, false) if rounds.packings > 1 => rounds.packings = PACKINGS_MAX,
-            (Phase::Lower(_), false) => rounds.lowerings = LOWERINGS_MAX,
+            (Phase::Pack, false) if rounds.pack > 1 => rounds.pack = MAX_PACK_ROUNDS,
+            (Phase::MoveDown(_), false) => rounds.move_down = MAX_MOVE_DOWN_ROUNDS,
             _ => {}
         }
-        progress.phase = Phase::Settle { commits: 0 };
-        progress.awaited = Some(self.newest());
+        progress.phase = Phase::ReleasePending { commits: 0 };
+        progress.awaited_txid = Some(self.newest_txid());
     }
 
     /// Repacks the next batch of leaves, as far as the limit on the file's growth allows.
-    fn pack_some(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
+    fn pack_batch(&self, progress: &mut Defragmentation) -> Result<(), BoltError> {
         let leaves_max = progress.leaves_max.unwrap_or(usize::MAX);
-        let Some(part) = (progress.waste).next_part(&self.file, self.view().state(), leaves_max)?
+        let Some(batch) =
+            (progress.pack_plan).next_batch(&self.file, self.view().state(), leaves_max)?
         else {
             self.end_round(progress);
             return Ok(());
         };
         let ceiling = progress.ceiling(self);
-        let is_settled = self.is_settled(progress);
+        let can_reuse_pages = self.can_reuse_released_pages(progress);
         let mut is_too_large = false;
         let packed = self.transact(|txn, before| {
             txn.ceiling = ceiling;
-            let packed = part.pack(txn, before);
+            let packed = batch.pack(txn, before);
             is_too_large = txn.is_too_large();
             packed
         });
         match packed {
             Ok(txid) => {
-                progress.wrote = txid.unwrap_or(progress.wrote);
+                progress.last_write_txid = txid.unwrap_or(progress.last_write_txid);
                 progress.has_written |= txid.is_some();
-                progress.leaves_max = progress.leaves_max.map(|most| most.saturating_mul(2));
-                progress.waste.pass(part);
+                progress.leaves_max = progress.leaves_max.map(|max| max.saturating_mul(2));
+                progress.pack_plan.advance_past(batch);
             }
             Err(BoltError::Full) => {
                 progress.disk_is_full |= !is_too_large;
                 let Usage { used, free, .. } = self.usage();
-                if !is_settled {
-                    self.settle(progress)?;
-                } else if free > slack(used) || part.keys.len() <= 2 {
+                if !can_reuse_pages {
+                    self.release_pending(progress)?;
+                } else if free > slack(used) || batch.keys.len() <= 2 {
                     self.end_round(progress);
                 } else {
-                    progress.leaves_max = Some(part.keys.len().div_ceil(2));
+                    progress.leaves_max = Some(batch.keys.len().div_ceil(2));
                 }
             }
             Err(error) => return Err(error),
@@ -376,31 +386,33 @@ impl Database {
     }
 
     /// Moves the next batch of pages from the start of `pages`.
-    fn move_some(
+    fn move_batch(
         &self,
         progress: &mut Defragmentation,
         pages: Range<u64>,
-        blocked: Blocked,
+        on_blocked: OnBlocked,
     ) -> Result<(), BoltError> {
         let mut rest = pages.clone();
-        match self.transact(|txn, before| relocate(txn, before, &mut rest, blocked)) {
-            Ok(Some(txid)) => (progress.wrote, progress.has_written) = (txid, true),
+        match self.transact(|txn, before| relocate(txn, before, &mut rest, on_blocked)) {
+            Ok(Some(txid)) => (progress.last_write_txid, progress.has_written) = (txid, true),
             Ok(None) => {}
             // The next attempt moves fewer pages.
             Err(BoltError::Full) if !std::mem::replace(&mut progress.disk_is_full, true) => {
                 return Ok(());
             }
-            Err(BoltError::Full) if !self.is_settled(progress) => return self.settle(progress),
+            Err(BoltError::Full) if !self.can_reuse_released_pages(progress) => {
+                return self.release_pending(progress);
+            }
             Err(BoltError::Full) => (progress.has_given_up, rest.start) = (true, rest.end),
             Err(error) => return Err(error),
         }
-        if let Phase::Lower(left) | Phase::Slide(left) = &mut progress.phase {
-            left.clone_from(&rest);
+        if let Phase::MoveDown(remaining) | Phase::Slide(remaining) = &mut progress.phase {
+            remaining.clone_from(&rest);
         }
         if rest.is_empty() {
             self.end_round(progress);
         } else if rest == pages {
-            self.settle(progress)?;
+            self.release_pending(progress)?;
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use rustix::{
 };
 
 use super::BoltError;
-use crate::files::uninterrupted;
+use crate::files::retry_on_eintr;
 
 /// etcd's file mode: readable and writable by the owner only.
 const FILE_MODE: u32 = 0o600;
@@ -28,15 +28,15 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the file length in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills `buffer` with the bytes from offset `at`.
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Fills `buffer` with the bytes from offset `offset`.
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Hints that `len` bytes from offset `at` will be read soon. Does not wait for them.
+    /// Hints that `len` bytes from offset `offset` will be read soon. Does not wait for them.
     #[doc(hidden)]
-    fn prefetch(&self, _at: u64, _len: u64) {}
+    fn prefetch(&self, _offset: u64, _len: u64) {}
 
-    /// Writes all of `bytes` at offset `at`.
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()>;
+    /// Writes all of `bytes` at offset `offset`.
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
     /// Makes all writes and the length of the file durable.
     fn sync(&self) -> io::Result<()>;
@@ -62,7 +62,7 @@ impl DatabaseFile {
     }
 
     /// Opens an existing file for reading. Other readers are allowed, writers are locked out.
-    pub fn open_to_read(path: &Path) -> Result<Self, BoltError> {
+    pub fn open_read_only(path: &Path) -> Result<Self, BoltError> {
         let file = File::open(path)?;
         lock(&file, FlockOperation::NonBlockingLockShared)?;
         Ok(DatabaseFile(file))
@@ -102,26 +102,26 @@ fn lock(file: &File, operation: FlockOperation) -> Result<(), BoltError> {
 
 impl Disk for DatabaseFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(uninterrupted(|| self.0.metadata())?.len())
+        Ok(retry_on_eintr(|| self.0.metadata())?.len())
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(buffer, at)
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
     }
 
     #[cfg(target_os = "linux")]
-    fn prefetch(&self, at: u64, len: u64) {
+    fn prefetch(&self, offset: u64, len: u64) {
         use rustix::fs::{Advice, fadvise};
         let _ = fadvise(
             &self.0,
-            at,
+            offset,
             std::num::NonZeroU64::new(len),
             Advice::WillNeed,
         );
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, at)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -171,21 +171,23 @@ impl Disk for MemoryDisk {
         Ok(self.0.read().len() as u64)
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let file = self.0.read();
-        let bytes = file.get(at as usize..).and_then(|b| b.get(..buffer.len()));
+        let bytes = file
+            .get(offset as usize..)
+            .and_then(|b| b.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut file = self.0.write();
-        let at = at as usize;
-        let end = at + bytes.len();
+        let offset = offset as usize;
+        let end = offset + bytes.len();
         if end > file.len() {
             file.resize(end, 0);
         }
-        file[at..end].copy_from_slice(bytes);
+        file[offset..end].copy_from_slice(bytes);
         Ok(())
     }
 
@@ -211,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lock_ends_although_a_child_process_still_has_the_file() {
+    fn the_lock_is_released_even_if_a_child_process_inherited_the_file() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("db");
         let file = DatabaseFile::create(&path).expect("create");

@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    BoltError, damaged,
+    BoltError, corrupt_page,
     disk::Disk,
     meta::read_metas,
     outline::Outline,
@@ -27,7 +27,7 @@ use super::{
 use crate::cache::Cache;
 
 /// Maximum number of pages that a long scan fetches in one read.
-pub(super) const AHEAD_PAGES_MAX: u64 = 64;
+pub(super) const MAX_READ_AHEAD_PAGES: u64 = 64;
 /// Leaves are fetched in one read if their page numbers differ by at most this much.
 const GAP_PAGES_MAX: u64 = 4;
 /// Maximum tree depth. Even with only two children per branch, a deeper tree would not fit on any disk.
@@ -35,28 +35,28 @@ pub(super) const DEPTH_MAX: usize = 40;
 
 /// A page, or the outline of a leaf whose values have not been read yet.
 #[derive(Clone, Debug)]
-pub(super) enum Fetched {
+pub(super) enum PageOrOutline {
     Page(Page),
     Outline(Outline),
 }
 
-impl Fetched {
-    /// Returns a page with the same number, type and keys. Its values are only meaningful for [`Fetched::Page`].
+impl PageOrOutline {
+    /// Returns a page with the same number, type and keys. Its values are only meaningful for [`PageOrOutline::Page`].
     pub(crate) fn keys(&self) -> &Page {
         match self {
-            Fetched::Page(page) => page,
-            Fetched::Outline(outline) => &outline.index,
+            PageOrOutline::Page(page) => page,
+            PageOrOutline::Outline(outline) => &outline.index,
         }
     }
 }
 
-impl From<Page> for Fetched {
+impl From<Page> for PageOrOutline {
     fn from(page: Page) -> Self {
-        Fetched::Page(page)
+        PageOrOutline::Page(page)
     }
 }
 
-impl AsRef<[u8]> for Fetched {
+impl AsRef<[u8]> for PageOrOutline {
     fn as_ref(&self) -> &[u8] {
         self.keys().as_ref()
     }
@@ -66,13 +66,13 @@ impl AsRef<[u8]> for Fetched {
 pub(super) struct PageFile {
     pub disk: Box<dyn Disk>,
     pub page_size: usize,
-    pub cache: Cache<u64, Fetched>,
+    pub cache: Cache<u64, PageOrOutline>,
 }
 
 impl PageFile {
     /// Opens the file. `cache_bytes` limits the size of the page cache.
     pub(crate) fn new(disk: impl Disk, cache_bytes: usize) -> Result<PageFile, BoltError> {
-        let (newest, _) = read_metas(|at, buffer| disk.read(at, buffer))?;
+        let (newest, _) = read_metas(|offset, buffer| disk.read(offset, buffer))?;
         Ok(PageFile {
             disk: Box::new(disk),
             page_size: newest.page_size as usize,
@@ -83,13 +83,13 @@ impl PageFile {
     /// Reads a page, using the cache for branches. `high_water` is the file length in pages as the transaction sees it.
     pub(crate) fn page(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
         match self.fetch(number, high_water)? {
-            Fetched::Page(page) => Ok(page),
-            Fetched::Outline(_) => self.load(number, high_water),
+            PageOrOutline::Page(page) => Ok(page),
+            PageOrOutline::Outline(_) => self.load(number, high_water),
         }
     }
 
     /// Like [`Self::page`], but returns the outline of a leaf if it is cached.
-    pub(crate) fn fetch(&self, number: u64, high_water: u64) -> Result<Fetched, BoltError> {
+    pub(crate) fn fetch(&self, number: u64, high_water: u64) -> Result<PageOrOutline, BoltError> {
         if let Some(cached) = self.cache.get(number) {
             return Ok(cached);
         }
@@ -104,54 +104,55 @@ impl PageFile {
 
     /// Caches the outline of a leaf, if it needs one.
     pub(crate) fn cache_outline(&self, leaf: &Page) {
-        if let Some(outline) = Outline::of(leaf.number, leaf.as_ref(), self.page_size) {
-            self.cache.insert(leaf.number, Fetched::Outline(outline));
+        if let Some(outline) = Outline::from_leaf(leaf.number, leaf.as_ref(), self.page_size) {
+            self.cache
+                .insert(leaf.number, PageOrOutline::Outline(outline));
         }
     }
 
-    /// Reads the values at `places` of an outlined leaf. `places` must be in ascending order.
+    /// Reads the values at `indexes` of an outlined leaf. `indexes` must be in ascending order.
     pub(crate) fn values(
         &self,
         outline: &Outline,
-        places: &[usize],
+        indexes: &[usize],
         high_water: u64,
     ) -> Result<Vec<Bytes>, BoltError> {
         let load = || self.load(outline.index.number, high_water);
-        outline.values(places, (&*self.disk, self.page_size), load)
+        outline.values(indexes, (&*self.disk, self.page_size), load)
     }
 
     /// Reads a page from the disk.
     pub(crate) fn load(&self, number: u64, high_water: u64) -> Result<Page, BoltError> {
         // Pages 0 and 1 are the meta pages.
         if number < 2 || number >= high_water {
-            return Err(damaged(number, "the page does not exist"));
+            return Err(corrupt_page(number, "the page does not exist"));
         }
-        let at = number * self.page_size as u64;
+        let offset = number * self.page_size as u64;
         let mut bytes = vec![0; self.page_size];
-        self.disk.read(at, &mut bytes)?;
+        self.disk.read(offset, &mut bytes)?;
         let header = Header::parse(number, &bytes, self.page_size, high_water)?;
         if header.pages > 1 {
             // `Header::parse` has already bounded the length.
             bytes.resize(header.pages as usize * self.page_size, 0);
-            let first = at + self.page_size as u64;
+            let overflow_offset = offset + self.page_size as u64;
             let rest = &mut bytes[self.page_size..];
-            self.disk.read(first, rest)?;
+            self.disk.read(overflow_offset, rest)?;
         }
         Page::parse(number, header, bytes.into())
     }
 
-    /// Loads the first of the branch's children in `places`. Following children within `ahead` pages of it are loaded
+    /// Loads the first of the branch's children in `indexes`. Following children within `read_ahead` pages of it are loaded
     /// in the same read.
     pub(crate) fn load_children(
         &self,
         branch: &Page,
-        places: Range<usize>,
-        ahead: u64,
+        indexes: Range<usize>,
+        read_ahead: u64,
         high_water: u64,
     ) -> Result<VecDeque<Page>, BoltError> {
-        let first = places.start;
-        let rest = places.skip(1);
-        self.read_children(branch, first, rest, ahead, high_water, Self::load)
+        let first = indexes.start;
+        let rest = indexes.skip(1);
+        self.read_children(branch, first, rest, read_ahead, high_water, Self::load)
     }
 
     /// Like [`Self::load_children`], but for the child at index `first` and those at `rest`, which need not be
@@ -161,10 +162,10 @@ impl PageFile {
         branch: &Page,
         first: usize,
         rest: impl Iterator<Item = usize>,
-        ahead: u64,
+        read_ahead: u64,
         high_water: u64,
-    ) -> Result<VecDeque<Fetched>, BoltError> {
-        self.read_children(branch, first, rest, ahead, high_water, Self::fetch)
+    ) -> Result<VecDeque<PageOrOutline>, BoltError> {
+        self.read_children(branch, first, rest, read_ahead, high_water, Self::fetch)
     }
 
     fn read_children<T: From<Page>>(
@@ -172,17 +173,17 @@ impl PageFile {
         branch: &Page,
         first: usize,
         rest: impl Iterator<Item = usize>,
-        ahead: u64,
+        read_ahead: u64,
         high_water: u64,
         read_one: fn(&Self, u64, u64) -> Result<T, BoltError>,
     ) -> Result<VecDeque<T>, BoltError> {
         let first = branch.child(first);
         let mut numbers = vec![first];
-        for place in rest {
-            let before = numbers[numbers.len() - 1];
-            let next = branch.child(place);
-            let is_near = next > before && next - before <= GAP_PAGES_MAX;
-            if !is_near || next >= (first + ahead).min(high_water) {
+        for index in rest {
+            let previous = numbers[numbers.len() - 1];
+            let next = branch.child(index);
+            let is_near = next > previous && next - previous <= GAP_PAGES_MAX;
+            if !is_near || next >= (first + read_ahead).min(high_water) {
                 break;
             }
             numbers.push(next);
@@ -218,8 +219,8 @@ pub(super) struct Leaves<'f> {
     branches: Vec<(Page, usize)>,
     /// Number of branches above a leaf.
     height: usize,
-    ready: VecDeque<Fetched>,
-    ahead: u64,
+    ready: VecDeque<PageOrOutline>,
+    read_ahead: u64,
     /// Leaves whose first key is past this bound are not read.
     to: Bound<&'f [u8]>,
 }
@@ -237,18 +238,18 @@ impl<'f> Leaves<'f> {
         let mut node = file.fetch(root, high_water)?;
         let leaf = loop {
             let page = match node {
-                Fetched::Page(page) if !page.is_leaf => page,
+                PageOrOutline::Page(page) if !page.is_leaf => page,
                 leaf => break leaf,
             };
             if branches.len() == DEPTH_MAX || page.len() == 0 {
-                return Err(damaged(
+                return Err(corrupt_page(
                     page.number,
                     "the B+tree is too deep, or ends in a branch page",
                 ));
             }
-            let place = from.map_or(0, |key| page.child_of(key));
-            let child = page.child(place);
-            branches.push((page, place + 1));
+            let index = from.map_or(0, |key| page.child_index(key));
+            let child = page.child(index);
+            branches.push((page, index + 1));
             node = file.fetch(child, high_water)?;
         };
         Ok(Leaves {
@@ -257,19 +258,19 @@ impl<'f> Leaves<'f> {
             height: branches.len(),
             branches,
             ready: [leaf].into(),
-            ahead: 1,
+            read_ahead: 1,
             to,
         })
     }
 
     /// Returns the next leaf.
-    pub(crate) fn next(&mut self) -> Result<Option<Fetched>, BoltError> {
+    pub(crate) fn next(&mut self) -> Result<Option<PageOrOutline>, BoltError> {
         if let Some(page) = self.ready.pop_front() {
             return Ok(Some(page));
         }
         while let Some(level) = self.branches.len().checked_sub(1) {
             let (branch, next) = &mut self.branches[level];
-            let end = branch.places(Bound::Unbounded, self.to).end;
+            let end = branch.index_range(Bound::Unbounded, self.to).end;
             if *next >= end {
                 self.branches.pop();
                 continue;
@@ -278,7 +279,7 @@ impl<'f> Leaves<'f> {
                 let child = self.file.page(branch.child(*next), self.high_water)?;
                 *next += 1;
                 if child.is_leaf {
-                    return Err(damaged(
+                    return Err(corrupt_page(
                         child.number,
                         "expected a branch page, found a leaf page",
                     ));
@@ -287,13 +288,18 @@ impl<'f> Leaves<'f> {
                 continue;
             }
             // Double the read-ahead each time, so that a short scan reads little more than it needs.
-            self.ahead = (self.ahead * 2).min(AHEAD_PAGES_MAX);
+            self.read_ahead = (self.read_ahead * 2).min(MAX_READ_AHEAD_PAGES);
             let file = self.file;
             let rest = *next + 1..end;
-            let leaves = file.fetch_children(branch, *next, rest, self.ahead, self.high_water)?;
+            let leaves =
+                file.fetch_children(branch, *next, rest, self.read_ahead, self.high_water)?;
             *next += leaves.len();
-            if let Some(page) = leaves.iter().map(Fetched::keys).find(|page| !page.is_leaf) {
-                return Err(damaged(
+            if let Some(page) = leaves
+                .iter()
+                .map(PageOrOutline::keys)
+                .find(|page| !page.is_leaf)
+            {
+                return Err(corrupt_page(
                     page.number,
                     "expected a leaf page, found a branch page",
                 ));

@@ -1,5 +1,7 @@
 //! File system helpers for temporary names, permissions and durable renames.
 
+#[doc(hidden)]
+pub use crate::compat::{beside, remove_if_there, uninterrupted};
 use std::{
     fs::{self, File, OpenOptions},
     io,
@@ -8,7 +10,7 @@ use std::{
 };
 
 /// Returns `path` with `suffix` appended to its file name.
-pub fn beside(path: &Path, suffix: &str) -> PathBuf {
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -24,7 +26,7 @@ pub fn create_private(path: &Path) -> io::Result<File> {
 
 /// Retries a system call that was interrupted by a signal (`EINTR`). On network file systems and FUSE this can happen
 /// to any call, but the standard library only retries open, sync, truncate, `read_exact` and `write_all`.
-pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+pub fn retry_on_eintr<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -34,15 +36,15 @@ pub fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T
 }
 
 pub fn exists(path: &Path) -> io::Result<bool> {
-    uninterrupted(|| path.try_exists())
+    retry_on_eintr(|| path.try_exists())
 }
 
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    uninterrupted(|| fs::rename(from, to))
+    retry_on_eintr(|| fs::rename(from, to))
 }
 
-pub fn remove_if_there(path: &Path) -> io::Result<()> {
-    match uninterrupted(|| fs::remove_file(path)) {
+pub fn remove_if_exists(path: &Path) -> io::Result<()> {
+    match retry_on_eintr(|| fs::remove_file(path)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    BoltError, PAGE_HEADER, damaged,
+    BoltError, PAGE_HEADER_SIZE, corrupt_page,
     file::{DEPTH_MAX, PageFile},
     page::{Header, Page},
     state::State,
@@ -20,30 +20,30 @@ use super::{
 };
 
 /// Maximum number of pages cached between reads. Each concurrent reader of the image needs one.
-const UNFINISHED_MAX: usize = 4;
+const MAX_PARTLY_READ_PAGES: usize = 4;
 
 /// State shared by all reads of one image.
 #[derive(Default)]
 pub(super) struct Image {
     /// The start of every page, in ascending order. The list is at most 1/512 of the file size.
-    starts: OnceLock<Vec<Start>>,
+    starts: OnceLock<Vec<PageStart>>,
     /// Pages that extend past the end of a read. Without this cache, a long leaf would be validated again for every
     /// chunk.
-    unfinished: Mutex<VecDeque<Page>>,
+    partly_read: Mutex<VecDeque<Page>>,
 }
 
 /// The page number of a leaf or branch, followed by a 16-bit hash of its first key. If the disk loses a write, an older
 /// page with a valid checksum remains, and only the first key reveals that it is stale.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Start(u64);
+struct PageStart(u64);
 
-impl Start {
-    fn new(number: u64, first_key: &[u8]) -> Start {
-        Start(number << 16 | u64::from(crc32c::crc32c(first_key) as u16))
+impl PageStart {
+    fn new(number: u64, first_key: &[u8]) -> PageStart {
+        PageStart(number << 16 | u64::from(crc32c::crc32c(first_key) as u16))
     }
 
-    fn of(page: &Page) -> Start {
-        Start::new(page.number, if page.len() > 0 { page.key(0) } else { &[] })
+    fn from_page(page: &Page) -> PageStart {
+        PageStart::new(page.number, if page.len() > 0 { page.key(0) } else { &[] })
     }
 
     fn number(self) -> u64 {
@@ -52,126 +52,135 @@ impl Start {
 }
 
 impl Image {
-    /// Fills `buffer` from offset `at`, which must be past the meta pages.
+    /// Fills `buffer` from offset `read_offset`, which must be past the meta pages.
     pub(crate) fn read(
         &self,
         file: &PageFile,
         state: &State,
-        at: u64,
+        read_offset: u64,
         buffer: &mut [u8],
     ) -> Result<(), BoltError> {
         let starts = match self.starts.get() {
             Some(starts) => starts,
             None => {
-                let found = starts(file, state)?;
+                let found = find_page_starts(file, state)?;
                 self.starts.get_or_init(|| found)
             }
         };
         let page_size = file.page_size as u64;
-        let end = at + buffer.len() as u64;
-        let offset = |start: &Start| start.number() * page_size;
-        let first = starts.partition_point(|start| offset(start) < at);
+        let end = read_offset + buffer.len() as u64;
+        let offset = |start: &PageStart| start.number() * page_size;
+        let first = starts.partition_point(|start| offset(start) < read_offset);
         // The bytes before the first page that starts in this buffer are either free space or the tail of an earlier
         // page. In the latter case, that page is loaded in full below.
         if let Some(from) = starts.get(first).map(offset).filter(|from| *from < end) {
-            read_or_zeros(file, from, &mut buffer[(from - at) as usize..])?;
+            read_or_zeros(file, from, &mut buffer[(from - read_offset) as usize..])?;
         }
         let starts = starts[first.saturating_sub(1)..].iter();
-        let mut checked = 0;
+        let mut validated_len = 0;
         for start in starts.take_while(|start| offset(start) < end) {
             let number = start.number();
             let from = offset(start);
-            let within = from.checked_sub(at).map(|place| &buffer[place as usize..]);
-            let mut header = [0; PAGE_HEADER];
-            match within.and_then(<[u8]>::first_chunk) {
+            let buffered = from
+                .checked_sub(read_offset)
+                .map(|position| &buffer[position as usize..]);
+            let mut header = [0; PAGE_HEADER_SIZE];
+            match buffered.and_then(<[u8]>::first_chunk) {
                 Some(read) => header = *read,
                 None => read_or_zeros(file, from, &mut header)?,
             }
             let header = Header::parse(number, &header, file.page_size, state.high_water)?;
             let len = header.pages * page_size;
-            if from + len <= at {
+            if from + len <= read_offset {
                 continue;
             }
-            let whole = within.and_then(|within| within.get(..len as usize));
-            let is_in_place = whole.is_some();
-            let page = match whole {
-                Some(whole) => Page::parse(number, header, Bytes::copy_from_slice(whole))?,
+            let page_bytes = buffered.and_then(|buffered| buffered.get(..len as usize));
+            let is_in_place = page_bytes.is_some();
+            let page = match page_bytes {
+                Some(page_bytes) => {
+                    Page::parse(number, header, Bytes::copy_from_slice(page_bytes))?
+                }
                 None => self.load(file, state, number, from + len > end)?,
             };
-            if Start::of(&page) != *start {
+            if PageStart::from_page(&page) != *start {
                 let reason = "the page's first key does not match its parent page";
-                return Err(damaged(number, reason));
+                return Err(corrupt_page(number, reason));
             }
-            let place = from.saturating_sub(at) as usize;
-            let free = buffer.get_mut(checked..place);
-            free.ok_or(damaged(number, "the page is referenced twice"))?
+            let position = from.saturating_sub(read_offset) as usize;
+            let free = buffer.get_mut(validated_len..position);
+            free.ok_or(corrupt_page(number, "the page is referenced twice"))?
                 .fill(0);
-            let bytes = page.as_ref().get(at.saturating_sub(from) as usize..);
-            let bytes = bytes.ok_or(damaged(number, "the page changed on disk unexpectedly"))?;
-            checked = buffer.len().min(place + bytes.len());
+            let bytes = page
+                .as_ref()
+                .get(read_offset.saturating_sub(from) as usize..);
+            let bytes = bytes.ok_or(corrupt_page(
+                number,
+                "the page changed on disk unexpectedly",
+            ))?;
+            validated_len = buffer.len().min(position + bytes.len());
             if !is_in_place {
                 // Return the bytes that were validated, not those from the first read.
-                buffer[place..checked].copy_from_slice(&bytes[..checked - place]);
+                buffer[position..validated_len].copy_from_slice(&bytes[..validated_len - position]);
             }
         }
-        buffer[checked..].fill(0);
+        buffer[validated_len..].fill(0);
         Ok(())
     }
 
-    /// Loads a page that only partly overlaps the buffer. `goes_on` is true if the next read will need the page too.
+    /// Loads a page that only partly overlaps the buffer. `is_needed_again` is true if the next read will need the page too.
     fn load(
         &self,
         file: &PageFile,
         state: &State,
         number: u64,
-        goes_on: bool,
+        is_needed_again: bool,
     ) -> Result<Page, BoltError> {
-        let kept = {
-            let mut unfinished = self.unfinished.lock();
-            let place = unfinished.iter().position(|page| page.number == number);
-            place.and_then(|place| unfinished.remove(place))
+        let cached = {
+            let mut partly_read = self.partly_read.lock();
+            let index = partly_read.iter().position(|page| page.number == number);
+            index.and_then(|index| partly_read.remove(index))
         };
-        let page = kept.map_or_else(|| file.load(number, state.high_water), Ok)?;
-        if goes_on {
-            let mut unfinished = self.unfinished.lock();
-            unfinished.push_front(page.clone());
-            unfinished.truncate(UNFINISHED_MAX);
+        let page = cached.map_or_else(|| file.load(number, state.high_water), Ok)?;
+        if is_needed_again {
+            let mut partly_read = self.partly_read.lock();
+            partly_read.push_front(page.clone());
+            partly_read.truncate(MAX_PARTLY_READ_PAGES);
         }
         Ok(page)
     }
 }
 
 /// Finds the start of every leaf and branch that `state` uses. Reads every branch, but only one leaf per tree.
-fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
+fn find_page_starts(file: &PageFile, state: &State) -> Result<Vec<PageStart>, BoltError> {
     let roots = state.buckets.iter().filter_map(|bucket| match bucket.root {
         Root::Tree(root) => Some(root),
         Root::Inline(_) => None,
     });
     let mut starts = Vec::new();
-    for root in roots.chain([state.list]) {
+    for root in roots.chain([state.bucket_list]) {
         let page = file.page(root, state.high_water)?;
-        starts.push(Start::of(&page));
+        starts.push(PageStart::from_page(&page));
         let mut level = starts.len() - 1..starts.len();
         for depth in 0.. {
-            let load = |start: Start| file.page(start.number(), state.high_water);
+            let load = |start: PageStart| file.page(start.number(), state.high_water);
             if load(starts[level.start])?.is_leaf {
                 break;
             }
-            for place in level.clone() {
-                let branch = load(starts[place])?;
-                let is_endless = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
-                if branch.is_leaf || branch.len() == 0 || is_endless {
-                    return Err(damaged(
+            for index in level.clone() {
+                let branch = load(starts[index])?;
+                let exceeds_limits = depth == DEPTH_MAX || starts.len() as u64 > state.high_water;
+                if branch.is_leaf || branch.len() == 0 || exceeds_limits {
+                    return Err(corrupt_page(
                         branch.number,
                         "the page is at the wrong depth in the B+tree",
                     ));
                 }
-                for place in 0..branch.len() {
-                    let child = branch.child(place);
+                for child_index in 0..branch.len() {
+                    let child = branch.child(child_index);
                     if !(2..state.high_water).contains(&child) {
-                        return Err(damaged(child, "the page does not exist"));
+                        return Err(corrupt_page(child, "the page does not exist"));
                     }
-                    starts.push(Start::new(child, branch.key(place)));
+                    starts.push(PageStart::new(child, branch.key(child_index)));
                 }
             }
             level = level.end..starts.len();
@@ -184,15 +193,15 @@ fn starts(file: &PageFile, state: &State) -> Result<Vec<Start>, BoltError> {
 
 /// Reads from the file, returning zeros past its end. The file may have been truncated since the image was opened, but
 /// truncation only removes free pages.
-fn read_or_zeros(file: &PageFile, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+fn read_or_zeros(file: &PageFile, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
     loop {
-        let len = file.disk.size()?.saturating_sub(at);
-        let (there, after) = buffer.split_at_mut(len.min(buffer.len() as u64) as usize);
-        after.fill(0);
-        if there.is_empty() {
+        let len = file.disk.size()?.saturating_sub(offset);
+        let (within_file, past_eof) = buffer.split_at_mut(len.min(buffer.len() as u64) as usize);
+        past_eof.fill(0);
+        if within_file.is_empty() {
             return Ok(());
         }
-        match file.disk.read(at, there) {
+        match file.disk.read(offset, within_file) {
             // The file was truncated after its size was read, so try again.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             read => return read,

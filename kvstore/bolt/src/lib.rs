@@ -13,12 +13,14 @@
 #[doc(hidden)]
 pub mod cache;
 mod commit;
+mod compat;
 mod database;
 mod defragment;
 pub mod disk;
 mod file;
 #[doc(hidden)]
 pub mod files;
+mod freelist;
 mod image;
 mod lookup;
 mod meta;
@@ -29,7 +31,6 @@ mod page;
 mod read_ahead;
 #[doc(hidden)]
 pub mod salvage;
-mod space;
 mod state;
 mod tree;
 mod view;
@@ -37,7 +38,7 @@ mod view;
 #[doc(hidden)]
 pub use self::database::UncheckedDatabase;
 pub use self::{
-    database::{BucketChanges, Database, Fit},
+    database::{BucketChanges, CommitOutcome, Database},
     defragment::Defragmentation,
     tree::{Change, Edit},
     view::FileView,
@@ -46,6 +47,8 @@ pub use self::{
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::compat::Fit;
 use std::{io, ops::ControlFlow};
 
 /// The magic number at the start of every meta page.
@@ -53,24 +56,24 @@ const MAGIC: u32 = 0xED0C_DAED;
 /// The format version in every meta page. No other version is supported.
 const VERSION: u32 = 2;
 /// Size of the page header in bytes.
-const PAGE_HEADER: usize = 16;
+const PAGE_HEADER_SIZE: usize = 16;
 /// Size in bytes of an element header in a leaf or branch.
-const ELEMENT: usize = 16;
+const ELEMENT_SIZE: usize = 16;
 /// Size in bytes of the meta record that follows the page header.
-const META: usize = 64;
+const META_SIZE: usize = 64;
 /// Number of bytes of the meta record that its checksum covers.
-const META_CHECKED: usize = 56;
+const META_CHECKSUM_OFFSET: usize = 56;
 /// Size of the header in front of an inline bucket's page. It holds the root page number, which is 0, and a sequence
 /// number that etcd does not use.
-const BUCKET_HEADER: usize = 16;
+const BUCKET_HEADER_SIZE: usize = 16;
 
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
-const META_PAGE: u16 = 4;
-const FREELIST: u16 = 0x10;
+const BRANCH_PAGE_FLAG: u16 = 1;
+const LEAF_PAGE_FLAG: u16 = 2;
+const META_PAGE_FLAG: u16 = 4;
+const FREELIST_PAGE_FLAG: u16 = 0x10;
 
 /// The flag that marks a leaf element as a bucket.
-const IS_BUCKET: u32 = 1;
+const BUCKET_LEAF_FLAG: u32 = 1;
 /// The freelist page number recorded in the meta page when the freelist is not stored.
 const NO_FREELIST: u64 = u64::MAX;
 
@@ -125,7 +128,7 @@ pub enum BoltError {
     },
 }
 
-fn damaged(page: u64, reason: &'static str) -> BoltError {
+fn corrupt_page(page: u64, reason: &'static str) -> BoltError {
     BoltError::Damaged { page, reason }
 }
 
@@ -136,19 +139,19 @@ fn fnv1a64(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Returns the `N` bytes at offset `at`, or `None` if they are out of bounds.
-fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..)?.first_chunk().copied()
+/// Returns the `N` bytes at offset `offset`, or `None` if they are out of bounds.
+fn bytes_at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes_at(bytes, at).map(u16::from_le_bytes)
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    bytes_at(bytes, offset).map(u16::from_le_bytes)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes_at(bytes, at).map(u32::from_le_bytes)
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    bytes_at(bytes, offset).map(u32::from_le_bytes)
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes_at(bytes, at).map(u64::from_le_bytes)
+fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    bytes_at(bytes, offset).map(u64::from_le_bytes)
 }

@@ -5,8 +5,8 @@
 use std::ops::{ControlFlow, Range};
 
 use super::{
-    BoltError, VisitFound, damaged,
-    file::{AHEAD_PAGES_MAX, DEPTH_MAX, Fetched, PageFile},
+    BoltError, VisitFound, corrupt_page,
+    file::{DEPTH_MAX, MAX_READ_AHEAD_PAGES, PageFile, PageOrOutline},
     page::Page,
 };
 
@@ -23,62 +23,64 @@ pub(super) struct Lookup<'a, 'v> {
 
 impl Lookup<'_, '_> {
     /// Visits the rows for `keys` in the subtree at `node`, which has `depth` branches above it.
-    pub(crate) fn below(
+    pub(crate) fn visit_subtree(
         &mut self,
-        node: &Fetched,
+        node: &PageOrOutline,
         keys: Range<usize>,
         depth: usize,
     ) -> Result<ControlFlow<()>, BoltError> {
         let page = node.keys();
         if !page.is_leaf {
-            return self.branch(page, keys, depth);
+            return self.visit_branch(page, keys, depth);
         }
         if *self.height.get_or_insert(depth) != depth {
-            return Err(damaged(
+            return Err(corrupt_page(
                 page.number,
                 "expected a branch page, found a leaf page",
             ));
         }
-        let mut found = places_of(page, self.keys, keys);
+        let mut found = find_in_leaf(page, self.keys, keys);
         Ok(match node {
-            Fetched::Page(leaf) => {
-                found.try_for_each(|(index, place)| (self.visit)(index, leaf.row(place).1))
+            PageOrOutline::Page(leaf) => {
+                found.try_for_each(|(index, position)| (self.visit)(index, leaf.row(position).1))
             }
-            Fetched::Outline(outline) => {
-                let (indexes, places): (Vec<_>, Vec<_>) = found.unzip();
-                let values = self.file.values(outline, &places, self.high_water)?;
+            PageOrOutline::Outline(outline) => {
+                let (indexes, positions): (Vec<_>, Vec<_>) = found.unzip();
+                let values = self.file.values(outline, &positions, self.high_water)?;
                 let mut rows = indexes.into_iter().zip(values);
                 rows.try_for_each(|(index, value)| (self.visit)(index, &value))
             }
         })
     }
 
-    fn branch(
+    fn visit_branch(
         &mut self,
         branch: &Page,
         keys: Range<usize>,
         depth: usize,
     ) -> Result<ControlFlow<()>, BoltError> {
         if self.height == Some(depth) {
-            return Err(damaged(
+            return Err(corrupt_page(
                 branch.number,
                 "expected a leaf page, found a branch page",
             ));
         }
         if depth == DEPTH_MAX || branch.len() == 0 {
             let reason = "the B+tree is too deep, or ends in a branch page";
-            return Err(damaged(branch.number, reason));
+            return Err(corrupt_page(branch.number, reason));
         }
-        let groups = self.by_child(branch, keys);
+        let groups = self.group_by_child(branch, keys);
         let mut next = 0;
         while next < groups.len() {
             let are_leaves = self.height == Some(depth + 1);
-            let ahead = if are_leaves { AHEAD_PAGES_MAX } else { 1 };
-            let places = groups[next + 1..].iter().map(|(place, _)| *place);
+            let read_ahead = if are_leaves { MAX_READ_AHEAD_PAGES } else { 1 };
+            let positions = groups[next + 1..].iter().map(|(position, _)| *position);
             let first = groups[next].0;
             let file = self.file;
-            for child in file.fetch_children(branch, first, places, ahead, self.high_water)? {
-                let flow = self.below(&child, groups[next].1.clone(), depth + 1)?;
+            for child in
+                file.fetch_children(branch, first, positions, read_ahead, self.high_water)?
+            {
+                let flow = self.visit_subtree(&child, groups[next].1.clone(), depth + 1)?;
                 if flow.is_break() {
                     return Ok(flow);
                 }
@@ -89,21 +91,21 @@ impl Lookup<'_, '_> {
     }
 
     /// Groups the keys by the index of the child that covers them.
-    fn by_child(&self, branch: &Page, mut keys: Range<usize>) -> Vec<(usize, Range<usize>)> {
+    fn group_by_child(&self, branch: &Page, mut keys: Range<usize>) -> Vec<(usize, Range<usize>)> {
         let mut groups = Vec::new();
         while let Some(first) = keys.next() {
-            let place = branch.child_of(self.keys[first]);
-            let limit = (place + 1 < branch.len()).then(|| branch.key(place + 1));
+            let position = branch.child_index(self.keys[first]);
+            let limit = (position + 1 < branch.len()).then(|| branch.key(position + 1));
             let is_covered = |key: &&[u8]| limit.is_none_or(|limit| *key < limit);
             keys.start += self.keys[keys.clone()].partition_point(is_covered);
-            groups.push((place, first..keys.start));
+            groups.push((position, first..keys.start));
         }
         groups
     }
 }
 
 /// Returns the index in `keys` and the index in the leaf for each key at `indexes` that the leaf contains.
-fn places_of(
+fn find_in_leaf(
     leaf: &Page,
     keys: &[&[u8]],
     indexes: Range<usize>,
@@ -112,12 +114,12 @@ fn places_of(
     indexes.filter_map(move |index| {
         // Consecutive rows are the common case, and need no search.
         let is_next = next < leaf.len() && leaf.key(next) == keys[index];
-        let place = if is_next {
+        let position = if is_next {
             next
         } else {
             leaf.search(keys[index]).ok()?
         };
-        next = place + 1;
-        Some((index, place))
+        next = position + 1;
+        Some((index, position))
     })
 }

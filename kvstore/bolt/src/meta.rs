@@ -5,8 +5,8 @@
 use std::io;
 
 use super::{
-    BoltError, MAGIC, META, META_CHECKED, META_PAGE, NO_FREELIST, PAGE_HEADER, VERSION, fnv1a64,
-    node::header, u32_at, u64_at,
+    BoltError, MAGIC, META_CHECKSUM_OFFSET, META_PAGE_FLAG, META_SIZE, NO_FREELIST,
+    PAGE_HEADER_SIZE, VERSION, fnv1a64, node::write_page_header, u32_at, u64_at,
 };
 
 /// Valid page sizes as exponents of 2: 1 KiB to 64 KiB.
@@ -32,7 +32,7 @@ impl Meta {
         let mut sizes = PAGE_SIZE_EXPONENTS.map(|exponent| 1u32 << exponent);
         let valid = u32_at(meta, 0)? == MAGIC
             && u32_at(meta, 4)? == VERSION
-            && u64_at(meta, META_CHECKED)? == fnv1a64(&meta[..META_CHECKED])
+            && u64_at(meta, META_CHECKSUM_OFFSET)? == fnv1a64(&meta[..META_CHECKSUM_OFFSET])
             && sizes.any(|size| size == page_size);
         Some(Meta {
             page_size,
@@ -45,26 +45,26 @@ impl Meta {
     }
 
     /// Serializes this record as meta page `number`, without padding.
-    pub(crate) fn render(&self, number: u64) -> Vec<u8> {
-        let mut page = Vec::with_capacity(PAGE_HEADER + META);
-        header(&mut page, number, META_PAGE, 0, 0);
-        for half in [MAGIC, VERSION, self.page_size, 0] {
-            page.extend(half.to_le_bytes());
+    pub(crate) fn encode(&self, number: u64) -> Vec<u8> {
+        let mut page = Vec::with_capacity(PAGE_HEADER_SIZE + META_SIZE);
+        write_page_header(&mut page, number, META_PAGE_FLAG, 0, 0);
+        for field in [MAGIC, VERSION, self.page_size, 0] {
+            page.extend(field.to_le_bytes());
         }
-        for whole in [self.root, 0, self.freelist, self.high_water, self.txid] {
-            page.extend(whole.to_le_bytes());
+        for field in [self.root, 0, self.freelist, self.high_water, self.txid] {
+            page.extend(field.to_le_bytes());
         }
-        page.extend(fnv1a64(&page[PAGE_HEADER..]).to_le_bytes());
+        page.extend(fnv1a64(&page[PAGE_HEADER_SIZE..]).to_le_bytes());
         page
     }
 
     /// Serializes both meta pages, with padding, so that both point to the same bucket list. The file's next
     /// transaction will be `txid + 1`.
-    pub(crate) fn render_both(&self) -> Vec<u8> {
+    pub(crate) fn encode_both(&self) -> Vec<u8> {
         let mut pages = Vec::new();
         for (number, txid) in [(0, self.txid), (1, self.txid.saturating_sub(1))] {
             let meta = Meta { txid, ..*self };
-            pages.extend(meta.render(number));
+            pages.extend(meta.encode(number));
             pages.resize((number as usize + 1) * self.page_size as usize, 0);
         }
         pages
@@ -84,21 +84,21 @@ impl Meta {
 pub(super) fn read_metas(
     read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
 ) -> Result<(Meta, Option<Meta>), BoltError> {
-    let at = |offset: u64| -> Result<Option<Meta>, BoltError> {
-        let mut page = [0; PAGE_HEADER + META];
+    let read_meta_at = |offset: u64| -> Result<Option<Meta>, BoltError> {
+        let mut page = [0; PAGE_HEADER_SIZE + META_SIZE];
         match read(offset, &mut page) {
-            Ok(()) => Ok(Meta::parse(&page[PAGE_HEADER..])),
+            Ok(()) => Ok(Meta::parse(&page[PAGE_HEADER_SIZE..])),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             Err(error) => Err(error.into()),
         }
     };
-    let first = at(0)?;
+    let first = read_meta_at(0)?;
     // The offset of the second meta page is the page size. If the first one is invalid, try every page size.
     let mut second = None;
     for exponent in PAGE_SIZE_EXPONENTS {
         let size = 1u32 << exponent;
         if second.is_none() && first.is_none_or(|first| first.page_size == size) {
-            second = at(u64::from(size))?.filter(|meta| meta.page_size == size);
+            second = read_meta_at(u64::from(size))?.filter(|meta| meta.page_size == size);
         }
     }
     match (first, second) {
@@ -110,7 +110,7 @@ pub(super) fn read_metas(
 }
 
 /// Creates a meta record without a stored freelist.
-pub(super) fn meta(page_size: usize, root: u64, high_water: u64, txid: u64) -> Meta {
+pub(super) fn new_meta(page_size: usize, root: u64, high_water: u64, txid: u64) -> Meta {
     Meta {
         page_size: page_size as u32,
         root,

@@ -10,33 +10,33 @@
 //! Invariant: a node's elements are in ascending key order. A [`Packer`] only returns a branch with a single child if
 //! that child was its only input.
 
-use super::{BRANCH, ELEMENT, IS_BUCKET, LEAF, PAGE_HEADER};
+use super::{BRANCH_PAGE_FLAG, BUCKET_LEAF_FLAG, ELEMENT_SIZE, LEAF_PAGE_FLAG, PAGE_HEADER_SIZE};
 
 /// Size of the page trailer, which holds a marker and the checksum of all preceding bytes.
-pub(super) const TRAILER: usize = 8;
+pub(super) const TRAILER_SIZE: usize = 8;
 /// The marker that precedes a page's checksum. In pages written by bbolt, the bytes at that position are zeros or part
 /// of a row.
 pub(super) const MARKER: u32 = u32::from_le_bytes(*b"c32c");
 /// Size of the gap between the element headers and the first key in a checksummed page. bbolt tolerates such a gap, but
 /// never writes one.
-pub(super) const GAP: usize = 1;
+pub(super) const GAP_SIZE: usize = 1;
 
 /// Maximum number of pages in a wide (multi-page) leaf. Large rows are packed into wide leaves, because they would
 /// leave much of a single page unused.
 pub(super) const WIDE_PAGES: usize = 4;
 /// Wide leaves are used if the average row is larger than the page size divided by this number.
-const WIDE_SHARE: usize = 6;
-/// A leaf is only widened while more than `1 / SLACK_SHARE` of it is unused. Deleting one row rewrites its whole leaf, so
-/// a wider leaf must save enough space to pay for that.
-const SLACK_SHARE: usize = 8;
-/// For each row that it holds, a leaf may leave `1 / ROW_WASTE_SHARE` of a page unused. That matches bbolt's average
+const WIDE_ROW_DIVISOR: usize = 6;
+/// A leaf is only widened while more than `1 / SLACK_DIVISOR` of it is unused. Deleting one row rewrites its whole
+/// leaf, so a wider leaf must save enough space to pay for that.
+const SLACK_DIVISOR: usize = 8;
+/// For each row that it holds, a leaf may leave `1 / ROW_WASTE_DIVISOR` of a page unused. That matches bbolt's average
 /// for a leaf with two large rows.
-const ROW_WASTE_SHARE: usize = 4;
-/// Regardless of its number of rows, a leaf may leave `1 / LEAF_WASTE_SHARE` of its size unused.
-const LEAF_WASTE_SHARE: usize = 32;
+const ROW_WASTE_DIVISOR: usize = 4;
+/// Regardless of its number of rows, a leaf may leave `1 / LEAF_WASTE_DIVISOR` of its size unused.
+const LEAF_WASTE_DIVISOR: usize = 32;
 /// A row of at least this many pages gets its own leaf. That wastes little space, and reads of adjacent rows do not
 /// have to load it.
-pub(super) const ALONE_PAGES: usize = 48;
+pub(super) const DEDICATED_LEAF_PAGES: usize = 48;
 
 /// An element of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,15 +61,15 @@ pub(super) enum Kind {
 /// (for a branch).
 #[derive(Debug, Default)]
 pub(super) struct Node {
-    heads: Vec<Head>,
+    headers: Vec<ElementHeader>,
     /// The keys, each followed by its value.
     data: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Head {
+struct ElementHeader {
     /// Offset of the key in `data`.
-    at: usize,
+    offset: usize,
     key_len: usize,
     value_len: usize,
     kind: Kind,
@@ -77,44 +77,44 @@ struct Head {
 
 impl Node {
     pub(crate) fn len(&self) -> usize {
-        self.heads.len()
+        self.headers.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.heads.is_empty()
+        self.headers.is_empty()
     }
 
     /// Returns the size of the page in bytes, up to the end of its last element.
-    pub(crate) fn bytes(&self) -> usize {
-        PAGE_HEADER + self.heads.len() * ELEMENT + self.data.len()
+    pub(crate) fn size(&self) -> usize {
+        PAGE_HEADER_SIZE + self.headers.len() * ELEMENT_SIZE + self.data.len()
     }
 
     /// Returns the number of pages of `page_size` that the node needs.
     pub(crate) fn pages(&self, page_size: usize) -> usize {
-        (self.bytes() + GAP + TRAILER).div_ceil(page_size)
+        (self.size() + GAP_SIZE + TRAILER_SIZE).div_ceil(page_size)
     }
 
     /// Returns whether so much of the last page is unused that the node should take another row.
     fn is_wasteful(&self, page_size: usize) -> bool {
-        let all = self.pages(page_size) * page_size;
-        let waste = all - self.bytes();
-        waste * LEAF_WASTE_SHARE > all && waste * ROW_WASTE_SHARE > self.len() * page_size
+        let total = self.pages(page_size) * page_size;
+        let waste = total - self.size();
+        waste * LEAF_WASTE_DIVISOR > total && waste * ROW_WASTE_DIVISOR > self.len() * page_size
     }
 
     pub(crate) fn is_branch(&self) -> bool {
-        let first = self.heads.first();
-        first.is_some_and(|head| matches!(head.kind, Kind::Child(_)))
+        let first = self.headers.first();
+        first.is_some_and(|header| matches!(header.kind, Kind::Child(_)))
     }
 
     /// Returns whether a bucket with this root is stored inline in the bucket list. As in bbolt, this applies to
     /// buckets of up to a quarter of a page (bucket.go, `inlineable`).
     pub(crate) fn is_inline(&self, page_size: usize) -> bool {
-        !self.is_branch() && self.bytes() <= page_size / 4
+        !self.is_branch() && self.size() <= page_size / 4
     }
 
     pub(crate) fn push(&mut self, element: Element<'_>) {
-        self.heads.push(Head {
-            at: self.data.len(),
+        self.headers.push(ElementHeader {
+            offset: self.data.len(),
             key_len: element.key.len(),
             value_len: element.value.len(),
             kind: element.kind,
@@ -123,27 +123,27 @@ impl Node {
         self.data.extend_from_slice(element.value);
     }
 
-    pub(crate) fn element(&self, place: usize) -> Element<'_> {
-        let head = self.heads[place];
-        let (key, rest) = self.data[head.at..].split_at(head.key_len);
+    pub(crate) fn element(&self, index: usize) -> Element<'_> {
+        let header = self.headers[index];
+        let (key, rest) = self.data[header.offset..].split_at(header.key_len);
         Element {
             key,
-            value: &rest[..head.value_len],
-            kind: head.kind,
+            value: &rest[..header.value_len],
+            kind: header.kind,
         }
     }
 
     pub(crate) fn elements(
         &self,
     ) -> impl DoubleEndedIterator<Item = Element<'_>> + ExactSizeIterator {
-        (0..self.len()).map(|place| self.element(place))
+        (0..self.len()).map(|index| self.element(index))
     }
 
     /// Returns the first key, or an empty slice if the node is empty.
     pub(crate) fn first_key(&self) -> &[u8] {
-        self.heads
+        self.headers
             .first()
-            .map_or(&[][..], |head| &self.data[..head.key_len])
+            .map_or(&[][..], |header| &self.data[..header.key_len])
     }
 
     /// Appends the elements of `other`, whose keys must be greater.
@@ -151,38 +151,42 @@ impl Node {
         other.elements().for_each(|element| self.push(element));
     }
 
-    /// Removes and returns the elements from index `place` onwards.
-    fn split_off(&mut self, place: usize) -> Node {
+    /// Removes and returns the elements from index `index` onwards.
+    fn split_off(&mut self, index: usize) -> Node {
         let mut rest = Node::default();
-        (place..self.len()).for_each(|place| rest.push(self.element(place)));
-        if let Some(head) = self.heads.get(place) {
-            self.data.truncate(head.at);
-            self.heads.truncate(place);
+        (index..self.len()).for_each(|index| rest.push(self.element(index)));
+        if let Some(header) = self.headers.get(index) {
+            self.data.truncate(header.offset);
+            self.headers.truncate(index);
         }
         rest
     }
 
     /// Serializes the page of an inline bucket. It is covered by the checksum of the enclosing page.
-    pub(crate) fn render_inline(&self) -> Vec<u8> {
+    pub(crate) fn encode_inline(&self) -> Vec<u8> {
         let mut image = Vec::new();
-        self.render(0, 0, 0, &mut image);
+        self.encode(0, 0, 0, &mut image);
         image
     }
 
     /// Appends the rendered page to `out`, without padding. A node without elements is a leaf.
-    fn render(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
-        let kind = if self.is_branch() { BRANCH } else { LEAF };
+    fn encode(&self, number: u64, overflow: usize, gap: usize, out: &mut Vec<u8>) {
+        let kind = if self.is_branch() {
+            BRANCH_PAGE_FLAG
+        } else {
+            LEAF_PAGE_FLAG
+        };
         // `Packer` limits the size of a node, so neither cast can truncate.
-        header(out, number, kind, self.len() as u16, overflow as u32);
-        let elements = self.len() * ELEMENT;
-        for (place, head) in self.heads.iter().enumerate() {
+        write_page_header(out, number, kind, self.len() as u16, overflow as u32);
+        let elements = self.len() * ELEMENT_SIZE;
+        for (index, header) in self.headers.iter().enumerate() {
             // Offsets are relative to the element itself.
-            let distance = (elements - place * ELEMENT + gap + head.at) as u32;
-            let key_len = head.key_len as u32;
-            let value_len = head.value_len as u32;
-            let fields = match head.kind {
+            let distance = (elements - index * ELEMENT_SIZE + gap + header.offset) as u32;
+            let key_len = header.key_len as u32;
+            let value_len = header.value_len as u32;
+            let fields = match header.kind {
                 Kind::Row => [0, distance, key_len, value_len],
-                Kind::Bucket => [IS_BUCKET, distance, key_len, value_len],
+                Kind::Bucket => [BUCKET_LEAF_FLAG, distance, key_len, value_len],
                 Kind::Child(page) => [distance, key_len, page as u32, (page >> 32) as u32],
             };
             for field in fields {
@@ -194,25 +198,31 @@ impl Node {
     }
 
     /// Appends the rendered page to `out`, padded to whole pages and with its checksum.
-    pub(crate) fn render_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
+    pub(crate) fn encode_pages(&self, number: u64, page_size: usize, out: &mut Vec<u8>) {
         let start = out.len();
         let pages = self.pages(page_size);
-        self.render(number, pages - 1, GAP, out);
+        self.encode(number, pages - 1, GAP_SIZE, out);
         out.resize(start + pages * page_size, 0);
-        seal(&mut out[start..]);
+        write_checksum(&mut out[start..]);
     }
 }
 
 /// Writes the marker and the checksum into the last bytes of a page.
-pub(super) fn seal(page: &mut [u8]) {
-    let marker = page.len() - TRAILER;
-    let sum = page.len() - TRAILER / 2;
-    page[marker..sum].copy_from_slice(&MARKER.to_le_bytes());
-    let crc = crc32c::crc32c(&page[..sum]);
-    page[sum..].copy_from_slice(&crc.to_le_bytes());
+pub(super) fn write_checksum(page: &mut [u8]) {
+    let marker_offset = page.len() - TRAILER_SIZE;
+    let checksum_offset = page.len() - TRAILER_SIZE / 2;
+    page[marker_offset..checksum_offset].copy_from_slice(&MARKER.to_le_bytes());
+    let crc = crc32c::crc32c(&page[..checksum_offset]);
+    page[checksum_offset..].copy_from_slice(&crc.to_le_bytes());
 }
 
-pub(super) fn header(page: &mut Vec<u8>, number: u64, kind: u16, count: u16, overflow: u32) {
+pub(super) fn write_page_header(
+    page: &mut Vec<u8>,
+    number: u64,
+    kind: u16,
+    count: u16,
+    overflow: u32,
+) {
     page.extend(number.to_le_bytes());
     page.extend(kind.to_le_bytes());
     page.extend(count.to_le_bytes());
@@ -227,8 +237,8 @@ pub(super) struct Packer {
     /// The most recent full node. It is held back until the next node is full too, so that `finish` can balance the
     /// sizes of the last two nodes.
     full: Option<Node>,
-    filling: Node,
-    /// Whether to widen leaves however little space that saves. See [`SLACK_SHARE`].
+    current: Node,
+    /// Whether to widen leaves however little space that saves. See [`SLACK_DIVISOR`].
     pub is_dense: bool,
 }
 
@@ -237,7 +247,7 @@ impl Packer {
         Packer {
             page_size,
             full: None,
-            filling: Node::default(),
+            current: Node::default(),
             is_dense,
         }
     }
@@ -249,18 +259,18 @@ impl Packer {
         element: Element<'_>,
         may_grow: impl FnOnce(usize, usize) -> bool,
     ) -> Option<Node> {
-        let complete = if self.has_room(&element, may_grow) {
+        let complete = if self.can_add(&element, may_grow) {
             None
         } else {
-            let full = std::mem::take(&mut self.filling);
+            let full = std::mem::take(&mut self.current);
             self.full.replace(full)
         };
-        self.filling.push(element);
+        self.current.push(element);
         complete
     }
 
-    fn has_room(&self, element: &Element<'_>, may_grow: impl FnOnce(usize, usize) -> bool) -> bool {
-        let node = &self.filling;
+    fn can_add(&self, element: &Element<'_>, may_grow: impl FnOnce(usize, usize) -> bool) -> bool {
+        let node = &self.current;
         let page_size = self.page_size;
         let is_leaf = !matches!(element.kind, Kind::Child(_));
         // A branch has at least two children, however long their keys are.
@@ -270,49 +280,51 @@ impl Packer {
         if node.len() == usize::from(u16::MAX) - 1 {
             return false;
         }
-        let added = ELEMENT + element.key.len() + element.value.len();
-        let bytes = node.bytes() + added;
-        if bytes + GAP + TRAILER <= page_size {
+        let added = ELEMENT_SIZE + element.key.len() + element.value.len();
+        let bytes = node.size() + added;
+        if bytes + GAP_SIZE + TRAILER_SIZE <= page_size {
             return true;
         }
-        if !is_leaf || node.bytes().max(added) >= ALONE_PAGES * page_size {
+        if !is_leaf || node.size().max(added) >= DEDICATED_LEAF_PAGES * page_size {
             return false;
         }
         let pages = node.pages(page_size);
-        let grown = (bytes + GAP + TRAILER).div_ceil(page_size);
-        let average = (bytes - PAGE_HEADER) / (node.len() + 1);
-        let has_slack = (pages * page_size - node.bytes()) * SLACK_SHARE > pages * page_size;
-        let is_wide =
-            (self.is_dense || has_slack) && average * WIDE_SHARE > page_size && grown <= WIDE_PAGES;
-        grown == pages || ((is_wide || node.is_wasteful(page_size)) && may_grow(pages, grown))
+        let grown_pages = (bytes + GAP_SIZE + TRAILER_SIZE).div_ceil(page_size);
+        let average = (bytes - PAGE_HEADER_SIZE) / (node.len() + 1);
+        let has_slack = (pages * page_size - node.size()) * SLACK_DIVISOR > pages * page_size;
+        let is_wide = (self.is_dense || has_slack)
+            && average * WIDE_ROW_DIVISOR > page_size
+            && grown_pages <= WIDE_PAGES;
+        grown_pages == pages
+            || ((is_wide || node.is_wasteful(page_size)) && may_grow(pages, grown_pages))
     }
 
-    /// Returns the remaining nodes, of which there are at most two. They are balanced against each other unless `grows`
+    /// Returns the remaining nodes, of which there are at most two. They are balanced against each other unless `expects_appends`
     /// indicates that more rows will soon be appended.
-    pub(crate) fn finish(mut self, grows: bool) -> impl Iterator<Item = Node> {
+    pub(crate) fn finish(mut self, expects_appends: bool) -> impl Iterator<Item = Node> {
         if let Some(full) = &mut self.full {
             let is_branch = full.is_branch();
-            let is_lonely = is_branch && self.filling.len() == 1;
+            let has_single_child = is_branch && self.current.len() == 1;
             // Splitting a wide leaf in half could increase the number of pages.
-            let may_balance = !grows && (is_branch || full.pages(self.page_size) == 1);
-            if is_lonely || (may_balance && self.filling.bytes() * 2 < full.bytes()) {
-                full.append(&self.filling);
-                self.filling = halve(full, is_branch);
+            let may_balance = !expects_appends && (is_branch || full.pages(self.page_size) == 1);
+            if has_single_child || (may_balance && self.current.size() * 2 < full.size()) {
+                full.append(&self.current);
+                self.current = split_in_half(full, is_branch);
             }
         }
-        let last = Some(self.filling).filter(|node| !node.is_empty());
+        let last = Some(self.current).filter(|node| !node.is_empty());
         self.full.into_iter().chain(last)
     }
 }
 
 /// Splits off the second half, measured in bytes. Both halves of a branch keep at least two children; otherwise the
 /// branch is not split.
-fn halve(node: &mut Node, is_branch: bool) -> Node {
-    let least = if is_branch { 2 } else { 1 };
-    if node.len() < 2 * least {
+fn split_in_half(node: &mut Node, is_branch: bool) -> Node {
+    let min_len = if is_branch { 2 } else { 1 };
+    if node.len() < 2 * min_len {
         return Node::default();
     }
     let half = node.data.len() / 2;
-    let middle = node.heads.partition_point(|head| head.at < half);
-    node.split_off(middle.clamp(least, node.len() - least))
+    let middle = node.headers.partition_point(|header| header.offset < half);
+    node.split_off(middle.clamp(min_len, node.len() - min_len))
 }

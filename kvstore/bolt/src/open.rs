@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use super::{
     BoltError, NO_FREELIST,
     commit::Writer,
-    damaged,
+    corrupt_page,
     file::{DEPTH_MAX, PageFile},
+    freelist::Freelist,
     meta::{Meta, read_metas},
     node::Kind,
     page::Page,
     read_ahead::ReadAhead,
-    space::Space,
     state::{Bucket, State},
     tree::Root,
 };
@@ -35,10 +35,10 @@ pub(super) fn open(
     file: &PageFile,
     visit: &mut VisitLeaf<'_>,
 ) -> Result<(State, Writer), BoltError> {
-    let (newest, older) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
+    let (newest, older) = read_metas(|offset, buffer| file.disk.read(offset, buffer))?;
     let reserved = file.disk.size()?;
     let mut walk = Walk::new(file, &newest, reserved)?;
-    let state = walk.state(&newest)?;
+    let state = walk.check_bucket_list(&newest)?;
     for bucket in &state.buckets {
         if let Root::Tree(root) = bucket.root {
             walk.pages.plan(root);
@@ -53,20 +53,23 @@ pub(super) fn open(
                     visit: Some(&mut visit),
                     ..Tree::default()
                 };
-                walk.tree(&mut tree, *root)?;
+                walk.check_tree(&mut tree, *root)?;
             }
         }
     }
-    let ends = (older.map_or(0, |older| older.high_water), newest.high_water);
-    let mut writer = Writer::new(walk.list, reserved, ends);
+    let meta_high_waters = (older.map_or(0, |older| older.high_water), newest.high_water);
+    let mut writer = Writer::new(walk.bucket_list, reserved, meta_high_waters);
     // If bbolt stored a freelist, its pages must not be reused yet. After a crash, the meta page that points to them
     // may become the current one again.
-    let mut space = walk.space;
+    let mut freelist = walk.freelist;
     let mut pending = Vec::new();
     if newest.freelist != NO_FREELIST {
         let pages = freelist_pages(file, &newest)?;
-        if !space.occupy(newest.freelist, pages) {
-            return Err(damaged(newest.freelist, "the page is referenced twice"));
+        if !freelist.mark_used(newest.freelist, pages) {
+            return Err(corrupt_page(
+                newest.freelist,
+                "the page is referenced twice",
+            ));
         }
         pending.push((newest.txid, (newest.freelist, pages)));
     }
@@ -74,20 +77,20 @@ pub(super) fn open(
         let mut older_pages = OlderPages {
             file,
             high_water: newest.high_water,
-            space,
+            freelist,
             found: Vec::new(),
         };
-        if let Err(error) = older_pages.state(&older) {
-            // Damage to the previous commit only matters if the newest meta page is lost. In that case, the next open
-            // validates the previous commit and rejects the file.
+        if let Err(error) = older_pages.collect_pages(&older) {
+            // Corruption in the previous commit only matters if the newest meta page is lost. In that case, the next
+            // open validates the previous commit and rejects the file.
             tracing::debug!(%error, "the state before the last commit is damaged");
         }
-        space = older_pages.space;
+        freelist = older_pages.freelist;
         for pages in older_pages.found {
             pending.push((newest.txid.saturating_sub(1), pages));
         }
     }
-    writer.space = space;
+    writer.freelist = freelist;
     for (txid, pages) in pending {
         writer.add_pending(txid, pages, 0);
     }
@@ -96,25 +99,25 @@ pub(super) fn open(
 
 /// Loads the database as of its last commit, but validates only the bucket list.
 pub(super) fn peek(file: &PageFile) -> Result<State, BoltError> {
-    let (newest, _) = read_metas(|at, buffer| file.disk.read(at, buffer))?;
-    Walk::new(file, &newest, file.disk.size()?)?.state(&newest)
+    let (newest, _) = read_metas(|offset, buffer| file.disk.read(offset, buffer))?;
+    Walk::new(file, &newest, file.disk.size()?)?.check_bucket_list(&newest)
 }
 
 fn freelist_pages(file: &PageFile, meta: &Meta) -> Result<u64, BoltError> {
     let number = meta.freelist;
     if number < 2 || number >= meta.high_water {
-        return Err(damaged(number, "the page does not exist"));
+        return Err(corrupt_page(number, "the page does not exist"));
     }
-    let mut header = [0; super::PAGE_HEADER];
-    let at = number * file.page_size as u64;
-    file.disk.read(at, &mut header)?;
+    let mut header = [0; super::PAGE_HEADER_SIZE];
+    let offset = number * file.page_size as u64;
+    file.disk.read(offset, &mut header)?;
     let pages = 1 + u64::from(super::u32_at(&header, 12).unwrap_or_default());
-    let is_list = super::u64_at(&header, 0) == Some(number)
-        && super::u16_at(&header, 8) == Some(super::FREELIST)
+    let is_freelist = super::u64_at(&header, 0) == Some(number)
+        && super::u16_at(&header, 8) == Some(super::FREELIST_PAGE_FLAG)
         && pages <= meta.high_water - number;
-    is_list
+    is_freelist
         .then_some(pages)
-        .ok_or(damaged(number, "expected a freelist page"))
+        .ok_or(corrupt_page(number, "expected a freelist page"))
 }
 
 /// Validates all B+ trees that are reachable from one meta page.
@@ -122,14 +125,14 @@ struct Walk<'f> {
     file: &'f PageFile,
     high_water: u64,
     /// The pages that the walk has not reached.
-    space: Space,
+    freelist: Freelist,
     /// Pages of the bucket list, as (first page, length).
-    list: Vec<(u64, u64)>,
+    bucket_list: Vec<(u64, u64)>,
     pages: ReadAhead<'f>,
     /// Number of branches and leaves loaded so far.
     loaded: u64,
     /// When the progress was last logged.
-    logged: Instant,
+    last_logged_at: Instant,
 }
 
 /// The tree that is being walked.
@@ -138,7 +141,7 @@ struct Tree<'v> {
     /// Number of branches above a leaf, once the first leaf was reached.
     height: Option<usize>,
     /// The buckets read so far, if this tree is the bucket list.
-    list: Option<Vec<Bucket>>,
+    buckets: Option<Vec<Bucket>>,
     /// Receives each valid leaf.
     visit: Option<&'v mut dyn FnMut(&Page)>,
 }
@@ -146,57 +149,57 @@ struct Tree<'v> {
 impl<'f> Walk<'f> {
     fn new(file: &'f PageFile, meta: &Meta, length: u64) -> Result<Self, BoltError> {
         meta.check_length(length)?;
-        let mut space = Space::vacant(meta.high_water);
+        let mut freelist = Freelist::all_free(meta.high_water);
         // The meta pages.
-        space.occupy(0, meta.high_water.min(2));
+        freelist.mark_used(0, meta.high_water.min(2));
         Ok(Walk {
             file,
             high_water: meta.high_water,
-            space,
-            list: Vec::new(),
+            freelist,
+            bucket_list: Vec::new(),
             pages: ReadAhead::new(file, meta.high_water),
             loaded: 0,
-            logged: Instant::now(),
+            last_logged_at: Instant::now(),
         })
     }
 
     /// Validates the bucket list, including its inline buckets.
-    fn state(&mut self, meta: &Meta) -> Result<State, BoltError> {
+    fn check_bucket_list(&mut self, meta: &Meta) -> Result<State, BoltError> {
         let mut list = Tree {
-            list: Some(Vec::new()),
+            buckets: Some(Vec::new()),
             ..Tree::default()
         };
-        self.tree(&mut list, meta.root)?;
-        let buckets = list.list.unwrap_or_default();
+        self.check_tree(&mut list, meta.root)?;
+        let buckets = list.buckets.unwrap_or_default();
         for bucket in &buckets {
             if let Root::Inline(page) = &bucket.root {
-                rows_of(page, &mut Tree::default())?;
+                check_leaf_rows(page, &mut Tree::default())?;
             }
         }
         Ok(State {
             txid: meta.txid,
-            list: meta.root,
+            bucket_list: meta.root,
             high_water: meta.high_water,
             buckets,
         })
     }
 
-    fn tree(&mut self, tree: &mut Tree<'_>, root: u64) -> Result<(), BoltError> {
+    fn check_tree(&mut self, tree: &mut Tree<'_>, root: u64) -> Result<(), BoltError> {
         let page = self.load(root)?;
-        self.node(tree, &page, None, 0)
+        self.check_node(tree, &page, None, 0)
     }
 
     fn load(&mut self, number: u64) -> Result<Page, BoltError> {
         // Check for overlap before reading the page. Otherwise, a corrupt file could have many overlapping pages that
         // each span the entire file.
-        if number < self.high_water && !self.space.is_free(number) {
-            return Err(damaged(number, "the page is referenced twice"));
+        if number < self.high_water && !self.freelist.is_free(number) {
+            return Err(corrupt_page(number, "the page is referenced twice"));
         }
         self.loaded += 1;
         if self.loaded.is_multiple_of(PAGES_PER_CLOCK_READ)
-            && self.logged.elapsed() >= PROGRESS_INTERVAL
+            && self.last_logged_at.elapsed() >= PROGRESS_INTERVAL
         {
-            self.logged = Instant::now();
+            self.last_logged_at = Instant::now();
             tracing::info!(
                 percent = self.pages.percent(),
                 size_bytes = self.high_water * self.file.page_size as u64,
@@ -207,79 +210,79 @@ impl<'f> Walk<'f> {
     }
 
     /// Checks the page and all pages below it. Their keys must be less than `end`.
-    fn node(
+    fn check_node(
         &mut self,
         tree: &mut Tree<'_>,
         page: &Page,
         end: Option<&[u8]>,
         depth: usize,
     ) -> Result<(), BoltError> {
-        let wrong = |reason| Err(damaged(page.number, reason));
+        let corrupt = |reason| Err(corrupt_page(page.number, reason));
         let pages = page.pages(self.file.page_size);
-        if !self.space.occupy(page.number, pages) {
-            return wrong("the page is referenced twice");
+        if !self.freelist.mark_used(page.number, pages) {
+            return corrupt("the page is referenced twice");
         }
-        if tree.list.is_some() {
-            self.list.push((page.number, pages));
+        if tree.buckets.is_some() {
+            self.bucket_list.push((page.number, pages));
         }
         let Some(last) = page.len().checked_sub(1) else {
             // Only the root of a bucket without rows may be empty.
             return match (page.is_leaf, depth) {
                 (true, 0) => Ok(()),
-                _ => wrong("the page is empty"),
+                _ => corrupt("the page is empty"),
             };
         };
         if end.is_some_and(|end| page.key(last) >= end) {
-            return wrong("the page has keys outside the range that its parent page allows");
+            return corrupt("the page has keys outside the range that its parent page allows");
         }
         if page.is_leaf {
             if *tree.height.get_or_insert(depth) != depth {
-                return wrong("the leaves have different depths");
+                return corrupt("the leaves have different depths");
             }
             self.file.cache_outline(page);
-            rows_of(page, tree)?;
+            check_leaf_rows(page, tree)?;
             if let Some(visit) = &mut tree.visit {
                 visit(page);
             }
             return Ok(());
         }
         if depth == DEPTH_MAX {
-            return wrong("the tree is too deep");
+            return corrupt("the tree is too deep");
         }
-        for place in 0..=last {
-            let child = self.load(page.child(place))?;
-            if child.len() == 0 || child.key(0) != page.key(place) {
-                return Err(damaged(
+        for index in 0..=last {
+            let child = self.load(page.child(index))?;
+            if child.len() == 0 || child.key(0) != page.key(index) {
+                return Err(corrupt_page(
                     child.number,
                     "the page's first key does not match its parent page",
                 ));
             }
-            let end = if place < last {
-                Some(page.key(place + 1))
+            let end = if index < last {
+                Some(page.key(index + 1))
             } else {
                 end
             };
-            self.node(tree, &child, end, depth + 1)?;
+            self.check_node(tree, &child, end, depth + 1)?;
         }
         Ok(())
     }
 }
 
 /// Checks that a leaf's elements have the right type for its tree, and collects any buckets.
-fn rows_of(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
-    let wrong = |reason| Err(damaged(page.number, reason));
-    for (place, row) in page.elements().enumerate() {
-        match (row.kind, &mut tree.list) {
-            (Kind::Child(_), _) => return wrong("expected a leaf page"),
+fn check_leaf_rows(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
+    let corrupt = |reason| Err(corrupt_page(page.number, reason));
+    for (index, row) in page.elements().enumerate() {
+        match (row.kind, &mut tree.buckets) {
+            (Kind::Child(_), _) => return corrupt("expected a leaf page"),
             (Kind::Row, None) => {}
-            (Kind::Row, Some(_)) => return wrong("a record is not inside any bucket"),
-            (Kind::Bucket, None) => return wrong("nested buckets are not supported"),
+            (Kind::Row, Some(_)) => return corrupt("a record is not inside any bucket"),
+            (Kind::Bucket, None) => return corrupt("nested buckets are not supported"),
             (Kind::Bucket, Some(list)) if list.len() == BUCKETS_MAX => {
-                return wrong("too many buckets");
+                return corrupt("too many buckets");
             }
             (Kind::Bucket, Some(list)) => {
-                let name = page.shared_key(place);
-                let value = page.shared_value(place);
+                let name = page.shared_key(index);
+                let value = page.shared_value(index);
                 list.push(Bucket::parse(page.number, name, value)?);
             }
         }
@@ -291,17 +294,17 @@ fn rows_of(page: &Page, tree: &mut Tree<'_>) -> Result<(), BoltError> {
 struct OlderPages<'f> {
     file: &'f PageFile,
     high_water: u64,
-    space: Space,
+    freelist: Freelist,
     found: Vec<(u64, u64)>,
 }
 
 impl OlderPages<'_> {
-    fn state(&mut self, meta: &Meta) -> Result<(), BoltError> {
+    fn collect_pages(&mut self, meta: &Meta) -> Result<(), BoltError> {
         let mut roots = Vec::new();
-        self.tree(meta.root, 0, &mut |page| {
-            for place in 0..page.len() {
-                let name = page.shared_key(place);
-                let value = page.shared_value(place);
+        self.collect_tree(meta.root, 0, &mut |page| {
+            for index in 0..page.len() {
+                let name = page.shared_key(index);
+                let value = page.shared_value(index);
                 if let Root::Tree(root) = Bucket::parse(page.number, name, value)?.root {
                     roots.push(root);
                 }
@@ -309,30 +312,30 @@ impl OlderPages<'_> {
             Ok(())
         })?;
         for root in roots {
-            self.tree(root, 0, &mut |_| Ok(()))?;
+            self.collect_tree(root, 0, &mut |_| Ok(()))?;
         }
         Ok(())
     }
 
-    fn tree(
+    fn collect_tree(
         &mut self,
         number: u64,
         depth: usize,
         visit: &mut dyn FnMut(&Page) -> Result<(), BoltError>,
     ) -> Result<(), BoltError> {
         // If both commits share a page, they also share all pages below it.
-        if number < self.high_water && !self.space.is_free(number) {
+        if number < self.high_water && !self.freelist.is_free(number) {
             return Ok(());
         }
         let page = self.file.load(number, self.high_water)?;
         let pages = page.pages(self.file.page_size);
-        if depth > DEPTH_MAX || !self.space.occupy(number, pages) {
-            return Err(damaged(number, "the page is referenced twice"));
+        if depth > DEPTH_MAX || !self.freelist.mark_used(number, pages) {
+            return Err(corrupt_page(number, "the page is referenced twice"));
         }
         self.found.push((number, pages));
         if page.is_leaf {
             return visit(&page);
         }
-        (0..page.len()).try_for_each(|place| self.tree(page.child(place), depth + 1, visit))
+        (0..page.len()).try_for_each(|index| self.collect_tree(page.child(index), depth + 1, visit))
     }
 }

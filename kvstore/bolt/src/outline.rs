@@ -12,16 +12,16 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{
-    BoltError, damaged,
+    BoltError, corrupt_page,
     disk::Disk,
     node::{Element, Kind, Node, WIDE_PAGES},
     page::{Page, leaf_rows},
     u32_at,
 };
 
-/// A leaf is read in full if the requested values make up at least `1 / PARTIAL_SHARE` of it. A long leaf of equally
-/// large rows has fewer rows than this, so it never gets an outline.
-const PARTIAL_SHARE: usize = 8;
+/// A leaf is read in full if the requested values make up at least `1 / PARTIAL_READ_DIVISOR` of it. A long leaf of
+/// equally large rows has fewer rows than this, so it never gets an outline.
+const PARTIAL_READ_DIVISOR: usize = 8;
 /// Two values are fetched in one read if at most this many bytes lie between them.
 const GAP_BYTES_MAX: usize = 4096;
 
@@ -35,8 +35,8 @@ pub(super) struct Outline {
 
 impl Outline {
     /// Builds the outline of a valid leaf, unless the leaf is short or has no small values.
-    pub(crate) fn of(number: u64, leaf: &[u8], page_size: usize) -> Option<Outline> {
-        let is_small = |value: &Range<usize>| value.len() * PARTIAL_SHARE < leaf.len();
+    pub(crate) fn from_leaf(number: u64, leaf: &[u8], page_size: usize) -> Option<Outline> {
+        let is_small = |value: &Range<usize>| value.len() * PARTIAL_READ_DIVISOR < leaf.len();
         let is_long = leaf.len() > WIDE_PAGES * page_size;
         if !is_long || !leaf_rows(leaf).any(|(_, value)| is_small(&value)) {
             return None;
@@ -44,9 +44,13 @@ impl Outline {
         let mut index = Node::default();
         for (key, value) in leaf_rows(leaf) {
             // Large values are only ever read with their leaf, and need no checksum of their own.
-            let sum = is_small(&value).then(|| crc32c::crc32c(&leaf[value.clone()]));
+            let checksum = is_small(&value).then(|| crc32c::crc32c(&leaf[value.clone()]));
             // A leaf is shorter than 4 GiB, so neither cast can truncate.
-            let fields = [value.start as u32, value.len() as u32, sum.unwrap_or(0)];
+            let fields = [
+                value.start as u32,
+                value.len() as u32,
+                checksum.unwrap_or(0),
+            ];
             index.push(Element {
                 key,
                 value: fields.map(u32::to_le_bytes).as_flattened(),
@@ -54,46 +58,54 @@ impl Outline {
             });
         }
         // Copying drops the spare capacity, which the cache would not account for.
-        let image = Bytes::copy_from_slice(&index.render_inline());
+        let image = Bytes::copy_from_slice(&index.encode_inline());
         Some(Outline {
             index: Page::inline(number, image).ok()?,
             leaf_bytes: leaf.len(),
         })
     }
 
-    /// Reads the values of the rows at `places`, which must be in ascending order. If they are a large part of the
+    /// Reads the values of the rows at `positions`, which must be in ascending order. If they are a large part of the
     /// leaf, `load` is called to read all of it.
     pub(crate) fn values(
         &self,
-        places: &[usize],
+        positions: &[usize],
         (disk, page_size): (&dyn Disk, usize),
         load: impl FnOnce() -> Result<Page, BoltError>,
     ) -> Result<Vec<Bytes>, BoltError> {
         let number = self.index.number;
-        let wanted: usize = places.iter().map(|place| self.span(*place).len()).sum();
-        if wanted * PARTIAL_SHARE >= self.leaf_bytes {
+        let requested_bytes: usize = positions
+            .iter()
+            .map(|position| self.span(*position).len())
+            .sum();
+        if requested_bytes * PARTIAL_READ_DIVISOR >= self.leaf_bytes {
             let leaf = load()?;
-            let is_same = |place: &usize| leaf.key(*place) == self.index.key(*place);
-            if !leaf.is_leaf || leaf.len() != self.index.len() || !places.iter().all(is_same) {
-                return Err(damaged(number, "the page changed on disk unexpectedly"));
+            let is_same = |position: &usize| leaf.key(*position) == self.index.key(*position);
+            if !leaf.is_leaf || leaf.len() != self.index.len() || !positions.iter().all(is_same) {
+                return Err(corrupt_page(
+                    number,
+                    "the page changed on disk unexpectedly",
+                ));
             }
-            let values = places.iter().map(|place| leaf.shared_value(*place));
+            let values = positions
+                .iter()
+                .map(|position| leaf.shared_value(*position));
             return Ok(values.collect());
         }
-        let mut values = Vec::with_capacity(places.len());
+        let mut values = Vec::with_capacity(positions.len());
         let is_near =
             |a: &usize, b: &usize| self.span(*b).start <= self.span(*a).end + GAP_BYTES_MAX;
-        for run in places.chunk_by(is_near) {
+        for run in positions.chunk_by(is_near) {
             let from = self.span(run[0]).start;
             let to = self.span(run[run.len() - 1]).end;
             let mut bytes = vec![0; to - from];
             disk.read(number * page_size as u64 + from as u64, &mut bytes)?;
             let bytes = Bytes::from(bytes);
-            for place in run {
-                let span = self.span(*place);
+            for position in run {
+                let span = self.span(*position);
                 let value = bytes.slice(span.start - from..span.end - from);
-                if crc32c::crc32c(&value) != self.field(*place, 2) {
-                    return Err(damaged(number, "the checksum of a row does not match"));
+                if crc32c::crc32c(&value) != self.field(*position, 2) {
+                    return Err(corrupt_page(number, "the checksum of a row does not match"));
                 }
                 values.push(value);
             }
@@ -102,12 +114,12 @@ impl Outline {
     }
 
     /// Returns the location of a value within the leaf.
-    fn span(&self, place: usize) -> Range<usize> {
-        let from = self.field(place, 0) as usize;
-        from..from + self.field(place, 1) as usize
+    fn span(&self, position: usize) -> Range<usize> {
+        let from = self.field(position, 0) as usize;
+        from..from + self.field(position, 1) as usize
     }
 
-    fn field(&self, place: usize, field: usize) -> u32 {
-        u32_at(self.index.row(place).1, field * size_of::<u32>()).unwrap_or_default()
+    fn field(&self, position: usize, field: usize) -> u32 {
+        u32_at(self.index.row(position).1, field * size_of::<u32>()).unwrap_or_default()
     }
 }

@@ -9,9 +9,9 @@ use std::ops::{Bound, Range};
 use bytes::Bytes;
 
 use super::{
-    BRANCH, BoltError, ELEMENT, IS_BUCKET, KEY_BYTES_MAX, LEAF, PAGE_HEADER, VALUE_BYTES_MAX,
-    damaged,
-    node::{Element, GAP, Kind, MARKER, TRAILER, seal},
+    BRANCH_PAGE_FLAG, BUCKET_LEAF_FLAG, BoltError, ELEMENT_SIZE, KEY_BYTES_MAX, LEAF_PAGE_FLAG,
+    PAGE_HEADER_SIZE, VALUE_BYTES_MAX, corrupt_page,
+    node::{Element, GAP_SIZE, Kind, MARKER, TRAILER_SIZE, write_checksum},
     u16_at, u32_at, u64_at,
 };
 
@@ -39,33 +39,42 @@ impl Header {
     /// Parses the header of page `number` in a file of `high_water` pages.
     pub(crate) fn parse(
         number: u64,
-        first: &[u8],
+        bytes: &[u8],
         page_size: usize,
         high_water: u64,
     ) -> Result<Header, BoltError> {
         let (Some(id), Some(kind), Some(count), Some(overflow)) = (
-            u64_at(first, 0),
-            u16_at(first, 8),
-            u16_at(first, 10),
-            u32_at(first, 12),
+            u64_at(bytes, 0),
+            u16_at(bytes, 8),
+            u16_at(bytes, 10),
+            u32_at(bytes, 12),
         ) else {
-            return Err(damaged(number, "the page is truncated"));
+            return Err(corrupt_page(number, "the page is truncated"));
         };
         if id != number {
-            return Err(damaged(number, "the page header has the wrong page number"));
+            return Err(corrupt_page(
+                number,
+                "the page header has the wrong page number",
+            ));
         }
-        if kind != LEAF && kind != BRANCH {
-            return Err(damaged(number, "the page is neither a branch nor a leaf"));
+        if kind != LEAF_PAGE_FLAG && kind != BRANCH_PAGE_FLAG {
+            return Err(corrupt_page(
+                number,
+                "the page is neither a branch nor a leaf",
+            ));
         }
         let pages = 1 + u64::from(overflow);
         if pages > high_water.saturating_sub(number) {
-            return Err(damaged(number, "the page extends past the end of the file"));
+            return Err(corrupt_page(
+                number,
+                "the page extends past the end of the file",
+            ));
         }
         if pages * page_size as u64 > BYTES_MAX {
-            return Err(damaged(number, "the page exceeds the maximum size"));
+            return Err(corrupt_page(number, "the page exceeds the maximum size"));
         }
         Ok(Header {
-            is_leaf: kind == LEAF,
+            is_leaf: kind == LEAF_PAGE_FLAG,
             count: usize::from(count),
             pages,
         })
@@ -81,15 +90,15 @@ impl Page {
             count: header.count,
             bytes,
         };
-        page.check_sum()?;
-        page.checked()
+        page.verify_checksum()?;
+        page.validate()
     }
 
     /// Parses the page of an inline bucket, which is embedded in an element of page `number`.
     pub(crate) fn inline(number: u64, image: Bytes) -> Result<Page, BoltError> {
         // An inline page has no meaningful page number and no overflow pages.
-        let (Some(LEAF), Some(count)) = (u16_at(&image, 8), u16_at(&image, 10)) else {
-            return Err(damaged(number, "an inline bucket is not a leaf"));
+        let (Some(LEAF_PAGE_FLAG), Some(count)) = (u16_at(&image, 8), u16_at(&image, 10)) else {
+            return Err(corrupt_page(number, "an inline bucket is not a leaf"));
         };
         let page = Page {
             number,
@@ -97,61 +106,62 @@ impl Page {
             count: usize::from(count),
             bytes: image,
         };
-        page.checked()
+        page.validate()
     }
 
     /// Verifies the page's checksum, if it has one. Pages written by bbolt have none. Earlier versions of this crate
     /// wrote a checksum without the gap after the element headers that now signals it.
-    fn check_sum(&self) -> Result<(), BoltError> {
-        let Some(at) = self.bytes.len().checked_sub(TRAILER) else {
+    fn verify_checksum(&self) -> Result<(), BoltError> {
+        let Some(trailer_offset) = self.bytes.len().checked_sub(TRAILER_SIZE) else {
             return Ok(());
         };
-        let has_gap =
-            self.count > 0 && self.extent(0).0 == PAGE_HEADER + self.count * ELEMENT + GAP;
-        let has_marker = u32_at(&self.bytes, at) == Some(MARKER) && self.used() <= at;
+        let has_gap = self.count > 0
+            && self.extent(0).0 == PAGE_HEADER_SIZE + self.count * ELEMENT_SIZE + GAP_SIZE;
+        let has_marker = u32_at(&self.bytes, trailer_offset) == Some(MARKER)
+            && self.used_len() <= trailer_offset;
         match (has_gap, has_marker) {
             (false, false) => return Ok(()),
-            (true, false) => return Err(damaged(self.number, "its checksum is missing")),
+            (true, false) => return Err(corrupt_page(self.number, "its checksum is missing")),
             (_, true) => {}
         }
-        let (content, sum) = self.bytes.split_at(self.bytes.len() - 4);
-        if u32_at(sum, 0) != Some(crc32c::crc32c(content)) {
-            return Err(damaged(self.number, "its checksum does not match"));
+        let (content, checksum) = self.bytes.split_at(self.bytes.len() - 4);
+        if u32_at(checksum, 0) != Some(crc32c::crc32c(content)) {
+            return Err(corrupt_page(self.number, "its checksum does not match"));
         }
         Ok(())
     }
 
-    fn checked(self) -> Result<Page, BoltError> {
-        let wrong = |reason| Err(damaged(self.number, reason));
-        let mut end = PAGE_HEADER + self.count * ELEMENT;
+    fn validate(self) -> Result<Page, BoltError> {
+        let corrupt = |reason| Err(corrupt_page(self.number, reason));
+        let mut end = PAGE_HEADER_SIZE + self.count * ELEMENT_SIZE;
         if end > self.bytes.len() {
-            return wrong("the element list extends past the end of the page");
+            return corrupt("the element list extends past the end of the page");
         }
-        let mut before: &[u8] = &[];
-        for place in 0..self.count {
-            let (from, key_len, value_len) = self.extent(place);
+        let mut previous_key: &[u8] = &[];
+        for index in 0..self.count {
+            let (from, key_len, value_len) = self.extent(index);
             // Reject overlapping rows, which could make a small page appear to hold gigabytes of data.
             if from < end {
-                return wrong("records in the page overlap");
+                return corrupt("records in the page overlap");
             }
             if key_len == 0 || key_len > KEY_BYTES_MAX || value_len > VALUE_BYTES_MAX {
-                return wrong("a key is empty, or a record is too long");
+                return corrupt("a key is empty, or a record is too long");
             }
             end = from + key_len + value_len;
             if end > self.bytes.len() {
-                return wrong("a record extends past the end of the page");
+                return corrupt("a record extends past the end of the page");
             }
             let key = &self.bytes[from..from + key_len];
-            if key <= before {
-                return wrong("the page's keys are out of order");
+            if key <= previous_key {
+                return corrupt("the page's keys are out of order");
             }
-            before = key;
+            previous_key = key;
         }
         Ok(self)
     }
 
-    fn extent(&self, place: usize) -> (usize, usize, usize) {
-        extent(&self.bytes, self.is_leaf, place)
+    fn extent(&self, index: usize) -> (usize, usize, usize) {
+        extent(&self.bytes, self.is_leaf, index)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -164,47 +174,47 @@ impl Page {
     }
 
     /// Returns the end offset of the last element. Until the page has been validated, this may be out of bounds.
-    fn used(&self) -> usize {
+    fn used_len(&self) -> usize {
         match self.count.checked_sub(1) {
             Some(last) => {
-                let (from, key, value) = self.extent(last);
-                from + key + value
+                let (from, key_len, value_len) = self.extent(last);
+                from + key_len + value_len
             }
-            None => PAGE_HEADER,
+            None => PAGE_HEADER_SIZE,
         }
     }
 
-    pub(crate) fn key(&self, place: usize) -> &[u8] {
-        let (from, key, _) = self.extent(place);
-        &self.bytes[from..from + key]
+    pub(crate) fn key(&self, index: usize) -> &[u8] {
+        let (from, key_len, _) = self.extent(index);
+        &self.bytes[from..from + key_len]
     }
 
     /// Returns the key without copying it. The result keeps the entire page in memory.
-    pub(crate) fn shared_key(&self, place: usize) -> Bytes {
-        let (from, key, _) = self.extent(place);
-        self.bytes.slice(from..from + key)
+    pub(crate) fn shared_key(&self, index: usize) -> Bytes {
+        let (from, key_len, _) = self.extent(index);
+        self.bytes.slice(from..from + key_len)
     }
 
     /// Returns the value without copying it. The result keeps the entire page in memory.
-    pub(crate) fn shared_value(&self, place: usize) -> Bytes {
-        let (from, key, value) = self.extent(place);
-        self.bytes.slice(from + key..from + key + value)
+    pub(crate) fn shared_value(&self, index: usize) -> Bytes {
+        let (from, key_len, value_len) = self.extent(index);
+        self.bytes.slice(from + key_len..from + key_len + value_len)
     }
 
     /// Returns the page number of a child.
-    pub(crate) fn child(&self, place: usize) -> u64 {
-        u64_at(&self.bytes, PAGE_HEADER + place * ELEMENT + 8).unwrap_or_default()
+    pub(crate) fn child(&self, index: usize) -> u64 {
+        u64_at(&self.bytes, PAGE_HEADER_SIZE + index * ELEMENT_SIZE + 8).unwrap_or_default()
     }
 
     /// Returns the key and value of a row.
-    pub(crate) fn row(&self, place: usize) -> (&[u8], &[u8]) {
-        let (from, key, value) = self.extent(place);
-        self.bytes[from..from + key + value].split_at(key)
+    pub(crate) fn row(&self, index: usize) -> (&[u8], &[u8]) {
+        let (from, key_len, value_len) = self.extent(index);
+        self.bytes[from..from + key_len + value_len].split_at(key_len)
     }
 
     /// Returns the bytes of the page up to the end of its last element.
-    pub(crate) fn image(&self) -> &[u8] {
-        &self.bytes[..self.used()]
+    pub(crate) fn used_bytes(&self) -> &[u8] {
+        &self.bytes[..self.used_len()]
     }
 
     /// Appends a copy of the page with a new page number. `children` lists the child pointers to update, as (index, new
@@ -212,25 +222,27 @@ impl Page {
     /// for one.
     pub(crate) fn copy_to(&self, number: u64, children: &[(usize, u64)], out: &mut Vec<u8>) {
         let start = out.len();
-        out.extend_from_slice(self.image());
+        out.extend_from_slice(self.used_bytes());
         out.resize(start + self.bytes.len(), 0);
         let copy = &mut out[start..];
         copy[..8].copy_from_slice(&number.to_le_bytes());
-        for (place, child) in children {
-            copy[PAGE_HEADER + place * ELEMENT + 8..][..8].copy_from_slice(&child.to_le_bytes());
+        for (index, child) in children {
+            copy[PAGE_HEADER_SIZE + index * ELEMENT_SIZE + 8..][..8]
+                .copy_from_slice(&child.to_le_bytes());
         }
-        if self.used() + TRAILER <= copy.len() {
-            seal(copy);
+        if self.used_len() + TRAILER_SIZE <= copy.len() {
+            write_checksum(copy);
         }
     }
 
-    pub(crate) fn element(&self, place: usize) -> Element<'_> {
-        let (key, value) = self.row(place);
-        let flags = u32_at(&self.bytes, PAGE_HEADER + place * ELEMENT).unwrap_or_default();
+    pub(crate) fn element(&self, index: usize) -> Element<'_> {
+        let (key, value) = self.row(index);
+        let flags =
+            u32_at(&self.bytes, PAGE_HEADER_SIZE + index * ELEMENT_SIZE).unwrap_or_default();
         let kind = match self.is_leaf {
-            true if flags & IS_BUCKET != 0 => Kind::Bucket,
+            true if flags & BUCKET_LEAF_FLAG != 0 => Kind::Bucket,
             true => Kind::Row,
-            false => Kind::Child(self.child(place)),
+            false => Kind::Child(self.child(index)),
         };
         Element { key, value, kind }
     }
@@ -238,7 +250,7 @@ impl Page {
     pub(crate) fn elements(
         &self,
     ) -> impl DoubleEndedIterator<Item = Element<'_>> + ExactSizeIterator {
-        (0..self.count).map(|place| self.element(place))
+        (0..self.count).map(|index| self.element(index))
     }
 
     /// Binary-searches for a key. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
@@ -257,51 +269,54 @@ impl Page {
     }
 
     /// Returns the indexes of the elements whose keys are within the bounds.
-    pub(crate) fn places(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
-        let before = |key| self.search(key).unwrap_or_else(|place| place);
-        let after = |key| {
+    pub(crate) fn index_range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
+        let lower_bound = |key| self.search(key).unwrap_or_else(|index| index);
+        let upper_bound = |key| {
             self.search(key)
-                .map_or_else(|place| place, |place| place + 1)
+                .map_or_else(|index| index, |index| index + 1)
         };
         let start = match from {
             Bound::Unbounded => 0,
-            Bound::Included(key) => before(key),
-            Bound::Excluded(key) => after(key),
+            Bound::Included(key) => lower_bound(key),
+            Bound::Excluded(key) => upper_bound(key),
         };
         let end = match to {
             Bound::Unbounded => self.count,
-            Bound::Included(key) => after(key),
-            Bound::Excluded(key) => before(key),
+            Bound::Included(key) => upper_bound(key),
+            Bound::Excluded(key) => lower_bound(key),
         };
         start..end
     }
 
     /// Returns the index of the child that covers `key`. Keys that sort before the first child belong to the first
     /// child.
-    pub(crate) fn child_of(&self, key: &[u8]) -> usize {
+    pub(crate) fn child_index(&self, key: &[u8]) -> usize {
         self.search(key)
-            .unwrap_or_else(|place| place.saturating_sub(1))
+            .unwrap_or_else(|index| index.saturating_sub(1))
     }
 }
 
 /// Returns an element's key offset, key length and value length. All three are below 2^33.
 #[inline]
-fn extent(page: &[u8], is_leaf: bool, place: usize) -> (usize, usize, usize) {
-    let at = PAGE_HEADER + place * ELEMENT;
-    let field = |offset| u32_at(page, at + offset).unwrap_or_default() as usize;
+fn extent(page: &[u8], is_leaf: bool, index: usize) -> (usize, usize, usize) {
+    let element_offset = PAGE_HEADER_SIZE + index * ELEMENT_SIZE;
+    let field = |offset| u32_at(page, element_offset + offset).unwrap_or_default() as usize;
     if is_leaf {
-        (at + field(4), field(8), field(12))
+        (element_offset + field(4), field(8), field(12))
     } else {
-        (at + field(0), field(4), 0)
+        (element_offset + field(0), field(4), 0)
     }
 }
 
 /// Returns the key of each row in the bytes of a valid leaf, and the location of its value.
 pub(super) fn leaf_rows(leaf: &[u8]) -> impl Iterator<Item = (&[u8], Range<usize>)> {
     let count = usize::from(u16_at(leaf, 10).unwrap_or_default());
-    (0..count).map(|place| {
-        let (from, key, value) = extent(leaf, true, place);
-        (&leaf[from..from + key], from + key..from + key + value)
+    (0..count).map(|index| {
+        let (from, key_len, value_len) = extent(leaf, true, index);
+        (
+            &leaf[from..from + key_len],
+            from + key_len..from + key_len + value_len,
+        )
     })
 }
 

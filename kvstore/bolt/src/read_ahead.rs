@@ -15,8 +15,8 @@ use bytes::Bytes;
 use super::{
     BoltError,
     file::{DEPTH_MAX, PageFile},
+    freelist::Freelist,
     page::{Header, Page},
-    space::Space,
 };
 
 /// How far the prefetching runs ahead of the reads.
@@ -34,7 +34,7 @@ pub(super) struct ReadAhead<'f> {
     /// The first page of every branch and leaf, in the order of use. This takes at most 8 bytes per page of the file.
     order: Vec<u64>,
     /// The same page numbers as a set.
-    starts: Space,
+    starts: Freelist,
     /// Number of entries of `order` that have been prefetched, and that have been loaded.
     prefetched: usize,
     loaded: usize,
@@ -53,7 +53,7 @@ impl<'f> ReadAhead<'f> {
         ReadAhead {
             file,
             order: Vec::new(),
-            starts: Space::vacant(high_water),
+            starts: Freelist::all_free(high_water),
             prefetched: 0,
             loaded: 0,
             window: VecDeque::new(),
@@ -66,15 +66,20 @@ impl<'f> ReadAhead<'f> {
 
     /// Adds a tree to the plan. Stops at the first sign of corruption, which the validation will report.
     pub(crate) fn plan(&mut self, root: u64) {
-        self.list(root, 0, &mut None);
+        self.plan_subtree(root, 0, &mut None);
     }
 
     /// Lists a subtree. `height` is the depth of the leaves, once the first one has been read.
-    fn list(&mut self, number: u64, depth: usize, height: &mut Option<usize>) -> Option<()> {
+    fn plan_subtree(
+        &mut self,
+        number: u64,
+        depth: usize,
+        height: &mut Option<usize>,
+    ) -> Option<()> {
         if depth > DEPTH_MAX || !self.starts.is_free(number) {
             return None;
         }
-        self.starts.occupy(number, 1);
+        self.starts.mark_used(number, 1);
         self.order.push(number);
         if *height == Some(depth) {
             return Some(());
@@ -84,15 +89,15 @@ impl<'f> ReadAhead<'f> {
         if page.is_leaf {
             return (*height.get_or_insert(depth) == depth).then_some(());
         }
-        for place in 0..page.len() {
+        for index in 0..page.len() {
             // After the first child, it is known whether the others are branches.
-            if place == 1 && *height != Some(depth + 1) {
-                let children = (1..page.len()).map(|place| page.child(place));
+            if index == 1 && *height != Some(depth + 1) {
+                let children = (1..page.len()).map(|index| page.child(index));
                 for child in children.filter(|child| self.starts.is_free(*child)) {
                     self.prefetch(child..child + 1);
                 }
             }
-            self.list(page.child(place), depth + 1, height)?;
+            self.plan_subtree(page.child(index), depth + 1, height)?;
         }
         Some(())
     }
@@ -177,8 +182,10 @@ impl<'f> ReadAhead<'f> {
         let page_size = self.file.page_size as u64;
         let start = pages.start * page_size;
         let end = pages.end * page_size;
-        for at in (start..end).step_by(HINT_BYTES as usize) {
-            self.file.disk.prefetch(at, HINT_BYTES.min(end - at));
+        for offset in (start..end).step_by(HINT_BYTES as usize) {
+            self.file
+                .disk
+                .prefetch(offset, HINT_BYTES.min(end - offset));
         }
     }
 }

@@ -6,28 +6,30 @@
 //! Invariant: this module never writes to the file. The amount of data that a walk reads is bounded by a fixed multiple
 //! of the file's length.
 
+mod heuristics;
 mod overlay;
-mod suspicion;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use self::heuristics::Trust;
 pub use self::overlay::Overlay;
-use self::suspicion::Trust;
 use super::{
-    BoltError, PAGE_HEADER, damaged,
+    BoltError, PAGE_HEADER_SIZE, corrupt_page,
     disk::Disk,
     file::{DEPTH_MAX, PageFile},
+    freelist::Freelist,
     meta::read_metas,
     node::Kind,
     page::{Header, Page},
-    space::Space,
     state::Bucket,
     tree::Root,
     u64_at,
 };
 use crate::cache::Cache;
+#[doc(hidden)]
+pub use crate::compat::{Remains, VisitStray};
 
 /// Number of page headers sampled to infer the page size when neither meta page is valid.
 const SAMPLED_PAGES: u64 = 256;
@@ -37,12 +39,12 @@ const OVERFLOW_FACTOR: u64 = 4;
 
 /// A database file that may be corrupt.
 #[derive(Clone)]
-pub struct Remains {
+pub struct SalvageFile {
     file: Arc<PageFile>,
     /// Number of complete pages in the file.
     pages: u64,
     /// The bucket list roots from the valid meta pages, newest first.
-    lists: Vec<u64>,
+    bucket_list_roots: Vec<u64>,
 }
 
 /// A key range whose rows are unreadable, or may have been altered, because of a bad page.
@@ -64,28 +66,28 @@ pub struct Gap {
 pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) + 'a;
 
 /// Receives the page number, bucket, key and value of an unreachable row. The bucket is only known for inline buckets.
-pub type VisitStray<'a> = dyn FnMut(u64, Option<&[u8]>, &[u8], &[u8]) + 'a;
+pub type VisitOrphan<'a> = dyn FnMut(u64, Option<&[u8]>, &[u8], &[u8]) + 'a;
 
-impl Remains {
+impl SalvageFile {
     /// Reads the meta pages. If neither is valid, infers the page size from the headers of other pages.
-    pub fn on(disk: impl Disk) -> Result<Remains, BoltError> {
+    pub fn with_disk(disk: impl Disk) -> Result<SalvageFile, BoltError> {
         // Treat a meta page on an unreadable sector as invalid.
-        let metas = read_metas(|at, buffer| {
-            disk.read(at, buffer).or_else(|_| {
+        let metas = read_metas(|offset, buffer| {
+            disk.read(offset, buffer).or_else(|_| {
                 buffer.fill(0);
                 Ok(())
             })
         });
-        let (page_size, lists) = match metas {
+        let (page_size, bucket_list_roots) = match metas {
             Ok((newest, older)) => {
                 let metas = [Some(newest), older].into_iter().flatten();
                 (newest.page_size.into(), metas.map(|m| m.root).collect())
             }
-            Err(error) => (page_size_by_headers(&disk).ok_or(error)?, Vec::new()),
+            Err(error) => (infer_page_size(&disk).ok_or(error)?, Vec::new()),
         };
-        Ok(Remains {
+        Ok(SalvageFile {
             pages: disk.size()? / page_size,
-            lists,
+            bucket_list_roots,
             file: Arc::new(PageFile {
                 disk: Box::new(disk),
                 page_size: page_size as usize,
@@ -95,34 +97,34 @@ impl Remains {
     }
 
     /// Returns the root page of the bucket list for each valid meta page, newest first.
-    pub fn lists(&self) -> &[u64] {
-        &self.lists
+    pub fn bucket_list_roots(&self) -> &[u64] {
+        &self.bucket_list_roots
     }
 
     /// Starts a new walk, with no pages visited yet.
     pub fn walk(&self) -> Walk {
-        let mut unreached = Space::vacant(self.pages);
-        unreached.occupy(0, self.pages.min(2));
+        let mut unreached = Freelist::all_free(self.pages);
+        unreached.mark_used(0, self.pages.min(2));
         Walk {
-            remains: self.clone(),
-            list: 0,
+            source: self.clone(),
+            bucket_list: 0,
             unreached,
             overflow_left: self.pages * OVERFLOW_FACTOR,
             buckets: Vec::new(),
             gaps: Vec::new(),
             doubts: Vec::new(),
-            faint_doubts: Vec::new(),
-            checked_pages: 0,
+            weakly_suspect_ranges: Vec::new(),
+            pages_with_checksum: 0,
             unchecked_pages: 0,
         }
     }
 }
 
 /// Infers the page size by finding the size at which the most pages start with their own page number.
-fn page_size_by_headers(disk: &impl Disk) -> Option<u64> {
+fn infer_page_size(disk: &impl Disk) -> Option<u64> {
     let matches = |size: u64| {
         let is_numbered = |number: &u64| {
-            let mut header = [0; PAGE_HEADER];
+            let mut header = [0; PAGE_HEADER_SIZE];
             disk.read(number * size, &mut header).is_ok() && u64_at(&header, 0) == Some(*number)
         };
         (2..SAMPLED_PAGES).filter(is_numbered).count()
@@ -134,9 +136,9 @@ fn page_size_by_headers(disk: &impl Disk) -> Option<u64> {
 
 /// A traversal of the database as of one commit, which visits every page that is still readable.
 pub struct Walk {
-    remains: Remains,
-    list: u64,
-    unreached: Space,
+    source: SalvageFile,
+    bucket_list: u64,
+    unreached: Freelist,
     overflow_left: u64,
     /// The names of the buckets that were found.
     pub buckets: Vec<Bytes>,
@@ -146,8 +148,8 @@ pub struct Walk {
     pub doubts: Vec<Gap>,
     /// Key ranges with only weak signs of corruption. They are reported only if the file appears to contain no intact
     /// page written by bbolt, because such pages can show the same signs.
-    faint_doubts: Vec<Gap>,
-    checked_pages: u64,
+    weakly_suspect_ranges: Vec<Gap>,
+    pages_with_checksum: u64,
     /// Number of leaves and branches without a checksum. bbolt does not write checksums.
     pub unchecked_pages: u64,
 }
@@ -177,41 +179,43 @@ impl Tree<'_> {
 }
 
 impl Walk {
-    /// Visits all rows that are reachable from the bucket list at page `list`, bucket by bucket and in ascending key
+    /// Visits all rows that are reachable from the bucket list at page `bucket_list`, bucket by bucket and in ascending key
     /// order.
-    pub fn state(&mut self, list: u64, visit: &mut VisitRow<'_>) {
-        self.list = list;
+    pub fn visit_rows(&mut self, bucket_list: u64, visit: &mut VisitRow<'_>) {
+        self.bucket_list = bucket_list;
         let mut buckets = Vec::new();
-        self.tree(None, list, &mut |page| buckets.extend(buckets_of(page)));
+        self.walk_tree(None, bucket_list, &mut |page| {
+            buckets.extend(parse_buckets(page))
+        });
         // `check` has already rejected any leaf with a bucket that fails to parse.
         for Bucket { name, root, .. } in buckets.into_iter().flatten() {
-            let mut rows = |page: &Page| {
+            let mut visit_leaf = |page: &Page| {
                 for row in page.elements() {
                     visit(&name, row.key, row.value);
                 }
             };
             match root {
-                Root::Inline(page) => rows(&page),
-                Root::Tree(root) => self.tree(Some(name.clone()), root, &mut rows),
+                Root::Inline(page) => visit_leaf(&page),
+                Root::Tree(root) => self.walk_tree(Some(name.clone()), root, &mut visit_leaf),
             }
             self.buckets.push(name);
         }
-        let suspected = self.doubts.len() + self.faint_doubts.len();
-        if self.checked_pages > 0 && self.unchecked_pages == suspected as u64 {
-            self.doubts.append(&mut self.faint_doubts);
+        let suspected = self.doubts.len() + self.weakly_suspect_ranges.len();
+        if self.pages_with_checksum > 0 && self.unchecked_pages == suspected as u64 {
+            self.doubts.append(&mut self.weakly_suspect_ranges);
         }
     }
 
     /// Visits the rows of leaves that the walk did not reach. Such leaves are either free or children of a lost branch.
-    pub fn strays(mut self, visit: &mut VisitStray<'_>) {
-        self.overflow_left = self.remains.pages * OVERFLOW_FACTOR;
-        let page_size = self.remains.file.page_size;
-        for number in 2..self.remains.pages {
+    pub fn visit_orphans(mut self, visit: &mut VisitOrphan<'_>) {
+        self.overflow_left = self.source.pages * OVERFLOW_FACTOR;
+        let page_size = self.source.file.page_size;
+        for number in 2..self.source.pages {
             let Some(page) = self.load(number).ok().filter(|page| page.is_leaf) else {
                 continue;
             };
-            if matches!(suspicion::judge(&page, page_size), Trust::Doubt(_))
-                || !self.unreached.occupy(number, page.pages(page_size))
+            if matches!(heuristics::assess(&page, page_size), Trust::Suspect(_))
+                || !self.unreached.mark_used(number, page.pages(page_size))
             {
                 continue;
             }
@@ -220,7 +224,7 @@ impl Walk {
                     .for_each(|row| visit(number, None, row.key, row.value));
                 continue;
             }
-            for bucket in buckets_of(&page).flatten() {
+            for bucket in parse_buckets(&page).flatten() {
                 if let Root::Inline(rows) = &bucket.root {
                     rows.elements()
                         .for_each(|row| visit(number, Some(&bucket.name), row.key, row.value));
@@ -232,27 +236,32 @@ impl Walk {
     /// Returns a virtual database file that contains only the pages that this walk visited. The walk must have found no
     /// gaps. Writes to the virtual file are redirected to `scratch`.
     pub fn overlay(&self, scratch: Box<dyn Disk>) -> Result<Overlay, BoltError> {
-        let file = self.remains.file.clone();
+        let file = self.source.file.clone();
         let unreached = self.unreached.clone();
-        Ok(Overlay::over(file, unreached, self.list, scratch)?)
+        Ok(Overlay::with_source(
+            file,
+            unreached,
+            self.bucket_list,
+            scratch,
+        )?)
     }
 
-    fn tree(&mut self, bucket: Option<Bytes>, root: u64, visit: &mut dyn FnMut(&Page)) {
+    fn walk_tree(&mut self, bucket: Option<Bytes>, root: u64, visit: &mut dyn FnMut(&Page)) {
         let mut tree = Tree {
             bucket,
             height: None,
             visit,
         };
-        self.node(&mut tree, root, (None, None), 0);
+        self.walk_node(&mut tree, root, (None, None), 0);
     }
 
-    fn node(&mut self, tree: &mut Tree<'_>, number: u64, bounds: Bounds, depth: usize) {
-        let page_size = self.remains.file.page_size;
+    fn walk_node(&mut self, tree: &mut Tree<'_>, number: u64, bounds: Bounds, depth: usize) {
+        let page_size = self.source.file.page_size;
         let page = self.load(number).and_then(|page| {
-            check(tree, &page, &bounds, depth).map_err(|reason| damaged(number, reason))?;
-            match self.unreached.occupy(number, page.pages(page_size)) {
+            check(tree, &page, &bounds, depth).map_err(|reason| corrupt_page(number, reason))?;
+            match self.unreached.mark_used(number, page.pages(page_size)) {
                 true => Ok(page),
-                false => Err(damaged(number, "the page is referenced twice")),
+                false => Err(corrupt_page(number, "the page is referenced twice")),
             }
         });
         let page = match page {
@@ -262,52 +271,52 @@ impl Walk {
             }
             Err(error) => return self.gaps.push(tree.gap(bounds, number, error.to_string())),
         };
-        let trust = suspicion::judge(&page, page_size);
+        let trust = heuristics::assess(&page, page_size);
         match trust {
-            Trust::Checked => self.checked_pages += 1,
+            Trust::ChecksumValid => self.pages_with_checksum += 1,
             _ => self.unchecked_pages += 1,
         }
         match trust {
-            Trust::Doubt(reason) => self.doubts.push(tree.gap(bounds.clone(), number, reason)),
-            Trust::FaintDoubt(reason) => {
-                let doubt = tree.gap(bounds.clone(), number, reason);
-                self.faint_doubts.push(doubt);
+            Trust::Suspect(reason) => self.doubts.push(tree.gap(bounds.clone(), number, reason)),
+            Trust::WeaklySuspect(reason) => {
+                let suspect_range = tree.gap(bounds.clone(), number, reason);
+                self.weakly_suspect_ranges.push(suspect_range);
             }
-            Trust::Checked | Trust::Unchecked => {}
+            Trust::ChecksumValid | Trust::NoChecksum => {}
         }
         if page.is_leaf {
             tree.height = Some(depth);
             return (tree.visit)(&page);
         }
-        let key = |place| (place < page.len()).then(|| Bytes::copy_from_slice(page.key(place)));
-        for place in 0..page.len() {
-            let bounds = (key(place), key(place + 1).or_else(|| bounds.1.clone()));
-            self.node(tree, page.child(place), bounds, depth + 1);
+        let key = |index| (index < page.len()).then(|| Bytes::copy_from_slice(page.key(index)));
+        for index in 0..page.len() {
+            let bounds = (key(index), key(index + 1).or_else(|| bounds.1.clone()));
+            self.walk_node(tree, page.child(index), bounds, depth + 1);
         }
     }
 
     fn load(&mut self, number: u64) -> Result<Page, BoltError> {
-        let Remains { file, pages, .. } = &self.remains;
+        let SalvageFile { file, pages, .. } = &self.source;
         if number >= *pages {
-            return Err(damaged(number, "the page is past the end of the file"));
+            return Err(corrupt_page(number, "the page is past the end of the file"));
         }
         if !self.unreached.is_free(number) {
-            return Err(damaged(number, "the page is referenced twice"));
+            return Err(corrupt_page(number, "the page is referenced twice"));
         }
-        let at = number * file.page_size as u64;
+        let offset = number * file.page_size as u64;
         let mut bytes = vec![0; file.page_size];
-        file.disk.read(at, &mut bytes)?;
-        if bytes[..PAGE_HEADER] == [0; PAGE_HEADER] {
-            return Err(damaged(number, "the page header is zeroed"));
+        file.disk.read(offset, &mut bytes)?;
+        if bytes[..PAGE_HEADER_SIZE] == [0; PAGE_HEADER_SIZE] {
+            return Err(corrupt_page(number, "the page header is zeroed"));
         }
         let header = Header::parse(number, &bytes, file.page_size, *pages)?;
         let left = self.overflow_left.checked_sub(header.pages - 1);
-        self.overflow_left = left.ok_or(damaged(number, "too many pages overlap"))?;
+        self.overflow_left = left.ok_or(corrupt_page(number, "too many pages overlap"))?;
         // `Header::parse` has already bounded the length.
         bytes.resize(header.pages as usize * file.page_size, 0);
-        let second = at + file.page_size as u64;
+        let overflow_offset = offset + file.page_size as u64;
         let rest = &mut bytes[file.page_size..];
-        file.disk.read(second, rest)?;
+        file.disk.read(overflow_offset, rest)?;
         Page::parse(number, header, bytes.into())
     }
 }
@@ -331,13 +340,13 @@ fn check(tree: &Tree, page: &Page, (from, to): &Bounds, depth: usize) -> Result<
     if tree.height.is_some_and(|height| height != depth) {
         return Err("the leaves have different depths");
     }
-    let is_sound = |bucket: Result<Bucket, _>| match bucket.map(|bucket| bucket.root) {
+    let is_valid = |bucket: Result<Bucket, _>| match bucket.map(|bucket| bucket.root) {
         Ok(Root::Inline(rows)) => holds_only(&rows, Kind::Row),
         root => root.is_ok(),
     };
     let fits = match tree.bucket {
         Some(_) => holds_only(page, Kind::Row),
-        None => holds_only(page, Kind::Bucket) && buckets_of(page).all(is_sound),
+        None => holds_only(page, Kind::Bucket) && parse_buckets(page).all(is_valid),
     };
     fits.then_some(())
         .ok_or("the page belongs to a different B+tree")
@@ -347,6 +356,12 @@ fn holds_only(page: &Page, kind: Kind) -> bool {
     page.elements().all(|element| element.kind == kind)
 }
 
-fn buckets_of(page: &Page) -> impl Iterator<Item = Result<Bucket, BoltError>> {
-    (0..page.len()).map(|at| Bucket::parse(page.number, page.shared_key(at), page.shared_value(at)))
+fn parse_buckets(page: &Page) -> impl Iterator<Item = Result<Bucket, BoltError>> {
+    (0..page.len()).map(|index| {
+        Bucket::parse(
+            page.number,
+            page.shared_key(index),
+            page.shared_value(index),
+        )
+    })
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    BUCKET_HEADER, BoltError, damaged,
+    BUCKET_HEADER_SIZE, BoltError, corrupt_page,
     node::{Element, Kind},
     page::Page,
     tree::Root,
@@ -24,7 +24,7 @@ use super::{
 pub(super) struct State {
     pub txid: u64,
     /// Root page of the bucket list.
-    pub list: u64,
+    pub bucket_list: u64,
     /// Length of the file in pages when the state was committed. Unused pages at the end may have been truncated since.
     pub high_water: u64,
     /// The buckets, sorted by name.
@@ -44,7 +44,7 @@ impl State {
     /// Returns the root of a bucket.
     pub(crate) fn root(&self, name: &[u8]) -> Option<&Root> {
         let found = self.buckets.binary_search_by(|b| b.name[..].cmp(name));
-        found.ok().map(|place| &self.buckets[place].root)
+        found.ok().map(|index| &self.buckets[index].root)
     }
 }
 
@@ -52,10 +52,10 @@ impl Bucket {
     /// Parses a row of the bucket list. `number` is the page containing the row, and is used in error messages.
     pub(crate) fn parse(number: u64, name: Bytes, value: Bytes) -> Result<Bucket, BoltError> {
         let (Some(root), Some(sequence)) = (u64_at(&value, 0), u64_at(&value, 8)) else {
-            return Err(damaged(number, "a bucket has no root page"));
+            return Err(corrupt_page(number, "a bucket has no root page"));
         };
         let root = match root {
-            0 => Root::Inline(Page::inline(number, value.slice(BUCKET_HEADER..))?),
+            0 => Root::Inline(Page::inline(number, value.slice(BUCKET_HEADER_SIZE..))?),
             page => Root::Tree(page),
         };
         Ok(Bucket {
@@ -68,10 +68,10 @@ impl Bucket {
     /// Returns the value of the bucket's row in the list.
     pub(crate) fn value(&self) -> Vec<u8> {
         let (root, image) = match &self.root {
-            Root::Inline(page) => (0, page.image()),
+            Root::Inline(page) => (0, page.used_bytes()),
             Root::Tree(page) => (*page, &[][..]),
         };
-        let mut value = Vec::with_capacity(BUCKET_HEADER + image.len());
+        let mut value = Vec::with_capacity(BUCKET_HEADER_SIZE + image.len());
         value.extend(root.to_le_bytes());
         value.extend(self.sequence.to_le_bytes());
         value.extend(image);
@@ -90,10 +90,10 @@ impl Bucket {
 
 /// Tracks the most recently committed `State`, and how many readers each `State` has.
 #[derive(Debug)]
-pub(super) struct Readers(Mutex<Reading>);
+pub(super) struct Readers(Mutex<ReadersInner>);
 
 #[derive(Debug)]
-struct Reading {
+struct ReadersInner {
     newest: Arc<State>,
     /// Number of readers of each state, keyed by transaction ID.
     live: BTreeMap<u64, usize>,
@@ -101,35 +101,35 @@ struct Reading {
 
 impl Readers {
     pub(crate) fn new(newest: State) -> Readers {
-        Readers(Mutex::new(Reading {
+        Readers(Mutex::new(ReadersInner {
             newest: Arc::new(newest),
             live: BTreeMap::new(),
         }))
     }
 
-    /// Returns the newest state and registers a reader for it. Call [`Readers::leave`] to unregister.
-    pub(crate) fn enter(&self) -> Arc<State> {
-        let mut reading = self.0.lock();
-        let newest = reading.newest.clone();
-        *reading.live.entry(newest.txid).or_default() += 1;
+    /// Returns the newest state and registers a reader for it. Call [`Readers::unregister`] to unregister.
+    pub(crate) fn register(&self) -> Arc<State> {
+        let mut inner = self.0.lock();
+        let newest = inner.newest.clone();
+        *inner.live.entry(newest.txid).or_default() += 1;
         newest
     }
 
-    pub(crate) fn leave(&self, txid: u64) {
-        let mut reading = self.0.lock();
-        if let Some(readers) = reading.live.get_mut(&txid) {
+    pub(crate) fn unregister(&self, txid: u64) {
+        let mut inner = self.0.lock();
+        if let Some(readers) = inner.live.get_mut(&txid) {
             *readers -= 1;
             if *readers == 0 {
-                reading.live.remove(&txid);
+                inner.live.remove(&txid);
             }
         }
     }
 
     /// Returns the newest state and the transaction IDs of all states that have readers.
-    pub(crate) fn now(&self) -> (Arc<State>, BTreeSet<u64>) {
-        let reading = self.0.lock();
-        let live = reading.live.keys().copied().collect();
-        (reading.newest.clone(), live)
+    pub(crate) fn current(&self) -> (Arc<State>, BTreeSet<u64>) {
+        let inner = self.0.lock();
+        let live = inner.live.keys().copied().collect();
+        (inner.newest.clone(), live)
     }
 
     pub(crate) fn publish(&self, newest: State) {

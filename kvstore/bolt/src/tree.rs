@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     BoltError,
     commit::Transaction,
-    node::{ALONE_PAGES, Element, Kind, Node, Packer},
+    node::{DEDICATED_LEAF_PAGES, Element, Kind, Node, Packer},
     page::Page,
 };
 
@@ -47,7 +47,7 @@ pub(super) enum Root {
 impl Root {
     /// Creates the root of an inline bucket that contains the rows of `leaf`.
     pub(crate) fn inline(leaf: &Node) -> Result<Root, BoltError> {
-        Page::inline(0, leaf.render_inline().into()).map(Root::Inline)
+        Page::inline(0, leaf.encode_inline().into()).map(Root::Inline)
     }
 }
 
@@ -70,17 +70,17 @@ pub(super) fn update(
     };
     let children = if page.is_leaf {
         let mut run = Run::new(txn);
-        run.leaf(txn, &page, changes)?;
+        run.add_leaf(txn, &page, changes)?;
         // The root has no minimum size.
         run.may_shrink = true;
         run.finish(txn, true)?
     } else {
-        branch(txn, &page, changes, true)?
+        update_branch(txn, &page, changes, true)?
     };
     match grow_root(txn, children)? {
-        Top::Written(page) => Ok(Root::Tree(page)),
-        Top::Leaf(node) if node.is_inline(txn.page_size()) => Root::inline(&node),
-        Top::Leaf(node) => txn.write(&node).map(Root::Tree),
+        NewRoot::Written(page) => Ok(Root::Tree(page)),
+        NewRoot::Leaf(node) if node.is_inline(txn.page_size()) => Root::inline(&node),
+        NewRoot::Leaf(node) => txn.write(&node).map(Root::Tree),
     }
 }
 
@@ -95,30 +95,30 @@ pub(super) fn build<'a>(
     }
     let children = run.finish(txn, true)?;
     match grow_root(txn, children)? {
-        Top::Written(page) => Ok(page),
-        Top::Leaf(node) => txn.write(&node),
+        NewRoot::Written(page) => Ok(page),
+        NewRoot::Leaf(node) => txn.write(&node),
     }
 }
 
 /// The top of a tree that is being built.
-enum Top {
+enum NewRoot {
     Written(u64),
     Leaf(Node),
 }
 
 /// Adds levels of branches until a single root is left. A branch with one child is replaced by the child.
-fn grow_root(txn: &mut Transaction<'_>, mut children: Vec<Child>) -> Result<Top, BoltError> {
+fn grow_root(txn: &mut Transaction<'_>, mut children: Vec<Child>) -> Result<NewRoot, BoltError> {
     loop {
         if children.len() > 1 {
-            let mut above = Vec::new();
-            pack_branches(txn, children, &mut above, true, false)?;
-            children = above;
+            let mut parents = Vec::new();
+            pack_branches(txn, children, &mut parents, true, false)?;
+            children = parents;
             continue;
         }
         match children.pop() {
-            None => return Ok(Top::Leaf(Node::default())),
-            Some(Child::Written { page, .. }) => return Ok(Top::Written(page)),
-            Some(Child::Leaf(node)) => return Ok(Top::Leaf(node)),
+            None => return Ok(NewRoot::Leaf(Node::default())),
+            Some(Child::Written { page, .. }) => return Ok(NewRoot::Written(page)),
+            Some(Child::Leaf(node)) => return Ok(NewRoot::Leaf(node)),
             Some(Child::Branch(inner)) => children = inner,
         }
     }
@@ -126,7 +126,7 @@ fn grow_root(txn: &mut Transaction<'_>, mut children: Vec<Child>) -> Result<Top,
 
 /// Applies changes to the tree below a branch and returns its new children. `is_last` is set for the last branch of its
 /// level.
-fn branch(
+fn update_branch(
     txn: &mut Transaction<'_>,
     page: &Page,
     mut changes: &[Change<'_>],
@@ -134,45 +134,51 @@ fn branch(
 ) -> Result<Vec<Child>, BoltError> {
     let mut children = Vec::with_capacity(page.len() + 1);
     let mut run: Option<Run> = None;
-    for place in 0..page.len() {
-        let after = place + 1;
-        let ends = after == page.len();
-        let mine = if ends {
+    for index in 0..page.len() {
+        let next_index = index + 1;
+        let is_last_child = next_index == page.len();
+        let change_count = if is_last_child {
             changes.len()
         } else {
-            let next = page.key(after);
+            let next = page.key(next_index);
             // Most children have no changes.
             match changes.first() {
                 Some(first) if first.key < next => changes.partition_point(|c| c.key < next),
                 _ => 0,
             }
         };
-        if mine == 0 {
+        if change_count == 0 {
             if let Some(run) = run.take() {
                 children.extend(run.finish(txn, false)?);
             }
             children.push(Child::Written {
-                key: page.shared_key(place),
-                page: page.child(place),
+                key: page.shared_key(index),
+                page: page.child(index),
             });
             continue;
         }
-        let (now, later) = changes.split_at(mine);
-        changes = later;
-        let child = txn.remove_page(page.child(place))?;
+        let (child_changes, remaining) = changes.split_at(change_count);
+        changes = remaining;
+        let child = txn.remove_page(page.child(index))?;
         let run = run.get_or_insert_with(|| Run::new(txn));
         if child.is_leaf {
-            run.leaf(txn, &child, now)?;
+            run.add_leaf(txn, &child, child_changes)?;
         } else {
-            run.may_shrink |= now.iter().any(|change| change.edit == Edit::Delete);
-            run.grandchildren
-                .extend(branch(txn, &child, now, is_last && ends)?);
+            run.may_shrink |= child_changes
+                .iter()
+                .any(|change| change.edit == Edit::Delete);
+            run.grandchildren.extend(update_branch(
+                txn,
+                &child,
+                child_changes,
+                is_last && is_last_child,
+            )?);
         }
     }
     if let Some(run) = run {
         children.extend(run.finish(txn, is_last)?);
     }
-    join_small(txn, children)
+    merge_small(txn, children)
 }
 
 /// A run of adjacent modified children that are repacked into new pages together.
@@ -204,7 +210,7 @@ impl Run {
     }
 
     /// Adds the rows of a leaf with changes applied.
-    fn leaf(
+    fn add_leaf(
         &mut self,
         txn: &mut Transaction<'_>,
         page: &Page,
@@ -213,17 +219,17 @@ impl Run {
         // If a wide leaf were split into short ones, deleting rows could increase the number of pages.
         self.packer.is_dense |= page.pages(txn.page_size()) > 1
             && changes.iter().all(|change| change.edit == Edit::Delete);
-        let mut place = 0;
+        let mut index = 0;
         for change in changes {
-            while place < page.len() && page.key(place) < change.key {
-                self.push(txn, page.element(place))?;
-                place += 1;
+            while index < page.len() && page.key(index) < change.key {
+                self.push(txn, page.element(index))?;
+                index += 1;
             }
             if change.edit == Edit::Keep {
                 continue;
             }
-            if place < page.len() && page.key(place) == change.key {
-                place += 1;
+            if index < page.len() && page.key(index) == change.key {
+                index += 1;
                 self.may_shrink = true;
             }
             if let Edit::Put(value) = change.edit {
@@ -232,26 +238,30 @@ impl Run {
                 self.push(txn, Element { key, value, kind })?;
             }
         }
-        for place in place..page.len() {
-            self.push(txn, page.element(place))?;
+        for index in index..page.len() {
+            self.push(txn, page.element(index))?;
         }
         Ok(())
     }
 
-    /// Returns the children that replace the old ones. `grows` indicates that more rows will soon be appended.
-    fn finish(self, txn: &mut Transaction<'_>, grows: bool) -> Result<Vec<Child>, BoltError> {
+    /// Returns the children that replace the old ones. `expects_appends` indicates that more rows will soon be appended.
+    fn finish(
+        self,
+        txn: &mut Transaction<'_>,
+        expects_appends: bool,
+    ) -> Result<Vec<Child>, BoltError> {
         let mut children = self.written;
         if !self.grandchildren.is_empty() {
-            let below = join_small(txn, self.grandchildren)?;
-            pack_branches(txn, below, &mut children, grows, self.may_shrink)?;
+            let merged = merge_small(txn, self.grandchildren)?;
+            pack_branches(txn, merged, &mut children, expects_appends, self.may_shrink)?;
             return Ok(children);
         }
-        let nodes: Vec<Node> = self.packer.finish(grows).collect();
+        let nodes: Vec<Node> = self.packer.finish(expects_appends).collect();
         let is_alone = children.is_empty() && nodes.len() == 1;
         for node in nodes {
             // bbolt also merges a leaf that is down to one row. Otherwise, scattered deletes would leave a page per row.
-            let is_last_row = node.len() == 1 && node.bytes() < txn.page_size() / 2;
-            if is_alone && self.may_shrink && (is_last_row || is_small(txn, node.bytes())) {
+            let is_last_row = node.len() == 1 && node.size() < txn.page_size() / 2;
+            if is_alone && self.may_shrink && (is_last_row || is_small(txn, node.size())) {
                 children.push(Child::Leaf(node));
             } else {
                 children.push(write(txn, &node)?);
@@ -277,13 +287,13 @@ fn write(txn: &mut Transaction<'_>, node: &Node) -> Result<Child, BoltError> {
 fn pack_branches(
     txn: &mut Transaction<'_>,
     children: Vec<Child>,
-    to: &mut Vec<Child>,
-    grows: bool,
+    out: &mut Vec<Child>,
+    expects_appends: bool,
     may_shrink: bool,
 ) -> Result<(), BoltError> {
     if children.len() < 2 {
         if !children.is_empty() {
-            to.push(Child::Branch(children));
+            out.push(Child::Branch(children));
         }
         return Ok(());
     }
@@ -294,49 +304,49 @@ fn pack_branches(
         let Child::Written { key, page } = child else {
             continue;
         };
-        bytes += super::ELEMENT + key.len();
+        bytes += super::ELEMENT_SIZE + key.len();
         let child = Element {
             key,
             value: &[],
             kind: Kind::Child(*page),
         };
         if let Some(full) = packer.push(child, |_, _| false) {
-            to.push(write(txn, &full)?);
+            out.push(write(txn, &full)?);
         }
     }
     if may_shrink && is_small(txn, bytes) {
-        to.push(Child::Branch(children));
+        out.push(Child::Branch(children));
         return Ok(());
     }
-    for node in packer.finish(grows) {
-        to.push(write(txn, &node)?);
+    for node in packer.finish(expects_appends) {
+        out.push(write(txn, &node)?);
     }
     Ok(())
 }
 
 /// Merges unwritten children with a sibling until all are written or only one child is left.
-fn join_small(
+fn merge_small(
     txn: &mut Transaction<'_>,
     mut children: Vec<Child>,
 ) -> Result<Vec<Child>, BoltError> {
     let is_unwritten = |child: &Child| !matches!(child, Child::Written { .. });
     while children.len() > 1
-        && let Some(place) = children.iter().position(is_unwritten)
+        && let Some(index) = children.iter().position(is_unwritten)
     {
-        let left = place.min(children.len() - 2);
+        let left = index.min(children.len() - 2);
         let mut pair = children.drain(left..left + 2);
         let (Some(a), Some(b)) = (pair.next(), pair.next()) else {
             break;
         };
         drop(pair);
-        let joined = join(txn, a, b)?;
-        children.splice(left..left, joined);
+        let merged = merge_siblings(txn, a, b)?;
+        children.splice(left..left, merged);
     }
     Ok(children)
 }
 
 /// Repacks two adjacent siblings together.
-fn join(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, BoltError> {
+fn merge_siblings(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, BoltError> {
     let mut sibling = match (&a, &b) {
         (Child::Written { page, .. }, Child::Leaf(_))
         | (Child::Leaf(_), Child::Written { page, .. }) => Some(txn.read(*page)?),
@@ -344,7 +354,7 @@ fn join(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, Bol
     };
     // The packer adds no rows to a very long leaf, so that leaf would be rewritten for nothing.
     if let Some(page) = &sibling
-        && page.pages(txn.page_size()) > ALONE_PAGES as u64
+        && page.pages(txn.page_size()) > DEDICATED_LEAF_PAGES as u64
     {
         let keep_apart = |child| match child {
             Child::Leaf(node) => write(txn, &node),
@@ -366,12 +376,12 @@ fn join(txn: &mut Transaction<'_>, a: Child, b: Child) -> Result<Vec<Child>, Bol
                 let page = sibling.take().map_or_else(|| txn.read(page), Ok)?;
                 txn.discard(page.number, page.pages(txn.page_size()));
                 if page.is_leaf {
-                    run.leaf(txn, &page, &[])?;
+                    run.add_leaf(txn, &page, &[])?;
                 } else {
                     run.grandchildren
-                        .extend((0..page.len()).map(|place| Child::Written {
-                            key: page.shared_key(place),
-                            page: page.child(place),
+                        .extend((0..page.len()).map(|index| Child::Written {
+                            key: page.shared_key(index),
+                            page: page.child(index),
                         }));
                 }
             }

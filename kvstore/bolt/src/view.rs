@@ -12,12 +12,12 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    BoltError, Visit, VisitFound, damaged,
+    BoltError, Visit, VisitFound, corrupt_page,
     disk::{DatabaseFile, Disk},
-    file::{DEPTH_MAX, Fetched, Leaves, PageFile},
+    file::{DEPTH_MAX, Leaves, PageFile, PageOrOutline},
     image::Image,
     lookup::Lookup,
-    meta::meta,
+    meta::new_meta,
     open,
     state::{Readers, State},
     tree::Root,
@@ -33,7 +33,7 @@ pub struct FileView {
 
 impl Drop for FileView {
     fn drop(&mut self) {
-        self.readers.leave(self.state.txid);
+        self.readers.unregister(self.state.txid);
     }
 }
 
@@ -41,11 +41,11 @@ impl FileView {
     /// Opens a file read-only. Other processes cannot open it for writing while the view exists. `cache_bytes` limits
     /// the size of the page cache.
     pub fn open(path: &Path, cache_bytes: usize) -> Result<FileView, BoltError> {
-        FileView::on(DatabaseFile::open_to_read(path)?, cache_bytes)
+        FileView::with_disk(DatabaseFile::open_read_only(path)?, cache_bytes)
     }
 
     /// Like [`Self::open`], but on any [`Disk`].
-    pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<FileView, BoltError> {
+    pub fn with_disk(disk: impl Disk, cache_bytes: usize) -> Result<FileView, BoltError> {
         let file = PageFile::new(disk, cache_bytes)?;
         let (state, _) = open::open(&file, &mut |_, _| {})?;
         Ok(FileView::new(Arc::new(file), Arc::new(Readers::new(state))))
@@ -53,13 +53,13 @@ impl FileView {
 
     /// Like [`Self::open`], but validates each page only when it is read. Use this to look up just a few rows.
     pub fn peek(path: &Path, cache_bytes: usize) -> Result<FileView, BoltError> {
-        let file = PageFile::new(DatabaseFile::open_to_read(path)?, cache_bytes)?;
+        let file = PageFile::new(DatabaseFile::open_read_only(path)?, cache_bytes)?;
         let state = open::peek(&file)?;
         Ok(FileView::new(Arc::new(file), Arc::new(Readers::new(state))))
     }
 
     pub(super) fn new(file: Arc<PageFile>, readers: Arc<Readers>) -> FileView {
-        let state = readers.enter();
+        let state = readers.register();
         FileView {
             file,
             readers,
@@ -82,16 +82,16 @@ impl FileView {
         let leaf = match self.state.root(bucket) {
             None => return Ok(None),
             Some(Root::Inline(page)) => page.clone().into(),
-            Some(Root::Tree(root)) => self.leaf_of(*root, key)?,
+            Some(Root::Tree(root)) => self.find_leaf(*root, key)?,
         };
-        let Ok(place) = leaf.keys().search(key) else {
+        let Ok(index) = leaf.keys().search(key) else {
             return Ok(None);
         };
         Ok(match &leaf {
-            Fetched::Page(page) => Some(page.shared_value(place)),
-            Fetched::Outline(outline) => {
+            PageOrOutline::Page(page) => Some(page.shared_value(index)),
+            PageOrOutline::Outline(outline) => {
                 let high_water = self.state.high_water;
-                self.file.values(outline, &[place], high_water)?.pop()
+                self.file.values(outline, &[index], high_water)?.pop()
             }
         })
     }
@@ -118,7 +118,7 @@ impl FileView {
             visit,
             height: None,
         };
-        lookup.below(&root, 0..keys.len(), 0).map(drop)
+        lookup.visit_subtree(&root, 0..keys.len(), 0).map(drop)
     }
 
     /// Starts reading the leaves that hold `keys`, so that the disk can fetch them concurrently.
@@ -140,7 +140,7 @@ impl FileView {
                 if page.is_leaf || page.len() == 0 {
                     height = depth;
                 } else {
-                    number = page.child(page.child_of(key));
+                    number = page.child(page.child_index(key));
                     depth = depth + 1;
                 }
             }
@@ -151,7 +151,7 @@ impl FileView {
         Ok(())
     }
 
-    fn leaf_of(&self, root: u64, key: &[u8]) -> Result<Fetched, BoltError> {
+    fn find_leaf(&self, root: u64, key: &[u8]) -> Result<PageOrOutline, BoltError> {
         let mut number = root;
         for _ in 0..=DEPTH_MAX {
             let node = self.file.fetch(number, self.state.high_water)?;
@@ -160,11 +160,11 @@ impl FileView {
                 return Ok(node);
             }
             if page.len() == 0 {
-                return Err(damaged(number, "the page is empty"));
+                return Err(corrupt_page(number, "the page is empty"));
             }
-            number = page.child(page.child_of(key));
+            number = page.child(page.child_index(key));
         }
-        Err(damaged(root, "the tree is too deep"))
+        Err(corrupt_page(root, "the tree is too deep"))
     }
 
     /// Visits the rows of a range in ascending order until `visit` breaks.
@@ -174,7 +174,7 @@ impl FileView {
         (from, to): (Bound<&[u8]>, Bound<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> Result<(), BoltError> {
-        let keys = (key_of(from), to);
+        let keys = (bound_key(from), to);
         let mut leaves = match self.state.root(bucket) {
             None => return Ok(()),
             Some(Root::Inline(page)) => {
@@ -197,22 +197,22 @@ impl FileView {
     /// Visits the rows of a leaf that are in the range, until `visit` breaks.
     fn visit_leaf(
         &self,
-        leaf: &Fetched,
+        leaf: &PageOrOutline,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<ControlFlow<()>, BoltError> {
-        let mut places = leaf.keys().places(from, to);
+        let mut indexes = leaf.keys().index_range(from, to);
         Ok(match leaf {
-            Fetched::Page(page) => places.try_for_each(|place| {
-                let (key, value) = page.row(place);
+            PageOrOutline::Page(page) => indexes.try_for_each(|index| {
+                let (key, value) = page.row(index);
                 visit(key, value)
             }),
-            Fetched::Outline(outline) => {
-                let places: Vec<usize> = places.collect();
-                let values = self.file.values(outline, &places, self.state.high_water)?;
-                let mut rows = places.into_iter().zip(values);
-                rows.try_for_each(|(place, value)| visit(outline.index.key(place), &value))
+            PageOrOutline::Outline(outline) => {
+                let indexes: Vec<usize> = indexes.collect();
+                let values = self.file.values(outline, &indexes, self.state.high_water)?;
+                let mut rows = indexes.into_iter().zip(values);
+                rows.try_for_each(|(index, value)| visit(outline.index.key(index), &value))
             }
         })
     }
@@ -222,31 +222,34 @@ impl FileView {
         self.state.high_water * self.file.page_size as u64
     }
 
-    /// Fills `buffer` from offset `at` of this view's image. The image is a standalone database file that holds exactly
+    /// Fills `buffer` from offset `offset` of this view's image. The image is a standalone database file that holds exactly
     /// the data in this view. Its free pages read as zeros, so it contains no rows from earlier or later commits.
     ///
     /// # Errors
     /// Returns [`BoltError::Damaged`] if a page that overlaps the buffer fails validation.
-    pub fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BoltError> {
+    pub fn read_image(&self, offset: u64, buffer: &mut [u8]) -> Result<(), BoltError> {
         let page_size = self.file.page_size;
-        let metas = 2 * page_size as u64;
-        let head = metas.saturating_sub(at).min(buffer.len() as u64) as usize;
-        let (first, rest) = buffer.split_at_mut(head);
+        let meta_pages_len = 2 * page_size as u64;
+        let head_len = meta_pages_len
+            .saturating_sub(offset)
+            .min(buffer.len() as u64) as usize;
+        let (first, rest) = buffer.split_at_mut(head_len);
         if !first.is_empty() {
             let state = &self.state;
-            let both = meta(page_size, state.list, state.high_water, state.txid).render_both();
-            // `head` does not extend past the meta pages.
-            first.copy_from_slice(&both[at as usize..][..head]);
+            let meta_pages =
+                new_meta(page_size, state.bucket_list, state.high_water, state.txid).encode_both();
+            // `head_len` does not extend past the meta pages.
+            first.copy_from_slice(&meta_pages[offset as usize..][..head_len]);
         }
         if rest.is_empty() {
             return Ok(());
         }
         self.image
-            .read(&self.file, &self.state, at + head as u64, rest)
+            .read(&self.file, &self.state, offset + head_len as u64, rest)
     }
 }
 
-fn key_of(bound: Bound<&[u8]>) -> Option<&[u8]> {
+fn bound_key(bound: Bound<&[u8]>) -> Option<&[u8]> {
     match bound {
         Bound::Unbounded => None,
         Bound::Included(key) | Bound::Excluded(key) => Some(key),

@@ -6,12 +6,12 @@
 pub fn escaped(name: impl AsRef<[u8]>) -> String {
     let mut text = String::new();
     for chunk in name.as_ref().utf8_chunks() {
-        for (at, char) in chunk.valid().char_indices() {
+        for (offset, char) in chunk.valid().char_indices() {
             let is_plain = match char {
                 ' ' | '*' | '\'' | '…' => false,
                 '(' | '-' => !text.is_empty(),
                 '"' => true,
-                _ if at == 0 => char.escape_debug().len() == 1,
+                _ if offset == 0 => char.escape_debug().len() == 1,
                 // A string's `escape_debug` accepts a combining mark that follows another character.
                 _ => format!("a{char}").escape_debug().count() == 2,
             };

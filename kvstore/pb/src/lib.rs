@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_v2_request_of_go_decodes_with_its_zero_fields() {
+    fn a_v2_request_from_etcd_decodes_with_its_zero_fields() {
         let bytes = b"\x08\x01\x12\x03PUT\x1a\x0a/0/version\x22\x053.5.0\
             \x28\x00\x32\x00\x38\x00\x48\x00\x50\x00\x58\x00\x60\x00\x68\x00\x70\x00\x78\x00\x80\x01\x00";
         let request = Request::decode(&bytes[..]).unwrap();

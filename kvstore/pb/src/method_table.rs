@@ -18,11 +18,11 @@ macro_rules! with_method_table { ($reader:ident) => { $reader! {
     "/etcdserverpb.KV/Put"         Plain  Continues Refuses      Write   Both    None    impl PutRequest PutResponse
         { Unary [often] put } ["kv/put"]
     "/etcdserverpb.KV/Range"       Plain  Continues Serializable OfRange Both    OfRange impl RangeRequest RangeResponse
-        { Unary [often] answer_range } ["kv/range"]
+        { Unary [often] range_chunked } ["kv/range"]
     "/etcdserverpb.KV/Txn"         Plain  Continues Refuses      OfTxn   Both    OfTxn   impl TxnRequest TxnResponse
-        { Unary [often] answer_txn } ["kv/txn"]
+        { Unary [often] txn_chunked } ["kv/txn"]
     "/etcdserverpb.KV/DeleteRange" Plain  Continues Refuses      Write   Both    None    impl DeleteRangeRequest DeleteRangeResponse
-        { Unary answer_delete_range } ["kv/deleterange"]
+        { Unary delete_range_chunked } ["kv/deleterange"]
     "/etcdserverpb.KV/Compact"     Urgent Continues Refuses      Write   Neither None    impl CompactionRequest CompactionResponse
         { Unary compact } ["kv/compaction"]
     "/etcdserverpb.KV/RangeStream" Plain  Continues Refuses      OfRange Both    Long    -    RangeRequest RangeStreamResponse
@@ -186,7 +186,7 @@ pub enum Traffic {
 
 impl Traffic {
     /// Returns the class of the method at `path`. Requests for unknown methods get no priority.
-    pub fn of(path: &str) -> Traffic {
+    pub fn for_path(path: &str) -> Traffic {
         Properties::of(path).map_or(Traffic::Plain, |method| method.traffic)
     }
 }

@@ -52,26 +52,28 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
     if data.is_empty() {
         return Ok(Decoded::Empty);
     }
-    if let Some(put) = put(data) {
+    if let Some(put) = decode_put(data) {
         return Ok(put);
     }
-    let mut second = None;
+    let mut field_2 = None;
     for field in fields(data) {
         let field = field.map_err(|_| EntryError::NotProtobuf)?;
         if let (2, Value::Bytes(bytes)) = (field.number, field.value) {
-            second = Some(data.slice_ref(bytes));
+            field_2 = Some(data.slice_ref(bytes));
         }
     }
-    if let Some(second) = second {
+    if let Some(field_2) = field_2 {
         // Field 2 is either the method of a bare v2 request or a v2 request wrapped in a v3 message. Either way, the
         // fields are decoded as bytes, because v2 values need not be UTF-8.
-        let bare = V2_METHODS.contains(&&second[..]);
-        return v2(if bare { data } else { &second }).map(Decoded::V2);
+        let is_bare = V2_METHODS.contains(&&field_2[..]);
+        return decode_v2(if is_bare { data } else { &field_2 }).map(Decoded::V2);
     }
     let message = match InternalRaftRequest::decode(data.clone()) {
         Ok(message) => message,
         // The message is either malformed or just nested more deeply than prost allows.
-        Err(error) => nested::decode(data).map_err(|why| EntryError::Nested(error, why.into()))?,
+        Err(error) => {
+            nested::decode(data).map_err(|reason| EntryError::Nested(error, reason.into()))?
+        }
     };
     let id = match (message.id, &message.header) {
         (0, Some(RequestHeader { id, .. })) => *id,
@@ -88,7 +90,7 @@ pub(crate) fn decode(data: &Bytes) -> Result<Decoded, EntryError> {
 
 /// Fast path for the most common entry: a put with a header and no other fields. `InternalRaftRequest` has a field for
 /// every request type, so initializing and moving it takes longer than the put itself.
-fn put(data: &Bytes) -> Option<Decoded> {
+fn decode_put(data: &Bytes) -> Option<Decoded> {
     let mut fields = fields(data);
     let put = fields.next()?.ok()?;
     let header = fields.next()?.ok()?;
@@ -126,9 +128,9 @@ pub fn changed_leases(data: &[u8]) -> Vec<i64> {
     let found = (fields(data).flatten()).find_map(|field| match (field.number, field.value) {
         (8, Value::Bytes(grant)) => Some(vec![LeaseGrantRequest::decode(grant).ok()?.id]),
         (9, Value::Bytes(revoke)) => Some(vec![LeaseRevokeRequest::decode(revoke).ok()?.id]),
-        (11, Value::Bytes(times)) => {
-            let times = LeaseCheckpointRequest::decode(times).ok()?.checkpoints;
-            Some(times.iter().map(|time| time.id).collect())
+        (11, Value::Bytes(request)) => {
+            let checkpoints = LeaseCheckpointRequest::decode(request).ok()?.checkpoints;
+            Some(checkpoints.iter().map(|checkpoint| checkpoint.id).collect())
         }
         _ => None,
     });
@@ -137,14 +139,14 @@ pub fn changed_leases(data: &[u8]) -> Vec<i64> {
 
 /// Returns whether an entry's payload is a v2 request, or sets the cluster version or a member's attributes. The check
 /// is cheap for any other payload.
-pub(crate) fn concerns_cluster(data: &Bytes) -> bool {
+pub(crate) fn may_affect_cluster(data: &Bytes) -> bool {
     !is_put(data)
         && fields(data)
             .flatten()
             .any(|field| matches!(field.number, 2 | 1300 | 1301))
 }
 
-fn v2(data: &Bytes) -> Result<V2Request, EntryError> {
+fn decode_v2(data: &Bytes) -> Result<V2Request, EntryError> {
     let mut request = V2Request::default();
     for field in fields(data) {
         let field = field.map_err(|_| EntryError::MalformedV2)?;
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_and_wrapped_v2_requests_are_told_from_v3() {
+    fn bare_and_wrapped_v2_requests_are_distinguished_from_v3() {
         for method in ["GET", "PUT", "POST", "DELETE", "QGET", "SYNC"] {
             let bare = v2_request(method).encode_to_vec();
             let wrapped = InternalRaftRequest {
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_is_known_by_its_first_byte() {
+    fn a_put_is_recognized_by_its_first_byte() {
         let header = Some(RequestHeader {
             id: 9,
             ..Default::default()
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_the_v2_api_need_not_be_text() {
+    fn v2_values_need_not_be_utf8() {
         let data = Bytes::from_static(b"\x08\x05\x12\x03PUT\x1a\x02/1\x22\x02\xff\xfe\x28\x00");
         assert!(matches!(decode(&data), Ok(Decoded::V2(request)) if request.id == 5));
     }
@@ -244,7 +246,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_decode_or_are_refused(data in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_does_not_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
             drop(decode(&data.into()));
         }
     }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use super::{Machine, unread_ranges::without_ranges};
+use super::{StateMachine, strip_ranges::without_ranges};
 use crate::{
     auth::Identity,
     backend::Bucket,
     error::{ApplyError, FatalError},
     mvcc::{
         KeyInterval,
-        compact::Job,
+        compact::CompactionJob,
         deferred::Reads,
         range::header,
         restore::{SCHEDULED_COMPACT, compact_row},
@@ -24,13 +24,13 @@ use crate::{
     },
     quota::{LEASE_COST, cost_of_put, cost_of_txn},
     request::Request,
-    response::{Applied, Duty, LeaseChange, Response},
+    response::{Applied, LeaseChange, Response, SideEffect},
     version::storage_version,
 };
 
 type Outcome = Result<Response, ApplyError>;
 
-impl Machine {
+impl StateMachine {
     /// Executes a request for a user, if alarms and auth permit it.
     pub(super) fn dispatch(
         &mut self,
@@ -39,13 +39,13 @@ impl Machine {
         request: &Request,
     ) -> Result<Outcome, FatalError> {
         let outcome = self.execute_permitted(entry, user, request)?;
-        if let (Err(refusal), Request::Txn(txn)) = (&outcome, request)
+        if let (Err(rejection), Request::Txn(txn)) = (&outcome, request)
             && let Some(writes) =
-                without_ranges(txn, refusal, self.state.membership.cluster_version())
+                without_ranges(txn, rejection, self.state.membership.cluster_version())
         {
-            let refusal = Box::new(refusal.clone());
+            let rejection = Box::new(rejection.clone());
             let outcome = self.execute_permitted(entry, user, &Request::Txn(writes))?;
-            return Ok(outcome.and(Err(ApplyError::AppliedUnread(refusal))));
+            return Ok(outcome.and(Err(ApplyError::AppliedUnread(rejection))));
         }
         Ok(outcome)
     }
@@ -56,13 +56,13 @@ impl Machine {
         user: &Identity,
         request: &Request,
     ) -> Result<Outcome, FatalError> {
-        let permitted = self.state.permit(user, &request.into());
+        let permitted = self.state.check_allowed(user, &request.into());
         let is_permitted = permitted.is_ok();
         let outcome = match permitted {
             Ok(()) => self.execute(entry, request)?,
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         };
-        self.outcome.is_refused = match &outcome {
+        self.outcome.is_rejected = match &outcome {
             Ok(_) => false,
             // `NoSpace` has two causes. The NOSPACE alarm rejects the request, whereas exceeding this member's local
             // quota only changes the response.
@@ -75,35 +75,35 @@ impl Machine {
     fn execute(&mut self, entry: &mut Applied, request: &Request) -> Result<Outcome, FatalError> {
         Ok(match request {
             Request::Range(request) => {
-                let mut reads = self.reads();
+                let mut reads = self.read_policy();
                 let response = self.write(|txn| txn::range(txn, request, &mut reads));
                 response.map(|response| self.respond(Op::ResponseRange(response), reads))
             }
             Request::Put(request) => {
                 // A put returns at most one record, so there is no need to defer the read.
-                let put = |txn: &mut WriteTxn<'_>| txn::put(txn, request, &mut Reads::at_once());
+                let put = |txn: &mut WriteTxn<'_>| txn::put(txn, request, &mut Reads::immediate());
                 let outcome = self.write(put).map(Response::Put);
-                self.within_quota(entry, cost_of_put(request), outcome)
+                self.enforce_quota(entry, cost_of_put(request), outcome)
             }
             Request::DeleteRange(request) => {
-                let mut reads = self.reads();
+                let mut reads = self.read_policy();
                 let response = self.write(|txn| txn::delete_range(txn, request, &mut reads));
                 response.map(|response| self.respond(Op::ResponseDeleteRange(response), reads))
             }
             Request::Txn(request) => {
                 let outcome = self.txn(entry, request)?;
-                self.within_quota(entry, cost_of_txn(request), outcome)
+                self.enforce_quota(entry, cost_of_txn(request), outcome)
             }
             Request::Compaction(request) => self.compact(entry, request).map(Response::Compaction),
             Request::LeaseGrant(request) => {
                 let outcome = self.grant(entry, request);
-                self.within_quota(entry, LEASE_COST, outcome)
+                self.enforce_quota(entry, LEASE_COST, outcome)
             }
             Request::LeaseRevoke(request) => self.revoke(entry, request),
             Request::LeaseCheckpoint(request) => self.checkpoint(entry, request),
             Request::Alarm(request) => Ok(Response::Alarm(self.alarm(request))),
             Request::ClusterVersionSet(_) | Request::ClusterMemberAttrSet(_) => {
-                self.take_effect(entry, request.into())?;
+                self.apply_effect(entry, request.into())?;
                 Ok(Response::Empty)
             }
             Request::DowngradeInfoSet(set) => {
@@ -125,22 +125,22 @@ impl Machine {
         self.metadata_changed = true;
         let response =
             Arc::make_mut(&mut self.state.auth).apply(ids, request, revision, &mut self.batch)?;
-        entry.duty = token_duty(request, &response, was_enabled);
+        entry.duty = token_update(request, &response, was_enabled);
         Ok(response)
     }
 
     /// Returns the policy that decides whether the current entry's reads run inline or are deferred.
-    fn reads(&self) -> Reads {
+    fn read_policy(&self) -> Reads {
         self.read_bytes_max
-            .map_or_else(Reads::at_once, Reads::within)
+            .map_or_else(Reads::immediate, Reads::with_budget)
     }
 
     /// Builds the response for an operation. If `reads` has deferred any reads, the result is a deferred response.
     fn respond(&self, response: Op, reads: Reads) -> Response {
         match response {
-            _ if reads.has_deferred() => {
-                Response::Deferred(Box::new(reads.defer(response, &self.state.answered)))
-            }
+            _ if reads.has_deferred() => Response::Deferred(Box::new(
+                reads.defer(response, &self.state.response_keyspace),
+            )),
             Op::ResponseRange(response) => Response::Range(response),
             Op::ResponsePut(response) => Response::Put(response),
             Op::ResponseDeleteRange(response) => Response::DeleteRange(response),
@@ -158,7 +158,7 @@ impl Machine {
             changes: Changes::default(),
         };
         let outcome = run(&mut txn);
-        let changes = txn.end();
+        let changes = txn.finish();
         self.outcome.deleted += changes.deletes;
         self.changes.add(changes);
         outcome
@@ -170,12 +170,12 @@ impl Machine {
         request: &pb::TxnRequest,
     ) -> Result<Outcome, FatalError> {
         let index = entry.index;
-        let mut reads = self.reads();
+        let mut reads = self.read_policy();
         let mut branches = std::mem::take(&mut self.outcome.branches);
         let response = self.write(|txn| {
             let path = match txn::prepare(txn, request) {
                 Ok(path) => path,
-                Err(refused) => return Ok(Err(refused)),
+                Err(rejection) => return Ok(Err(rejection)),
             };
             path.list_branches(&mut branches);
             match txn::execute(txn, &path, request, &mut reads) {
@@ -195,13 +195,13 @@ impl Machine {
 
     /// If the executed request exceeded this member's quota, replaces its response with `NoSpace` and asks for the
     /// NOSPACE alarm to be raised.
-    fn within_quota(&self, entry: &mut Applied, cost: u64, outcome: Outcome) -> Outcome {
+    fn enforce_quota(&self, entry: &mut Applied, cost: u64, outcome: Outcome) -> Outcome {
         let used = self.state.keyspace.sizes.total();
         if outcome.is_err() || self.quota.has_room(used, cost) {
             return outcome;
         }
         if !self.state.alarms.is_active(AlarmType::Nospace) {
-            entry.duty = Some(Duty::RaiseNoSpace);
+            entry.duty = Some(SideEffect::RaiseNoSpace);
         }
         Err(ApplyError::NoSpace)
     }
@@ -211,23 +211,23 @@ impl Machine {
         entry: &mut Applied,
         request: &pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, ApplyError> {
-        let at = request.revision;
+        let revision = request.revision;
         let previous = self.writer.compacted;
-        if at <= previous {
+        if revision <= previous {
             return Err(ApplyError::Compacted);
         }
-        if at > self.writer.current {
+        if revision > self.writer.current {
             return Err(ApplyError::FutureRevision);
         }
-        self.jobs.push(Job {
-            at,
+        self.jobs.push(CompactionJob {
+            revision,
             previous,
-            hash: self.state.keyspace.finished() == previous,
+            hash: self.state.keyspace.finished_compaction() == previous,
         });
-        self.writer.compacted = at;
+        self.writer.compacted = revision;
         self.batch
-            .put(Bucket::Meta, SCHEDULED_COMPACT, compact_row(at));
-        entry.duty = Some(Duty::Compacted(at));
+            .put(Bucket::Meta, SCHEDULED_COMPACT, compact_row(revision));
+        entry.duty = Some(SideEffect::Compacted(revision));
         Ok(pb::CompactionResponse {
             header: header(self.writer.current),
         })
@@ -308,9 +308,9 @@ impl Machine {
             _ => None,
         };
         if alarms.is_some() {
-            let raised = request.action == AlarmAction::Activate as i32;
+            let is_raised = request.action == AlarmAction::Activate as i32;
             let kind = AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
-            self.metrics.alarm(member, kind, raised);
+            self.metrics.set_alarm(member, kind, is_raised);
             self.metadata_changed = true;
         }
         pb::AlarmResponse {
@@ -321,22 +321,24 @@ impl Machine {
 }
 
 /// Returns the update to this member's auth tokens that an auth request requires, if any.
-fn token_duty(request: &Request, response: &Response, was_enabled: bool) -> Option<Duty> {
+fn token_update(request: &Request, response: &Response, was_enabled: bool) -> Option<SideEffect> {
     match (request, response) {
         // A login without a simple token prefix receives a signed token, which members do not need to store.
         (Request::Authenticate(login), Response::Authenticate(response))
             if !login.simple_token.is_empty() =>
         {
-            Some(Duty::RememberToken {
+            Some(SideEffect::RememberToken {
                 token: response.token.clone(),
                 username: login.name.clone(),
             })
         }
-        (Request::AuthUserDelete(delete), _) => Some(Duty::ForgetTokens(Some(delete.name.clone()))),
-        (Request::AuthUserChangePassword(change), _) => {
-            Some(Duty::ForgetTokens(Some(change.name.clone())))
+        (Request::AuthUserDelete(delete), _) => {
+            Some(SideEffect::ForgetTokens(Some(delete.name.clone())))
         }
-        (Request::AuthDisable(_), _) if was_enabled => Some(Duty::ForgetTokens(None)),
+        (Request::AuthUserChangePassword(change), _) => {
+            Some(SideEffect::ForgetTokens(Some(change.name.clone())))
+        }
+        (Request::AuthDisable(_), _) if was_enabled => Some(SideEffect::ForgetTokens(None)),
         _ => None,
     }
 }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    Machine,
+    StateMachine,
     decode::{Decoded, V2Request},
-    schema_row, write_schema,
+    storage_version_row, write_storage_version,
 };
 use crate::{
     error::{EntryError, FatalError},
     membership::json,
     request::Request,
-    response::{Applied, Duty},
+    response::{Applied, SideEffect},
     version::Version,
 };
 
@@ -57,8 +57,8 @@ impl From<&Request> for Effect {
                 let client_urls = attributes.client_urls.iter();
                 Effect::Attributes {
                     member: set.member_id,
-                    name: json::to_text(&attributes.name),
-                    client_urls: client_urls.map(|url| json::to_text(url)).collect(),
+                    name: json::to_string_lossy(&attributes.name),
+                    client_urls: client_urls.map(|url| json::to_string_lossy(url)).collect(),
                 }
             }
             _ => Effect::Nothing,
@@ -69,15 +69,15 @@ impl From<&Request> for Effect {
 impl V2Request {
     /// Returns the request's effect, or an error if it is malformed.
     pub(crate) fn effect(&self) -> Result<Effect, EntryError> {
-        let writes = [&b"PUT"[..], b"POST"].contains(&&self.method[..]);
-        if !writes {
+        let is_write = [&b"PUT"[..], b"POST"].contains(&&self.method[..]);
+        if !is_write {
             return Ok(Effect::Nothing);
         }
         if &self.path[..] == b"/0/version" {
             let version = String::from_utf8_lossy(&self.val).into_owned();
             return Ok(Effect::ClusterVersion(version));
         }
-        if let Some(member) = attributes_path(&self.path) {
+        if let Some(member) = parse_attributes_path(&self.path) {
             let attributes = json::parse_member(&self.val)
                 .map_err(|error| EntryError::Attributes(member, error))?;
             return Ok(Effect::Attributes {
@@ -88,8 +88,8 @@ impl V2Request {
         }
         // etcd creates the user and role directories itself, so only paths below them come from clients.
         let prefixes = [&b"/1/"[..], b"/2/users/", b"/2/roles/"];
-        let by_client = prefixes.iter().any(|prefix| self.path.starts_with(prefix));
-        Ok(if by_client {
+        let is_client_data = prefixes.iter().any(|prefix| self.path.starts_with(prefix));
+        Ok(if is_client_data {
             Effect::ClientData(self.path.clone())
         } else {
             Effect::Nothing
@@ -97,8 +97,8 @@ impl V2Request {
     }
 }
 
-impl Machine {
-    pub(super) fn take_effect(
+impl StateMachine {
+    pub(super) fn apply_effect(
         &mut self,
         entry: &mut Applied,
         effect: Effect,
@@ -113,9 +113,9 @@ impl Machine {
                     .map_err(|_| impossible(format!("{text:?} is not a cluster version")))?;
                 let previous = membership.cluster_version();
                 Arc::make_mut(membership).set_cluster_version(current, &mut self.batch);
-                write_schema(schema_row(Some(current)), &mut self.batch);
+                write_storage_version(storage_version_row(Some(current)), &mut self.batch);
                 self.metadata_changed = true;
-                entry.duty = Some(Duty::ClusterVersion { previous, current });
+                entry.duty = Some(SideEffect::ClusterVersion { previous, current });
             }
             Effect::Attributes {
                 member,
@@ -144,13 +144,13 @@ impl Machine {
 }
 
 /// Extracts the member ID from a path of the form `/0/members/<hex id>/attributes`.
-fn attributes_path(path: &[u8]) -> Option<u64> {
+fn parse_attributes_path(path: &[u8]) -> Option<u64> {
     let path = std::str::from_utf8(path).ok()?;
     let id = path
         .strip_prefix("/0/members/")?
         .strip_suffix("/attributes")?;
-    let hex = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    u64::from_str_radix(id, 16).ok().filter(|_| hex)
+    let is_hex = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    u64::from_str_radix(id, 16).ok().filter(|_| is_hex)
 }
 
 #[cfg(test)]
@@ -158,17 +158,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_of_attributes() {
+    fn parses_member_ids_from_attributes_paths() {
         let path = |id: &str| format!("/0/members/{id}/attributes");
         assert_eq!(
-            attributes_path(path("bab344ef759be6ee").as_bytes()),
+            parse_attributes_path(path("bab344ef759be6ee").as_bytes()),
             Some(0xbab3_44ef_759b_e6ee)
         );
         for bad in ["", "+1", "x", "11112222333344445", "1/2"] {
-            assert_eq!(attributes_path(path(bad).as_bytes()), None, "{bad}");
+            assert_eq!(parse_attributes_path(path(bad).as_bytes()), None, "{bad}");
         }
-        assert_eq!(attributes_path(b"/0/members/1/raftAttributes"), None);
-        assert_eq!(attributes_path(b"/1/members/1/attributes"), None);
+        assert_eq!(parse_attributes_path(b"/0/members/1/raftAttributes"), None);
+        assert_eq!(parse_attributes_path(b"/1/members/1/attributes"), None);
     }
 
     #[test]

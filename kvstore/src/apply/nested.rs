@@ -26,9 +26,9 @@ const TXN: u64 = 6;
 pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, EntryError> {
     let mut rest = Vec::new();
     let mut found = None;
-    each_field(data, |field| {
+    for_each_field(data, |field| {
         match field.number {
-            TXN => found = Some(txn(&message(data, &field)?, 1)?),
+            TXN => found = Some(decode_txn(&message_bytes(data, &field)?, 1)?),
             _ => rest.extend_from_slice(field.raw),
         }
         Ok(())
@@ -38,16 +38,20 @@ pub(super) fn decode(data: &Bytes) -> Result<InternalRaftRequest, EntryError> {
     Ok(request)
 }
 
-fn txn(data: &Bytes, depth: usize) -> Result<TxnRequest, EntryError> {
+fn decode_txn(data: &Bytes, depth: usize) -> Result<TxnRequest, EntryError> {
     if depth > NESTING_MAX {
         return Err(EntryError::TooDeep(NESTING_MAX));
     }
     let mut txn = TxnRequest::default();
-    each_field(data, |field| {
+    for_each_field(data, |field| {
         match field.number {
-            1 => txn.compare.push(decoded(data, &field)?),
-            2 => txn.success.push(op(&message(data, &field)?, depth)?),
-            3 => txn.failure.push(op(&message(data, &field)?, depth)?),
+            1 => txn.compare.push(decode_field(data, &field)?),
+            2 => txn
+                .success
+                .push(decode_op(&message_bytes(data, &field)?, depth)?),
+            3 => txn
+                .failure
+                .push(decode_op(&message_bytes(data, &field)?, depth)?),
             _ => {}
         }
         Ok(())
@@ -55,14 +59,14 @@ fn txn(data: &Bytes, depth: usize) -> Result<TxnRequest, EntryError> {
     Ok(txn)
 }
 
-fn op(data: &Bytes, depth: usize) -> Result<RequestOp, EntryError> {
+fn decode_op(data: &Bytes, depth: usize) -> Result<RequestOp, EntryError> {
     let mut request = None;
-    each_field(data, |field| {
+    for_each_field(data, |field| {
         request = Some(match field.number {
-            1 => Request::RequestRange(decoded(data, &field)?),
-            2 => Request::RequestPut(decoded(data, &field)?),
-            3 => Request::RequestDeleteRange(decoded(data, &field)?),
-            4 => Request::RequestTxn(txn(&message(data, &field)?, depth + 1)?),
+            1 => Request::RequestRange(decode_field(data, &field)?),
+            2 => Request::RequestPut(decode_field(data, &field)?),
+            3 => Request::RequestDeleteRange(decode_field(data, &field)?),
+            4 => Request::RequestTxn(decode_txn(&message_bytes(data, &field)?, depth + 1)?),
             _ => return Ok(()),
         });
         Ok(())
@@ -70,22 +74,22 @@ fn op(data: &Bytes, depth: usize) -> Result<RequestOp, EntryError> {
     Ok(RequestOp { request })
 }
 
-fn each_field<'a>(
+fn for_each_field<'a>(
     data: &'a [u8],
     mut read: impl FnMut(Field<'a>) -> Result<(), EntryError>,
 ) -> Result<(), EntryError> {
     fields(data).try_for_each(|field| read(field.map_err(|_| EntryError::MalformedTxn)?))
 }
 
-fn message(data: &Bytes, field: &Field<'_>) -> Result<Bytes, EntryError> {
+fn message_bytes(data: &Bytes, field: &Field<'_>) -> Result<Bytes, EntryError> {
     match field.value {
         Value::Bytes(bytes) => Ok(data.slice_ref(bytes)),
         Value::Number(_) | Value::Fixed => Err(EntryError::MalformedTxn),
     }
 }
 
-fn decoded<M: Message + Default>(data: &Bytes, field: &Field<'_>) -> Result<M, EntryError> {
-    Ok(M::decode(message(data, field)?)?)
+fn decode_field<M: Message + Default>(data: &Bytes, field: &Field<'_>) -> Result<M, EntryError> {
+    Ok(M::decode(message_bytes(data, field)?)?)
 }
 
 #[cfg(test)]
@@ -137,12 +141,12 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_what_prost_reads_and_deeper() {
+    fn decodes_the_same_as_prost_and_supports_deeper_nesting() {
         for depth in [1, 2, 20, 49, 50, 128, NESTING_MAX] {
             let request = request(depth);
             let data = Bytes::from(request.encode_to_vec());
-            let by_prost = InternalRaftRequest::decode(data.clone());
-            assert_eq!(by_prost.is_ok(), depth < 50, "{depth}");
+            let prost_result = InternalRaftRequest::decode(data.clone());
+            assert_eq!(prost_result.is_ok(), depth < 50, "{depth}");
             assert_eq!(decode(&data).unwrap(), request, "{depth}");
         }
         let data = Bytes::from(request(NESTING_MAX + 1).encode_to_vec());
@@ -163,13 +167,13 @@ mod tests {
         };
         // Field 4 of an operation in field 2 of a transaction.
         let data = (0..2000).fold(Vec::new(), |data, _| wrap(0x12, wrap(0x22, data)));
-        assert!(txn(&data.into(), 1).is_err());
+        assert!(decode_txn(&data.into(), 1).is_err());
     }
 
     proptest! {
         #[test]
-        fn any_bytes_decode_or_are_refused(data in proptest::collection::vec(any::<u8>(), 0..200)) {
-            drop(txn(&data.clone().into(), 1));
+        fn decoding_arbitrary_bytes_does_not_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
+            drop(decode_txn(&data.clone().into(), 1));
             drop(decode(&data.into()));
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     response::Response,
 };
 
-type Done = Result<(), ApplyError>;
+type AuthResult = Result<(), ApplyError>;
 
 impl AuthStore {
     /// Applies an auth request and ignores any other request. `index` is the entry's index, `id` is the request ID, and
@@ -112,7 +112,7 @@ impl AuthStore {
                 }))
             }
             Request::AuthRoleGet(get) => self
-                .permissions_of(&get.role)
+                .role_permissions(&get.role)
                 .map(|perm| Response::AuthRoleGet(pb::AuthRoleGetResponse { header, perm })),
             Request::AuthRoleList(_) => {
                 let roles = self.roles.keys().cloned().collect();
@@ -141,14 +141,14 @@ impl AuthStore {
         }
         match self.user(&request.name) {
             Some(user) if !has_no_password(user) => {
-                let before = format!(".{}", index.saturating_sub(1));
-                Ok([&request.simple_token, before.as_bytes()].concat().into())
+                let suffix = format!(".{}", index.saturating_sub(1));
+                Ok([&request.simple_token, suffix.as_bytes()].concat().into())
             }
             _ => Err(ApplyError::AuthFailed),
         }
     }
 
-    fn permissions_of(&self, role: &Bytes) -> Result<Vec<Permission>, ApplyError> {
+    fn role_permissions(&self, role: &Bytes) -> Result<Vec<Permission>, ApplyError> {
         let found = self.role(role).ok_or(ApplyError::RoleNotFound)?;
         if role == ROOT_ROLE {
             return Ok(vec![Permission {
@@ -161,7 +161,7 @@ impl AuthStore {
     }
 
     /// Enables auth. As in etcd, this does not increment the auth revision.
-    fn enable(&mut self, batch: &mut Batch) -> Done {
+    fn enable(&mut self, batch: &mut Batch) -> AuthResult {
         if self.enabled {
             return Ok(());
         }
@@ -181,13 +181,13 @@ impl AuthStore {
     }
 
     /// Increments the auth revision and recomputes the permissions after a change to users or roles.
-    fn changed(&mut self, batch: &mut Batch) -> Done {
+    fn commit_change(&mut self, batch: &mut Batch) -> AuthResult {
         self.commit_revision(batch);
-        self.refresh();
+        self.refresh_range_permissions();
         Ok(())
     }
 
-    fn add_user(&mut self, add: &pb::AuthUserAddRequest, id: u64, batch: &mut Batch) -> Done {
+    fn add_user(&mut self, add: &pb::AuthUserAddRequest, id: u64, batch: &mut Batch) -> AuthResult {
         if add.name.is_empty() {
             return Err(ApplyError::UserEmpty);
         }
@@ -198,7 +198,7 @@ impl AuthStore {
         let password = if options.no_password {
             Bytes::new()
         } else {
-            password::select(&add.password, &add.hashed_password, (id, &add.name))?
+            password::select_hash(&add.password, &add.hashed_password, (id, &add.name))?
         };
         let user = User {
             name: add.name.clone(),
@@ -207,17 +207,17 @@ impl AuthStore {
             options: Some(options),
         };
         self.put_user(user, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
-    fn delete_user(&mut self, delete: &pb::AuthUserDeleteRequest, batch: &mut Batch) -> Done {
+    fn delete_user(&mut self, delete: &pb::AuthUserDeleteRequest, batch: &mut Batch) -> AuthResult {
         if self.enabled && delete.name == ROOT_USER {
             return Err(ApplyError::InvalidAuthManagement);
         }
         let users = std::sync::Arc::make_mut(&mut self.users);
         let user = users.remove(&delete.name).ok_or(ApplyError::UserNotFound)?;
         batch.delete(Bucket::AuthUsers, user.name);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
     fn change_password(
@@ -225,12 +225,12 @@ impl AuthStore {
         change: &pb::AuthUserChangePasswordRequest,
         id: u64,
         batch: &mut Batch,
-    ) -> Done {
+    ) -> AuthResult {
         let user = self.user(&change.name).ok_or(ApplyError::UserNotFound)?;
         let password = if has_no_password(user) {
             Bytes::new()
         } else {
-            password::select(
+            password::select_hash(
                 &change.password,
                 &change.hashed_password,
                 (id, &change.name),
@@ -241,35 +241,43 @@ impl AuthStore {
             ..user.clone()
         };
         self.put_user(user, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
-    fn grant_role(&mut self, grant: &pb::AuthUserGrantRoleRequest, batch: &mut Batch) -> Done {
+    fn grant_role(
+        &mut self,
+        grant: &pb::AuthUserGrantRoleRequest,
+        batch: &mut Batch,
+    ) -> AuthResult {
         let user = self.user(&grant.user).ok_or(ApplyError::UserNotFound)?;
         // As in etcd, the role `root` can be granted even if it does not exist.
         if grant.role != ROOT_ROLE && self.role(&grant.role).is_none() {
             return Err(ApplyError::RoleNotFound);
         }
-        let Err(place) = user.roles.binary_search(&grant.role) else {
+        let Err(index) = user.roles.binary_search(&grant.role) else {
             return Ok(());
         };
         let mut user = user.clone();
-        user.roles.insert(place, grant.role.clone());
+        user.roles.insert(index, grant.role.clone());
         self.put_user(user, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
-    fn revoke_role(&mut self, revoke: &pb::AuthUserRevokeRoleRequest, batch: &mut Batch) -> Done {
+    fn revoke_role(
+        &mut self,
+        revoke: &pb::AuthUserRevokeRoleRequest,
+        batch: &mut Batch,
+    ) -> AuthResult {
         if self.enabled && revoke.name == ROOT_USER && revoke.role == ROOT_ROLE {
             return Err(ApplyError::InvalidAuthManagement);
         }
         let user = self.user(&revoke.name).ok_or(ApplyError::UserNotFound)?;
         let user = without_role(user, &revoke.role).ok_or(ApplyError::RoleNotGranted)?;
         self.put_user(user, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
-    fn add_role(&mut self, add: &pb::AuthRoleAddRequest, batch: &mut Batch) -> Done {
+    fn add_role(&mut self, add: &pb::AuthRoleAddRequest, batch: &mut Batch) -> AuthResult {
         if add.name.is_empty() {
             return Err(ApplyError::RoleEmpty);
         }
@@ -281,10 +289,10 @@ impl AuthStore {
             key_permission: Vec::new(),
         };
         self.put_role(role, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
-    fn delete_role(&mut self, delete: &pb::AuthRoleDeleteRequest, batch: &mut Batch) -> Done {
+    fn delete_role(&mut self, delete: &pb::AuthRoleDeleteRequest, batch: &mut Batch) -> AuthResult {
         if self.enabled && delete.role == ROOT_ROLE {
             return Err(ApplyError::InvalidAuthManagement);
         }
@@ -298,14 +306,14 @@ impl AuthStore {
         for user in holders.collect::<Vec<_>>() {
             self.put_user(user, batch);
         }
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
     fn grant_permission(
         &mut self,
         grant: &pb::AuthRoleGrantPermissionRequest,
         batch: &mut Batch,
-    ) -> Done {
+    ) -> AuthResult {
         let permission = grant.perm.as_ref().ok_or(ApplyError::PermissionNotGiven)?;
         if !ranges::is_valid(&permission.key, &permission.range_end) {
             return Err(ApplyError::InvalidAuthManagement);
@@ -316,10 +324,12 @@ impl AuthStore {
             .clone();
         let permissions = &mut role.key_permission;
         // As in etcd, only the first existing permission with this key is checked for a matching range.
-        let place = permissions.partition_point(|other| other.key < permission.key);
-        match permissions.get_mut(place) {
-            Some(same) if same.key == permission.key && same.range_end == permission.range_end => {
-                same.perm_type = permission.perm_type;
+        let index = permissions.partition_point(|other| other.key < permission.key);
+        match permissions.get_mut(index) {
+            Some(existing)
+                if existing.key == permission.key && existing.range_end == permission.range_end =>
+            {
+                existing.perm_type = permission.perm_type;
             }
             _ => {
                 permissions.push(permission.clone());
@@ -327,14 +337,14 @@ impl AuthStore {
             }
         }
         self.put_role(role, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 
     fn revoke_permission(
         &mut self,
         revoke: &pb::AuthRoleRevokePermissionRequest,
         batch: &mut Batch,
-    ) -> Done {
+    ) -> AuthResult {
         let mut role = self
             .role(&revoke.role)
             .ok_or(ApplyError::RoleNotFound)?
@@ -346,7 +356,7 @@ impl AuthStore {
             return Err(ApplyError::PermissionNotGranted);
         }
         self.put_role(role, batch);
-        self.changed(batch)
+        self.commit_change(batch)
     }
 }
 
@@ -358,6 +368,6 @@ fn sort_permissions(permissions: &mut [Permission]) {
 fn without_role(user: &User, role: &Bytes) -> Option<User> {
     let mut user = user.clone();
     let before = user.roles.len();
-    user.roles.retain(|held| held != role);
+    user.roles.retain(|granted_role| granted_role != role);
     (user.roles.len() < before).then_some(user)
 }

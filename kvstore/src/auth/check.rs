@@ -57,7 +57,7 @@ pub enum Access {
 }
 
 /// The `range_end` of a single key.
-static ONE_KEY: Bytes = Bytes::new();
+static NO_RANGE_END: Bytes = Bytes::new();
 
 impl AuthStore {
     /// Checks whether a user may execute an operation. `lease_keys` returns the keys of a lease.
@@ -70,18 +70,18 @@ impl AuthStore {
         if !self.enabled {
             return Ok(());
         }
-        let mut check = Check {
+        let mut checker = PermissionChecker {
             auth: self,
             user,
             lease_keys,
             checked_leases: HashSet::new(),
         };
         match operation {
-            Operation::Range(range) => check.read(&range.key, &range.range_end),
-            Operation::Put(put) => check.put(put),
-            Operation::DeleteRange(delete) => check.delete(delete),
-            Operation::Txn(txn) => check.txn(txn),
-            Operation::LeaseRevoke(id) => check.lease(*id),
+            Operation::Range(range) => checker.read(&range.key, &range.range_end),
+            Operation::Put(put) => checker.put(put),
+            Operation::DeleteRange(delete) => checker.delete(delete),
+            Operation::Txn(txn) => checker.txn(txn),
+            Operation::LeaseRevoke(id) => checker.lease(*id),
             Operation::UserGet(name) if user.username == *name => Ok(()),
             Operation::RoleGet(role) if self.has_role(&user.username, role) => Ok(()),
             Operation::UserGet(_) | Operation::RoleGet(_) | Operation::Administration => {
@@ -134,8 +134,8 @@ impl AuthStore {
             return Err(ApplyError::AuthOldRevision);
         }
         let permitted = |ranges: &UserRanges| match access {
-            Access::Read => ranges.read.contain(key, range_end),
-            Access::Write => ranges.write.contain(key, range_end),
+            Access::Read => ranges.read.contains(key, range_end),
+            Access::Write => ranges.write.contains(key, range_end),
         };
         match self.user(&user.username) {
             Some(user) if has_root_role(user) => Ok(()),
@@ -155,16 +155,16 @@ impl AuthStore {
         if self.check_admin(user).is_ok() {
             return Ok(());
         }
-        keys.try_for_each(|key| self.check_range(user, access, key, &ONE_KEY))
+        keys.try_for_each(|key| self.check_range(user, access, key, &NO_RANGE_END))
     }
 
     fn has_role(&self, username: &Bytes, role: &Bytes) -> bool {
         self.user(username)
-            .is_some_and(|user| user.roles.iter().any(|held| held == role))
+            .is_some_and(|user| user.roles.iter().any(|granted_role| granted_role == role))
     }
 }
 
-struct Check<'a> {
+struct PermissionChecker<'a> {
     auth: &'a AuthStore,
     user: &'a Identity,
     lease_keys: &'a LeaseKeys<'a>,
@@ -173,7 +173,7 @@ struct Check<'a> {
     checked_leases: HashSet<i64>,
 }
 
-impl Check<'_> {
+impl PermissionChecker<'_> {
     fn read(&self, key: &Bytes, range_end: &Bytes) -> Result<(), ApplyError> {
         self.auth
             .check_range(self.user, Access::Read, key, range_end)
@@ -185,12 +185,12 @@ impl Check<'_> {
     }
 
     fn put(&mut self, put: &PutRequest) -> Result<(), ApplyError> {
-        self.write(&put.key, &ONE_KEY)?;
+        self.write(&put.key, &NO_RANGE_END)?;
         // Without this check, a user could attach a key to someone else's lease, and the lease's owner could then no
         // longer revoke the lease.
         self.lease(put.lease)?;
         if put.prev_kv {
-            self.read(&put.key, &ONE_KEY)
+            self.read(&put.key, &NO_RANGE_END)
         } else {
             Ok(())
         }

@@ -33,7 +33,11 @@ pub fn hash(password: &[u8], salt: [u8; 16], cost: u32) -> Result<String, Passwo
     if password.len() > PASSWORD_BYTES_MAX {
         return Err(PasswordTooLong);
     }
-    Ok(text_of(password, salt, cost.clamp(COST_MIN, COST_MAX)))
+    Ok(hash_unchecked(
+        password,
+        salt,
+        cost.clamp(COST_MIN, COST_MAX),
+    ))
 }
 
 /// Returns whether `stored` is a hash of this password. Compares in constant time.
@@ -43,15 +47,15 @@ pub fn matches(stored: &[u8], password: &[u8]) -> bool {
 }
 
 /// Returns the hash to store for the password in an entry. If the entry has only a plaintext password, it is hashed
-/// with a salt derived from `salt_from`, which must be unique per request. All members that run this version derive the
+/// with a salt derived from `salt_seed`, which must be unique per request. All members that run this version derive the
 /// same salt.
-pub(super) fn select(
+pub(super) fn select_hash(
     password: &[u8],
     hashed_base64: &[u8],
-    salt_from: (u64, &[u8]),
+    salt_seed: (u64, &[u8]),
 ) -> Result<Bytes, ApplyError> {
     if !password.is_empty() && hashed_base64.is_empty() {
-        return Ok(text_of(password, salt(salt_from), COST_DEFAULT).into());
+        return Ok(hash_unchecked(password, derive_salt(salt_seed), COST_DEFAULT).into());
     }
     let hashed = STANDARD.decode(hashed_base64);
     hashed
@@ -65,16 +69,16 @@ pub fn to_entry(hash: &str) -> Bytes {
 }
 
 /// Derives a salt deterministically. A salt must be unique, but need not be random or secret.
-fn salt((request, user): (u64, &[u8])) -> [u8; 16] {
+fn derive_salt((request_id, user): (u64, &[u8])) -> [u8; 16] {
     let digest = Sha256::new()
-        .chain_update(request.to_be_bytes())
+        .chain_update(request_id.to_be_bytes())
         .chain_update(user)
         .finalize();
-    std::array::from_fn(|at| digest[at])
+    std::array::from_fn(|i| digest[i])
 }
 
 /// Returns the bcrypt hash string, ignoring any bytes beyond bcrypt's length limit. The cost must be valid.
-fn text_of(password: &[u8], salt: [u8; 16], cost: u32) -> String {
+fn hash_unchecked(password: &[u8], salt: [u8; 16], cost: u32) -> String {
     let hash = bcrypt::hash_with_salt(password, cost, salt);
     // Hashing only fails for an invalid cost. The fallback is safe, because no password matches an empty hash.
     hash.map(|parts| parts.format_for_version(bcrypt::Version::TwoA))
@@ -111,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_password_of_a_hash_matches_it() {
+    fn a_hash_matches_only_its_own_password() {
         let stored = hash(b"right", [7; 16], COST_MIN).unwrap();
         let matches =
             |stored: &str, password: &str| matches(stored.as_bytes(), password.as_bytes());
@@ -137,15 +141,15 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_bcrypt_would_cut_is_refused() {
+    fn a_password_that_bcrypt_would_truncate_is_rejected() {
         assert!(hash(&[b'x'; 72], [0; 16], COST_MIN).is_ok());
         assert_eq!(hash(&[b'x'; 73], [0; 16], COST_MIN), Err(PasswordTooLong));
     }
 
     #[test]
-    fn what_is_hashed_already_is_stored_as_it_is() {
+    fn a_pre_hashed_password_is_stored_unchanged() {
         let stored = |password: &str, hashed: &str| {
-            select(password.as_bytes(), hashed.as_bytes(), (1, b"u"))
+            select_hash(password.as_bytes(), hashed.as_bytes(), (1, b"u"))
         };
         assert_eq!(stored("", "JDJhJA==").unwrap(), "$2a$");
         assert_eq!(stored("plain", "JDJhJA==").unwrap(), "$2a$");
@@ -154,12 +158,12 @@ mod tests {
     }
 
     #[test]
-    fn plain_passwords_are_hashed_alike_by_all_and_differently_by_request() {
-        let of = |request| select(b"pw", b"", (request, b"u")).unwrap();
-        assert_eq!(of(1), of(1));
-        assert_ne!(of(1), of(2));
-        assert!(of(1).starts_with(b"$2a$10$") && of(1).len() == 60);
+    fn plaintext_password_hashes_are_deterministic_and_salted_per_request() {
+        let hash_for = |request| select_hash(b"pw", b"", (request, b"u")).unwrap();
+        assert_eq!(hash_for(1), hash_for(1));
+        assert_ne!(hash_for(1), hash_for(2));
+        assert!(hash_for(1).starts_with(b"$2a$10$") && hash_for(1).len() == 60);
         // Longer than bcrypt supports.
-        select(&[b'x'; 100], b"", (1, b"u")).unwrap();
+        select_hash(&[b'x'; 100], b"", (1, b"u")).unwrap();
     }
 }

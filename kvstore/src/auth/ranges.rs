@@ -66,9 +66,11 @@ impl Range {
     /// Compares this range with `other` exactly as etcd does. The details matter for inverted ranges (`end` before
     /// `begin`), where they determine what is permitted.
     fn compare(&self, other: &Range) -> Ordering {
-        if order(&self.begin, &other.begin).is_lt() && order(&self.end, &other.begin).is_le() {
+        if compare_bounds(&self.begin, &other.begin).is_lt()
+            && compare_bounds(&self.end, &other.begin).is_le()
+        {
             Ordering::Less
-        } else if order(&self.begin, &other.end).is_ge() {
+        } else if compare_bounds(&self.begin, &other.end).is_ge() {
             Ordering::Greater
         } else {
             Ordering::Equal
@@ -76,12 +78,13 @@ impl Range {
     }
 
     fn is_within(&self, outer: &Range) -> bool {
-        order(&outer.begin, &self.begin).is_le() && order(&outer.end, &self.end).is_ge()
+        compare_bounds(&outer.begin, &self.begin).is_le()
+            && compare_bounds(&outer.end, &self.end).is_ge()
     }
 }
 
 /// Compares two bounds. An empty bound is greater than any other.
-fn order(a: &[u8], b: &[u8]) -> Ordering {
+fn compare_bounds(a: &[u8], b: &[u8]) -> Ordering {
     a.is_empty().cmp(&b.is_empty()).then_with(|| a.cmp(b))
 }
 
@@ -91,12 +94,12 @@ pub(super) struct Ranges(Vec<Range>);
 
 impl Ranges {
     fn union(mut ranges: Vec<Range>) -> Ranges {
-        ranges.sort_by(|a, b| order(&a.begin, &b.begin));
+        ranges.sort_by(|a, b| compare_bounds(&a.begin, &b.begin));
         let mut union: Vec<Range> = Vec::with_capacity(ranges.len());
         for range in ranges {
             match union.last_mut() {
-                Some(last) if order(&last.end, &range.begin).is_ge() => {
-                    if order(&range.end, &last.end).is_gt() {
+                Some(last) if compare_bounds(&last.end, &range.begin).is_ge() => {
+                    if compare_bounds(&range.end, &last.end).is_gt() {
                         last.end = range.end;
                     }
                 }
@@ -107,20 +110,20 @@ impl Ranges {
     }
 
     /// Returns whether the union contains all keys specified by a request's `key` and `range_end`.
-    pub(super) fn contain(&self, key: &Bytes, range_end: &Bytes) -> bool {
+    pub(super) fn contains(&self, key: &Bytes, range_end: &Bytes) -> bool {
         let wanted = Range::new(key, range_end);
-        if range_end.is_empty() || order(&wanted.begin, &wanted.end).is_lt() {
+        if range_end.is_empty() || compare_bounds(&wanted.begin, &wanted.end).is_lt() {
             // Only the last range that begins at or before `key` can contain it.
-            let behind = self
+            let upper_bound = self
                 .0
-                .partition_point(|range| order(&range.begin, key).is_le());
-            let candidate = behind.checked_sub(1).map(|at| &self.0[at]);
+                .partition_point(|range| compare_bounds(&range.begin, key).is_le());
+            let candidate = upper_bound.checked_sub(1).map(|index| &self.0[index]);
             return candidate
                 .is_some_and(|range| wanted.compare(range).is_eq() && wanted.is_within(range));
         }
-        let met = || self.0.iter().filter(|range| wanted.compare(range).is_eq());
+        let overlapping = || self.0.iter().filter(|range| wanted.compare(range).is_eq());
         // Adjacent ranges have been merged, so if several ranges overlap the request, there is a gap between them.
-        met().count() == 1 && met().all(|range| wanted.is_within(range))
+        overlapping().count() == 1 && overlapping().all(|range| wanted.is_within(range))
     }
 }
 
@@ -170,7 +173,7 @@ mod tests {
             (&[("a", "c")], "b", "c", true),
             (&[("a", "c")], "b", "d", false),
             (&[("a", "c")], "b", "\0", false),
-            // Two ranges that touch cover a range that spans both. With a gap they do not.
+            // Two adjacent ranges cover a range that spans both, but two ranges with a gap do not.
             (&[("a", "c"), ("c", "e")], "b", "d", true),
             (&[("c", "e"), ("a", "c")], "a", "e", true),
             (&[("a", "c"), ("d", "e")], "b", "e", false),
@@ -183,7 +186,7 @@ mod tests {
             (&[("b", "\0")], "c", "zz", true),
             (&[("\0", "\0")], "\0", "\0", true),
             (&[("a", "m"), ("k", "\0")], "b", "\0", true),
-            // Inverted ranges are permitted if their begin is.
+            // An inverted range is permitted if its start key is.
             (&[("a", "z")], "d", "b", true),
             (&[("e", "z")], "d", "b", false),
             (&[], "a", "", false),
@@ -193,13 +196,13 @@ mod tests {
         ];
         for (permitted, key, end, outcome) in cases {
             let ranges = readable(permitted);
-            let contained = ranges.contain(&Bytes::from(*key), &Bytes::from(*end));
+            let contained = ranges.contains(&Bytes::from(*key), &Bytes::from(*end));
             assert_eq!(contained, *outcome, "{key:?} {end:?} in {permitted:?}");
         }
     }
 
     #[test]
-    fn kinds_are_kept_apart() {
+    fn read_and_write_permissions_are_independent() {
         let permissions = [
             permission("r", "", Type::Read),
             permission("w", "", Type::Write),
@@ -211,10 +214,17 @@ mod tests {
             },
         ];
         let ranges = UserRanges::new(permissions.iter());
-        let may = |ranges: &Ranges, key: &'static str| ranges.contain(&key.into(), &Bytes::new());
-        assert!(may(&ranges.read, "r") && may(&ranges.read, "b") && !may(&ranges.read, "w"));
-        assert!(may(&ranges.write, "w") && may(&ranges.write, "b") && !may(&ranges.write, "r"));
-        assert!(!may(&ranges.read, "x") && !may(&ranges.write, "x"));
+        let permits =
+            |ranges: &Ranges, key: &'static str| ranges.contains(&key.into(), &Bytes::new());
+        assert!(
+            permits(&ranges.read, "r") && permits(&ranges.read, "b") && !permits(&ranges.read, "w")
+        );
+        assert!(
+            permits(&ranges.write, "w")
+                && permits(&ranges.write, "b")
+                && !permits(&ranges.write, "r")
+        );
+        assert!(!permits(&ranges.read, "x") && !permits(&ranges.write, "x"));
     }
 
     #[test]
@@ -229,7 +239,7 @@ mod tests {
     }
 
     proptest! {
-        /// A range is contained exactly if each of its keys is. The alphabet is small enough to try all keys.
+        /// A range is contained if and only if each of its keys is. The alphabet is small enough to try all keys.
         #[test]
         fn containment_is_per_key(
             permitted in proptest::collection::vec((1u8..9, 0u8..10), 0..5),
@@ -237,7 +247,7 @@ mod tests {
             end in 0u8..10,
         ) {
             // 0 stands for a single key, 9 for no end.
-            let name = |end: u8| match end {
+            let range_end = |end: u8| match end {
                 0 => Bytes::new(),
                 9 => Bytes::from_static(&[0]),
                 end => vec![end].into(),
@@ -255,19 +265,19 @@ mod tests {
             let ranges = UserRanges::new(
                 permissions
                     .iter()
-                    .map(|(begin, end)| permission(vec![*begin], name(*end), Type::Read))
+                    .map(|(begin, end)| permission(vec![*begin], range_end(*end), Type::Read))
                     .collect::<Vec<_>>()
                     .iter(),
             )
             .read;
-            let contained = ranges.contain(&vec![key].into(), &name(end));
-            let each = |wanted: &dyn Fn(u8) -> bool| (1u8..9).all(|k| {
+            let contained = ranges.contains(&vec![key].into(), &range_end(end));
+            let all_permitted = |wanted: &dyn Fn(u8) -> bool| (1u8..9).all(|k| {
                 !wanted(k) || permissions.iter().any(|(begin, end)| covers(*begin, *end, k))
             });
             if end == 0 {
-                prop_assert_eq!(contained, each(&|k| k == key));
+                prop_assert_eq!(contained, all_permitted(&|k| k == key));
             } else if contained {
-                prop_assert!(each(&|k| covers(key, end, k)));
+                prop_assert!(all_permitted(&|k| covers(key, end, k)));
             } else {
                 // Between the listed keys there are others, which single-key permissions do not cover.
                 let spans: Vec<_> = permissions.iter().filter(|(_, end)| *end != 0).collect();

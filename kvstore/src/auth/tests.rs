@@ -21,33 +21,33 @@ type Outcome = Result<Response, ApplyError>;
 
 /// A store and the backend that receives its rows.
 #[derive(Default)]
-struct Bench {
+struct Fixture {
     auth: AuthStore,
     backend: MemoryBackend,
 }
 
-impl Bench {
-    fn new() -> Bench {
-        let mut bench = Bench::default();
+impl Fixture {
+    fn new() -> Fixture {
+        let mut fixture = Fixture::default();
         let mut batch = Batch::default();
-        bench.auth.ensure_initialised(&mut batch);
-        bench.backend.commit(&batch).unwrap();
-        bench
+        fixture.auth.ensure_initialised(&mut batch);
+        fixture.backend.commit(&batch).unwrap();
+        fixture
     }
 
     /// Two users: root with all permissions, and u with role r, which may write [a, c) and read b.
-    fn enabled() -> Bench {
-        let mut bench = Bench::new();
+    fn with_auth_enabled() -> Fixture {
+        let mut fixture = Fixture::new();
         for name in ["root", "u"] {
-            bench.ok(user_add(name));
+            fixture.apply_ok(user_add(name));
         }
-        bench.ok(grant_role("root", "root"));
-        bench.ok(role_add("r"));
-        bench.ok(grant("r", "a", "c", Type::Write));
-        bench.ok(grant("r", "b", "", Type::Read));
-        bench.ok(grant_role("u", "r"));
-        bench.ok(enable());
-        bench
+        fixture.apply_ok(grant_role("root", "root"));
+        fixture.apply_ok(role_add("r"));
+        fixture.apply_ok(grant("r", "a", "c", Type::Write));
+        fixture.apply_ok(grant("r", "b", "", Type::Read));
+        fixture.apply_ok(grant_role("u", "r"));
+        fixture.apply_ok(enable());
+        fixture
     }
 
     fn apply(&mut self, request: InternalRaftRequest) -> Outcome {
@@ -65,7 +65,7 @@ impl Bench {
         outcome
     }
 
-    fn ok(&mut self, request: InternalRaftRequest) -> Response {
+    fn apply_ok(&mut self, request: InternalRaftRequest) -> Response {
         self.apply(request).unwrap()
     }
 
@@ -198,9 +198,9 @@ fn authenticate(name: &str) -> InternalRaftRequest {
 }
 
 #[test]
-fn revisions_as_observed_in_etcd() {
-    let mut bench = Bench::new();
-    assert_eq!(bench.auth.revision(), 1);
+fn auth_revisions_match_etcd() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.auth.revision(), 1);
     for change in [
         user_add("root"),
         user_add("u"),
@@ -209,28 +209,31 @@ fn revisions_as_observed_in_etcd() {
         grant_role("u", "r"),
         grant_role("root", "root"),
     ] {
-        bench.ok(change);
+        fixture.apply_ok(change);
     }
-    assert_eq!(bench.auth.revision(), 7);
-    bench.ok(enable());
-    bench.ok(enable());
-    assert_eq!((bench.auth.revision(), bench.auth.enabled()), (7, true));
-    bench.ok(disable());
-    bench.ok(disable());
-    assert_eq!((bench.auth.revision(), bench.auth.enabled()), (8, false));
-    let loaded = bench.reloaded();
+    assert_eq!(fixture.auth.revision(), 7);
+    fixture.apply_ok(enable());
+    fixture.apply_ok(enable());
+    assert_eq!((fixture.auth.revision(), fixture.auth.enabled()), (7, true));
+    fixture.apply_ok(disable());
+    fixture.apply_ok(disable());
+    assert_eq!(
+        (fixture.auth.revision(), fixture.auth.enabled()),
+        (8, false)
+    );
+    let loaded = fixture.reloaded();
     assert_eq!((loaded.revision(), loaded.enabled()), (8, false));
 }
 
 #[test]
-fn refusals() {
-    let mut bench = Bench::new();
-    assert_eq!(bench.apply(enable()), Err(RootUserNotExist));
-    bench.ok(user_add("root"));
-    assert_eq!(bench.apply(enable()), Err(RootRoleNotExist));
-    bench.ok(grant_role("root", "root"));
-    bench.ok(role_add("root"));
-    bench.ok(role_add("r"));
+fn invalid_auth_requests_are_rejected() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.apply(enable()), Err(RootUserNotExist));
+    fixture.apply_ok(user_add("root"));
+    assert_eq!(fixture.apply(enable()), Err(RootRoleNotExist));
+    fixture.apply_ok(grant_role("root", "root"));
+    fixture.apply_ok(role_add("root"));
+    fixture.apply_ok(role_add("r"));
     let cases = [
         (user_add(""), UserEmpty),
         (user_add("root"), UserExists),
@@ -267,38 +270,38 @@ fn refusals() {
             PermissionNotGiven,
         ),
     ];
-    let revision = bench.auth.revision();
+    let revision = fixture.auth.revision();
     for (request, error) in cases {
-        assert_eq!(bench.apply(request.clone()), Err(error), "{request:?}");
+        assert_eq!(fixture.apply(request.clone()), Err(error), "{request:?}");
     }
-    bench.ok(enable());
+    fixture.apply_ok(enable());
     for request in [
         user_delete("root"),
         role_delete("root"),
         revoke_role("root", "root"),
     ] {
-        assert_eq!(bench.apply(request), Err(InvalidAuthManagement));
+        assert_eq!(fixture.apply(request), Err(InvalidAuthManagement));
     }
-    assert_eq!(bench.apply(authenticate("x")), Err(AuthFailed));
-    assert_eq!(bench.auth.revision(), revision);
-    bench.ok(disable());
+    assert_eq!(fixture.apply(authenticate("x")), Err(AuthFailed));
+    assert_eq!(fixture.auth.revision(), revision);
+    fixture.apply_ok(disable());
     for request in [
         revoke_role("root", "root"),
         role_delete("root"),
         user_delete("root"),
     ] {
-        bench.ok(request);
+        fixture.apply_ok(request);
     }
 }
 
 #[test]
-fn rows_are_etcds() {
-    let mut bench = Bench::new();
-    bench.ok(user_add("u"));
-    bench.ok(role_add("r"));
-    bench.ok(grant("r", "k", "", Type::Readwrite));
-    bench.ok(grant_role("u", "r"));
-    let view = bench.backend.view().unwrap();
+fn auth_rows_match_etcd() {
+    let mut fixture = Fixture::new();
+    fixture.apply_ok(user_add("u"));
+    fixture.apply_ok(role_add("r"));
+    fixture.apply_ok(grant("r", "k", "", Type::Readwrite));
+    fixture.apply_ok(grant_role("u", "r"));
+    let view = fixture.backend.view().unwrap();
     let row = |bucket, key: &str| view.get(bucket, key.as_bytes()).unwrap();
     let user = b"\x0a\x01u\x12\x04$2a$\x1a\x01r\x22\x00";
     assert_eq!(row(Bucket::AuthUsers, "u").as_deref(), Some(&user[..]));
@@ -313,18 +316,18 @@ fn rows_are_etcds() {
 
 #[test]
 fn lists_are_sorted_and_a_repeated_grant_changes_nothing() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     for name in ["v", "root", "u"] {
-        bench.ok(user_add(name));
+        fixture.apply_ok(user_add(name));
     }
     for name in ["s", "r"] {
-        bench.ok(role_add(name));
-        bench.ok(grant_role("u", name));
+        fixture.apply_ok(role_add(name));
+        fixture.apply_ok(grant_role("u", name));
     }
-    let revision = bench.auth.revision();
-    bench.ok(grant_role("u", "r"));
-    assert_eq!(bench.auth.revision(), revision);
-    let Response::AuthUserGet(user) = bench.ok(request(|r| {
+    let revision = fixture.auth.revision();
+    fixture.apply_ok(grant_role("u", "r"));
+    assert_eq!(fixture.auth.revision(), revision);
+    let Response::AuthUserGet(user) = fixture.apply_ok(request(|r| {
         r.auth_user_get = Some(AuthUserGetRequest { name: "u".into() })
     })) else {
         panic!("another response")
@@ -332,44 +335,44 @@ fn lists_are_sorted_and_a_repeated_grant_changes_nothing() {
     assert_eq!(user.roles, ["r", "s"]);
     assert_eq!(user.header.unwrap().revision, 42);
     let Response::AuthUserList(list) =
-        bench.ok(request(|r| r.auth_user_list = Some(AuthUserListRequest {})))
+        fixture.apply_ok(request(|r| r.auth_user_list = Some(AuthUserListRequest {})))
     else {
         panic!("another response")
     };
     assert_eq!(list.users, ["root", "u", "v"]);
-    bench.ok(role_delete("r"));
-    assert_eq!(bench.auth.user("u").unwrap().roles, ["s"]);
-    assert_eq!(bench.reloaded().user("u").unwrap().roles, ["s"]);
+    fixture.apply_ok(role_delete("r"));
+    assert_eq!(fixture.auth.user("u").unwrap().roles, ["s"]);
+    assert_eq!(fixture.reloaded().user("u").unwrap().roles, ["s"]);
 }
 
 #[test]
 fn permissions_of_a_role_are_sorted_and_replaced() {
-    let mut bench = Bench::new();
-    bench.ok(role_add("r"));
-    bench.ok(role_add("root"));
+    let mut fixture = Fixture::new();
+    fixture.apply_ok(role_add("r"));
+    fixture.apply_ok(role_add("root"));
     for (key, end) in [("m", ""), ("a", "c"), ("z", "")] {
-        bench.ok(grant("r", key, end, Type::Read));
+        fixture.apply_ok(grant("r", key, end, Type::Read));
     }
-    bench.ok(grant("r", "m", "", Type::Write));
-    let get = |bench: &mut Bench, role: &str| {
+    fixture.apply_ok(grant("r", "m", "", Type::Write));
+    let get = |fixture: &mut Fixture, role: &str| {
         let role = role.to_owned().into();
-        match bench.ok(request(|r| {
+        match fixture.apply_ok(request(|r| {
             r.auth_role_get = Some(AuthRoleGetRequest { role })
         })) {
             Response::AuthRoleGet(role) => role.perm,
             other => panic!("{other:?}"),
         }
     };
-    let permissions = get(&mut bench, "r");
+    let permissions = get(&mut fixture, "r");
     let keys: Vec<_> = permissions
         .iter()
         .map(|permission| &permission.key[..])
         .collect();
     assert_eq!(keys, [b"a", b"m", b"z"]);
     assert_eq!(permissions[1].perm_type, Type::Write as i32);
-    bench.ok(revoke("r", "m", ""));
-    assert_eq!(get(&mut bench, "r").len(), 2);
-    let root = get(&mut bench, "root");
+    fixture.apply_ok(revoke("r", "m", ""));
+    assert_eq!(get(&mut fixture, "r").len(), 2);
+    let root = get(&mut fixture, "root");
     assert_eq!(
         (&root[0].key[..], &root[0].range_end[..]),
         (&b""[..], &b"\0"[..])
@@ -378,8 +381,8 @@ fn permissions_of_a_role_are_sorted_and_replaced() {
 
 #[test]
 fn users_without_password_cannot_log_in() {
-    let mut bench = Bench::enabled();
-    bench.ok(request(|r| {
+    let mut fixture = Fixture::with_auth_enabled();
+    fixture.apply_ok(request(|r| {
         r.auth_user_add = Some(AuthUserAddRequest {
             name: "cert".into(),
             hashed_password: "JDJhJA==".into(),
@@ -387,17 +390,17 @@ fn users_without_password_cannot_log_in() {
             ..Default::default()
         })
     }));
-    assert_eq!(bench.auth.user("cert").unwrap().password, "");
-    assert_eq!(bench.apply(authenticate("cert")), Err(AuthFailed));
-    let Response::Authenticate(answer) = bench.ok(authenticate("u")) else {
+    assert_eq!(fixture.auth.user("cert").unwrap().password, "");
+    assert_eq!(fixture.apply(authenticate("cert")), Err(AuthFailed));
+    let Response::Authenticate(response) = fixture.apply_ok(authenticate("u")) else {
         panic!("another response")
     };
-    assert_eq!(answer.token, "abcdefghijklmnop.8");
+    assert_eq!(response.token, "abcdefghijklmnop.8");
 }
 
 #[test]
-fn a_user_row_without_options_stays_without() {
-    let mut bench = Bench::new();
+fn updating_a_user_without_options_does_not_add_them() {
+    let mut fixture = Fixture::new();
     let user = User {
         name: "old".into(),
         password: "x".into(),
@@ -405,15 +408,15 @@ fn a_user_row_without_options_stays_without() {
     };
     let mut batch = Batch::default();
     batch.put(Bucket::AuthUsers, "old", user.encode_to_vec());
-    bench.backend.commit(&batch).unwrap();
-    bench.auth = bench.reloaded();
-    bench.ok(role_add("r"));
-    bench.ok(grant_role("old", "r"));
-    assert_eq!(bench.reloaded().user("old").unwrap().options, None);
+    fixture.backend.commit(&batch).unwrap();
+    fixture.auth = fixture.reloaded();
+    fixture.apply_ok(role_add("r"));
+    fixture.apply_ok(grant_role("old", "r"));
+    assert_eq!(fixture.reloaded().user("old").unwrap().options, None);
 }
 
 #[test]
-fn damaged_rows_are_errors() {
+fn corrupt_rows_fail_to_load() {
     for (bucket, key) in [
         (Bucket::AuthUsers, "u"),
         (Bucket::AuthRoles, "r"),

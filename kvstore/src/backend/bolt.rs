@@ -2,7 +2,9 @@
 
 use std::{ops::Bound, path::Path, sync::Arc};
 
-use super::{Backend, BackendError, Batch, Bucket, Defragmentation, Fit, Op, View, Visit};
+use super::{
+    Backend, BackendError, Batch, Bucket, CommitOutcome, Defragmentation, Op, View, Visit,
+};
 use crate::bolt::{
     BoltError, BucketChanges, Change, Database, Edit, FileView, UncheckedDatabase, VisitFound,
     disk::Disk,
@@ -24,8 +26,8 @@ impl BoltBackend {
     }
 
     /// Opens a database on any [`Disk`]. An empty disk is formatted first.
-    pub fn on(disk: impl Disk, cache_bytes: usize) -> Result<Self, BackendError> {
-        Ok(BoltBackend(Database::on(disk, cache_bytes)?))
+    pub fn with_disk(disk: impl Disk, cache_bytes: usize) -> Result<Self, BackendError> {
+        Ok(BoltBackend(Database::with_disk(disk, cache_bytes)?))
     }
 
     /// Validates a file, and visits the rows of its `key` bucket in the same pass, until `visit` fails. An error in the
@@ -64,11 +66,11 @@ impl Backend for BoltBackend {
         if batch.is_empty() {
             return Ok(());
         }
-        Ok(self.0.commit(&by_bucket(batch))?)
+        Ok(self.0.commit(&group_by_bucket(batch))?)
     }
 
-    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<Fit, BackendError> {
-        Ok(self.0.commit_below(&by_bucket(batch), limit)?)
+    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<CommitOutcome, BackendError> {
+        Ok(self.0.commit_below(&group_by_bucket(batch), limit)?)
     }
 
     fn commit_parts(
@@ -78,8 +80,8 @@ impl Backend for BoltBackend {
         part: &dyn Fn(usize) -> Batch,
     ) -> Result<(), BackendError> {
         Ok(self.0.commit_parts(|write| {
-            write(&by_bucket(batch))?;
-            (0..parts).try_for_each(|index| write(&by_bucket(&part(index))))
+            write(&group_by_bucket(batch))?;
+            (0..parts).try_for_each(|index| write(&group_by_bucket(&part(index))))
         })?)
     }
 
@@ -106,7 +108,7 @@ impl Backend for BoltBackend {
 
 /// Groups the changes by bucket and sorts them by key. If a row is changed twice, the later change wins. Buckets
 /// without changes are listed too, because etcd expects all of them to exist.
-fn by_bucket(batch: &Batch) -> Vec<BucketChanges<'_>> {
+fn group_by_bucket(batch: &Batch) -> Vec<BucketChanges<'_>> {
     let mut buckets: Vec<BucketChanges<'_>> = Bucket::ALL
         .iter()
         .map(|bucket| (bucket.name().as_bytes(), Vec::new()))
@@ -165,7 +167,7 @@ impl View for FileView {
         FileView::image_len(self)
     }
 
-    fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BackendError> {
-        Ok(FileView::read_image(self, at, buffer)?)
+    fn read_image(&self, offset: u64, buffer: &mut [u8]) -> Result<(), BackendError> {
+        Ok(FileView::read_image(self, offset, buffer)?)
     }
 }

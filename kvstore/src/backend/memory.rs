@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Backend, BackendError, Batch, Defragmentation, Fit, View, bolt::BoltBackend};
+use super::{
+    Backend, BackendError, Batch, CommitOutcome, Defragmentation, View, bolt::BoltBackend,
+};
 use crate::bolt::disk::MemoryDisk;
 
 /// Size of the page cache. It can be small, because reading a page from the in-memory file is almost as fast.
@@ -13,7 +15,7 @@ pub struct MemoryBackend(BoltBackend);
 
 impl Default for MemoryBackend {
     fn default() -> Self {
-        let backend = BoltBackend::on(MemoryDisk::default(), CACHE_BYTES);
+        let backend = BoltBackend::with_disk(MemoryDisk::default(), CACHE_BYTES);
         MemoryBackend(backend.expect("an empty file in memory becomes a database"))
     }
 }
@@ -23,7 +25,7 @@ impl Backend for MemoryBackend {
         self.0.commit(batch)
     }
 
-    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<Fit, BackendError> {
+    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<CommitOutcome, BackendError> {
         self.0.commit_below(batch, limit)
     }
 

@@ -13,13 +13,13 @@ use std::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use transport_core::{failpoint, raftpb::ConfState};
 
-use super::{defragment::Obstacles, policy::CommitPolicy};
+use super::{defragment::Blockers, policy::CommitPolicy};
 use crate::{
-    backend::{Batch, Fit},
+    backend::{Batch, CommitOutcome},
     config::StoreConfig,
     error::FatalError,
     metrics::StoreMetrics,
-    mvcc::{compact::Job, tombstones::Tombstones},
+    mvcc::{compact::CompactionJob, tombstones::Tombstones},
     position::Position,
 };
 
@@ -43,7 +43,7 @@ pub(super) struct Pending {
     pub position: Option<Position>,
     pub revision: i64,
     /// Compactions scheduled by these entries. They start after the commit.
-    pub jobs: Vec<Job>,
+    pub jobs: Vec<CompactionJob>,
     pub deletes: Option<Deletes>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct Pending {
 pub(crate) struct Deletes {
     pub batch: Batch,
     /// The compaction's revision, if this is its final batch.
-    pub finished: Option<i64>,
+    pub finished_revision: Option<i64>,
 }
 
 struct State {
@@ -65,15 +65,15 @@ struct State {
     /// The raft configuration as of the last entry that was enqueued.
     configuration: Option<Arc<ConfState>>,
     /// Number of batches that the flush thread has taken. `committed` counts those that it has also committed.
-    taken: u64,
-    committed: u64,
+    batches_taken: u64,
+    batches_committed: u64,
     /// Compactions that have been recorded in the backend and are ready to run.
-    compactions: VecDeque<Job>,
+    compactions: VecDeque<CompactionJob>,
     /// The outcome of the last batch of deletes.
-    deleted: Option<Fit>,
+    delete_outcome: Option<CommitOutcome>,
     /// Callbacks for the pending defragmentation requests, oldest first.
-    defragmenting: Vec<OnDefragmented>,
-    failed: Option<FatalError>,
+    defrag_callbacks: Vec<OnDefragmented>,
+    fatal_error: Option<FatalError>,
 }
 
 /// What the flush thread does next.
@@ -101,7 +101,7 @@ pub(crate) struct Backlog {
     progress: Condvar,
     /// Whether the store is closing. Only set while `state` is locked.
     closing: AtomicBool,
-    pub obstacles: Obstacles,
+    pub blockers: Blockers,
 }
 
 impl Backlog {
@@ -112,29 +112,29 @@ impl Backlog {
             in_flight_bytes: 0,
             working_since: None,
             configuration: None,
-            taken: 0,
-            committed: 0,
+            batches_taken: 0,
+            batches_committed: 0,
             compactions: VecDeque::new(),
-            deleted: None,
-            defragmenting: Vec::new(),
-            failed: None,
+            delete_outcome: None,
+            defrag_callbacks: Vec::new(),
+            fatal_error: None,
         };
         Backlog {
             state: Mutex::new(state),
             work: Condvar::new(),
             progress: Condvar::new(),
             closing: AtomicBool::new(false),
-            obstacles: Obstacles::default(),
+            blockers: Blockers::default(),
         }
     }
 
     /// Enqueues the changes up to `position`, leaving `batch`, `tombstones` and `jobs` empty. Never blocks.
-    pub(crate) fn hand_over(
+    pub(crate) fn enqueue(
         &self,
         batch: &mut Batch,
         tombstones: &mut Vec<Arc<Tombstones>>,
         (position, revision): (Position, i64),
-        jobs: &mut Vec<Job>,
+        jobs: &mut Vec<CompactionJob>,
     ) {
         let mut rows = batch.len();
         let mut bytes = batch.bytes() + rows * OP_OVERHEAD_BYTES;
@@ -173,29 +173,36 @@ impl Backlog {
 
     /// Blocks while the backlog holds more than `bytes_max`. Returns the time spent waiting, or `None` if it did not
     /// wait.
-    pub(crate) fn wait_for_room(&self, bytes_max: usize) -> Result<Option<Duration>, FatalError> {
+    pub(crate) fn wait_for_capacity(
+        &self,
+        bytes_max: usize,
+    ) -> Result<Option<Duration>, FatalError> {
         let mut state = self.state.lock();
-        let mut began = None;
+        let mut wait_started = None;
         loop {
             state.check()?;
             if state.bytes() <= bytes_max {
-                return Ok(began.map(|began: Instant| began.elapsed()));
+                return Ok(wait_started.map(|wait_started: Instant| wait_started.elapsed()));
             }
-            began.get_or_insert_with(Instant::now);
+            wait_started.get_or_insert_with(Instant::now);
             self.request_commit(&mut state);
             self.progress.wait(&mut state);
         }
     }
 
     /// Enqueues a compaction's deletes and waits until they have been committed or declined.
-    pub(crate) fn delete(&self, deletes: Deletes) -> Result<Fit, FatalError> {
+    pub(crate) fn delete(&self, deletes: Deletes) -> Result<CommitOutcome, FatalError> {
         let mut state = self.state.lock();
         // At most one such batch is pending, because the compaction thread waits for each one.
         debug_assert!(state.pending.deletes.is_none());
         state.policy.add(Instant::now(), deletes.batch.len(), 0);
         state.pending.deletes = Some(deletes);
         self.wait_for_commit(state)?;
-        self.state.lock().deleted.take().ok_or(FatalError::Closed)
+        self.state
+            .lock()
+            .delete_outcome
+            .take()
+            .ok_or(FatalError::Closed)
     }
 
     /// Commits everything enqueued so far and waits for the commit to finish.
@@ -204,7 +211,7 @@ impl Backlog {
     }
 
     /// Like [`flush`](Self::flush), but returns the sequence number of the last batch instead of waiting for it.
-    pub(crate) fn begin_flush(&self) -> u64 {
+    pub(crate) fn start_flush(&self) -> u64 {
         let mut state = self.state.lock();
         self.request_commit(&mut state);
         state.last_batch()
@@ -222,7 +229,7 @@ impl Backlog {
     }
 
     /// Restarts the clock of [`Self::commit_duration`].
-    pub(super) fn note_progress(&self) {
+    pub(super) fn record_progress(&self) {
         self.state.lock().working_since = Some(Instant::now());
     }
 
@@ -236,40 +243,40 @@ impl Backlog {
         Ok(())
     }
 
-    /// Requests a defragmentation and returns immediately. `ended` is called with the result. If a defragmentation is
+    /// Requests a defragmentation and returns immediately. `on_done` is called with the result. If a defragmentation is
     /// already running, the request waits for the next one, because the running one may already have processed the
     /// pages that the caller wants freed.
-    pub(crate) fn defragment(&self, ended: OnDefragmented) {
+    pub(crate) fn defragment(&self, on_done: OnDefragmented) {
         failpoint!("defragOpenFileError", |text| {
-            return ended(Err(FatalError::Commit(text)));
+            return on_done(Err(FatalError::Commit(text)));
         });
         failpoint!("defragdbFail", |text| {
-            return ended(Err(FatalError::Commit(text)));
+            return on_done(Err(FatalError::Commit(text)));
         });
         let mut state = self.state.lock();
-        if self.is_closing() || state.failed.is_some() {
+        if self.is_closing() || state.fatal_error.is_some() {
             drop(state);
-            return ended(Err(FatalError::Closed));
+            return on_done(Err(FatalError::Closed));
         }
-        state.defragmenting.push(ended);
+        state.defrag_callbacks.push(on_done);
         self.request_commit(&mut state);
     }
 
     /// Returns the number of pending [`Self::defragment`] requests.
-    pub(super) fn defragmenting(&self) -> usize {
-        self.state.lock().defragmenting.len()
+    pub(super) fn pending_defrag_requests(&self) -> usize {
+        self.state.lock().defrag_callbacks.len()
     }
 
     /// Completes pending [`Self::defragment`] requests. `Ok(n)` completes the oldest `n`, and an error fails all of
     /// them.
-    pub(super) fn defragmented(&self, outcome: Result<usize, FatalError>) {
+    pub(super) fn complete_defrag_requests(&self, outcome: Result<usize, FatalError>) {
         let waiting: Vec<_> = {
-            let all = &mut self.state.lock().defragmenting;
-            let callers = *outcome.as_ref().unwrap_or(&all.len());
-            all.drain(..callers).collect()
+            let callbacks = &mut self.state.lock().defrag_callbacks;
+            let count = *outcome.as_ref().unwrap_or(&callbacks.len());
+            callbacks.drain(..count).collect()
         };
-        for ended in waiting {
-            ended(outcome.clone().map(drop));
+        for on_done in waiting {
+            on_done(outcome.clone().map(drop));
         }
     }
 
@@ -296,15 +303,15 @@ impl Backlog {
 
     /// Updates the backlog size gauge. The lock is held during the update, so that the apply thread cannot set the
     /// gauge to a value that it read before a commit.
-    pub(crate) fn measure(&self, metrics: &StoreMetrics) {
+    pub(crate) fn update_metrics(&self, metrics: &StoreMetrics) {
         let state = self.state.lock();
-        metrics.backlog(state.bytes());
+        metrics.set_backlog_bytes(state.bytes());
     }
 
     /// Records a fatal error, after which nothing more can be written. Only the first error is kept.
     pub(crate) fn fail(&self, error: FatalError) {
         let mut state = self.state.lock();
-        state.failed.get_or_insert(error);
+        state.fatal_error.get_or_insert(error);
         self.progress.notify_all();
     }
 
@@ -317,21 +324,21 @@ impl Backlog {
 /// Methods used by the background threads.
 impl Backlog {
     /// Waits for the flush thread's next work item, or returns `None` if the thread should stop. No defragmentation
-    /// step is returned before `rest_until`.
-    pub(super) fn next(&self, rest_until: Instant) -> Option<Work> {
+    /// step is returned before `next_step_at`.
+    pub(super) fn next_work(&self, next_step_at: Instant) -> Option<Work> {
         let mut state = self.state.lock();
         loop {
             let now = Instant::now();
-            let action = state.decide(now, rest_until, self.is_closing());
+            let action = state.decide(now, next_step_at, self.is_closing());
             state.working_since =
                 matches!(action, Action::Commit | Action::Defragment).then_some(now);
             match action {
                 Action::Wait(None) => self.work.wait(&mut state),
-                Action::Wait(Some(time)) => drop(self.work.wait_for(&mut state, time)),
+                Action::Wait(Some(timeout)) => drop(self.work.wait_for(&mut state, timeout)),
                 Action::Commit => {
                     let pending = state.take_pending(now);
                     state.in_flight_bytes = pending.bytes;
-                    state.taken += 1;
+                    state.batches_taken += 1;
                     self.progress.notify_all();
                     return Some(Work::Commit(pending));
                 }
@@ -342,16 +349,20 @@ impl Backlog {
     }
 
     /// Marks the last batch as committed, which allows the compactions that it scheduled to start. If the batch
-    /// included a compaction's deletes, `deleted` says whether they were committed too.
-    pub(super) fn committed(&self, jobs: Vec<Job>, deleted: Option<Fit>) {
+    /// included a compaction's deletes, `delete_outcome` says whether they were committed too.
+    pub(super) fn mark_committed(
+        &self,
+        jobs: Vec<CompactionJob>,
+        delete_outcome: Option<CommitOutcome>,
+    ) {
         let mut state = self.state.lock();
-        state.deleted = deleted.or(state.deleted);
+        state.delete_outcome = delete_outcome.or(state.delete_outcome);
         state.in_flight_bytes = 0;
-        state.committed += 1;
+        state.batches_committed += 1;
         for job in jobs {
             let is_full = state.compactions.len() >= COMPACTIONS_MAX;
             match state.compactions.back_mut().filter(|_| is_full) {
-                Some(last) => (last.at, last.hash) = (job.at, false),
+                Some(last) => (last.revision, last.hash) = (job.revision, false),
                 None => state.compactions.push_back(job),
             }
         }
@@ -359,7 +370,7 @@ impl Backlog {
     }
 
     /// Waits for the next compaction, or returns `None` if the thread should stop.
-    pub(crate) fn next_compaction(&self) -> Option<Job> {
+    pub(crate) fn next_compaction(&self) -> Option<CompactionJob> {
         let mut state = self.state.lock();
         while !self.is_closing() {
             if let Some(job) = state.compactions.pop_front() {
@@ -370,11 +381,11 @@ impl Backlog {
         None
     }
 
-    /// Sleeps for `time`. Returns `false` early if the thread should stop.
-    pub(crate) fn pause(&self, time: Duration) -> bool {
-        let until = Instant::now() + time;
+    /// Sleeps for `duration`. Returns `false` early if the thread should stop.
+    pub(crate) fn sleep(&self, duration: Duration) -> bool {
+        let deadline = Instant::now() + duration;
         let mut state = self.state.lock();
-        while !self.is_closing() && !self.progress.wait_until(&mut state, until).timed_out() {}
+        while !self.is_closing() && !self.progress.wait_until(&mut state, deadline).timed_out() {}
         !self.is_closing()
     }
 }
@@ -391,20 +402,20 @@ impl State {
     }
 
     fn check(&self) -> Result<(), FatalError> {
-        self.failed.clone().map_or(Ok(()), Err)
+        self.fatal_error.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the sequence number of the last batch that is currently pending or in flight.
     fn last_batch(&self) -> u64 {
-        self.taken + u64::from(!self.pending.is_empty())
+        self.batches_taken + u64::from(!self.pending.is_empty())
     }
 
     fn is_committed(&self, batch: u64, closing: bool) -> Result<bool, FatalError> {
         self.check()?;
-        if closing && self.taken < batch {
+        if closing && self.batches_taken < batch {
             return Err(FatalError::Closed);
         }
-        Ok(self.committed >= batch)
+        Ok(self.batches_committed >= batch)
     }
 
     fn take_pending(&mut self, now: Instant) -> Pending {
@@ -413,19 +424,19 @@ impl State {
     }
 
     /// Decides what the flush thread does at time `now`.
-    fn decide(&self, now: Instant, rest_until: Instant, closing: bool) -> Action {
+    fn decide(&self, now: Instant, next_step_at: Instant, closing: bool) -> Action {
         let mut wait = self.policy.due_in(now);
         match wait {
-            Some(left) if left.is_zero() || closing => return Action::Commit,
+            Some(remaining) if remaining.is_zero() || closing => return Action::Commit,
             None if closing => return Action::Stop,
             _ => {}
         }
-        if !self.defragmenting.is_empty() {
-            let rest = rest_until.saturating_duration_since(now);
-            if rest.is_zero() {
+        if !self.defrag_callbacks.is_empty() {
+            let step_delay = next_step_at.saturating_duration_since(now);
+            if step_delay.is_zero() {
                 return Action::Defragment;
             }
-            wait = Some(wait.map_or(rest, |wait| wait.min(rest)));
+            wait = Some(wait.map_or(step_delay, |wait| wait.min(step_delay)));
         }
         Action::Wait(wait)
     }

@@ -6,7 +6,7 @@ use super::Backlog;
 use crate::error::FatalError;
 
 /// A handle to the commit of all changes that had been published when
-/// [`Reader::begin_flush`](crate::Reader::begin_flush) was called. Dropping the handle does not affect the commit.
+/// [`Reader::start_flush`](crate::Reader::start_flush) was called. Dropping the handle does not affect the commit.
 pub struct PendingCommit {
     backlog: Arc<Backlog>,
     /// Sequence number of the last batch that contains those changes.
@@ -14,8 +14,8 @@ pub struct PendingCommit {
 }
 
 impl PendingCommit {
-    pub(crate) fn begin(backlog: Arc<Backlog>) -> Self {
-        let batch = backlog.begin_flush();
+    pub(crate) fn start(backlog: Arc<Backlog>) -> Self {
+        let batch = backlog.start_flush();
         PendingCommit { backlog, batch }
     }
 

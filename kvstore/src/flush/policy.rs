@@ -43,11 +43,11 @@ struct Changes {
 impl CommitPolicy {
     pub(super) fn new(config: &StoreConfig) -> Self {
         let quota = Quota::new(config.quota_bytes).limit();
-        let share = quota.and_then(|quota| usize::try_from(quota / QUOTA_DIVISOR).ok());
+        let quota_share = quota.and_then(|quota| usize::try_from(quota / QUOTA_DIVISOR).ok());
         CommitPolicy {
             interval: config.flush_interval,
             rows_max: config.flush_rows,
-            bytes_max: config.flush_bytes.min(share.unwrap_or(usize::MAX)),
+            bytes_max: config.flush_bytes.min(quota_share.unwrap_or(usize::MAX)),
             pending: None,
             bucket: None,
         }
@@ -98,9 +98,9 @@ impl CommitPolicy {
 
     fn tokens(&self, now: Instant) -> Duration {
         let capacity = self.interval.saturating_mul(BURST);
-        self.bucket.map_or(capacity, |(taken_at, left)| {
+        self.bucket.map_or(capacity, |(taken_at, remaining)| {
             let refill = now.saturating_duration_since(taken_at);
-            left.saturating_add(refill).min(capacity)
+            remaining.saturating_add(refill).min(capacity)
         })
     }
 }
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    const NOW: Option<Duration> = Some(Duration::ZERO);
+    const DUE_NOW: Option<Duration> = Some(Duration::ZERO);
 
     fn policy(adjust: impl FnOnce(&mut StoreConfig)) -> CommitPolicy {
         let mut config = StoreConfig::new("unused");
@@ -130,7 +130,7 @@ mod tests {
             if changes.next_if_eq(&ms).is_some() {
                 policy.add(now, 1, 100);
             }
-            if policy.due_in(now) == NOW {
+            if policy.due_in(now) == DUE_NOW {
                 policy.begin_commit(now);
                 commits.push(ms);
             }
@@ -158,10 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn the_interval_may_be_zero_or_endless() {
-        let with = |interval| commits(policy(|config| config.flush_interval = interval), [0, 10]);
-        assert_eq!(with(Duration::ZERO), [0, 10]);
-        assert!(with(Duration::MAX).is_empty());
+    fn the_interval_may_be_zero_or_infinite() {
+        let commits_with_interval =
+            |interval| commits(policy(|config| config.flush_interval = interval), [0, 10]);
+        assert_eq!(commits_with_interval(Duration::ZERO), [0, 10]);
+        assert!(commits_with_interval(Duration::MAX).is_empty());
     }
 
     #[test]
@@ -181,12 +182,16 @@ mod tests {
             );
             assert_eq!(policy.due_in(now), Some(Duration::from_millis(100)));
             policy.add(now, 1, 1);
-            assert_eq!(policy.due_in(now), NOW, "{quota_bytes}, {rows}, {bytes}");
+            assert_eq!(
+                policy.due_in(now),
+                DUE_NOW,
+                "{quota_bytes}, {rows}, {bytes}"
+            );
         }
     }
 
     #[test]
-    fn time_adds_no_commits_between_full_batches() {
+    fn the_timer_adds_no_commits_between_full_batches() {
         let policy = policy(|config| config.flush_rows = 50);
         let mut commits = commits(policy, (0..10_000).step_by(10));
         commits.retain(|ms| (1000..10_000).contains(ms));
@@ -204,7 +209,7 @@ mod tests {
             policy.add(now, 1, 100);
             assert_eq!(policy.due_in(now), Some(Duration::from_millis(100)));
             policy.request();
-            assert_eq!(policy.due_in(now), NOW);
+            assert_eq!(policy.due_in(now), DUE_NOW);
             policy.begin_commit(now);
         }
     }
@@ -219,8 +224,8 @@ mod tests {
             for change in changes {
                 prop_assert!(commits.iter().any(|commit| (change..=change + 1000).contains(commit)));
             }
-            for (before, first) in commits.iter().enumerate() {
-                for (count, last) in (1..).zip(&commits[before..]) {
+            for (first_index, first) in commits.iter().enumerate() {
+                for (count, last) in (1..).zip(&commits[first_index..]) {
                     prop_assert!(count <= (last - first) / 1000 + u64::from(BURST));
                 }
             }

@@ -20,17 +20,17 @@ use crate::pb::etcdserverpb::LeaseCheckpoint;
 pub const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of revocations per second (etcd: `defaultLeaseRevokeRate`).
-const REVOKED_PER_SECOND: usize = 1000;
+const MAX_REVOKES_PER_SECOND: usize = 1000;
 
 /// Maximum number of leases that [`Lessor::take_expired`] returns per call. Call it once per [`SCAN_INTERVAL`].
-pub const EXPIRED_MAX: usize = REVOKED_PER_SECOND / 10;
+pub const EXPIRED_MAX: usize = MAX_REVOKES_PER_SECOND / 10;
 
 /// Maximum number of leases scheduled to expire per second after a leader change. The rest of the revocation rate is
 /// reserved for leases that expire normally.
 const SPREAD_PER_SECOND: u32 = 750;
 
 /// Delay before an unconfirmed revocation is retried (etcd: `defaultExpiredleaseRetryInterval`).
-const REVOKE_RETRY: Duration = Duration::from_secs(3);
+const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Maximum number of checkpoints per entry (etcd: `maxLeaseCheckpointBatchSize`).
 const CHECKPOINTS_MAX: usize = 1000;
@@ -48,7 +48,7 @@ pub struct Lessor {
     /// the election.
     extension: Duration,
     /// Whether checkpoints are proposed.
-    checkpoints: bool,
+    checkpoints_enabled: bool,
     /// The term in which this member is the leader, or `None` if it is not.
     term: Option<u64>,
     /// Until when the previous leader may acknowledge renewals, if this term began with [`Lessor::promote_early`].
@@ -93,10 +93,10 @@ pub enum Renewal {
 
 impl Lessor {
     /// Creates a lessor with no timers. Every lease is extended by `election_timeout` when this member becomes leader.
-    pub fn new(election_timeout: Duration, checkpoints: bool) -> Lessor {
+    pub fn new(election_timeout: Duration, checkpoints_enabled: bool) -> Lessor {
         Lessor {
             extension: election_timeout,
-            checkpoints,
+            checkpoints_enabled,
             term: None,
             overlap_end: None,
             timers: HashMap::new(),
@@ -120,15 +120,21 @@ impl Lessor {
     ) {
         self.demote();
         self.term = Some(term);
-        let mut ending: Vec<_> = leases
+        let mut expiries: Vec<_> = leases
             .into_iter()
-            .map(|(id, times)| (after(now + self.extension, times.remaining_s()), id, times))
+            .map(|(id, times)| {
+                (
+                    deadline_after(now + self.extension, times.remaining_s()),
+                    id,
+                    times,
+                )
+            })
             .collect();
-        if ending.len() >= REVOKED_PER_SECOND {
-            ending.sort_unstable_by_key(|(expiry, id, _)| (*expiry, *id));
-            spread(ending.iter_mut().map(|(expiry, ..)| expiry));
+        if expiries.len() >= MAX_REVOKES_PER_SECOND {
+            expiries.sort_unstable_by_key(|(expiry, id, _)| (*expiry, *id));
+            spread_expiries(expiries.iter_mut().map(|(expiry, ..)| expiry));
         }
-        for (expiry, id, times) in ending {
+        for (expiry, id, times) in expiries {
             self.start(now, id, times, expiry);
         }
     }
@@ -148,7 +154,7 @@ impl Lessor {
 
     /// Discards all timers. Call this when the member is no longer the leader.
     pub fn demote(&mut self) {
-        *self = Lessor::new(self.extension, self.checkpoints);
+        *self = Lessor::new(self.extension, self.checkpoints_enabled);
     }
 
     /// Starts the timer for a newly granted lease, if this member is the leader.
@@ -160,7 +166,7 @@ impl Lessor {
             granted_s: ttl_s,
             checkpointed_s: 0,
         };
-        self.start(now, id, times, after(now, ttl_s));
+        self.start(now, id, times, deadline_after(now, ttl_s));
     }
 
     /// Removes the timer of a revoked lease.
@@ -198,10 +204,12 @@ impl Lessor {
             return Renewal::Checkpointed;
         }
         self.unschedule(id, &timer);
-        let mut expiry = after(now, timer.granted_s);
+        let mut expiry = deadline_after(now, timer.granted_s);
         if let Some(overlap_end) = self.overlap_end {
-            // Keep the time that the previous leader may still promise, but not the delay that `spread` added.
-            let promised = timer.expiry.min(after(overlap_end, timer.granted_s));
+            // Keep the time that the previous leader may still promise, but not the delay that `spread_expiries` added.
+            let promised = timer
+                .expiry
+                .min(deadline_after(overlap_end, timer.granted_s));
             expiry = expiry.max(promised);
         }
         let renewed = Timer {
@@ -238,19 +246,22 @@ impl Lessor {
     /// Returns whether there are leases to revoke or checkpoints to propose.
     pub fn is_due(&self, now: Instant) -> bool {
         let first = [self.revocations.first(), self.due_checkpoints.first()];
-        first.into_iter().flatten().any(|(at, _)| *at <= now)
+        first
+            .into_iter()
+            .flatten()
+            .any(|(due_at, _)| *due_at <= now)
     }
 
     /// Returns up to [`EXPIRED_MAX`] leases to revoke now, earliest expiry first. A lease that has not been revoked
     /// after the retry interval is returned again.
     pub fn take_expired(&mut self, now: Instant) -> Vec<i64> {
-        let expired = due(&self.revocations, now, EXPIRED_MAX);
-        for (at, id) in &expired {
-            self.revocations.remove(&(*at, *id));
-            let again = now + REVOKE_RETRY;
-            self.revocations.insert((again, *id));
+        let expired = due_entries(&self.revocations, now, EXPIRED_MAX);
+        for (due_at, id) in &expired {
+            self.revocations.remove(&(*due_at, *id));
+            let retry_at = now + REVOKE_RETRY_INTERVAL;
+            self.revocations.insert((retry_at, *id));
             if let Some(timer) = self.timers.get_mut(id) {
-                timer.revocation = again;
+                timer.revocation = retry_at;
             }
         }
         expired.into_iter().map(|(_, id)| id).collect()
@@ -260,8 +271,8 @@ impl Lessor {
     /// after the checkpoint interval.
     pub fn take_checkpoints(&mut self, now: Instant) -> Vec<LeaseCheckpoint> {
         let mut checkpoints = Vec::new();
-        for (at, id) in due(&self.due_checkpoints, now, CHECKPOINTS_MAX) {
-            self.due_checkpoints.remove(&(at, id));
+        for (due_at, id) in due_entries(&self.due_checkpoints, now, CHECKPOINTS_MAX) {
+            self.due_checkpoints.remove(&(due_at, id));
             let Some(timer) = self.timers.get_mut(&id) else {
                 continue;
             };
@@ -270,10 +281,10 @@ impl Lessor {
             if remaining.is_zero() {
                 continue;
             }
-            let again = now + CHECKPOINT_INTERVAL;
-            timer.checkpoint = Some(again);
+            let next_checkpoint_at = now + CHECKPOINT_INTERVAL;
+            timer.checkpoint = Some(next_checkpoint_at);
             timer.is_checkpointed = true;
-            self.due_checkpoints.insert((again, id));
+            self.due_checkpoints.insert((next_checkpoint_at, id));
             checkpoints.push(LeaseCheckpoint {
                 id,
                 remaining_ttl: remaining.as_secs_f64().ceil() as i64,
@@ -297,9 +308,9 @@ impl Lessor {
     /// remaining time by at most one checkpoint interval.
     fn schedule(&mut self, now: Instant, id: i64, mut timer: Timer) {
         let is_long = timer.expiry.saturating_duration_since(now) > CHECKPOINT_INTERVAL;
-        timer.checkpoint = (self.checkpoints && is_long).then(|| now + CHECKPOINT_INTERVAL);
-        if let Some(at) = timer.checkpoint {
-            self.due_checkpoints.insert((at, id));
+        timer.checkpoint = (self.checkpoints_enabled && is_long).then(|| now + CHECKPOINT_INTERVAL);
+        if let Some(due_at) = timer.checkpoint {
+            self.due_checkpoints.insert((due_at, id));
         }
         self.revocations.insert((timer.revocation, id));
         self.timers.insert(id, timer);
@@ -307,31 +318,31 @@ impl Lessor {
 
     fn unschedule(&mut self, id: i64, timer: &Timer) {
         self.revocations.remove(&(timer.revocation, id));
-        if let Some(at) = timer.checkpoint {
-            self.due_checkpoints.remove(&(at, id));
+        if let Some(due_at) = timer.checkpoint {
+            self.due_checkpoints.remove(&(due_at, id));
         }
     }
 }
 
 /// Returns up to `max` due entries from the front of a queue.
-fn due(queue: &BTreeSet<(Instant, i64)>, now: Instant, max: usize) -> Vec<(Instant, i64)> {
-    let due = queue.iter().take_while(|(at, _)| *at <= now);
+fn due_entries(queue: &BTreeSet<(Instant, i64)>, now: Instant, max: usize) -> Vec<(Instant, i64)> {
+    let due = queue.iter().take_while(|(due_at, _)| *due_at <= now);
     due.take(max).copied().collect()
 }
 
-fn after(now: Instant, seconds: i64) -> Instant {
-    let time = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    now.checked_add(time).unwrap_or_else(|| now + FOREVER)
+fn deadline_after(now: Instant, seconds: i64) -> Instant {
+    let duration = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+    now.checked_add(duration).unwrap_or_else(|| now + FOREVER)
 }
 
 /// Postpones expiry times, given in ascending order, so that at most [`SPREAD_PER_SECOND`] fall within any one second.
-fn spread<'a>(ends: impl Iterator<Item = &'a mut Instant>) {
-    let distance = Duration::from_secs(1) / SPREAD_PER_SECOND;
+fn spread_expiries<'a>(expiries: impl Iterator<Item = &'a mut Instant>) {
+    let spacing = Duration::from_secs(1) / SPREAD_PER_SECOND;
     let mut earliest = None;
-    for end in ends {
-        let moved = earliest.map_or(*end, |earliest| (*end).max(earliest));
-        *end = moved;
-        earliest = Some(moved + distance);
+    for expiry in expiries {
+        let postponed = earliest.map_or(*expiry, |earliest| (*expiry).max(earliest));
+        *expiry = postponed;
+        earliest = Some(postponed + spacing);
     }
 }
 

@@ -24,13 +24,13 @@ pub struct Context {
 
 /// Encodes a member for the `members` bucket, or for the context of a change that adds or updates it.
 pub fn member(member: &Member) -> Vec<u8> {
-    encode(&Fields::of(member))
+    encode(&Fields::from_member(member))
 }
 
 /// Encodes the response of `/members`, with its trailing newline.
-pub fn members<'a>(all: impl IntoIterator<Item = &'a Member>) -> Vec<u8> {
-    let all: Vec<Fields> = all.into_iter().map(Fields::of).collect();
-    let mut out = encode(&all);
+pub fn members<'a>(members: impl IntoIterator<Item = &'a Member>) -> Vec<u8> {
+    let fields: Vec<Fields> = members.into_iter().map(Fields::from_member).collect();
+    let mut out = encode(&fields);
     out.push(b'\n');
     out
 }
@@ -47,7 +47,7 @@ pub fn promotion(id: MemberId) -> Vec<u8> {
 
 /// Encodes the attributes that raft needs, for the v2store document.
 pub fn raft_attributes(member: &Member) -> Vec<u8> {
-    encode(&Fields::raft(member))
+    encode(&Fields::raft_only(member))
 }
 
 /// Encodes the attributes that a member publishes, for the v2store document and v2 requests.
@@ -56,7 +56,7 @@ pub fn attributes(member: &Member) -> Vec<u8> {
         id: None,
         peer_urls: None,
         is_learner: None,
-        ..Fields::of(member)
+        ..Fields::from_member(member)
     })
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 /// Encodes a JSON string with the same escapes as Go's `encoding/json`.
 pub fn text(text: &str) -> String {
-    to_text(&encode(&text))
+    to_string_lossy(&encode(&text))
 }
 
 /// Escapes the additional characters that Go escapes although JSON does not require it.
@@ -79,13 +79,15 @@ struct GoFormatter;
 impl Formatter for GoFormatter {
     fn write_string_fragment<W: Write + ?Sized>(
         &mut self,
-        to: &mut W,
+        writer: &mut W,
         text: &str,
     ) -> io::Result<()> {
         for c in text.chars() {
             match c {
-                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => write!(to, "\\u{:04x}", u32::from(c))?,
-                c => to.write_all(c.encode_utf8(&mut [0; 4]).as_bytes())?,
+                '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                    write!(writer, "\\u{:04x}", u32::from(c))?
+                }
+                c => writer.write_all(c.encode_utf8(&mut [0; 4]).as_bytes())?,
             }
         }
         Ok(())
@@ -93,7 +95,7 @@ impl Formatter for GoFormatter {
 }
 
 /// Converts bytes to a string as Go's `encoding/json` does, replacing each invalid byte with U+FFFD.
-pub(crate) fn to_text(bytes: &[u8]) -> String {
+pub(crate) fn to_string_lossy(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text += chunk.valid();
@@ -122,7 +124,7 @@ struct Fields {
 }
 
 impl Fields {
-    fn raft(member: &Member) -> Fields {
+    fn raft_only(member: &Member) -> Fields {
         let peer_urls = Some(member.peer_urls.clone());
         Fields {
             peer_urls: Some(peer_urls.filter(|urls| !urls.is_empty())),
@@ -131,12 +133,12 @@ impl Fields {
         }
     }
 
-    fn of(member: &Member) -> Fields {
+    fn from_member(member: &Member) -> Fields {
         Fields {
             id: Some(member.id.0),
             name: Some(member.name.clone()).filter(|name| !name.is_empty()),
             client_urls: Some(member.client_urls.clone()).filter(|urls| !urls.is_empty()),
-            ..Fields::raft(member)
+            ..Fields::raft_only(member)
         }
     }
 }
@@ -168,8 +170,8 @@ pub fn parse_context(json: &[u8]) -> Result<Context, serde_json::Error> {
 
 /// Parses the response of `/members`.
 pub fn parse_members(json: &[u8]) -> Result<Vec<Member>, serde_json::Error> {
-    let all: Option<Vec<Fields>> = serde_json::from_slice(json)?;
-    let members = all.unwrap_or_default().into_iter();
+    let fields_list: Option<Vec<Fields>> = serde_json::from_slice(json)?;
+    let members = fields_list.unwrap_or_default().into_iter();
     Ok(members.map(|fields| Context::from(fields).member).collect())
 }
 
@@ -183,7 +185,7 @@ struct Downgrade {
 }
 
 /// Encodes the downgrade row. A `target` of `None` means that no downgrade is in progress.
-pub(super) fn downgrade(target: Option<&str>) -> Vec<u8> {
+pub(super) fn encode_downgrade(target: Option<&str>) -> Vec<u8> {
     encode(&Downgrade {
         target: Some(target.unwrap_or_default().into()),
         enabled: Some(target.is_some()),
@@ -207,31 +209,31 @@ mod tests {
     }
 
     #[test]
-    fn as_go_writes_them() {
-        let mut one = Member {
+    fn encodings_match_etcd() {
+        let mut sample = Member {
             id: MemberId(6_239_388_654_910_770_402),
             peer_urls: vec!["http://127.0.0.1:41301".into()],
             name: "n0".into(),
             ..Default::default()
         };
         assert_eq!(
-            text(member(&one)),
+            text(member(&sample)),
             r#"{"id":6239388654910770402,"peerURLs":["http://127.0.0.1:41301"],"name":"n0"}"#
         );
-        one.client_urls = vec!["http://h/?a=1&b=<2>".into(), "u".into()];
-        one.is_learner = true;
+        sample.client_urls = vec!["http://h/?a=1&b=<2>".into(), "u".into()];
+        sample.is_learner = true;
         assert_eq!(
-            text(member(&one)),
+            text(member(&sample)),
             "{\"id\":6239388654910770402,\"peerURLs\":[\"http://127.0.0.1:41301\"],\"isLearner\":true,\
              \"name\":\"n0\",\"clientURLs\":[\"http://h/?a=1\\u0026b=\\u003c2\\u003e\",\"u\"]}"
         );
-        one.name = String::new();
+        sample.name = String::new();
         assert_eq!(
-            text(attributes(&one)),
+            text(attributes(&sample)),
             r#"{"clientURLs":["http://h/?a=1\u0026b=\u003c2\u003e","u"]}"#
         );
         assert_eq!(
-            text(raft_attributes(&one)),
+            text(raft_attributes(&sample)),
             r#"{"peerURLs":["http://127.0.0.1:41301"],"isLearner":true}"#
         );
         assert_eq!(text(attributes(&Member::default())), "{}");
@@ -240,14 +242,14 @@ mod tests {
             r#"{"id":18446744073709551615,"peerURLs":null,"isPromote":true}"#
         );
         assert_eq!(
-            text(downgrade(Some("3.5.0"))),
+            text(encode_downgrade(Some("3.5.0"))),
             r#"{"target-version":"3.5.0","enabled":true}"#
         );
         assert_eq!(
-            text(downgrade(None)),
+            text(encode_downgrade(None)),
             r#"{"target-version":"","enabled":false}"#
         );
-        let two = [
+        let two_members = [
             Member {
                 id: MemberId(1),
                 ..Default::default()
@@ -258,14 +260,14 @@ mod tests {
             },
         ];
         assert_eq!(
-            text(members(&two)),
+            text(members(&two_members)),
             "[{\"id\":1,\"peerURLs\":null},{\"id\":2,\"peerURLs\":null}]\n"
         );
         assert_eq!(text(members([])), "[]\n");
     }
 
     #[test]
-    fn special_characters() {
+    fn special_characters_are_escaped_as_in_go() {
         let out = encode(&"q\"b\\n\n\r\t\u{8}\u{c}\u{1}\u{7f}é\u{2028}\u{2029}😀");
         let expected = "\"q\\\"b\\\\n\\n\\r\\t\\b\\f\\u0001\u{7f}é\\u2028\\u2029😀\"";
         assert_eq!(text(out), expected);
@@ -316,15 +318,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(all in proptest::collection::vec(any_member(), 0..3)) {
-            prop_assert_eq!(&parse_members(&members(&all)).unwrap(), &all);
-            for one in all {
-                prop_assert_eq!(parse_member(&member(&one)).unwrap(), one);
+        fn members_round_trip(samples in proptest::collection::vec(any_member(), 0..3)) {
+            prop_assert_eq!(&parse_members(&members(&samples)).unwrap(), &samples);
+            for sample in samples {
+                prop_assert_eq!(parse_member(&member(&sample)).unwrap(), sample);
             }
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
             drop(parse_context(&bytes));
             drop(parse_members(&bytes));
             drop(parse_downgrade(&bytes));

@@ -26,21 +26,25 @@ fn change(kind: ConfChangeType, id: u64, context: Vec<u8>) -> ConfChange {
     raftpb::conf_change(99, kind, id, context)
 }
 
-fn add(one: &Member) -> ConfChange {
-    let kind = if one.is_learner {
+fn add(member: &Member) -> ConfChange {
+    let kind = if member.is_learner {
         ConfChangeType::AddLearnerNode
     } else {
         ConfChangeType::AddNode
     };
-    change(kind, one.id.0, json::member(one))
+    change(kind, member.id.0, json::member(member))
 }
 
 fn promote(id: u64) -> ConfChange {
     change(ConfChangeType::AddNode, id, json::promotion(MemberId(id)))
 }
 
-fn update(one: &Member) -> ConfChange {
-    change(ConfChangeType::UpdateNode, one.id.0, json::member(one))
+fn update(member: &Member) -> ConfChange {
+    change(
+        ConfChangeType::UpdateNode,
+        member.id.0,
+        json::member(member),
+    )
 }
 
 fn remove(id: u64) -> ConfChange {
@@ -48,15 +52,15 @@ fn remove(id: u64) -> ConfChange {
 }
 
 /// Members 1 and 2, learner 3. Member 9 was removed.
-fn four() -> Membership {
+fn sample_membership() -> Membership {
     let mut membership = Membership::default();
-    for one in [
+    for initial in [
         member(1, "u1"),
         member(2, "u2"),
         learner(3, "u3"),
         member(9, "u9"),
     ] {
-        apply(&mut membership, &add(&one)).unwrap();
+        apply(&mut membership, &add(&initial)).unwrap();
     }
     apply(&mut membership, &remove(9)).unwrap();
     membership
@@ -71,12 +75,12 @@ fn apply(
 }
 
 #[test]
-fn refusals_in_etcds_order() {
+fn invalid_changes_are_rejected_in_the_same_order_as_etcd() {
     use ConfChangeType::*;
     use MembershipError::*;
     let malformed = || Malformed(String::new());
     let cases = [
-        // A removed id is refused first, even if the change is malformed.
+        // A removed ID is rejected first, even if the change is malformed.
         (add(&member(9, "new")), IdRemoved),
         (add(&learner(9, "new")), IdRemoved),
         (promote(9), IdRemoved),
@@ -131,14 +135,17 @@ fn refusals_in_etcds_order() {
         ),
     ];
     for (change, error) in cases {
-        let mut membership = four();
+        let mut membership = sample_membership();
         let before = membership.clone();
-        let refused = apply(&mut membership, &change).unwrap_err();
-        match (&refused, &error) {
-            (Malformed(_), Malformed(_)) => assert_eq!(refused.refusal(), None),
+        let rejected = apply(&mut membership, &change).unwrap_err();
+        match (&rejected, &error) {
+            (Malformed(_), Malformed(_)) => assert_eq!(rejected.to_apply_error(), None),
             _ => {
-                assert_eq!(refused, error, "{change:?}");
-                assert_eq!(refused.refusal().unwrap().to_string(), refused.to_string());
+                assert_eq!(rejected, error, "{change:?}");
+                assert_eq!(
+                    rejected.to_apply_error().unwrap().to_string(),
+                    rejected.to_string()
+                );
             }
         }
         assert_eq!(membership, before);
@@ -147,10 +154,10 @@ fn refusals_in_etcds_order() {
 
 #[test]
 fn the_last_voter_cannot_be_removed() {
-    let mut membership = four();
+    let mut membership = sample_membership();
     apply(&mut membership, &remove(1)).unwrap();
-    let refused = apply(&mut membership, &remove(2));
-    assert_eq!(refused, Err(MembershipError::LastVoter));
+    let rejected = apply(&mut membership, &remove(2));
+    assert_eq!(rejected, Err(MembershipError::LastVoter));
     assert!(!membership.is_removed(MemberId(2)));
     // A learner can be removed, and so can the voter once there is another one.
     apply(&mut membership, &promote(3)).unwrap();
@@ -160,8 +167,8 @@ fn the_last_voter_cannot_be_removed() {
 }
 
 #[test]
-fn accepted_changes_and_their_results() {
-    let mut membership = four();
+fn accepted_changes_produce_the_expected_events() {
+    let mut membership = sample_membership();
     let id = MemberId;
     let urls = |url: &str| vec![url.to_owned()];
     let events = [
@@ -224,8 +231,8 @@ fn accepted_changes_and_their_results() {
 }
 
 #[test]
-fn an_update_changes_the_peer_urls_alone() {
-    let mut membership = four();
+fn an_update_changes_only_the_peer_urls() {
+    let mut membership = sample_membership();
     let mut batch = Batch::default();
     membership
         .set_attributes(MemberId(3), "n3".into(), vec!["c3".into()], &mut batch)
@@ -244,7 +251,7 @@ fn an_update_changes_the_peer_urls_alone() {
 }
 
 #[test]
-fn a_bootstrap_entry_brings_the_name() {
+fn a_bootstrap_entry_sets_the_member_name() {
     let mut membership = Membership::default();
     let named = Member {
         name: "n1".into(),
@@ -255,8 +262,8 @@ fn a_bootstrap_entry_brings_the_name() {
 }
 
 #[test]
-fn attributes_of_members_removed_and_unknown() {
-    let mut membership = four();
+fn set_attributes_ignores_removed_members_and_rejects_unknown_ones() {
+    let mut membership = sample_membership();
     let mut batch = Batch::default();
     let mut set = |id| membership.set_attributes(MemberId(id), "n".into(), Vec::new(), &mut batch);
     assert_eq!(set(1), Ok(()));
@@ -266,16 +273,16 @@ fn attributes_of_members_removed_and_unknown() {
 }
 
 #[test]
-fn rows_are_etcds_and_hold_everything() {
+fn rows_match_etcd_and_round_trip() {
     let backend = MemoryBackend::default();
     let mut batch = Batch::default();
     let mut membership = Membership::default();
-    for one in [
+    for initial in [
         member(0x5696_c2ec, "http://127.0.0.1:1"),
         learner(2, "u2"),
         member(3, "u3"),
     ] {
-        membership.apply(&add(&one), &mut batch).unwrap();
+        membership.apply(&add(&initial), &mut batch).unwrap();
     }
     membership.apply(&remove(3), &mut batch).unwrap();
     membership
@@ -319,7 +326,7 @@ fn rows_are_etcds_and_hold_everything() {
 }
 
 #[test]
-fn damaged_rows_are_errors() {
+fn corrupt_rows_are_errors() {
     for (bucket, key, row) in [
         (Bucket::Members, "xyz", "{}"),
         (Bucket::Members, "1", "["),
@@ -338,18 +345,18 @@ fn damaged_rows_are_errors() {
 
 #[test]
 fn membership_comes_from_the_database_or_the_document() {
-    let at = |version: Option<Version>, members: &[Member]| {
+    let with_version = |version: Option<Version>, members: &[Member]| {
         Membership::new(members.to_vec(), [MemberId(9)], version)
     };
     let v = |minor| Some(Version::new(3, minor, 0));
-    let old = at(v(4), &[member(1, "stale")]);
-    let document = at(v(4), &[member(1, "u1"), learner(2, "u2")]);
+    let old = with_version(v(4), &[member(1, "stale")]);
+    let document = with_version(v(4), &[member(1, "u1"), learner(2, "u2")]);
     assert_eq!(
         Membership::merge(old.clone(), Some(document.clone())),
         document
     );
     assert_eq!(
-        Membership::merge(at(None, &[]), Some(document.clone())),
+        Membership::merge(with_version(None, &[]), Some(document.clone())),
         document
     );
     assert_eq!(Membership::merge(old.clone(), None), old);
@@ -358,22 +365,28 @@ fn membership_comes_from_the_database_or_the_document() {
         name: "n2".into(),
         ..learner(2, "stale")
     };
-    let merged = Membership::merge(at(v(5), &[named, member(3, "gone")]), Some(document));
+    let merged = Membership::merge(
+        with_version(v(5), &[named, member(3, "gone")]),
+        Some(document),
+    );
     assert_eq!(merged.member(MemberId(2)).unwrap().name, "n2");
     assert_eq!(merged.member(MemberId(2)).unwrap().peer_urls, ["u2"]);
     assert_eq!(merged.member(MemberId(3)), None);
     // From 3.6 on the database is authoritative, but promotions may be only in the document.
-    let new = at(
+    let new = with_version(
         v(6),
         &[learner(1, "u1"), learner(2, "u2"), learner(3, "u3")],
     );
-    let merged = Membership::merge(new, Some(at(v(6), &[member(1, "x"), learner(2, "x")])));
-    let expected = at(v(6), &[member(1, "u1"), learner(2, "u2"), learner(3, "u3")]);
+    let merged = Membership::merge(
+        new,
+        Some(with_version(v(6), &[member(1, "x"), learner(2, "x")])),
+    );
+    let expected = with_version(v(6), &[member(1, "u1"), learner(2, "u2"), learner(3, "u3")]);
     assert_eq!(merged, expected);
 }
 
 #[test]
-fn a_difference_turns_one_into_the_other() {
+fn write_diff_turns_one_membership_into_another() {
     let backend = MemoryBackend::default();
     let mut batch = Batch::default();
     let from = Membership::new(
@@ -382,11 +395,11 @@ fn a_difference_turns_one_into_the_other() {
         Some(Version::new(3, 4, 0)),
     );
     let to = Membership::new([learner(2, "u2"), member(3, "u3")], [MemberId(9)], None);
-    Membership::default().write_difference(&from, &mut batch);
-    from.write_difference(&to, &mut batch);
+    Membership::default().write_diff(&from, &mut batch);
+    from.write_diff(&to, &mut batch);
     backend.commit(&batch).unwrap();
     assert_eq!(Membership::load(&*backend.view().unwrap()).unwrap(), to);
-    let mut none = Batch::default();
-    to.write_difference(&to, &mut none);
-    assert!(none.is_empty());
+    let mut empty_batch = Batch::default();
+    to.write_diff(&to, &mut empty_batch);
+    assert!(empty_batch.is_empty());
 }

@@ -11,15 +11,15 @@ transport_core::declare_metrics! {
         "Current revision of the auth store.",
         "Every change invalidates the JWT tokens of all users.";
     COMMIT_REBALANCE = Histogram Seconds "etcd_debugging_disk_backend_commit_rebalance_duration_seconds" []
-        in Buckets::USUAL,
+        in Buckets::DEFAULT,
         "Always 0, because commits in this backend have no separate rebalance phase.",
         "Informational only.";
     COMMIT_SPILL = Histogram Seconds "etcd_debugging_disk_backend_commit_spill_duration_seconds" []
-        in Buckets::USUAL,
+        in Buckets::DEFAULT,
         "Always 0, because commits in this backend have no separate spill phase.",
         "Informational only.";
     COMMIT_WRITE = Histogram Seconds "etcd_debugging_disk_backend_commit_write_duration_seconds" []
-        in Buckets::USUAL,
+        in Buckets::DEFAULT,
         "Time taken to write and fsync a batch of changes to the backend.",
         "High values indicate a slow disk or large batches.";
     LEASE_GRANTED = Counter Count "etcd_debugging_lease_granted_total" [],
@@ -85,7 +85,7 @@ transport_core::declare_metrics! {
     LEASES_EXPIRED = Counter Count "etcd_debugging_server_lease_expired_total" [],
         "Number of leases that have expired.",
         "A spike means that clients could not renew their leases in time.";
-    COMMIT = Histogram Seconds "etcd_disk_backend_commit_duration_seconds" [] in Buckets::USUAL,
+    COMMIT = Histogram Seconds "etcd_disk_backend_commit_duration_seconds" [] in Buckets::DEFAULT,
         "Latency of backend commits, including the fsync.",
         "Commits run in the background, so slow ones matter only if `kvstore_backlog_waits_total` is increasing.";
     DEFRAGMENTATION = Histogram Seconds "etcd_disk_backend_defrag_duration_seconds" [] in Buckets::Exponential(0.1, 2.0, 13),
@@ -147,7 +147,7 @@ transport_core::declare_metrics! {
     BACKLOG_BYTES = Gauge Bytes "kvstore_backlog_bytes" [],
         "Size of the changes that have been applied but not yet committed to the backend.",
         "If it stays high, the disk cannot keep up with the write rate.";
-    BACKLOG_WAIT = Histogram Seconds "kvstore_backlog_wait_seconds" [] in Buckets::USUAL,
+    BACKLOG_WAIT = Histogram Seconds "kvstore_backlog_wait_seconds" [] in Buckets::DEFAULT,
         "Time that the apply loop spent blocked on backend commits.",
         "If the sum grows by more than 0.1 per second, the database disk is the bottleneck.";
     BACKLOG_WAITS = Counter Count "kvstore_backlog_waits_total" [],

@@ -47,16 +47,16 @@ impl Record {
     }
 
     /// Creates the inline record for an unmodified key. Returns `None` if the revision does not fit.
-    fn created(at: Revision, shape: RowShape) -> Option<Record> {
-        let fits = (0..=Self::MAIN_MAX).contains(&at.main) && at.sub <= Self::SUB_MAX;
+    fn inline(revision: Revision, shape: RowShape) -> Option<Record> {
+        let fits = (0..=Self::MAIN_MAX).contains(&revision.main) && revision.sub <= Self::SUB_MAX;
         let lease = if shape.has_lease { Self::LEASED } else { 0 };
-        let sub = u64::from(at.sub) << Self::SUB_SHIFT;
-        fits.then_some(Record(lease | sub | at.main as u64, shape.bytes))
+        let sub = u64::from(revision.sub) << Self::SUB_SHIFT;
+        fits.then_some(Record(lease | sub | revision.main as u64, shape.bytes))
     }
 
     /// Returns `Ok` with the index of the key's history. For a key that has not been modified since its creation,
     /// returns `Err` with its creation revision and row metadata.
-    fn get(self) -> Result<usize, (Revision, RowShape)> {
+    fn decode(self) -> Result<usize, (Revision, RowShape)> {
         if self.0 & Self::INDIRECT != 0 {
             return Ok((self.0 & !Self::INDIRECT) as usize);
         }
@@ -76,25 +76,25 @@ impl Block {
         self.records.len()
     }
 
-    /// Returns the revision of the key's current put as of main revision `at`, if the key exists then.
-    pub(crate) fn at(&self, place: usize, at: i64) -> Option<Revision> {
-        match self.records[place].get() {
-            Ok(index) => self.histories[index].at(at),
-            Err((created, _)) => (created.main <= at).then_some(created),
+    /// Returns the revision of the key's current put as of main revision `revision`, if the key exists then.
+    pub(crate) fn at_rev(&self, position: usize, revision: i64) -> Option<Revision> {
+        match self.records[position].decode() {
+            Ok(index) => self.histories[index].at_rev(revision),
+            Err((created, _)) => (created.main <= revision).then_some(created),
         }
     }
 
     /// Returns whether the key exists just before the change `end`.
-    pub(crate) fn exists_before(&self, place: usize, end: Revision) -> bool {
-        match self.records[place].get() {
+    pub(crate) fn exists_before(&self, position: usize, end: Revision) -> bool {
+        match self.records[position].decode() {
             Ok(index) => self.histories[index].exists_before(end),
             Err((created, _)) => created < end,
         }
     }
 
     /// Returns the indexed metadata of the key's current put just before the change `end`.
-    pub(crate) fn head_before(&self, place: usize, end: Revision) -> Option<PutHead> {
-        match self.records[place].get() {
+    pub(crate) fn head_before(&self, position: usize, end: Revision) -> Option<PutHead> {
+        match self.records[position].decode() {
             Ok(index) => self.histories[index].head_before(end),
             Err((created, shape)) => (created < end).then_some(PutHead {
                 revision: created,
@@ -104,29 +104,33 @@ impl Block {
         }
     }
 
-    pub(crate) fn history(&self, place: usize) -> Cow<'_, History> {
-        match self.records[place].get() {
+    pub(crate) fn history(&self, position: usize) -> Cow<'_, History> {
+        match self.records[position].decode() {
             Ok(index) => Cow::Borrowed(&self.histories[index]),
             Err((created, shape)) => Cow::Owned(History::created(created, shape)),
         }
     }
 
     /// Applies `change` to the history of a key.
-    pub(crate) fn change<T>(&mut self, place: usize, change: impl FnOnce(&mut History) -> T) -> T {
-        match self.records[place].get() {
+    pub(crate) fn update_history<T>(
+        &mut self,
+        position: usize,
+        change: impl FnOnce(&mut History) -> T,
+    ) -> T {
+        match self.records[position].decode() {
             Ok(index) => change(&mut self.histories[index]),
             Err((created, shape)) => {
                 let mut history = History::created(created, shape);
                 let outcome = change(&mut history);
-                self.records[place] = self.record(history);
+                self.records[position] = self.store_history(history);
                 outcome
             }
         }
     }
 
-    fn record(&mut self, history: History) -> Record {
+    fn store_history(&mut self, history: History) -> Record {
         let created = history.as_created();
-        let record = created.and_then(|(at, shape)| Record::created(at, shape));
+        let record = created.and_then(|(revision, shape)| Record::inline(revision, shape));
         record.unwrap_or_else(|| {
             let index = self.histories.len();
             insert(&mut self.histories, index, history);
@@ -134,8 +138,8 @@ impl Block {
         })
     }
 
-    fn take_history(&mut self, place: usize) -> History {
-        match self.records[place].get() {
+    fn take_history(&mut self, position: usize) -> History {
+        match self.records[position].decode() {
             Ok(index) => {
                 let moved = History::restored_tombstone(Revision::default());
                 std::mem::replace(&mut self.histories[index], moved)
@@ -152,50 +156,54 @@ impl Block {
     /// first key.
     pub(crate) fn add(
         &mut self,
-        place: usize,
+        position: usize,
         key: &[u8],
         history: History,
     ) -> Vec<(Vec<u8>, Block)> {
-        self.insert(place, key, history);
-        let mut behind = Vec::new();
+        self.insert(position, key, history);
+        let mut new_blocks = Vec::new();
         if self.is_too_large() {
             // When appending, split at the end, so that keys inserted in ascending order produce full blocks.
-            let appends = place + 1 == self.len();
-            let cut = if appends { place } else { self.names.middle() };
-            self.split(cut, &mut behind);
+            let is_append = position + 1 == self.len();
+            let split_at = if is_append {
+                position
+            } else {
+                self.names.middle()
+            };
+            self.split(split_at, &mut new_blocks);
         }
-        behind
+        new_blocks
     }
 
-    fn insert(&mut self, place: usize, key: &[u8], history: History) {
-        self.names.insert(place, key);
-        let record = self.record(history);
-        insert(&mut self.records, place, record);
+    fn insert(&mut self, position: usize, key: &[u8], history: History) {
+        self.names.insert(position, key);
+        let record = self.store_history(history);
+        insert(&mut self.records, position, record);
     }
 
     fn is_too_large(&self) -> bool {
         self.len() > BLOCK_KEYS_MAX || (self.len() > 1 && self.names.bytes() > BLOCK_BYTES_MAX)
     }
 
-    fn split(&mut self, cut: usize, behind: &mut Vec<(Vec<u8>, Block)>) {
-        let mut right = self.take(cut..self.len());
-        *self = self.take(0..cut);
-        let last = self.names.get(cut - 1).to_vec();
+    fn split(&mut self, split_at: usize, new_blocks: &mut Vec<(Vec<u8>, Block)>) {
+        let mut right = self.take(split_at..self.len());
+        *self = self.take(0..split_at);
+        let last = self.names.get(split_at - 1).to_vec();
         let mut separator = right.names.get(0).to_vec();
         separator.truncate(common_len(&last, &separator) + 1);
         // One half may still be too large because of a long key.
         for block in [&mut *self, &mut right] {
             if block.is_too_large() {
-                block.split(block.names.middle(), behind);
+                block.split(block.names.middle(), new_blocks);
             }
         }
-        behind.push((separator, right));
+        new_blocks.push((separator, right));
     }
 
     /// Moves the keys at the given indexes into a new block with no spare capacity. This block's histories for those
     /// keys are invalid afterwards.
-    fn take(&mut self, places: impl Iterator<Item = usize> + Clone) -> Block {
-        let names = self.names.pick(places.clone());
+    fn take(&mut self, positions: impl Iterator<Item = usize> + Clone) -> Block {
+        let names = self.names.select(positions.clone());
         let mut block = Block {
             records: Vec::with_capacity(names.len()),
             histories: Vec::new(),
@@ -205,36 +213,37 @@ impl Block {
             },
             names,
         };
-        for place in places {
-            let history = self.take_history(place);
+        for position in positions {
+            let history = self.take_history(position);
             block.live.keys += usize::from(history.is_alive());
-            let record = block.record(history);
+            let record = block.store_history(history);
             block.records.push(record);
         }
         block
     }
 
     /// Returns whether merging this block with `next` would give a block that is well below the size limits.
-    pub(crate) fn has_room_for(&self, next: &Block) -> bool {
+    pub(crate) fn can_merge_with(&self, next: &Block) -> bool {
         self.len() + next.len() <= BLOCK_KEYS_MAX / 2
-            && self.names.bytes_unshared() + next.names.bytes_unshared() <= BLOCK_BYTES_MAX / 2
+            && self.names.uncompressed_bytes() + next.names.uncompressed_bytes()
+                <= BLOCK_BYTES_MAX / 2
     }
 
     /// Appends the keys of the next block.
     pub(crate) fn append(&mut self, mut next: Block) {
         self.live = self.live.merge(next.live);
-        for place in 0..next.len() {
-            let key = next.names.get(place).to_vec();
-            self.insert(self.len(), &key, next.take_history(place));
+        for position in 0..next.len() {
+            let key = next.names.get(position).to_vec();
+            self.insert(self.len(), &key, next.take_history(position));
         }
     }
 
-    /// Removes up to `limit` of the history entries that a compaction at `at` supersedes, starting with the key at
+    /// Removes up to `limit` of the history entries that a compaction at `revision` supersedes, starting with the key at
     /// index `from`. If more remain, returns the key at which to resume.
     pub(crate) fn compact(
         &mut self,
         from: usize,
-        at: i64,
+        revision: i64,
         limit: usize,
         dropped: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
@@ -243,37 +252,37 @@ impl Block {
             return None;
         }
         let end = dropped.len().saturating_add(limit);
-        let mut gone = Vec::new();
-        let mut is_simpler = false;
-        let mut next = None;
-        for place in from..self.len() {
-            let Ok(index) = self.records[place].get() else {
+        let mut removed = Vec::new();
+        let mut can_inline = false;
+        let mut resume_key = None;
+        for position in from..self.len() {
+            let Ok(index) = self.records[position].decode() else {
                 continue;
             };
             let history = &mut self.histories[index];
-            if !history.is_compactable(at) {
+            if !history.is_compactable(revision) {
                 continue;
             }
-            let left = end - dropped.len();
-            let emptied = history.compact(at, left, |revision, tombstone| {
+            let remaining = end - dropped.len();
+            let emptied = history.compact(revision, remaining, |revision, tombstone| {
                 dropped.push(RowKey {
                     revision,
                     tombstone,
                 });
             });
             if emptied {
-                gone.push(place);
-            } else if history.is_compactable(at) {
-                next = Some(self.names.get(place).to_vec().into());
+                removed.push(position);
+            } else if history.is_compactable(revision) {
+                resume_key = Some(self.names.get(position).to_vec().into());
                 break;
             } else {
-                is_simpler |= history.as_created().is_some();
+                can_inline |= history.as_created().is_some();
             }
         }
-        if !gone.is_empty() || is_simpler {
-            let is_kept = |place: &usize| gone.binary_search(place).is_err();
-            *self = self.take((0..self.len()).filter(is_kept));
+        if !removed.is_empty() || can_inline {
+            let is_retained = |position: &usize| removed.binary_search(position).is_err();
+            *self = self.take((0..self.len()).filter(is_retained));
         }
-        next
+        resume_key
     }
 }

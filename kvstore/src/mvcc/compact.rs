@@ -9,26 +9,26 @@ use super::{
 };
 use crate::{
     backend::{Batch, Bucket},
-    cancellation::Pace,
+    cancellation::Cancellation,
     error::ApplyError,
 };
 
 /// Maximum number of rows that are collected and sorted at a time. They take 24 MiB.
-const GATHERED_MAX: usize = 1 << 20;
+const MAX_COLLECTED_ROWS: usize = 1 << 20;
 /// Maximum number of rows removed each time the index lock is held, which takes about a millisecond.
-const ROWS_PER_HOLD: usize = 1 << 16;
+const ROWS_PER_LOCK: usize = 1 << 16;
 
 /// A scheduled compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Job {
-    pub at: i64,
+pub(crate) struct CompactionJob {
+    pub revision: i64,
     /// Revision of the previous compaction.
     pub previous: i64,
     /// Whether to compute a hash. It is meaningful only if the previous compaction was finished.
     pub hash: bool,
 }
 
-/// Removes from the index every revision that a compaction at `at` discards. Call `Index::raise_floor_at` first.
+/// Removes from the index every revision that a compaction at `revision` discards. Call `Index::raise_floor_at` first.
 ///
 /// The matching row deletions are passed to `delete` in batches of at most `rows_per_batch`, oldest rows first. The
 /// arguments of `delete` are the batch, the number of rows, and whether this is the final batch.
@@ -37,40 +37,42 @@ pub(crate) struct Job {
 /// Returns `Interrupted` if the compaction is cancelled, or the first error from `delete`.
 pub(crate) fn compact(
     keyspace: &Keyspace,
-    at: i64,
+    revision: i64,
     rows_per_batch: usize,
-    cancellation: &Pace,
+    cancellation: &Cancellation,
     mut delete: impl FnMut(Batch, usize, bool) -> Result<(), ApplyError>,
 ) -> Result<(), ApplyError> {
-    let mut resume = None;
+    let mut resume_key = None;
     let mut dropped = Vec::new();
     loop {
-        let limit = ROWS_PER_HOLD.min(GATHERED_MAX - dropped.len());
-        resume = keyspace.index.compact(at, resume, limit, &mut dropped);
+        let limit = ROWS_PER_LOCK.min(MAX_COLLECTED_ROWS - dropped.len());
+        resume_key = keyspace
+            .index
+            .compact(revision, resume_key, limit, &mut dropped);
         cancellation.advance(0)?;
-        if resume.is_some() && dropped.len() < GATHERED_MAX {
+        if resume_key.is_some() && dropped.len() < MAX_COLLECTED_ROWS {
             continue;
         }
         dropped.sort_unstable();
         let mut rest = &dropped[..];
         loop {
-            let (rows, later) = rest.split_at(rest.len().min(rows_per_batch.max(1)));
+            let (rows, remaining) = rest.split_at(rest.len().min(rows_per_batch.max(1)));
             let mut batch = Batch::default();
             for row in rows {
                 batch.delete(Bucket::Key, row.to_vec());
             }
-            let is_last = later.is_empty() && resume.is_none();
+            let is_last = remaining.is_empty() && resume_key.is_none();
             if is_last {
-                batch.put(Bucket::Meta, FINISHED_COMPACT, compact_row(at));
+                batch.put(Bucket::Meta, FINISHED_COMPACT, compact_row(revision));
             }
             delete(batch, rows.len(), is_last)?;
             if is_last {
                 return Ok(());
             }
-            if later.is_empty() {
+            if remaining.is_empty() {
                 break;
             }
-            rest = later;
+            rest = remaining;
         }
         dropped.clear();
     }
@@ -89,13 +91,13 @@ mod tests {
         },
     };
 
-    /// Keys that descend while their revisions ascend.
+    /// Builds a keyspace whose keys descend as their revisions ascend.
     fn keyspace(keys: u64) -> Keyspace {
         let restored = Restored {
             tree: Tree::default(),
             current: FIRST_REVISION,
             compacted: NEVER_COMPACTED,
-            finished: NEVER_COMPACTED,
+            finished_compaction: NEVER_COMPACTED,
         };
         let keyspace = Keyspace::new(restored, MemoryBackend::default().view().unwrap(), 0);
         for main in 2..2 + 2 * keys as i64 {
@@ -109,8 +111,8 @@ mod tests {
     #[test]
     fn rows_are_deleted_from_the_oldest_to_the_newest() {
         let keyspace = keyspace(1000);
-        let at = keyspace.compacted();
-        assert!(keyspace.index.raise_floor(at));
+        let revision = keyspace.compacted();
+        assert!(keyspace.index.raise_floor(revision));
         let mut deleted = Vec::new();
         let mut batches = Vec::new();
         let collect = |batch: Batch, rows, is_last| {
@@ -121,7 +123,7 @@ mod tests {
             }));
             Ok(())
         };
-        compact(&keyspace, at, 300, &Pace::default(), collect).unwrap();
+        compact(&keyspace, revision, 300, &Cancellation::default(), collect).unwrap();
         assert_eq!(
             batches,
             [(300, false), (300, false), (300, false), (100, true)]

@@ -19,20 +19,20 @@ use std::{
 use arc_swap::ArcSwapOption;
 
 use super::{
-    answer_pins::{AGE_MAX, AnswerPin},
     keyspace::Keyspace,
     range::{header, range},
+    response_pins::{MAX_PIN_AGE, ResponsePin},
     revision::Revision,
     view::ReadView,
 };
 use crate::{
-    cancellation::Pace,
+    cancellation::Cancellation,
     error::ApplyError,
     pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, response_op::Response},
 };
 
 /// The response to a range, delete or transaction, before its records have been read. Pass it to
-/// [`Reader::answer`](crate::Reader::answer) to read them.
+/// [`Reader::stream_response`](crate::Reader::stream_response) to read them.
 ///
 /// Compaction does not delete those records while this value exists. The protection expires after ten minutes, or after
 /// three minutes in which no chunk is read. It also expires once new writes have taken half of the room that was
@@ -42,7 +42,7 @@ pub struct Deferred {
     pub(super) response: Response,
     /// The deferred reads, in operation order.
     pub(super) reads: Vec<Read>,
-    pub(super) hold: Arc<ReadPin>,
+    pub(super) pin: Arc<ReadPin>,
 }
 
 // The public `Response` enum contains a `Deferred` and must stay unwind safe. These impls are sound because a
@@ -97,14 +97,14 @@ pub(crate) struct Reads {
     /// Maximum number of bytes to read immediately, or `None` for no limit.
     bytes_max: Option<usize>,
     /// Counts the bytes read so far. Created on the first read, because most requests have none.
-    cancellation: Option<Pace>,
+    cancellation: Option<Cancellation>,
     operation: usize,
     deferred: Vec<Read>,
 }
 
 impl Reads {
     /// Creates a policy that executes all reads immediately.
-    pub(crate) fn at_once() -> Reads {
+    pub(crate) fn immediate() -> Reads {
         Reads {
             bytes_max: None,
             cancellation: None,
@@ -115,15 +115,15 @@ impl Reads {
 
     /// Creates a policy that executes reads immediately until their total size would exceed `bytes_max`. The read that
     /// crosses the limit is deferred, and so are all later reads.
-    pub(crate) fn within(bytes_max: usize) -> Reads {
+    pub(crate) fn with_budget(bytes_max: usize) -> Reads {
         Reads {
             bytes_max: Some(bytes_max),
-            ..Reads::at_once()
+            ..Reads::immediate()
         }
     }
 
     /// Advances to the next operation of a transaction.
-    pub(crate) fn begin_operation(&mut self) {
+    pub(crate) fn start_operation(&mut self) {
         self.operation += 1;
     }
 
@@ -140,18 +140,18 @@ impl Reads {
         if bytes_max > 0 && self.deferred.is_empty() {
             view.set_cancellation(
                 self.cancellation
-                    .get_or_insert_with(|| Pace::within(bytes_max)),
+                    .get_or_insert_with(|| Cancellation::with_byte_limit(bytes_max)),
             );
             match range(view, request) {
                 Err(ApplyError::Interrupted) => {}
                 outcome => return outcome,
             }
         }
-        let at = view.resolve(request.revision)?;
+        let revision = view.resolve(request.revision)?;
         self.deferred.push(Read {
             operation: self.operation,
             request: request.clone(),
-            end: end.min(Revision::after(at)),
+            end: end.min(Revision::after(revision)),
         });
         Ok(RangeResponse {
             header: header(view.current),
@@ -167,16 +167,18 @@ impl Reads {
     /// hold the view that the reads used.
     pub(crate) fn defer(self, response: Response, keyspace: &Arc<SharedKeyspace>) -> Deferred {
         let oldest = self.deferred.iter().map(|read| read.end.main - 1).min();
-        let at = oldest.unwrap_or(i64::MAX);
-        let hold = ReadPin {
-            pin: keyspace.get().map(|keyspace| keyspace.index.pin_answer(at)),
+        let revision = oldest.unwrap_or(i64::MAX);
+        let pin = ReadPin {
+            pin: keyspace
+                .get()
+                .map(|keyspace| keyspace.index.pin_response(revision)),
             keyspace: keyspace.clone(),
-            at,
+            revision,
         };
         Deferred {
             response,
             reads: self.deferred,
-            hold: Arc::new(hold),
+            pin: Arc::new(pin),
         }
     }
 }
@@ -185,8 +187,8 @@ impl Reads {
 pub(super) struct ReadPin {
     keyspace: Arc<SharedKeyspace>,
     /// The oldest revision that the response reads.
-    at: i64,
-    pin: Option<AnswerPin>,
+    revision: i64,
+    pin: Option<ResponsePin>,
 }
 
 impl ReadPin {
@@ -200,17 +202,17 @@ impl ReadPin {
     /// response's rows.
     pub(super) fn with_view<T>(
         &self,
-        cancellation: &Pace,
+        cancellation: &Cancellation,
         read: impl FnOnce(&ReadView<'_>) -> Result<T, ApplyError>,
     ) -> Result<T, ApplyError> {
         let (Some(keyspace), Some(pin)) = (self.keyspace.get(), &self.pin) else {
             return Err(ApplyError::Compacted);
         };
-        pin.advance(Instant::now());
+        pin.record_progress(Instant::now());
         let view = keyspace.unpinned_view().with_cancellation(cancellation);
         // Check the oldest readable revision (the floor) only after taking the view, because compaction raises the
         // floor before it deletes rows.
-        if keyspace.index.floor() > self.at {
+        if keyspace.index.floor() > self.revision {
             return Err(ApplyError::Compacted);
         }
         read(&view)
@@ -234,20 +236,20 @@ impl SharedKeyspace {
 /// until this value is dropped.
 pub(crate) struct RetiredKeyspace {
     keyspace: Weak<SharedKeyspace>,
-    since: Instant,
+    retired_at: Instant,
 }
 
 impl RetiredKeyspace {
     pub(crate) fn new(keyspace: &Arc<SharedKeyspace>) -> RetiredKeyspace {
         RetiredKeyspace {
             keyspace: Arc::downgrade(keyspace),
-            since: Instant::now(),
+            retired_at: Instant::now(),
         }
     }
 
     /// Returns whether the grace period for responses that still use this keyspace has expired.
-    pub(crate) fn is_overdue(&self) -> bool {
-        self.since.elapsed() > AGE_MAX
+    pub(crate) fn is_expired(&self) -> bool {
+        self.retired_at.elapsed() > MAX_PIN_AGE
     }
 }
 

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     error::ApplyError,
-    fields::{Value, field_len, next},
+    fields::{Value, field_len, next_field},
     pb::mvccpb::{self, KeyValue},
 };
 
@@ -37,7 +37,7 @@ pub struct Event {
     /// The row that this change replaced or deleted.
     previous: Option<Bytes>,
     /// Whether `previous` still needs to be looked up.
-    lacks_previous: bool,
+    needs_previous: bool,
 }
 
 /// Protobuf tags (field number and wire type) of `mvccpb.Event` and `mvccpb.KeyValue`.
@@ -54,20 +54,20 @@ impl Event {
             sub: revision.sub,
             row,
             previous: None,
-            lacks_previous: true,
+            needs_previous: true,
         }
     }
 
     /// Looks up the row that this change replaced or deleted. There is none if the change created the key, or if
-    /// compaction has removed it. Returns `false` if the row is not in memory and `may_wait` does not allow a disk
+    /// compaction has removed it. Returns `false` if the row is not in memory and `may_block` does not allow a disk
     /// read.
     pub(crate) fn find_previous(
         &mut self,
         view: &ReadView<'_>,
-        may_wait: bool,
+        may_block: bool,
     ) -> Result<bool, ApplyError> {
         if let Some(previous) = view.put_before(self.revision(), &self.row) {
-            self.previous = match may_wait {
+            self.previous = match may_block {
                 // Bypass the cache, because history is rarely read twice.
                 true => Some(view.row(previous, false)?),
                 false => view.row_in_memory(previous),
@@ -76,7 +76,7 @@ impl Event {
                 return Ok(false);
             }
         }
-        self.lacks_previous = false;
+        self.needs_previous = false;
         Ok(true)
     }
 
@@ -90,8 +90,8 @@ impl Event {
     }
 
     /// Returns `true` until [`Self::find_previous`] has succeeded.
-    pub(crate) fn lacks_previous(&self) -> bool {
-        self.lacks_previous
+    pub(crate) fn needs_previous(&self) -> bool {
+        self.needs_previous
     }
 
     /// Returns the key.
@@ -104,7 +104,7 @@ impl Event {
     /// row's first field.
     #[doc(hidden)]
     pub fn key_and_size(&self, with_previous: bool) -> (&[u8], usize) {
-        let key = match next(&mut &self.row[..]) {
+        let key = match next_field(&mut &self.row[..]) {
             Some((1, Value::Bytes(key))) => key,
             _ => self.key(),
         };
@@ -159,31 +159,31 @@ impl Event {
     }
 
     /// Writes the event as an `mvccpb.Event`.
-    pub(crate) fn encode(&self, with_previous: bool, to: &mut impl BufMut) {
-        self.encode_with(with_previous, to, |to, row| to.put_slice(row));
+    pub(crate) fn encode(&self, with_previous: bool, out: &mut impl BufMut) {
+        self.encode_with(with_previous, out, |out, row| out.put_slice(row));
     }
 
     /// Like [`Self::encode`], but passes the rows to `put_row`, which can avoid copying them.
     pub(crate) fn encode_with<B: BufMut>(
         &self,
         with_previous: bool,
-        to: &mut B,
+        out: &mut B,
         mut put_row: impl FnMut(&mut B, &Bytes),
     ) {
         if self.kind == EventKind::Delete {
-            to.put_slice(&[TYPE, mvccpb::event::EventType::Delete as u8]);
+            out.put_slice(&[TYPE, mvccpb::event::EventType::Delete as u8]);
         }
-        to.put_u8(KV);
-        encode_varint(self.record_len() as u64, to);
-        put_row(to, &self.row);
+        out.put_u8(KV);
+        encode_varint(self.record_len() as u64, out);
+        put_row(out, &self.row);
         if self.kind == EventKind::Delete {
-            to.put_u8(MOD_REVISION);
-            encode_varint(self.main as u64, to);
+            out.put_u8(MOD_REVISION);
+            encode_varint(self.main as u64, out);
         }
         if let Some(row) = self.previous.as_ref().filter(|_| with_previous) {
-            to.put_u8(PREV_KV);
-            encode_varint(row.len() as u64, to);
-            put_row(to, row);
+            out.put_u8(PREV_KV);
+            encode_varint(row.len() as u64, out);
+            put_row(out, row);
         }
     }
 
@@ -209,12 +209,12 @@ mod tests {
 
     #[test]
     fn an_event_is_encoded_as_the_api_defines_it() {
-        let at = |main, tombstone| RowKey {
+        let row_key = |main, tombstone| RowKey {
             revision: Revision::new(main, 0),
             tombstone,
         };
         let put = Row::put(
-            at(300, false),
+            row_key(300, false),
             &Put {
                 key: b"k",
                 value: &[7; 200],
@@ -223,7 +223,7 @@ mod tests {
                 lease: 5,
             },
         );
-        let deletion = Row::tombstone(at(301, true), b"k");
+        let deletion = Row::tombstone(row_key(301, true), b"k");
         let cases = [
             (EventKind::Put, 300, &put, None),
             (EventKind::Put, 300, &put, Some(put.value.clone())),

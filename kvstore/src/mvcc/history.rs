@@ -11,12 +11,12 @@ use std::{collections::VecDeque, num::NonZeroU32};
 use super::revision::{MAX_SUB, Revision};
 
 /// Maximum number of history entries to search when deriving a put's create revision and version.
-const SEARCHED_MAX: usize = 64;
+const MAX_SEARCH_DEPTH: usize = 64;
 /// A key's list of changes is shrunk when its length falls below its capacity divided by this number.
-const SLACK_SHARE: usize = 4;
+const SHRINK_DIVISOR: usize = 4;
 /// When a key's list of changes is full, its capacity grows by its length divided by this number. Doubling would leave
 /// a quarter of the memory unused on average.
-const GROWTH_SHARE: usize = 4;
+const GROWTH_DIVISOR: usize = 4;
 const GROWTH_MIN: usize = 3;
 
 /// The row metadata that the index keeps for each put, so that a response's length can be computed without reading any
@@ -39,15 +39,19 @@ const TOMBSTONE: u32 = MAX_SUB + 1;
 const LEASED: u32 = 1 << 31;
 
 impl Mark {
-    fn put(at: Revision, shape: RowShape) -> Mark {
-        debug_assert!(at.main >= 0 && at.sub <= MAX_SUB);
+    fn put(revision: Revision, shape: RowShape) -> Mark {
+        debug_assert!(revision.main >= 0 && revision.sub <= MAX_SUB);
         let lease = if shape.has_lease { LEASED } else { 0 };
-        let words = [(at.main >> 32) as u32 | lease, at.main as u32, at.sub];
+        let words = [
+            (revision.main >> 32) as u32 | lease,
+            revision.main as u32,
+            revision.sub,
+        ];
         Mark(words, NonZeroU32::MIN.saturating_add(shape.bytes))
     }
 
-    fn tombstone(at: Revision) -> Mark {
-        let Mark([high, low, sub], bytes) = Mark::put(at, RowShape::default());
+    fn tombstone(revision: Revision) -> Mark {
+        let Mark([high, low, sub], bytes) = Mark::put(revision, RowShape::default());
         Mark([high, low, sub | TOMBSTONE], bytes)
     }
 
@@ -90,10 +94,10 @@ impl Marks {
         }
     }
 
-    fn get(&self, place: usize) -> Mark {
+    fn get(&self, index: usize) -> Mark {
         match self {
             Marks::One(mark) => *mark,
-            Marks::Many(marks) => marks[place],
+            Marks::Many(marks) => marks[index],
         }
     }
 
@@ -101,13 +105,13 @@ impl Marks {
         self.get(self.len() - 1)
     }
 
-    fn leading(&self, is_early: impl Fn(&Mark) -> bool) -> usize {
-        if is_early(&self.last()) {
+    fn partition_point(&self, is_before: impl Fn(&Mark) -> bool) -> usize {
+        if is_before(&self.last()) {
             return self.len();
         }
         match self {
             Marks::One(_) => 0,
-            Marks::Many(marks) => marks.partition_point(is_early),
+            Marks::Many(marks) => marks.partition_point(is_before),
         }
     }
 }
@@ -129,10 +133,10 @@ impl Generation {
     };
 
     /// Like `NONE`, but also records the revision of the key's deletion. No row has such a version either.
-    fn deleted(at: Revision) -> Generation {
+    fn deleted(revision: Revision) -> Generation {
         Generation {
-            create: at.main,
-            version: i64::MIN + 1 + i64::from(at.sub),
+            create: revision.main,
+            version: i64::MIN + 1 + i64::from(revision.sub),
         }
     }
 
@@ -170,22 +174,22 @@ pub(crate) struct History {
 
 impl History {
     /// Creates the history of a key that a put has just created.
-    pub(crate) fn created(at: Revision, shape: RowShape) -> Self {
-        Self::restored(at, Generation::new(at.main), shape)
+    pub(crate) fn created(revision: Revision, shape: RowShape) -> Self {
+        Self::restored(revision, Generation::new(revision.main), shape)
     }
 
-    /// Creates the history of a key whose first remaining row is a put at `at`.
-    pub(crate) fn restored(at: Revision, generation: Generation, shape: RowShape) -> Self {
+    /// Creates the history of a key whose first remaining row is a put at `revision`.
+    pub(crate) fn restored(revision: Revision, generation: Generation, shape: RowShape) -> Self {
         History {
-            marks: Marks::One(Mark::put(at, shape)),
+            marks: Marks::One(Mark::put(revision, shape)),
             generation,
         }
     }
 
     /// Creates the history of a key whose first remaining row is a tombstone.
-    pub(crate) fn restored_tombstone(at: Revision) -> Self {
+    pub(crate) fn restored_tombstone(revision: Revision) -> Self {
         History {
-            marks: Marks::One(Mark::tombstone(at)),
+            marks: Marks::One(Mark::tombstone(revision)),
             generation: Generation::NONE,
         }
     }
@@ -204,25 +208,25 @@ impl History {
     /// because the row's length depends on the create revision and version encoded in it.
     pub(crate) fn put(
         &mut self,
-        at: Revision,
+        revision: Revision,
         shape: impl FnOnce(Generation) -> RowShape,
     ) -> Generation {
         if self.is_alive() {
             self.generation.version += 1;
         } else {
-            self.list_final_tombstone();
-            self.generation = Generation::new(at.main);
+            self.materialize_final_tombstone();
+            self.generation = Generation::new(revision.main);
         }
-        self.push(Mark::put(at, shape(self.generation)));
+        self.push(Mark::put(revision, shape(self.generation)));
         self.generation
     }
 
     /// Records a tombstone. Returns false and records nothing if the key does not exist.
-    pub(crate) fn delete(&mut self, at: Revision) -> bool {
+    pub(crate) fn delete(&mut self, revision: Revision) -> bool {
         let alive = self.is_alive();
         if alive {
-            debug_assert!(self.marks.last().revision() < at);
-            self.generation = Generation::deleted(at);
+            debug_assert!(self.marks.last().revision() < revision);
+            self.generation = Generation::deleted(revision);
         }
         alive
     }
@@ -232,71 +236,73 @@ impl History {
         self.generation != Generation::NONE && self.generation.deleted_at().is_none()
     }
 
-    /// Returns the revision of the key's current put as of main revision `at`, or `None` if the key does not exist
+    /// Returns the revision of the key's current put as of main revision `revision`, or `None` if the key does not exist
     /// then.
-    pub(crate) fn at(&self, at: i64) -> Option<Revision> {
-        let mark = self.get(self.up_to(at).checked_sub(1)?);
+    pub(crate) fn at_rev(&self, revision: i64) -> Option<Revision> {
+        let mark = self.get(self.count_up_to(revision).checked_sub(1)?);
         (!mark.is_tombstone()).then(|| mark.revision())
     }
 
     /// Returns whether the key exists just before the change `end`.
     pub(crate) fn exists_before(&self, end: Revision) -> bool {
-        let last = self.before(end).checked_sub(1);
-        last.is_some_and(|place| !self.get(place).is_tombstone())
+        let last = self.count_before(end).checked_sub(1);
+        last.is_some_and(|index| !self.get(index).is_tombstone())
     }
 
     /// Returns the indexed metadata of the key's current put just before the change `end`.
     pub(crate) fn head_before(&self, end: Revision) -> Option<PutHead> {
-        let place = self.before(end).checked_sub(1)?;
-        let mark = self.get(place);
+        let index = self.count_before(end).checked_sub(1)?;
+        let mark = self.get(index);
         (!mark.is_tombstone()).then(|| PutHead {
             revision: mark.revision(),
-            generation: self.generation_of(place),
+            generation: self.generation_at(index),
             shape: mark.shape(),
         })
     }
 
-    /// Derives the generation of the put at index `place` by counting from the end of the history, or from the
+    /// Derives the generation of the put at index `index` by counting from the end of the history, or from the
     /// preceding tombstone.
-    fn generation_of(&self, place: usize) -> Option<Generation> {
-        let is_tombstone = |place: &usize| self.get(*place).is_tombstone();
-        let later = self.len() - 1 - place;
-        if later < SEARCHED_MAX && !(place + 1..self.len()).any(|place| is_tombstone(&place)) {
+    fn generation_at(&self, index: usize) -> Option<Generation> {
+        let is_tombstone = |index: &usize| self.get(*index).is_tombstone();
+        let later_changes = self.len() - 1 - index;
+        if later_changes < MAX_SEARCH_DEPTH
+            && !(index + 1..self.len()).any(|index| is_tombstone(&index))
+        {
             return Some(Generation {
-                version: self.generation.version - later as i64,
+                version: self.generation.version - later_changes as i64,
                 ..self.generation
             });
         }
-        let before = place.saturating_sub(SEARCHED_MAX)..place;
-        let tombstone = before.rev().find(is_tombstone)?;
+        let search_range = index.saturating_sub(MAX_SEARCH_DEPTH)..index;
+        let tombstone = search_range.rev().find(is_tombstone)?;
         Some(Generation {
             create: self.get(tombstone + 1).main(),
-            version: (place - tombstone) as i64,
+            version: (index - tombstone) as i64,
         })
     }
 
-    /// Returns how many changes a compaction at `at` removes. It removes every change that a later one at or before
-    /// `at` has replaced, and every tombstone before `at`.
+    /// Returns how many changes a compaction at `revision` removes. It removes every change that a later one at or before
+    /// `revision` has replaced, and every tombstone before `revision`.
     ///
-    /// A tombstone at exactly `at` is kept, so that a watch starting at that revision sees it (as in etcd from 3.4.34
+    /// A tombstone at exactly `revision` is kept, so that a watch starting at that revision sees it (as in etcd from 3.4.34
     /// and 3.5.16). HashKV ignores that row in order to agree with older members.
-    fn superseded(&self, at: i64) -> usize {
-        let Some(last) = self.up_to(at).checked_sub(1) else {
+    fn superseded_count(&self, revision: i64) -> usize {
+        let Some(last) = self.count_up_to(revision).checked_sub(1) else {
             return 0;
         };
         let mark = self.get(last);
-        last + usize::from(mark.is_tombstone() && mark.main() < at)
+        last + usize::from(mark.is_tombstone() && mark.main() < revision)
     }
 
-    /// Iterates over the changes from `from` up to main revision `at`. Yields each change's revision and, unless it is a
+    /// Iterates over the changes from `from` up to main revision `revision`. Yields each change's revision and, unless it is a
     /// tombstone, the length of its row.
     pub(crate) fn row_lengths(
         &self,
         from: Revision,
-        at: i64,
+        revision: i64,
     ) -> impl Iterator<Item = (Revision, Option<u32>)> {
-        (self.before(from)..self.up_to(at)).map(|place| {
-            let mark = self.get(place);
+        (self.count_before(from)..self.count_up_to(revision)).map(|index| {
+            let mark = self.get(index);
             (
                 mark.revision(),
                 (!mark.is_tombstone()).then(|| mark.shape().bytes),
@@ -304,30 +310,31 @@ impl History {
         })
     }
 
-    /// Returns whether main revision `at` deleted the key, even if it then created the key again.
-    pub(crate) fn ends_at(&self, at: i64) -> bool {
-        (self.up_to(at - 1)..self.up_to(at)).any(|place| self.get(place).is_tombstone())
+    /// Returns whether main revision `revision` deleted the key, even if it then created the key again.
+    pub(crate) fn is_deleted_at(&self, revision: i64) -> bool {
+        (self.count_up_to(revision - 1)..self.count_up_to(revision))
+            .any(|index| self.get(index).is_tombstone())
     }
 
-    /// Returns whether a compaction at `at` would remove anything.
-    pub(crate) fn is_compactable(&self, at: i64) -> bool {
-        self.superseded(at) > 0
+    /// Returns whether a compaction at `revision` would remove anything.
+    pub(crate) fn is_compactable(&self, revision: i64) -> bool {
+        self.superseded_count(revision) > 0
     }
 
-    /// Removes up to `limit` of the changes that a compaction at `at` discards. Calls `dropped` with each change's
+    /// Removes up to `limit` of the changes that a compaction at `revision` discards. Calls `dropped` with each change's
     /// revision and whether it is a tombstone. Returns `true` if the history is now empty, in which case the caller
     /// must remove the key from the index.
     pub(crate) fn compact(
         &mut self,
-        at: i64,
+        revision: i64,
         limit: usize,
         mut dropped: impl FnMut(Revision, bool),
     ) -> bool {
-        let take = self.superseded(at).min(limit);
-        if take == 0 {
+        let count = self.superseded_count(revision).min(limit);
+        if count == 0 {
             return false;
         }
-        self.list_final_tombstone();
+        self.materialize_final_tombstone();
         let mut dropped = |mark: Mark| dropped(mark.revision(), mark.is_tombstone());
         match &mut self.marks {
             Marks::One(mark) => {
@@ -335,8 +342,8 @@ impl History {
                 return true;
             }
             Marks::Many(marks) => {
-                marks.drain(..take).for_each(dropped);
-                if marks.len() < marks.capacity() / SLACK_SHARE {
+                marks.drain(..count).for_each(dropped);
+                if marks.len() < marks.capacity() / SHRINK_DIVISOR {
                     marks.shrink_to_fit();
                 }
                 match marks.len() {
@@ -355,7 +362,7 @@ impl History {
     }
 
     /// Moves the final tombstone into `marks`, which must happen before they are modified.
-    fn list_final_tombstone(&mut self) {
+    fn materialize_final_tombstone(&mut self) {
         if let Some(tombstone) = self.final_tombstone() {
             self.generation = Generation::NONE;
             self.push(tombstone);
@@ -366,27 +373,27 @@ impl History {
         self.marks.len() + usize::from(self.final_tombstone().is_some())
     }
 
-    fn get(&self, place: usize) -> Mark {
+    fn get(&self, index: usize) -> Mark {
         match self.final_tombstone() {
-            Some(tombstone) if place == self.marks.len() => tombstone,
-            _ => self.marks.get(place),
+            Some(tombstone) if index == self.marks.len() => tombstone,
+            _ => self.marks.get(index),
         }
     }
 
-    /// Returns the number of changes at or before main revision `at`.
-    fn up_to(&self, at: i64) -> usize {
-        self.leading(|mark| mark.main() <= at)
+    /// Returns the number of changes at or before main revision `revision`.
+    fn count_up_to(&self, revision: i64) -> usize {
+        self.partition_point(|mark| mark.main() <= revision)
     }
 
     /// Returns the number of changes before revision `end`.
-    fn before(&self, end: Revision) -> usize {
-        self.leading(|mark| mark.revision() < end)
+    fn count_before(&self, end: Revision) -> usize {
+        self.partition_point(|mark| mark.revision() < end)
     }
 
-    fn leading(&self, is_early: impl Fn(&Mark) -> bool) -> usize {
+    fn partition_point(&self, is_before: impl Fn(&Mark) -> bool) -> usize {
         match self.final_tombstone() {
-            Some(tombstone) if is_early(&tombstone) => self.len(),
-            _ => self.marks.leading(is_early),
+            Some(tombstone) if is_before(&tombstone) => self.len(),
+            _ => self.marks.partition_point(is_before),
         }
     }
 
@@ -398,7 +405,7 @@ impl History {
             }
             Marks::Many(marks) => {
                 if marks.len() == marks.capacity() {
-                    marks.reserve_exact(GROWTH_MIN.max(marks.len() / GROWTH_SHARE));
+                    marks.reserve_exact(GROWTH_MIN.max(marks.len() / GROWTH_DIVISOR));
                 }
                 marks.push_back(mark);
             }
@@ -406,7 +413,7 @@ impl History {
     }
 }
 
-/// The shape of a row that a test does not read.
+/// Returns a placeholder shape for a row that the test never reads.
 #[cfg(test)]
 pub(super) fn any_row(_: Generation) -> RowShape {
     RowShape::default()

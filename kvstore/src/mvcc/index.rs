@@ -6,7 +6,7 @@
 //!
 //! Invariant: `floor` is the oldest readable revision. At that revision and all later ones, lookups return the same
 //! results as if there had been no compaction. `floor` never rises above a pinned revision, unless the pin belongs to a
-//! streamed response whose client is too slow (see `answer_pins`).
+//! streamed response whose client is too slow (see `response_pins`).
 
 use std::{
     collections::BTreeMap,
@@ -18,11 +18,11 @@ use std::{
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{
-    answer_pins::{AnswerPin, AnswerPins},
     block::Block,
     history::{Generation, PutHead, RowShape},
     interval::KeyInterval,
     names::NameRef,
+    response_pins::{ResponsePin, ResponsePins},
     revision::{Revision, RowKey},
     tree::Tree,
 };
@@ -31,7 +31,7 @@ use super::{
 pub(crate) struct Index {
     tree: RwLock<IndexState>,
     pins: Arc<Pins>,
-    answers: Arc<AnswerPins>,
+    response_pins: Arc<ResponsePins>,
 }
 
 struct IndexState {
@@ -56,7 +56,7 @@ impl Index {
                 floor: NO_FLOOR,
             }),
             pins: Arc::default(),
-            answers: Arc::default(),
+            response_pins: Arc::default(),
         }
     }
 
@@ -65,58 +65,64 @@ impl Index {
     pub(crate) fn put(
         &self,
         key: &[u8],
-        at: Revision,
+        at_rev: Revision,
         shape: impl FnOnce(Generation) -> RowShape,
     ) -> (Generation, Option<Revision>) {
-        self.tree.write().tree.put(key, at, shape)
+        self.tree.write().tree.put(key, at_rev, shape)
     }
 
-    /// Deletes every live key in `interval`, in key order. The first deletion is at revision `at`, and each later one
+    /// Deletes every live key in `interval`, in key order. The first deletion is at revision `at_rev`, and each later one
     /// takes the next sub revision. For each key, calls `deleted` with the revisions of the deletion and of the key's
     /// last put. The lock is not held during that call.
     pub(crate) fn delete(
         &self,
         interval: KeyInterval<'_>,
-        mut at: Revision,
+        mut at_rev: Revision,
         mut deleted: impl FnMut(&[u8], Revision, Revision),
     ) {
         let (first, end) = interval.bounds();
-        let mut resume: Option<Box<[u8]>> = None;
+        let mut resume_key: Option<Box<[u8]>> = None;
         loop {
             let mut keys = Vec::new();
-            let from = resume.as_deref().map_or(first, Bound::Included);
-            resume = self.tree.write().tree.delete((from, end), at, &mut keys);
+            let from = resume_key.as_deref().map_or(first, Bound::Included);
+            resume_key = self
+                .tree
+                .write()
+                .tree
+                .delete((from, end), at_rev, &mut keys);
             for (key, put) in keys {
-                deleted(&key, at, put);
-                at.sub += 1;
+                deleted(&key, at_rev, put);
+                at_rev.sub += 1;
             }
-            if resume.is_none() {
+            if resume_key.is_none() {
                 return;
             }
         }
     }
 
-    /// Returns the revision of the key's current put as of revision `at`, if the key exists then.
-    pub(crate) fn lookup(&self, key: &[u8], at: i64) -> Result<Option<Revision>, BelowFloor> {
+    /// Returns the revision of the key's current put as of revision `at_rev`, if the key exists then.
+    pub(crate) fn lookup(&self, key: &[u8], at_rev: i64) -> Result<Option<Revision>, BelowFloor> {
         let found = self
-            .at(at)?
+            .at_rev(at_rev)?
             .tree
-            .find(key, |block, place| block.at(place, at));
+            .find(key, |block, position| block.at_rev(position, at_rev));
         Ok(found.flatten())
     }
 
-    /// Calls `visit` for each key of `interval` that exists at revision `at`, in key order, until it breaks. The lock
+    /// Calls `visit` for each key of `interval` that exists at revision `at_rev`, in key order, until it breaks. The lock
     /// is held during `visit`. A scan that takes the lock several times is consistent only if the caller has pinned
-    /// `at` or is the apply thread.
+    /// `at_rev` or is the apply thread.
     pub(crate) fn scan(
         &self,
         interval: KeyInterval<'_>,
-        at: i64,
+        at_rev: i64,
         mut visit: impl FnMut(NameRef<'_>, Revision) -> ControlFlow<()>,
     ) -> Result<(), BelowFloor> {
-        self.walk(interval, at, |block, place| match block.at(place, at) {
-            Some(revision) => visit(block.names.get(place), revision),
-            None => ControlFlow::Continue(()),
+        self.walk(interval, at_rev, |block, position| {
+            match block.at_rev(position, at_rev) {
+                Some(revision) => visit(block.names.get(position), revision),
+                None => ControlFlow::Continue(()),
+            }
         })
     }
 
@@ -128,9 +134,9 @@ impl Index {
         end: Revision,
         mut visit: impl FnMut(NameRef<'_>, PutHead) -> ControlFlow<()>,
     ) -> Result<(), BelowFloor> {
-        self.walk(interval, end.main - 1, |block, place| {
-            match block.head_before(place, end) {
-                Some(head) => visit(block.names.get(place), head),
+        self.walk(interval, end.main - 1, |block, position| {
+            match block.head_before(position, end) {
+                Some(head) => visit(block.names.get(position), head),
                 None => ControlFlow::Continue(()),
             }
         })
@@ -146,14 +152,14 @@ impl Index {
     ) -> Result<usize, E> {
         let (first, to) = interval.bounds();
         let mut keys = 0;
-        let mut resume = None::<Box<[u8]>>;
+        let mut resume_key = None::<Box<[u8]>>;
         loop {
-            let from = resume.as_deref().map_or(first, Bound::Included);
-            let step = self.at(end.main - 1)?.tree.count((from, to), end);
+            let from = resume_key.as_deref().map_or(first, Bound::Included);
+            let step = self.at_rev(end.main - 1)?.tree.count((from, to), end);
             advance(step.work)?;
             keys = keys + step.keys;
-            resume = step.resume;
-            if resume.is_none() {
+            resume_key = step.resume_key;
+            if resume_key.is_none() {
                 return Ok(keys);
             }
         }
@@ -162,65 +168,73 @@ impl Index {
     /// Returns whether a scan of `interval` would visit at most `keys` keys. Deleted keys count until they are
     /// compacted.
     pub(crate) fn spans_at_most(&self, interval: KeyInterval<'_>, keys: usize) -> bool {
-        let mut seen = 0;
-        let walked = self.walk(interval, i64::MAX, |_, _| {
-            seen += 1;
-            match seen > keys {
+        let mut visited = 0;
+        let result = self.walk(interval, i64::MAX, |_, _| {
+            visited += 1;
+            match visited > keys {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),
             }
         });
-        walked.is_ok() && seen <= keys
+        result.is_ok() && visited <= keys
     }
 
-    /// Returns whether any key exists at revision `at`. A key deleted at exactly `at` counts only if `or_ends` is set,
-    /// because a compaction at `at` keeps its tombstone. As in etcd, that also applies if `at` created the key again.
-    pub(crate) fn keeps_any(&self, at: i64, or_ends: bool) -> Result<bool, BelowFloor> {
-        let mut any = false;
-        self.walk(KeyInterval::From(b""), at, |block, place| {
-            let exists = block.at(place, at).is_some();
-            let ends = || block.history(place).ends_at(at);
-            any = if or_ends {
-                exists || ends()
+    /// Returns whether any key exists at revision `at_rev`. A key deleted at exactly `at_rev` counts only if `include_deleted` is set,
+    /// because a compaction at `at_rev` keeps its tombstone. As in etcd, that also applies if `at_rev` created the key again.
+    pub(crate) fn retains_any(
+        &self,
+        at_rev: i64,
+        include_deleted: bool,
+    ) -> Result<bool, BelowFloor> {
+        let mut found = false;
+        self.walk(KeyInterval::From(b""), at_rev, |block, position| {
+            let exists = block.at_rev(position, at_rev).is_some();
+            let is_deleted = || block.history(position).is_deleted_at(at_rev);
+            found = if include_deleted {
+                exists || is_deleted()
             } else {
-                exists && !ends()
+                exists && !is_deleted()
             };
-            match any {
+            match found {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),
             }
         })?;
-        Ok(any)
+        Ok(found)
     }
 
-    /// Calls `read` with the lock held, for a scan at revision `at` that divides its work into steps itself.
-    pub(super) fn step<T>(&self, at: i64, read: impl FnOnce(&Tree) -> T) -> Result<T, BelowFloor> {
-        Ok(read(&self.at(at)?.tree))
+    /// Calls `read` with the lock held, for a scan at revision `at_rev` that divides its work into steps itself.
+    pub(super) fn with_tree<T>(
+        &self,
+        at_rev: i64,
+        read: impl FnOnce(&Tree) -> T,
+    ) -> Result<T, BelowFloor> {
+        Ok(read(&self.at_rev(at_rev)?.tree))
     }
 
     fn walk(
         &self,
         interval: KeyInterval<'_>,
-        at: i64,
+        at_rev: i64,
         mut visit: impl FnMut(&Block, usize) -> ControlFlow<()>,
     ) -> Result<(), BelowFloor> {
         let (first, end) = interval.bounds();
-        let mut resume: Option<Box<[u8]>> = None;
+        let mut resume_key: Option<Box<[u8]>> = None;
         loop {
-            let from = resume.as_deref().map_or(first, Bound::Included);
-            resume = self.at(at)?.tree.visit((from, end), &mut visit);
-            if resume.is_none() {
+            let from = resume_key.as_deref().map_or(first, Bound::Included);
+            resume_key = self.at_rev(at_rev)?.tree.visit((from, end), &mut visit);
+            if resume_key.is_none() {
                 return Ok(());
             }
         }
     }
 
-    fn at(&self, at: i64) -> Result<RwLockReadGuard<'_, IndexState>, BelowFloor> {
-        let guarded = self.tree.read();
-        if at < guarded.floor {
+    fn at_rev(&self, at_rev: i64) -> Result<RwLockReadGuard<'_, IndexState>, BelowFloor> {
+        let state = self.tree.read();
+        if at_rev < state.floor {
             return Err(BelowFloor);
         }
-        Ok(guarded)
+        Ok(state)
     }
 
     /// Returns the revision below which compaction may have removed rows.
@@ -229,8 +243,8 @@ impl Index {
     }
 
     /// Returns the number of keys that exist now.
-    pub(crate) fn alive(&self) -> usize {
-        self.tree.read().tree.alive()
+    pub(crate) fn live_keys(&self) -> usize {
+        self.tree.read().tree.live_keys()
     }
 
     /// Returns the number of keys that have a history.
@@ -243,85 +257,85 @@ impl Index {
 /// Compaction.
 impl Index {
     #[cfg(test)]
-    pub(crate) fn raise_floor(&self, at: i64) -> bool {
-        self.raise_floor_at(at, Instant::now(), true)
+    pub(crate) fn raise_floor(&self, at_rev: i64) -> bool {
+        self.raise_floor_at(at_rev, Instant::now(), true)
     }
 
-    /// Raises the oldest readable revision to `at`, which allows a compaction at `at` to proceed. Returns `false` if a
-    /// reader has pinned an older revision. Streamed responses only count while the database `has_room` to grow.
-    pub(crate) fn raise_floor_at(&self, at: i64, now: Instant, has_room: bool) -> bool {
-        let pins = self.pins.held.lock();
+    /// Raises the oldest readable revision to `at_rev`, which allows a compaction at `at_rev` to proceed. Returns `false` if a
+    /// reader has pinned an older revision. Streamed responses only count while the database `has_headroom` to grow.
+    pub(crate) fn raise_floor_at(&self, at_rev: i64, now: Instant, has_headroom: bool) -> bool {
+        let pins = self.pins.counts.lock();
         if pins
             .first_key_value()
-            .is_some_and(|(pinned, _)| *pinned < at)
+            .is_some_and(|(pinned, _)| *pinned < at_rev)
         {
             return false;
         }
         // This check cannot miss a streamed response that is just starting. A response creates its pin either while a
         // view already pins the same revision, or before the compaction is scheduled.
-        if has_room && self.answers.holds_any(self.floor()..at, now) {
+        if has_headroom && self.response_pins.pins_any(self.floor()..at_rev, now) {
             return false;
         }
-        self.answers.log_passed(self.floor()..at, now);
-        let mut guarded = self.tree.write();
-        guarded.floor = guarded.floor.max(at);
+        self.response_pins.log_aborted(self.floor()..at_rev, now);
+        let mut state = self.tree.write();
+        state.floor = state.floor.max(at_rev);
         true
     }
 
-    /// Removes the history entries that a compaction at `at` discards, starting at key `resume`. Stops after `limit`
+    /// Removes the history entries that a compaction at `at_rev` discards, starting at key `resume_key`. Stops after `limit`
     /// entries or [`SCAN_KEYS`](super::tree::SCAN_KEYS) keys, and returns the key at which to resume, or `None` when
     /// done. Call [`Self::raise_floor_at`] first.
     pub(crate) fn compact(
         &self,
-        at: i64,
-        resume: Option<Box<[u8]>>,
+        at_rev: i64,
+        resume_key: Option<Box<[u8]>>,
         limit: usize,
         dropped: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
-        let mut guarded = self.tree.write();
-        debug_assert!(guarded.floor >= at);
-        guarded.tree.compact(at, resume, limit, dropped)
+        let mut state = self.tree.write();
+        debug_assert!(state.floor >= at_rev);
+        state.tree.compact(at_rev, resume_key, limit, dropped)
     }
 }
 
 /// The revisions that are being read, each with its number of readers.
 #[derive(Default)]
 struct Pins {
-    held: Mutex<BTreeMap<i64, usize>>,
+    counts: Mutex<BTreeMap<i64, usize>>,
 }
 
 /// A guard that prevents compaction past a revision until it is dropped.
 pub(crate) struct Pin {
     pins: Arc<Pins>,
-    at: i64,
+    revision: i64,
 }
 
 impl Index {
-    /// Calls `at` and pins the revision that it returns. The oldest readable revision cannot advance between the two
+    /// Calls `load_revision` and pins the revision that it returns. The oldest readable revision cannot advance between the two
     /// steps. It may already be past the pinned revision, in which case scans return [`BelowFloor`].
-    pub(crate) fn pin(&self, at: impl FnOnce() -> i64) -> Pin {
-        let mut held = self.pins.held.lock();
-        let at = at();
-        *held.entry(at).or_default() += 1;
+    pub(crate) fn pin(&self, load_revision: impl FnOnce() -> i64) -> Pin {
+        let mut counts = self.pins.counts.lock();
+        let revision = load_revision();
+        *counts.entry(revision).or_default() += 1;
         Pin {
             pins: self.pins.clone(),
-            at,
+            revision,
         }
     }
 
-    /// Pins revision `at` for a streamed response. The client controls how long streaming takes, so the pin can expire.
-    pub(crate) fn pin_answer(&self, at: i64) -> AnswerPin {
-        self.answers.pin(at, Instant::now())
+    /// Pins revision `revision` for a streamed response. The client controls how long streaming takes, so the pin can expire.
+    pub(crate) fn pin_response(&self, revision: i64) -> ResponsePin {
+        self.response_pins.pin(revision, Instant::now())
     }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let mut held = self.pins.held.lock();
-        if let Some(count) = held.get_mut(&self.at) {
+        let mut counts = self.pins.counts.lock();
+        if let Some(count) = counts.get_mut(&self.revision) {
             *count -= 1;
             if *count == 0 {
-                held.remove(&self.at);
+                counts.remove(&self.revision);
             }
         }
     }
@@ -332,7 +346,7 @@ mod tests {
     use super::*;
     use crate::mvcc::{history::any_row, tree::SCAN_KEYS};
 
-    fn index_of(keys: usize) -> Index {
+    fn index_with_keys(keys: usize) -> Index {
         let index = Index::new(Tree::default());
         for n in 0..keys {
             index.put(&key(n), Revision::new(2 + n as i64, 0), any_row);
@@ -344,20 +358,20 @@ mod tests {
         format!("{n:06}").into_bytes()
     }
 
-    fn keys_at(index: &Index, interval: KeyInterval<'_>, at: i64) -> Vec<Vec<u8>> {
+    fn keys_at(index: &Index, interval: KeyInterval<'_>, at_rev: i64) -> Vec<Vec<u8>> {
         let mut keys = Vec::new();
-        let seen = index.scan(interval, at, |key, _| {
+        let result = index.scan(interval, at_rev, |key, _| {
             keys.push(key.to_vec());
             ControlFlow::Continue(())
         });
-        assert_eq!(seen, Ok(()));
+        assert_eq!(result, Ok(()));
         keys
     }
 
     #[test]
-    fn scans_over_many_holds_see_each_key_once() {
+    fn a_scan_across_lock_acquisitions_visits_each_key_once() {
         let count = 3 * SCAN_KEYS + 1;
-        let index = index_of(count);
+        let index = index_with_keys(count);
         for n in [count, 2 * SCAN_KEYS, SCAN_KEYS, 1, 0] {
             let first = key(0);
             let end = key(n);
@@ -377,28 +391,29 @@ mod tests {
     }
 
     #[test]
-    fn deletes_number_their_changes_in_key_order() {
+    fn deletes_assign_sub_revisions_in_key_order() {
         let count = 2 * SCAN_KEYS;
-        let index = index_of(count);
+        let index = index_with_keys(count);
         index.delete(
             KeyInterval::One(&key(1)),
             Revision::new(5000, 0),
             |_, _, _| {},
         );
-        let mut seen = Vec::new();
+        let mut deleted = Vec::new();
         index.delete(
             KeyInterval::From(b"\0"),
             Revision::new(6000, 3),
-            |key, at, _| seen.push((key.to_vec(), at)),
+            |key, revision, _| deleted.push((key.to_vec(), revision)),
         );
-        assert_eq!(seen.len(), count - 1);
+        assert_eq!(deleted.len(), count - 1);
         assert!(
-            seen.iter()
+            deleted
+                .iter()
                 .zip(3..)
-                .all(|((_, at), sub)| *at == Revision::new(6000, sub))
+                .all(|((_, revision), sub)| *revision == Revision::new(6000, sub))
         );
-        assert!(seen.is_sorted());
-        assert_eq!(index.alive(), 0);
+        assert!(deleted.is_sorted());
+        assert_eq!(index.live_keys(), 0);
         assert_eq!(
             keys_at(&index, KeyInterval::From(b"\0"), 5999).len(),
             count - 1
@@ -406,22 +421,22 @@ mod tests {
         assert!(keys_at(&index, KeyInterval::From(b"\0"), 6000).is_empty());
     }
 
-    fn compact_all(index: &Index, at: i64, limit: usize) -> Vec<RowKey> {
+    fn compact_all(index: &Index, at_rev: i64, limit: usize) -> Vec<RowKey> {
         let mut dropped = Vec::new();
-        let mut resume = None;
+        let mut resume_key = None;
         loop {
-            resume = index.compact(at, resume, limit, &mut dropped);
-            if resume.is_none() {
+            resume_key = index.compact(at_rev, resume_key, limit, &mut dropped);
+            if resume_key.is_none() {
                 return dropped;
             }
         }
     }
 
     #[test]
-    fn compaction_in_steps_takes_everything_once() {
+    fn incremental_compaction_drops_each_revision_once() {
         let count = SCAN_KEYS + 10;
         for limit in [1, 7, usize::MAX] {
-            let index = index_of(count);
+            let index = index_with_keys(count);
             for n in 0..count {
                 index.put(&key(n), Revision::new(1000, n as u32), any_row);
             }
@@ -444,8 +459,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_holds_compaction_back_and_the_floor_refuses_reads_below() {
-        let index = index_of(3);
+    fn a_pin_blocks_compaction_and_reads_below_the_floor_are_rejected() {
+        let index = index_with_keys(3);
         let pin = index.pin(|| 3);
         let other = index.pin(|| 3);
         assert!(index.raise_floor(3));

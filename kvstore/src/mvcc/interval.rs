@@ -34,7 +34,7 @@ impl<'a> KeyInterval<'a> {
     /// Returns whether the interval contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match *self {
-            KeyInterval::One(one) => key == one,
+            KeyInterval::One(single_key) => key == single_key,
             KeyInterval::From(first) => key >= first,
             KeyInterval::Between(first, end) => key >= first && key < end,
         }
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn range_end_rules() {
+    fn range_end_follows_etcd_conventions() {
         // (key, range_end, keys inside, keys outside)
         type Case<'a> = (&'a [u8], &'a [u8], &'a [&'a [u8]], &'a [&'a [u8]]);
         let cases: &[Case<'_>] = &[

@@ -25,7 +25,7 @@ enum End<'a> {
 }
 
 impl End<'_> {
-    fn lies_after(&self, key: &[u8]) -> bool {
+    fn is_after(&self, key: &[u8]) -> bool {
         match self {
             End::After(last) => key <= *last,
             End::Before(end) => key < *end,
@@ -54,7 +54,7 @@ impl<'a> KeySet<'a> {
             KeyInterval::From(key) => (key, End::Never),
             KeyInterval::Between(key, end) => (key, End::Before(end)),
         };
-        if end.lies_after(start) {
+        if end.is_after(start) {
             self.insert(start, end);
         }
     }
@@ -76,38 +76,38 @@ impl<'a> KeySet<'a> {
 
     /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.last_from(key)
-            .is_some_and(|(_, end)| end.lies_after(key))
+        self.last_starting_at_or_before(key)
+            .is_some_and(|(_, end)| end.is_after(key))
     }
 
     /// Returns the last interval that begins at or before `key`.
-    fn last_from(&self, key: &[u8]) -> Option<(&'a [u8], End<'a>)> {
-        let until = (Bound::Unbounded, Bound::Included(key));
-        let last = self.intervals.range::<[u8], _>(until).next_back();
+    fn last_starting_at_or_before(&self, key: &[u8]) -> Option<(&'a [u8], End<'a>)> {
+        let bounds = (Bound::Unbounded, Bound::Included(key));
+        let last = self.intervals.range::<[u8], _>(bounds).next_back();
         last.map(|(start, end)| (*start, *end))
     }
 
     fn insert(&mut self, mut start: &'a [u8], mut end: End<'a>) {
-        if let Some((before, reach)) = self.last_from(start)
-            && reach.lies_after(start)
+        if let Some((previous_start, previous_end)) = self.last_starting_at_or_before(start)
+            && previous_end.is_after(start)
         {
-            if reach.covers(&end) {
+            if previous_end.covers(&end) {
                 return;
             }
-            start = before;
+            start = previous_start;
         }
         loop {
-            let behind = (Bound::Included(start), Bound::Unbounded);
-            let next = self.intervals.range::<[u8], _>(behind).next();
-            let Some((next, reach)) = next.map(|(next, reach)| (*next, *reach)) else {
+            let bounds = (Bound::Included(start), Bound::Unbounded);
+            let next = self.intervals.range::<[u8], _>(bounds).next();
+            let Some((next, next_end)) = next.map(|(next, next_end)| (*next, *next_end)) else {
                 break;
             };
-            if !end.lies_after(next) {
+            if !end.is_after(next) {
                 break;
             }
             self.intervals.remove(next);
-            if reach.covers(&end) {
-                end = reach;
+            if next_end.covers(&end) {
+                end = next_end;
             }
         }
         self.intervals.insert(start, end);
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_holds_what_was_added_in_any_order() {
+    fn a_set_contains_the_intervals_added_in_any_order() {
         let keys: Vec<Vec<u8>> = (b'a'..=b'z')
             .flat_map(|c| [vec![c], vec![c, 0], vec![c, b'm']])
             .collect();
@@ -130,7 +130,7 @@ mod tests {
         };
         for _ in 0..500 {
             let mut set = KeySet::default();
-            let mut plain = Vec::new();
+            let mut model = Vec::new();
             for _ in 0..pick(12) {
                 let a = &keys[pick(keys.len())];
                 let b = &keys[pick(keys.len())];
@@ -140,24 +140,24 @@ mod tests {
                     _ => b,
                 };
                 let interval = KeyInterval::new(a, end);
-                if plain.len() % 3 == 2 {
+                if model.len() % 3 == 2 {
                     let mut other = KeySet::default();
                     other.add(interval);
                     set.add_all(other);
                 } else {
                     set.add(interval);
                 }
-                plain.push(interval);
+                model.push(interval);
             }
             for key in &keys {
-                let held = plain.iter().any(|interval| interval.contains(key));
-                assert_eq!(set.contains(key), held, "{key:?} in {plain:?}");
+                let expected = model.iter().any(|interval| interval.contains(key));
+                assert_eq!(set.contains(key), expected, "{key:?} in {model:?}");
             }
             let intervals: Vec<_> = set.intervals.iter().collect();
             assert!(
                 intervals
                     .windows(2)
-                    .all(|pair| !pair[0].1.lies_after(pair[1].0))
+                    .all(|pair| !pair[0].1.is_after(pair[1].0))
             );
         }
     }

@@ -33,7 +33,7 @@ pub(crate) struct Keyspace {
     pub sizes: Sizes,
     current: AtomicI64,
     compacted: AtomicI64,
-    finished: AtomicI64,
+    finished_compaction: AtomicI64,
 }
 
 impl Key for Revision {
@@ -48,7 +48,7 @@ pub(crate) struct Restored {
     pub tree: Tree,
     pub current: i64,
     pub compacted: i64,
-    pub finished: i64,
+    pub finished_compaction: i64,
 }
 
 impl Keyspace {
@@ -62,7 +62,7 @@ impl Keyspace {
             sizes: Sizes::default(),
             current: AtomicI64::new(restored.current),
             compacted: AtomicI64::new(restored.compacted),
-            finished: AtomicI64::new(restored.finished),
+            finished_compaction: AtomicI64::new(restored.finished_compaction),
         }
     }
 
@@ -77,8 +77,8 @@ impl Keyspace {
     }
 
     /// Returns the revision of the last compaction whose rows have been physically deleted.
-    pub(crate) fn finished(&self) -> i64 {
-        self.finished.load(Acquire)
+    pub(crate) fn finished_compaction(&self) -> i64 {
+        self.finished_compaction.load(Acquire)
     }
 
     /// Makes a revision and a compaction visible to readers.
@@ -90,7 +90,7 @@ impl Keyspace {
     }
 
     /// Records that the rows of a compaction are deleted.
-    pub(crate) fn finish(&self, compacted: i64) {
-        self.finished.fetch_max(compacted, AcqRel);
+    pub(crate) fn finish_compaction(&self, compacted: i64) {
+        self.finished_compaction.fetch_max(compacted, AcqRel);
     }
 }

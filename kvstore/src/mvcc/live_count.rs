@@ -14,11 +14,11 @@ pub(crate) struct LiveCount {
 }
 
 impl LiveCount {
-    /// Records that keys were created at main revision `at`, or deleted if `change` is negative. A restore calls this
+    /// Records that keys were created at main revision `revision`, or deleted if `delta` is negative. A restore calls this
     /// out of revision order.
-    pub(crate) fn record(&mut self, at: i64, change: isize) {
-        self.keys = self.keys.wrapping_add_signed(change);
-        self.since = self.since.max(at);
+    pub(crate) fn record(&mut self, revision: i64, delta: isize) {
+        self.keys = self.keys.wrapping_add_signed(delta);
+        self.since = self.since.max(revision);
     }
 
     /// Returns the count for the union of two disjoint parts.
@@ -30,7 +30,7 @@ impl LiveCount {
     }
 
     /// Returns the number of keys just before the change `end`, or `None` if it may have changed since.
-    pub(crate) fn before(self, end: Revision) -> Option<usize> {
+    pub(crate) fn count_before(self, end: Revision) -> Option<usize> {
         (self.since < end.main).then_some(self.keys)
     }
 }

@@ -14,12 +14,12 @@ use std::{
 
 /// A full list grows by its length divided by this number, subject to the minimums below. Doubling would leave a
 /// quarter of the memory unused on average.
-const GROWTH_SHARE: usize = 8;
+const GROWTH_DIVISOR: usize = 8;
 const GROWTH_NAMES_MIN: usize = 4;
 const GROWTH_BYTES_MIN: usize = 64;
 /// Lists up to this length are searched by counting the entries of `heads` that are smaller than the target. That is
 /// faster than a binary search, because there are no branches to mispredict.
-const COUNTED_MAX: usize = 256;
+const MAX_LINEAR_SEARCH_LEN: usize = 256;
 
 /// A sorted list of distinct byte strings.
 #[derive(Debug, Default)]
@@ -61,27 +61,27 @@ impl Names {
     }
 
     /// Returns the number of bytes that the strings would take without prefix compression.
-    pub(crate) fn bytes_unshared(&self) -> usize {
+    pub(crate) fn uncompressed_bytes(&self) -> usize {
         self.bytes.len() + self.len() * self.prefix_len
     }
 
     /// Returns the string at the given index.
-    pub(crate) fn get(&self, place: usize) -> NameRef<'_> {
+    pub(crate) fn get(&self, index: usize) -> NameRef<'_> {
         NameRef {
             prefix: &self.bytes[..self.prefix_len],
-            rest: &self.bytes[self.extent(place)],
+            rest: &self.bytes[self.extent(index)],
         }
     }
 
-    fn start(&self, place: usize) -> usize {
-        match place.checked_sub(1) {
+    fn start(&self, index: usize) -> usize {
+        match index.checked_sub(1) {
             Some(before) => self.ends[before] as usize,
             None => self.prefix_len,
         }
     }
 
-    fn extent(&self, place: usize) -> Range<usize> {
-        self.start(place)..self.ends[place] as usize
+    fn extent(&self, index: usize) -> Range<usize> {
+        self.start(index)..self.ends[index] as usize
     }
 
     /// Searches for a string. Returns `Ok` with its index, or `Err` with the index where it would be inserted.
@@ -90,14 +90,14 @@ impl Names {
         let Some(rest) = name.strip_prefix(prefix) else {
             return Err(if name < prefix { 0 } else { self.len() });
         };
-        let wanted = head(rest);
-        let from = self.partition(|head| head < wanted);
-        if self.heads.get(from) != Some(&wanted) {
+        let target_head = head(rest);
+        let from = self.partition_point(|head| head < target_head);
+        if self.heads.get(from) != Some(&target_head) {
             return Err(from);
         }
         // The first string whose four-byte head matches is usually the one being searched for.
         let (mut from, mut to) = match self.bytes[self.extent(from)].cmp(rest) {
-            Ordering::Less => (from + 1, self.partition(|head| head <= wanted)),
+            Ordering::Less => (from + 1, self.partition_point(|head| head <= target_head)),
             Ordering::Equal => return Ok(from),
             Ordering::Greater => return Err(from),
         };
@@ -112,31 +112,35 @@ impl Names {
         Err(from)
     }
 
-    /// Returns the number of heads for which `before` holds.
-    fn partition(&self, before: impl Fn(u32) -> bool) -> usize {
-        if self.len() > COUNTED_MAX {
-            return self.heads.partition_point(|head| before(*head));
+    /// Returns the number of heads for which `is_before` holds.
+    fn partition_point(&self, is_before: impl Fn(u32) -> bool) -> usize {
+        if self.len() > MAX_LINEAR_SEARCH_LEN {
+            return self.heads.partition_point(|head| is_before(*head));
         }
-        let count: u32 = self.heads.iter().map(|head| u32::from(before(*head))).sum();
+        let count: u32 = self
+            .heads
+            .iter()
+            .map(|head| u32::from(is_before(*head)))
+            .sum();
         count as usize
     }
 
     /// Returns the index range of the strings between two bounds.
-    pub(crate) fn places(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
-        let before = |name| self.search(name).unwrap_or_else(|place| place);
-        let behind = |name| {
+    pub(crate) fn index_range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Range<usize> {
+        let lower_bound = |name| self.search(name).unwrap_or_else(|index| index);
+        let upper_bound = |name| {
             self.search(name)
-                .map_or_else(|place| place, |place| place + 1)
+                .map_or_else(|index| index, |index| index + 1)
         };
         let from = match from {
             Bound::Unbounded => 0,
-            Bound::Included(name) => before(name),
-            Bound::Excluded(name) => behind(name),
+            Bound::Included(name) => lower_bound(name),
+            Bound::Excluded(name) => upper_bound(name),
         };
         let to = match to {
             Bound::Unbounded => self.len(),
-            Bound::Included(name) => behind(name),
-            Bound::Excluded(name) => before(name),
+            Bound::Included(name) => upper_bound(name),
+            Bound::Excluded(name) => lower_bound(name),
         };
         from..to.max(from)
     }
@@ -145,14 +149,14 @@ impl Names {
     /// two strings, neither half is empty.
     pub(crate) fn middle(&self) -> usize {
         let half = (self.prefix_len + self.bytes.len()) / 2;
-        let place = self.ends.partition_point(|end| (*end as usize) < half);
-        place.min(self.len().saturating_sub(1)).max(1)
+        let index = self.ends.partition_point(|end| (*end as usize) < half);
+        index.min(self.len().saturating_sub(1)).max(1)
     }
 }
 
 impl Names {
     /// Inserts a string at the index that [`Self::search`] returned.
-    pub(crate) fn insert(&mut self, place: usize, name: &[u8]) {
+    pub(crate) fn insert(&mut self, index: usize, name: &[u8]) {
         if self.len() == 0 {
             self.bytes = name.to_vec();
             self.prefix_len = name.len();
@@ -162,54 +166,54 @@ impl Names {
             self.shorten_prefix(shared);
         }
         let rest = &name[shared..];
-        let at = self.start(place);
+        let offset = self.start(index);
         let len = self.bytes.len();
-        make_room(&mut self.bytes, rest.len(), GROWTH_BYTES_MIN);
+        reserve(&mut self.bytes, rest.len(), GROWTH_BYTES_MIN);
         self.bytes.resize(len + rest.len(), 0);
-        self.bytes.copy_within(at..len, at + rest.len());
-        self.bytes[at..at + rest.len()].copy_from_slice(rest);
-        insert(&mut self.ends, place, at as u32);
-        for end in &mut self.ends[place..] {
+        self.bytes.copy_within(offset..len, offset + rest.len());
+        self.bytes[offset..offset + rest.len()].copy_from_slice(rest);
+        insert(&mut self.ends, index, offset as u32);
+        for end in &mut self.ends[index..] {
             *end += rest.len() as u32;
         }
-        insert(&mut self.heads, place, head(rest));
+        insert(&mut self.heads, index, head(rest));
     }
 
-    fn shorten_prefix(&mut self, to: usize) {
-        let longer = self.len() * (self.prefix_len - to);
+    fn shorten_prefix(&mut self, new_len: usize) {
+        let extra_bytes = self.len() * (self.prefix_len - new_len);
         let mut ends = Vec::with_capacity(self.ends.capacity());
-        let mut bytes = Vec::with_capacity(self.bytes.len() + longer);
-        bytes.extend_from_slice(&self.bytes[..to]);
-        for place in 0..self.len() {
+        let mut bytes = Vec::with_capacity(self.bytes.len() + extra_bytes);
+        bytes.extend_from_slice(&self.bytes[..new_len]);
+        for index in 0..self.len() {
             let start = bytes.len();
-            bytes.extend_from_slice(&self.bytes[to..self.prefix_len]);
-            bytes.extend_from_slice(&self.bytes[self.extent(place)]);
-            self.heads[place] = head(&bytes[start..]);
+            bytes.extend_from_slice(&self.bytes[new_len..self.prefix_len]);
+            bytes.extend_from_slice(&self.bytes[self.extent(index)]);
+            self.heads[index] = head(&bytes[start..]);
             ends.push(bytes.len() as u32);
         }
         self.bytes = bytes;
-        self.prefix_len = to;
+        self.prefix_len = new_len;
         self.ends = ends;
     }
 
     /// Copies the strings at the given ascending indexes into a new list with no spare capacity.
-    pub(crate) fn pick(&self, places: impl Iterator<Item = usize> + Clone) -> Names {
-        let (Some(first), Some(last)) = (places.clone().next(), places.clone().last()) else {
+    pub(crate) fn select(&self, indexes: impl Iterator<Item = usize> + Clone) -> Names {
+        let (Some(first), Some(last)) = (indexes.clone().next(), indexes.clone().last()) else {
             return Names::default();
         };
         // The strings are sorted, so any prefix shared by the first and last is shared by all of them.
         let first = &self.bytes[self.extent(first)];
-        let more = common_len(first, &self.bytes[self.extent(last)]);
-        let rests = places.map(|place| &self.bytes[self.extent(place)][more..]);
-        let prefix_len = self.prefix_len + more;
-        let len = prefix_len + rests.clone().map(<[u8]>::len).sum::<usize>();
+        let extra_prefix_len = common_len(first, &self.bytes[self.extent(last)]);
+        let suffixes = indexes.map(|index| &self.bytes[self.extent(index)][extra_prefix_len..]);
+        let prefix_len = self.prefix_len + extra_prefix_len;
+        let len = prefix_len + suffixes.clone().map(<[u8]>::len).sum::<usize>();
         let mut bytes = Vec::with_capacity(len);
-        let count = rests.clone().count();
+        let count = suffixes.clone().count();
         let mut ends = Vec::with_capacity(count);
         let mut heads = Vec::with_capacity(count);
         bytes.extend_from_slice(&self.bytes[..self.prefix_len]);
-        bytes.extend_from_slice(&first[..more]);
-        for rest in rests {
+        bytes.extend_from_slice(&first[..extra_prefix_len]);
+        for rest in suffixes {
             bytes.extend_from_slice(rest);
             ends.push(bytes.len() as u32);
             heads.push(head(rest));
@@ -224,14 +228,14 @@ impl Names {
 }
 
 /// Inserts an element, growing a full list by less than [`Vec::insert`] would.
-pub(crate) fn insert<T>(list: &mut Vec<T>, place: usize, element: T) {
-    make_room(list, 1, GROWTH_NAMES_MIN);
-    list.insert(place, element);
+pub(crate) fn insert<T>(list: &mut Vec<T>, index: usize, element: T) {
+    reserve(list, 1, GROWTH_NAMES_MIN);
+    list.insert(index, element);
 }
 
-fn make_room<T>(list: &mut Vec<T>, more: usize, growth_min: usize) {
-    if list.capacity() - list.len() < more {
-        list.reserve_exact(more.max(list.len() / GROWTH_SHARE).max(growth_min));
+fn reserve<T>(list: &mut Vec<T>, additional: usize, growth_min: usize) {
+    if list.capacity() - list.len() < additional {
+        list.reserve_exact(additional.max(list.len() / GROWTH_DIVISOR).max(growth_min));
     }
 }
 
@@ -270,15 +274,15 @@ mod tests {
             .prop_map(|(prefix, tail)| [prefix.as_bytes(), &tail].concat())
     }
 
-    fn all(names: &Names) -> Vec<Vec<u8>> {
+    fn to_vecs(names: &Names) -> Vec<Vec<u8>> {
         (0..names.len())
-            .map(|place| names.get(place).to_vec())
+            .map(|index| names.get(index).to_vec())
             .collect()
     }
 
     proptest! {
         #[test]
-        fn they_are_a_sorted_set(
+        fn names_behave_like_a_sorted_set(
             inserted in proptest::collection::vec(name(), 0..60),
             looked_for in proptest::collection::vec(name(), 1..20),
         ) {
@@ -287,19 +291,19 @@ mod tests {
             for name in inserted {
                 let found = names.search(&name);
                 prop_assert_eq!(found.is_ok(), model.contains(&name));
-                if let Err(place) = found {
-                    names.insert(place, &name);
+                if let Err(index) = found {
+                    names.insert(index, &name);
                     model.insert(name);
                 }
             }
             let model: Vec<_> = model.into_iter().collect();
-            prop_assert_eq!(all(&names), &model[..]);
+            prop_assert_eq!(to_vecs(&names), &model[..]);
             for name in &looked_for {
                 prop_assert_eq!(names.search(name), model.binary_search(name));
             }
-            let odd = names.pick((0..names.len()).filter(|place| place % 2 == 1));
+            let odd = names.select((0..names.len()).filter(|index| index % 2 == 1));
             let expected: Vec<_> = model.iter().skip(1).step_by(2).cloned().collect();
-            prop_assert_eq!(all(&odd), &expected[..]);
+            prop_assert_eq!(to_vecs(&odd), &expected[..]);
             for name in &looked_for {
                 prop_assert_eq!(odd.search(name), expected.binary_search(name));
             }

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     backend::{Bucket, View},
-    corruption::Corruption,
+    corruption::CorruptionFlag,
     error::ApplyError,
     pb::mvccpb::KeyValue,
 };
@@ -64,11 +64,11 @@ impl Chunk {
     }
 
     fn find(&self, revision: Revision) -> Option<&PendingRow> {
-        let at = self.rows.binary_search_by(|row| match row.get() {
+        let index = self.rows.binary_search_by(|row| match row.get() {
             Some(row) => row.key.revision.cmp(&revision),
             None => std::cmp::Ordering::Greater,
         });
-        self.rows[at.ok()?].get()
+        self.rows[index.ok()?].get()
     }
 
     fn is_covered(&self, flushed: i64) -> bool {
@@ -81,10 +81,10 @@ impl Chunk {
     }
 }
 
-/// The callback of [`ReadState::each_put`].
-pub(super) type VisitPut<'a> = dyn FnMut(usize, FoundRow<'_>) -> Result<(), ApplyError> + 'a;
+/// The callback of [`ReadState::for_each_put`].
+pub(super) type VisitPut<'a> = dyn FnMut(usize, RowValue<'_>) -> Result<(), ApplyError> + 'a;
 
-pub(super) fn missing(revision: Revision) -> ApplyError {
+pub(super) fn missing_row_error(revision: Revision) -> ApplyError {
     ApplyError::Backend(format!(
         "row {revision} is in the index, but not in the store"
     ))
@@ -95,39 +95,41 @@ pub(crate) struct ReadState {
     pub view: Arc<dyn View>,
     /// The view holds every row up to this main revision.
     pub flushed: i64,
-    pub corruption: Corruption,
+    pub corruption: CorruptionFlag,
     chunks: Vec<Arc<Chunk>>,
 }
 
 impl ReadState {
     /// Returns the row at `revision` if it is still in the write buffer, unless it is a packed tombstone.
-    pub(crate) fn pending(&self, revision: Revision) -> Option<&PendingRow> {
-        let at = self.chunks.partition_point(|chunk| chunk.first <= revision);
-        self.chunks[at.checked_sub(1)?].find(revision)
+    pub(crate) fn pending_row(&self, revision: Revision) -> Option<&PendingRow> {
+        let index = self.chunks.partition_point(|chunk| chunk.first <= revision);
+        self.chunks[index.checked_sub(1)?].find(revision)
     }
 
     /// Reads the row at `revision` from the backend view.
-    pub(crate) fn stored(&self, revision: Revision) -> Result<Option<Vec<u8>>, ApplyError> {
+    pub(crate) fn read_stored(&self, revision: Revision) -> Result<Option<Vec<u8>>, ApplyError> {
         let found = self.view.get(Bucket::Key, &revision.row_key());
-        Ok(found.map_err(|error| self.corruption.note(error))?)
+        Ok(found.map_err(|error| self.corruption.observe_error(error))?)
     }
 
     /// Reads the row at each of these revisions, and calls `visit` with the number that accompanies it. The rows are
     /// visited in backend order, so that each page is read only once.
-    pub(super) fn each_put(
+    pub(super) fn for_each_put(
         &self,
         mut wanted: Vec<(Revision, usize)>,
         visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
         wanted.sort_unstable();
         let (stored, pending) =
-            wanted.split_at(wanted.partition_point(|(at, _)| at.main <= self.flushed));
+            wanted.split_at(wanted.partition_point(|(revision, _)| revision.main <= self.flushed));
         if !stored.is_empty() {
-            self.each_stored(stored, visit)?;
+            self.for_each_stored(stored, visit)?;
         }
-        pending.iter().try_for_each(|&(revision, place)| {
-            let row = self.pending(revision).ok_or_else(|| missing(revision))?;
-            visit(place, FoundRow::Shared(&row.value))
+        pending.iter().try_for_each(|&(revision, index)| {
+            let row = self
+                .pending_row(revision)
+                .ok_or_else(|| missing_row_error(revision))?;
+            visit(index, RowValue::Shared(&row.value))
         })
     }
 
@@ -139,7 +141,7 @@ impl ReadState {
         self.view.prefetch(Bucket::Key, &keys);
     }
 
-    fn each_stored(
+    fn for_each_stored(
         &self,
         wanted: &[(Revision, usize)],
         visit: &mut VisitPut<'_>,
@@ -156,32 +158,33 @@ impl ReadState {
                 return ControlFlow::Break(());
             }
             next += 1;
-            outcome = visit(wanted[index].1, FoundRow::Borrowed(value));
+            outcome = visit(wanted[index].1, RowValue::Borrowed(value));
             match outcome {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(_) => ControlFlow::Break(()),
             }
         });
-        read.map_err(|error| self.corruption.note(error))?;
+        read.map_err(|error| self.corruption.observe_error(error))?;
         outcome?;
         let Some((revision, _)) = wanted.get(next) else {
             return Ok(());
         };
         // A row is missing. If that is because its key is corrupt, a scan reports the corruption.
-        let ignore = &mut |_, _: FoundRow<'_>| Ok(ControlFlow::Continue(()));
-        self.each_row(revision.main - 1, revision.main, ignore)?;
-        Err(missing(*revision))
+        let ignore = &mut |_, _: RowValue<'_>| Ok(ControlFlow::Continue(()));
+        self.for_each_row(revision.main - 1, revision.main, ignore)?;
+        Err(missing_row_error(*revision))
     }
 
     /// Decodes the `KeyValue` in the row at `revision`.
     pub(crate) fn decode(&self, revision: Revision, row: Bytes) -> Result<KeyValue, ApplyError> {
-        let damaged = |error| format!("row {revision} is damaged: {error}");
-        row::decode(row).map_err(|error| self.corruption.row(damaged(error)))
+        let describe = |error| format!("row {revision} is damaged: {error}");
+        row::decode(row).map_err(|error| self.corruption.corrupt_row(describe(error)))
     }
 
     /// Sets the corruption flag and returns the error for an unparsable row at `revision`.
-    pub(crate) fn damaged(&self, revision: Revision) -> ApplyError {
-        self.corruption.row(format!("row {revision} is damaged"))
+    pub(crate) fn corrupt_row_error(&self, revision: Revision) -> ApplyError {
+        self.corruption
+            .corrupt_row(format!("row {revision} is damaged"))
     }
 
     /// Returns the rows that are newer than the view, in ascending order, up to main revision `last`. Omits packed
@@ -192,8 +195,8 @@ impl ReadState {
             .take_while(move |row| row.key.revision.main <= last)
     }
 
-    /// Like [`Self::each_row`], but only visits the rows that are newer than the view.
-    pub(crate) fn each_pending(
+    /// Like [`Self::for_each_row`], but only visits the rows that are newer than the view.
+    pub(crate) fn for_each_pending(
         &self,
         first: i64,
         last: i64,
@@ -201,12 +204,12 @@ impl ReadState {
     ) -> Result<(), ApplyError> {
         let first = first.max(self.flushed + 1);
         // Start one chunk earlier, because it may end with rows of revision `first`.
-        let begins_before = |chunk: &Arc<Chunk>| chunk.first.main < first;
-        let skipped = self.chunks.partition_point(begins_before).saturating_sub(1);
+        let starts_before = |chunk: &Arc<Chunk>| chunk.first.main < first;
+        let skipped = self.chunks.partition_point(starts_before).saturating_sub(1);
         for chunk in &self.chunks[skipped..] {
             for row in chunk.rows().skip_while(|row| row.key.revision.main < first) {
                 if row.key.revision.main > last
-                    || visit(row.key, FoundRow::Shared(&row.value))?.is_break()
+                    || visit(row.key, RowValue::Shared(&row.value))?.is_break()
                 {
                     return Ok(());
                 }
@@ -214,8 +217,8 @@ impl ReadState {
             if let Some(run) = &chunk.tombstones
                 && (first..=last).contains(&chunk.first.main)
             {
-                for (at, row) in run.rows() {
-                    if visit(at, FoundRow::Borrowed(&row.value))?.is_break() {
+                for (row_key, row) in run.rows() {
+                    if visit(row_key, RowValue::Borrowed(&row.value))?.is_break() {
                         return Ok(());
                     }
                 }
@@ -226,7 +229,7 @@ impl ReadState {
 
     /// Visits the rows of main revisions `first..=last` in ascending order until `visit` breaks. Rows deleted by
     /// compaction are silently absent, so the caller must either prevent compaction or tolerate the gaps.
-    pub(crate) fn each_row(
+    pub(crate) fn for_each_row(
         &self,
         first: i64,
         last: i64,
@@ -239,47 +242,49 @@ impl ReadState {
             let to = end.row_key();
             let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
             let mut outcome = Ok(ControlFlow::Continue(()));
-            let scanned = self.view.scan(Bucket::Key, range, &mut |key, value| {
+            let scan_result = self.view.scan(Bucket::Key, range, &mut |key, value| {
                 outcome = match RowKey::parse(key) {
-                    Some(key) => visit(key, FoundRow::Borrowed(value)),
-                    None => Err(self.corruption.row(format!("{key:02x?} is not a revision"))),
+                    Some(key) => visit(key, RowValue::Borrowed(value)),
+                    None => Err(self
+                        .corruption
+                        .corrupt_row(format!("{key:02x?} is not a revision"))),
                 };
                 *outcome.as_ref().unwrap_or(&ControlFlow::Break(()))
             });
-            scanned.map_err(|error| self.corruption.note(error))?;
+            scan_result.map_err(|error| self.corruption.observe_error(error))?;
             if outcome?.is_break() {
                 return Ok(());
             }
         }
-        self.each_pending(first, last, visit)
+        self.for_each_pending(first, last, visit)
     }
 }
 
-/// The callback of [`ReadState::each_row`].
-type VisitRow<'a> = dyn FnMut(RowKey, FoundRow<'_>) -> Result<ControlFlow<()>, ApplyError> + 'a;
+/// The callback of [`ReadState::for_each_row`].
+type VisitRow<'a> = dyn FnMut(RowKey, RowValue<'_>) -> Result<ControlFlow<()>, ApplyError> + 'a;
 
 /// The value of a row.
 #[derive(Clone, Copy)]
-pub(crate) enum FoundRow<'a> {
+pub(crate) enum RowValue<'a> {
     /// The row is in memory and can be cloned cheaply.
     Shared(&'a Bytes),
     /// The row is borrowed from a backend page or a temporary buffer, and is only valid during the visit.
     Borrowed(&'a [u8]),
 }
 
-impl FoundRow<'_> {
+impl RowValue<'_> {
     pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
-            FoundRow::Shared(row) => row,
-            FoundRow::Borrowed(row) => row,
+            RowValue::Shared(row) => row,
+            RowValue::Borrowed(row) => row,
         }
     }
 
     /// Returns the bytes as an owned value.
     pub(crate) fn to_bytes(self) -> Bytes {
         match self {
-            FoundRow::Shared(row) => row.clone(),
-            FoundRow::Borrowed(row) => Bytes::copy_from_slice(row),
+            RowValue::Shared(row) => row.clone(),
+            RowValue::Borrowed(row) => Bytes::copy_from_slice(row),
         }
     }
 }
@@ -296,7 +301,7 @@ impl ReadStates {
             current: ArcSwap::from_pointee(ReadState {
                 view,
                 flushed,
-                corruption: Corruption::default(),
+                corruption: CorruptionFlag::default(),
                 chunks: Vec::new(),
             }),
         }
@@ -309,13 +314,13 @@ impl ReadStates {
 
     /// Publishes a view that holds every row up to main revision `flushed`.
     pub(crate) fn flushed(&self, view: Arc<dyn View>, flushed: i64) {
-        let covered = |chunk: &&Arc<Chunk>| !chunk.is_covered(flushed);
+        let is_needed = |chunk: &&Arc<Chunk>| !chunk.is_covered(flushed);
         // If the apply thread adds a chunk concurrently, `rcu` runs the closure again.
         self.current.rcu(|current| ReadState {
             view: view.clone(),
             flushed: current.flushed.max(flushed),
             corruption: current.corruption.clone(),
-            chunks: current.chunks.iter().filter(covered).cloned().collect(),
+            chunks: current.chunks.iter().filter(is_needed).cloned().collect(),
         });
     }
 
@@ -345,10 +350,10 @@ pub(crate) struct Appender {
 impl Appender {
     /// Appends a row. Rows must be appended in ascending revision order.
     pub(crate) fn push(&mut self, read_states: &ReadStates, row: PendingRow) {
-        let has_room = |chunk: &Arc<Chunk>| !chunk.sealed.load(Relaxed);
-        let chunk = match self.chunk.take().filter(has_room) {
+        let is_open = |chunk: &Arc<Chunk>| !chunk.sealed.load(Relaxed);
+        let chunk = match self.chunk.take().filter(is_open) {
             Some(chunk) => chunk,
-            None => self.begin_chunk(read_states, row.key.revision),
+            None => self.start_chunk(read_states, row.key.revision),
         };
         self.bytes += row.value.len();
         let vacant = chunk.rows[self.len].set(row).is_ok();
@@ -373,7 +378,7 @@ impl Appender {
         }));
     }
 
-    fn begin_chunk(&mut self, read_states: &ReadStates, first: Revision) -> Arc<Chunk> {
+    fn start_chunk(&mut self, read_states: &ReadStates, first: Revision) -> Arc<Chunk> {
         let chunk = Arc::new(Chunk {
             first,
             rows: (0..CHUNK_ROWS).map(|_| OnceLock::new()).collect(),
@@ -411,14 +416,14 @@ mod tests {
         }
     }
 
-    fn found(read_state: &ReadState, main: i64) -> bool {
+    fn is_buffered(read_state: &ReadState, main: i64) -> bool {
         read_state
-            .pending(Revision::new(main, 0))
+            .pending_row(Revision::new(main, 0))
             .is_some_and(|row| row.key == key(main))
     }
 
     #[test]
-    fn rows_leave_once_the_published_view_holds_them() {
+    fn rows_are_released_once_the_published_view_contains_them() {
         let read_states = ReadStates::new(view(), 1);
         let mut appender = Appender::default();
         let last = 2 + 3 * CHUNK_ROWS as i64 + 7;
@@ -426,21 +431,21 @@ mod tests {
             appender.push(&read_states, row(main, 3));
         }
         let old = read_states.load();
-        assert!((2..=last).all(|main| found(&old, main)));
-        assert!(!found(&old, 1) && !found(&old, last + 1));
+        assert!((2..=last).all(|main| is_buffered(&old, main)));
+        assert!(!is_buffered(&old, 1) && !is_buffered(&old, last + 1));
         // A revision within the second chunk covers only the first one.
         let flushed = 2 + CHUNK_ROWS as i64 + 5;
         read_states.flushed(view(), flushed);
         let new = read_states.load();
-        assert!(!found(&new, 2));
-        assert!((flushed + 1..=last).all(|main| found(&new, main)));
+        assert!(!is_buffered(&new, 2));
+        assert!((flushed + 1..=last).all(|main| is_buffered(&new, main)));
         let rows: Vec<i64> = new
             .unpacked_rows(last - 1)
             .map(|row| row.key.revision.main)
             .collect();
         assert_eq!(rows, (flushed + 1..last).collect::<Vec<_>>());
         assert!(
-            (2..=last).all(|main| found(&old, main)),
+            (2..=last).all(|main| is_buffered(&old, main)),
             "a reader of the old state keeps its rows"
         );
         // All rows are flushed. The chunk that is being filled stays.
@@ -448,12 +453,12 @@ mod tests {
         appender.push(&read_states, row(last + 1, 0));
         let new = read_states.load();
         assert_eq!(new.unpacked_rows(i64::MAX).count(), 1);
-        assert!(found(&new, last + 1));
+        assert!(is_buffered(&new, last + 1));
         assert_eq!(new.chunks.len(), 1);
     }
 
     #[test]
-    fn heavy_rows_fill_a_chunk() {
+    fn large_rows_fill_a_chunk() {
         let read_states = ReadStates::new(view(), 1);
         let mut appender = Appender::default();
         for main in 2..6 {

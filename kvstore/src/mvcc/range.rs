@@ -29,22 +29,22 @@ pub(crate) fn range(
     view: &ReadView<'_>,
     request: &RangeRequest,
 ) -> Result<RangeResponse, ApplyError> {
-    let at = view.resolve(request.revision)?;
+    let revision = view.resolve(request.revision)?;
     let interval = KeyInterval::new(&request.key, &request.range_end);
     let mut response = RangeResponse {
         header: header(view.current),
         ..Default::default()
     };
     if request.count_only {
-        response.count = view.revisions(interval, at, 0)?.1 as i64;
+        response.count = view.revisions(interval, revision, 0)?.1 as i64;
         return Ok(response);
     }
-    let limit_read = fetch_limit(request);
+    let read_limit = fetch_limit(request);
     let (mut kvs, count) = if reads_values(request) {
-        let (revisions, count) = view.revisions(interval, at, limit_read)?;
+        let (revisions, count) = view.revisions(interval, revision, read_limit)?;
         (view.fetch_all(&revisions)?, count)
     } else {
-        view.heads(interval, at, limit_read)?
+        view.heads(interval, revision, read_limit)?
     };
     response.count = count as i64;
     if has_filters(request) {
@@ -127,7 +127,7 @@ pub(super) struct Order {
 impl Order {
     /// Returns the request's sort order, or `None` for ascending key order. Unknown orders and targets are ignored.
     /// Older versions did not validate them before proposing, so the raft log may contain such requests.
-    pub(super) fn of(request: &RangeRequest) -> Option<Order> {
+    pub(super) fn from_request(request: &RangeRequest) -> Option<Order> {
         let target = SortTarget::try_from(request.sort_target).ok()?;
         let descending = SortOrder::try_from(request.sort_order).ok()? == SortOrder::Descend;
         (descending || target != SortTarget::Key).then_some(Order { target, descending })
@@ -144,7 +144,7 @@ impl Order {
 
 /// Sorts records that are in key order; the sort is stable.
 fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
-    let Some(order) = Order::of(request) else {
+    let Some(order) = Order::from_request(request) else {
         return;
     };
     kvs.sort_by(|a, b| {

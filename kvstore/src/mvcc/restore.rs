@@ -18,7 +18,7 @@ use super::{
     tree::Tree,
 };
 use crate::{
-    backend::{Backend, BackendError, Bucket, View, WHOLE, bolt::BoltBackend},
+    backend::{ALL_ROWS, Backend, BackendError, Bucket, View, bolt::BoltBackend},
     bolt::UncheckedDatabase,
     error::RestoreError,
     lease::Leases,
@@ -32,11 +32,11 @@ pub(crate) const FINISHED_COMPACT: &str = "finishedCompactRev";
 /// Size in bytes at which a batch of rows (a `Run`) is sorted and inserted into the index.
 const RUN_BYTES: usize = 8 << 20;
 /// Number of batches that may be queued while another one is being inserted into the index.
-const RUNS_WAITING: usize = 1;
+const MAX_QUEUED_RUNS: usize = 1;
 
 /// Encodes a compaction revision as a row value.
-pub(crate) fn compact_row(at: i64) -> Vec<u8> {
-    Revision::new(at, 0).row_key().to_vec()
+pub(crate) fn compact_row(revision: i64) -> Vec<u8> {
+    Revision::new(revision, 0).row_key().to_vec()
 }
 
 /// Receives the key and value of each row of the `key` bucket, in ascending order.
@@ -44,7 +44,9 @@ type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), RestoreError> + 'a;
 
 /// Builds the index from the `key` bucket and attaches the keys to their leases.
 pub(crate) fn restore(view: &dyn View, leases: &mut Leases) -> Result<Restored, RestoreError> {
-    let (keys, ()) = index_rows(leases, |visit| view.each_row(Bucket::Key, WHOLE, visit))?;
+    let (keys, ()) = index_rows(leases, |visit| {
+        view.try_for_each_row(Bucket::Key, ALL_ROWS, visit)
+    })?;
     with_compactions(keys, view)
 }
 
@@ -69,28 +71,28 @@ fn index_rows<T>(
     read: impl FnOnce(&mut VisitRow<'_>) -> Result<T, RestoreError>,
 ) -> Result<(IndexedRows, T), RestoreError> {
     thread::scope(|scope| {
-        let (runs, full) = sync_channel(RUNS_WAITING);
+        let (runs_tx, runs_rx) = sync_channel(MAX_QUEUED_RUNS);
         // Reading takes about as long as sorting and inserting, so the two run on separate threads.
-        let indexing = Builder::new()
+        let indexer = Builder::new()
             .name("kv-restore".into())
-            .spawn_scoped(scope, move || index_runs(full, leases))
+            .spawn_scoped(scope, move || index_runs(runs_rx, leases))
             .map_err(BackendError::from)?;
-        let outcome = read_rows(read, &runs);
-        drop(runs);
-        let tree = indexing.join().unwrap_or_else(|panic| resume_unwind(panic));
+        let outcome = read_rows(read, &runs_tx);
+        drop(runs_tx);
+        let tree = indexer.join().unwrap_or_else(|panic| resume_unwind(panic));
         outcome.map(|(last, output)| (IndexedRows { tree, last }, output))
     })
 }
 
 fn with_compactions(keys: IndexedRows, view: &dyn View) -> Result<Restored, RestoreError> {
     let compacted = compacted_revision(view)?.unwrap_or(NEVER_COMPACTED);
-    let finished = compact_revision(view, FINISHED_COMPACT)?;
+    let finished = read_compact_revision(view, FINISHED_COMPACT)?;
     Ok(Restored {
         tree: keys.tree,
         // Compaction may have removed all rows of the newest revisions, but the current revision must not go backwards.
         current: keys.last.max(compacted),
         compacted,
-        finished: finished.unwrap_or(NEVER_COMPACTED),
+        finished_compaction: finished.unwrap_or(NEVER_COMPACTED),
     })
 }
 
@@ -102,11 +104,11 @@ fn read_rows<T>(
     let mut run = Run::default();
     let mut last = FIRST_REVISION;
     let output = read(&mut |key, value| {
-        let (Some(at), Some(row)) = (RowKey::parse(key), RowHead::parse(value)) else {
-            return Err(damaged(key));
+        let (Some(row_key), Some(row)) = (RowKey::parse(key), RowHead::parse(value)) else {
+            return Err(corrupt_row_error(key));
         };
-        last = last.max(at.revision.main);
-        run.push(at, &row);
+        last = last.max(row_key.revision.main);
+        run.push(row_key, &row);
         if run.is_full() {
             // Fails only if the indexing thread panicked; `join` reports that.
             let _ = runs.send(std::mem::take(&mut run));
@@ -133,11 +135,11 @@ pub(super) struct Run {
     keys: Vec<u8>,
     rows: Vec<RunRow>,
     /// Length of the prefix that all keys share.
-    shared: usize,
+    shared_prefix_len: usize,
 }
 
 struct RunRow {
-    at: RowKey,
+    row_key: RowKey,
     /// The key's offset in `keys`, and its length.
     key: (u32, u32),
     create: i64,
@@ -147,13 +149,13 @@ struct RunRow {
 }
 
 impl Run {
-    pub(super) fn push(&mut self, at: RowKey, row: &RowHead<'_>) {
-        self.shared = match self.rows.first() {
-            Some(first) => common_len(&self.key(first)[..self.shared], row.key),
+    pub(super) fn push(&mut self, row_key: RowKey, row: &RowHead<'_>) {
+        self.shared_prefix_len = match self.rows.first() {
+            Some(first) => common_len(&self.key(first)[..self.shared_prefix_len], row.key),
             None => row.key.len(),
         };
         self.rows.push(RunRow {
-            at,
+            row_key,
             key: (self.keys.len() as u32, row.key.len() as u32),
             create: row.create,
             version: row.version,
@@ -172,30 +174,30 @@ impl Run {
     }
 
     /// Returns the rows sorted by key, and then by revision.
-    fn order(&self) -> impl Iterator<Item = &RunRow> {
+    fn sorted_rows(&self) -> impl Iterator<Item = &RunRow> {
         // Most keys differ within eight bytes of the shared prefix. Comparing those bytes inline avoids a pointer
         // chase.
         let first_bytes = |row: &RunRow| {
-            let rest = &self.key(row)[self.shared..];
+            let rest = &self.key(row)[self.shared_prefix_len..];
             let mut bytes = [0; 8];
             let len = rest.len().min(bytes.len());
             bytes[..len].copy_from_slice(&rest[..len]);
             u64::from_be_bytes(bytes)
         };
-        let places = self.rows.iter().zip(0u32..);
-        let mut order: Vec<_> = places
-            .map(|(row, place)| (first_bytes(row), place))
+        let indexed_rows = self.rows.iter().zip(0u32..);
+        let mut order: Vec<_> = indexed_rows
+            .map(|(row, index)| (first_bytes(row), index))
             .collect();
-        let row = |place: u32| &self.rows[place as usize];
+        let row = |index: u32| &self.rows[index as usize];
         order.sort_unstable_by(|a, b| {
             let by_key = || self.key(row(a.1)).cmp(self.key(row(b.1)));
             a.0.cmp(&b.0).then_with(by_key).then(a.1.cmp(&b.1))
         });
-        order.into_iter().map(move |(_, place)| row(place))
+        order.into_iter().map(move |(_, index)| row(index))
     }
 
     pub(super) fn restore(self, tree: &mut Tree, leases: &mut Leases) {
-        let rows = self.order().map(|row| {
+        let rows = self.sorted_rows().map(|row| {
             let head = RowHead {
                 key: self.key(row),
                 create: row.create,
@@ -203,10 +205,10 @@ impl Run {
                 lease: row.lease,
                 bytes: row.bytes,
             };
-            (row.at, head)
+            (row.row_key, head)
         });
-        tree.restore(rows.inspect(|(at, row)| {
-            leases.set_lease(row.key, if at.tombstone { 0 } else { row.lease });
+        tree.restore(rows.inspect(|(row_key, row)| {
+            leases.set_lease(row.key, if row_key.tombstone { 0 } else { row.lease });
         }));
     }
 }
@@ -215,7 +217,7 @@ impl Run {
 /// revision.
 pub(crate) fn check_keys(view: &dyn View) -> Result<i64, RestoreError> {
     let mut latest = 0;
-    view.each_row(Bucket::Key, WHOLE, |key, value| {
+    view.try_for_each_row(Bucket::Key, ALL_ROWS, |key, value| {
         latest = check_key(key, value)?.revision.main;
         Ok::<_, RestoreError>(())
     })?;
@@ -226,12 +228,12 @@ pub(crate) fn check_keys(view: &dyn View) -> Result<i64, RestoreError> {
 pub(crate) fn check_key(key: &[u8], value: &[u8]) -> Result<RowKey, RestoreError> {
     let is_readable =
         RowHead::parse(value).is_some() && row::decode(Bytes::copy_from_slice(value)).is_ok();
-    let at = RowKey::parse(key).filter(|_| is_readable);
-    at.ok_or_else(|| damaged(key))
+    let row_key = RowKey::parse(key).filter(|_| is_readable);
+    row_key.ok_or_else(|| corrupt_row_error(key))
 }
 
-pub(crate) fn damaged(key: &[u8]) -> RestoreError {
-    RestoreError::Damaged {
+pub(crate) fn corrupt_row_error(key: &[u8]) -> RestoreError {
+    RestoreError::Corrupt {
         bucket: Bucket::Key,
         reason: format!("{key:02x?}"),
     }
@@ -239,8 +241,8 @@ pub(crate) fn damaged(key: &[u8]) -> RestoreError {
 
 /// Checks that the compaction revision rows can be parsed.
 pub(crate) fn check_compactions(view: &dyn View) -> Result<(), RestoreError> {
-    compact_revision(view, SCHEDULED_COMPACT)?;
-    compact_revision(view, FINISHED_COMPACT)?;
+    read_compact_revision(view, SCHEDULED_COMPACT)?;
+    read_compact_revision(view, FINISHED_COMPACT)?;
     Ok(())
 }
 
@@ -253,14 +255,15 @@ pub(crate) fn checked_revision(view: &dyn View) -> Result<i64, RestoreError> {
 
 /// Returns the revision of the last compaction, whether or not it has finished.
 pub(crate) fn compacted_revision(view: &dyn View) -> Result<Option<i64>, RestoreError> {
-    let scheduled = compact_revision(view, SCHEDULED_COMPACT)?;
-    Ok(scheduled.max(compact_revision(view, FINISHED_COMPACT)?))
+    let scheduled = read_compact_revision(view, SCHEDULED_COMPACT)?;
+    Ok(scheduled.max(read_compact_revision(view, FINISHED_COMPACT)?))
 }
 
-fn compact_revision(view: &dyn View, name: &str) -> Result<Option<i64>, RestoreError> {
+fn read_compact_revision(view: &dyn View, name: &str) -> Result<Option<i64>, RestoreError> {
     let Some(row) = view.get(Bucket::Meta, name.as_bytes())? else {
         return Ok(None);
     };
-    let at = RowKey::parse(&row).ok_or_else(|| RestoreError::row(Bucket::Meta, name, &row))?;
-    Ok(Some(at.revision.main))
+    let row_key =
+        RowKey::parse(&row).ok_or_else(|| RestoreError::malformed_row(Bucket::Meta, name, &row))?;
+    Ok(Some(row_key.revision.main))
 }

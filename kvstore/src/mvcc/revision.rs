@@ -75,10 +75,10 @@ impl RowKey {
     }
 
     /// Appends the key's bytes.
-    pub fn write(self, to: &mut Vec<u8>) {
-        to.extend_from_slice(&self.revision.row_key());
+    pub fn write(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.revision.row_key());
         if self.tombstone {
-            to.push(TOMBSTONE_MARK);
+            out.push(TOMBSTONE_MARK);
         }
     }
 
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_keys_are_etcds() {
+    fn row_keys_match_etcd() {
         let put = Revision::new(2, 0).row_key();
         assert_eq!(&put, b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0");
         let tombstone = RowKey {
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_row_key_is_refused() {
+    fn malformed_row_keys_are_rejected() {
         let good = Revision::new(5, 0).row_key();
         assert!(RowKey::parse(&good).is_some());
         assert!(RowKey::parse(&good[..16]).is_none());
         assert!(RowKey::parse(&[&good[..], b"x"].concat()).is_none());
-        let mut other = good;
-        other[8] = b'-';
-        assert!(RowKey::parse(&other).is_none());
+        let mut bad_separator = good;
+        bad_separator[8] = b'-';
+        assert!(RowKey::parse(&bad_separator).is_none());
         let mut negative = good;
         negative[0] = 0x80;
         assert!(RowKey::parse(&negative).is_none());
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_of_bytes_is_order_of_revisions(
+        fn byte_order_matches_revision_order(
             a in (0..i64::MAX, 0..MAX_SUB, any::<bool>()),
             b in (0..i64::MAX, 0..MAX_SUB, any::<bool>()),
         ) {
@@ -145,7 +145,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_parse_or_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..24)) {
+        fn arbitrary_bytes_round_trip_or_are_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..24)) {
             if let Some(key) = RowKey::parse(&bytes) {
                 prop_assert_eq!(key.to_vec(), bytes);
             }

@@ -12,7 +12,7 @@ use prost::{
 
 use super::revision::{ROW_KEY_LEN, RowKey};
 use crate::{
-    fields::{Value, field_len, fields, next},
+    fields::{Value, field_len, fields, next_field},
     pb::mvccpb::KeyValue,
 };
 
@@ -41,37 +41,39 @@ impl Put<'_> {
     }
 
     /// Appends the encoded `KeyValue` for a put at main revision `main`.
-    pub(crate) fn write(&self, main: i64, to: &mut Vec<u8>) {
-        write_bytes(to, 1, self.key);
-        write_int(to, 2, self.create);
-        write_int(to, 3, main);
-        write_int(to, 4, self.version);
-        write_bytes(to, 5, self.value);
-        write_int(to, 6, self.lease);
+    pub(crate) fn write(&self, main: i64, out: &mut Vec<u8>) {
+        write_bytes(out, 1, self.key);
+        write_int(out, 2, self.create);
+        write_int(out, 3, main);
+        write_int(out, 4, self.version);
+        write_bytes(out, 5, self.value);
+        write_int(out, 6, self.lease);
     }
 }
 
 impl Row {
-    /// Creates the row of a put at `at`.
-    pub(crate) fn put(at: RowKey, put: &Put<'_>) -> Row {
-        debug_assert!(!at.tombstone);
-        let main = at.revision.main;
-        Row::build(at, ROW_KEY_LEN + put.len(main), |row| put.write(main, row))
+    /// Creates the row of a put at `row_key`.
+    pub(crate) fn put(row_key: RowKey, put: &Put<'_>) -> Row {
+        debug_assert!(!row_key.tombstone);
+        let main = row_key.revision.main;
+        Row::build(row_key, ROW_KEY_LEN + put.len(main), |row| {
+            put.write(main, row)
+        })
     }
 
-    /// Creates the row of a deletion at `at`.
-    pub(crate) fn tombstone(at: RowKey, key: &[u8]) -> Row {
-        debug_assert!(at.tombstone);
-        Row::build(at, ROW_KEY_LEN + 1 + bytes_len(key), |row| {
+    /// Creates the row of a deletion at `row_key`.
+    pub(crate) fn tombstone(row_key: RowKey, key: &[u8]) -> Row {
+        debug_assert!(row_key.tombstone);
+        Row::build(row_key, ROW_KEY_LEN + 1 + bytes_len(key), |row| {
             write_bytes(row, 1, key)
         })
     }
 
     /// Builds a row. `capacity` must be its exact length, because rows stay in memory for a while and spare capacity
     /// would be wasted.
-    fn build(at: RowKey, capacity: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Row {
+    fn build(row_key: RowKey, capacity: usize, fill: impl FnOnce(&mut Vec<u8>)) -> Row {
         let mut row = Vec::with_capacity(capacity);
-        at.write(&mut row);
+        row_key.write(&mut row);
         let split = row.len();
         fill(&mut row);
         debug_assert_eq!(row.len(), capacity);
@@ -116,7 +118,7 @@ pub(crate) fn decode(value: Bytes) -> Result<KeyValue, prost::DecodeError> {
 }
 
 /// Extracts the user's value from the row of a put.
-pub(crate) fn value_of(row: &[u8]) -> &[u8] {
+pub(crate) fn extract_value(row: &[u8]) -> &[u8] {
     let value = fields(row).flatten().find_map(|field| match field.value {
         Value::Bytes(value) if field.number == 5 => Some(value),
         _ => None,
@@ -150,7 +152,7 @@ impl<'a> RowHead<'a> {
         };
         let mut rest = value;
         while !rest.is_empty() {
-            match next(&mut rest)? {
+            match next_field(&mut rest)? {
                 (1, Value::Bytes(key)) => head.key = key,
                 (2, Value::Number(create)) => head.create = create as i64,
                 (4, Value::Number(version)) => head.version = version as i64,
@@ -169,7 +171,7 @@ mod tests {
     use super::*;
     use crate::mvcc::Revision;
 
-    fn at(main: i64, tombstone: bool) -> RowKey {
+    fn row_key(main: i64, tombstone: bool) -> RowKey {
         RowKey {
             revision: Revision::new(main, 0),
             tombstone,
@@ -177,14 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tombstone_holds_its_key_alone() {
-        let row = Row::tombstone(at(9, true), b"gone");
+    fn a_tombstone_contains_only_its_key() {
+        let row = Row::tombstone(row_key(9, true), b"gone");
         assert_eq!(&row.value[..], b"\x0a\x04gone");
         assert_eq!(row.key.len(), 18);
     }
 
     #[test]
-    fn an_empty_row_is_a_row() {
+    fn an_empty_row_parses_but_malformed_rows_do_not() {
         assert_eq!(RowHead::parse(b""), Some(RowHead::default()));
         assert_eq!(RowHead::parse(b"\x0a\x05abc"), None);
         assert_eq!(RowHead::parse(b"\x0b"), None);
@@ -192,13 +194,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rows_are_what_prost_writes(
+        fn rows_match_the_prost_encoding(
             key in proptest::collection::vec(any::<u8>(), 0..40),
             value in proptest::collection::vec(any::<u8>(), 0..300),
             create in 1..i64::MAX, main in 1..i64::MAX, version in 1..i64::MAX, lease in any::<i64>(),
         ) {
             let put = Put { key: &key, value: &value, create, version, lease };
-            let row = Row::put(at(main, false), &put);
+            let row = Row::put(row_key(main, false), &put);
             let kv = KeyValue {
                 key: key.clone().into(),
                 create_revision: create,
@@ -210,12 +212,12 @@ mod tests {
             prop_assert_eq!(&row.value[..], &kv.encode_to_vec()[..]);
             let bytes = put.len(main) as u32;
             prop_assert_eq!(RowHead::parse(&row.value), Some(RowHead { key: &key, create, version, lease, bytes }));
-            prop_assert_eq!(value_of(&row.value), &value[..]);
+            prop_assert_eq!(extract_value(&row.value), &value[..]);
             prop_assert_eq!(decode(row.value).unwrap(), kv);
         }
 
         #[test]
-        fn any_bytes_parse_as_prost_says(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn parsing_arbitrary_bytes_agrees_with_prost(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             // `RowHead` must accept everything that prost accepts, with the same key.
             if let Ok(kv) = KeyValue::decode(&bytes[..]) {
                 // The exception is groups, which no etcd writes.

@@ -6,49 +6,51 @@
 use std::ops::{Bound, ControlFlow};
 
 use super::{history::History, index::Index, revision::Revision, view::KEY_BYTES};
-use crate::{cancellation::Pace, error::ApplyError, fields::field_len, pb::nodebinpb::Sizes};
+use crate::{
+    cancellation::Cancellation, error::ApplyError, fields::field_len, pb::nodebinpb::Sizes,
+};
 
 /// Maximum number of versions that are summed while the lock is held, which takes about 10 µs.
 const STEP_VERSIONS: usize = 4096;
 /// A step ends once it has copied this many bytes of key names.
 const STEP_NAME_BYTES: usize = 64 << 10;
 
-/// Visits each key under `prefix` that has a stored version at or before revision `at`, in key order. The caller must
-/// have pinned `at`.
-pub(crate) fn each_key(
+/// Visits each key under `prefix` that has a stored version at or before revision `at_rev`, in key order. The caller must
+/// have pinned `at_rev`.
+pub(crate) fn for_each_key(
     index: &Index,
-    (prefix, at): (&[u8], i64),
-    cancellation: &Pace,
+    (prefix, at_rev): (&[u8], i64),
+    cancellation: &Cancellation,
     mut visit: impl FnMut(&[u8], Sizes),
 ) -> Result<(), ApplyError> {
     let mut names = Vec::new();
     let mut sums = Vec::new();
-    let mut resume = Some(Box::from(prefix));
-    while let Some(from) = resume {
+    let mut resume_key = Some(Box::from(prefix));
+    while let Some(from) = resume_key {
         let mut budget = STEP_VERSIONS;
-        let mut cut = None;
+        let mut stopped_key = None;
         names.clear();
-        resume = index.step(at, |tree| {
+        resume_key = index.with_tree(at_rev, |tree| {
             tree.visit(
                 (Bound::Included(&from), Bound::Unbounded),
-                &mut |block, place| {
-                    let name = block.names.get(place);
+                &mut |block, position| {
+                    let name = block.names.get(position);
                     let start = names.len();
                     if budget == 0 || start >= STEP_NAME_BYTES {
-                        cut = Some(name.to_vec().into());
+                        stopped_key = Some(name.to_vec().into());
                         return ControlFlow::Break(());
                     }
                     for part in name.parts() {
                         names.extend_from_slice(part);
                     }
                     let mut sum = KeySum::new(names.len() - start);
-                    sum.advance(&block.history(place), at, &mut budget);
+                    sum.advance(&block.history(position), at_rev, &mut budget);
                     sums.push((start..names.len(), sum));
                     ControlFlow::Continue(())
                 },
             )
         })?;
-        resume = cut.or(resume);
+        resume_key = stopped_key.or(resume_key);
         cancellation.advance(sums.len() * KEY_BYTES + STEP_VERSIONS - budget)?;
         for (name, mut sum) in sums.drain(..) {
             let key = &names[name];
@@ -58,9 +60,9 @@ pub(crate) fn each_key(
             while sum.next.is_some() {
                 cancellation.advance(STEP_VERSIONS)?;
                 budget = STEP_VERSIONS;
-                let found = index.step(at, |tree| {
-                    tree.find(key, |block, place| {
-                        sum.advance(&block.history(place), at, &mut budget)
+                let found = index.with_tree(at_rev, |tree| {
+                    tree.find(key, |block, position| {
+                        sum.advance(&block.history(position), at_rev, &mut budget)
                     })
                 })?;
                 if found.is_none() {
@@ -97,12 +99,12 @@ impl KeySum {
     }
 
     /// Adds up to `budget` versions, and deducts them from it.
-    fn advance(&mut self, history: &History, at: i64, budget: &mut usize) {
+    fn advance(&mut self, history: &History, at_rev: i64, budget: &mut usize) {
         let Some(from) = self.next.take() else {
             return;
         };
         let sizes = &mut self.sizes;
-        for (revision, put_bytes) in history.row_lengths(from, at) {
+        for (revision, put_bytes) in history.row_lengths(from, at_rev) {
             // This version supersedes the previous one, even if a compaction removes it before the next step.
             sizes.history_bytes += sizes.live_bytes;
             sizes.live_bytes = 0;

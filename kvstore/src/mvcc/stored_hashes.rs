@@ -26,8 +26,8 @@ impl StoredHashes {
     /// Stores `hash`. Drops the oldest one if there are too many.
     pub(crate) fn store(&self, hash: KeyValueHash) {
         let mut hashes = self.hashes.lock();
-        let at = hashes.partition_point(|stored| stored.revision <= hash.revision);
-        hashes.insert(at, hash);
+        let index = hashes.partition_point(|stored| stored.revision <= hash.revision);
+        hashes.insert(index, hash);
         if hashes.len() > STORED_HASHES_MAX {
             hashes.remove(0);
         }
@@ -39,7 +39,7 @@ impl StoredHashes {
     }
 
     /// Returns the hash at `revision`, if a compaction computed it.
-    pub(crate) fn at(&self, revision: i64) -> Option<KeyValueHash> {
+    pub(crate) fn at_revision(&self, revision: i64) -> Option<KeyValueHash> {
         let hashes = self.hashes.lock();
         hashes
             .iter()

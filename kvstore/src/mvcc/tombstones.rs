@@ -3,7 +3,7 @@
 //! An ordinary row takes about 400 bytes on its way through the write buffer and a commit. A tombstone is fully
 //! described by its key and its position in the transaction, so its row can be built whenever it is needed.
 //!
-//! Invariant: [`Tombstones::rows`] yields exactly the rows that [`Row::tombstone`] builds for the pushed keys.
+//! Invariant: [`Tombstones::rows`] yields exactly the rows that [`Row::is_tombstone`] builds for the pushed keys.
 
 use super::{
     names::common_len,
@@ -41,9 +41,9 @@ impl Tombstones {
         }
     }
 
-    /// Appends the deletion of `key` at revision `at`, which must directly follow the previous one.
-    pub(crate) fn push(&mut self, at: Revision, key: &[u8]) {
-        assert_eq!(at, self.revision(self.len()));
+    /// Appends the deletion of `key` at revision `revision`, which must directly follow the previous one.
+    pub(crate) fn push(&mut self, revision: Revision, key: &[u8]) {
+        assert_eq!(revision, self.revision(self.len()));
         let shared = common_len(&self.last_key, key);
         let suffix = &key[shared..];
         // The lengths fit, because the backend rejects rows larger than 512 MiB.
@@ -82,15 +82,15 @@ impl Tombstones {
         let mut key = Vec::new();
         let mut offset = 0;
         let lengths = self.lengths.iter().enumerate();
-        lengths.map(move |(index, &(shared, rest))| {
+        lengths.map(move |(index, &(shared, suffix_len))| {
             key.truncate(shared as usize);
-            key.extend_from_slice(&self.suffixes[offset..][..rest as usize]);
-            offset += rest as usize;
-            let at = RowKey {
+            key.extend_from_slice(&self.suffixes[offset..][..suffix_len as usize]);
+            offset += suffix_len as usize;
+            let row_key = RowKey {
                 revision: self.revision(index),
                 tombstone: true,
             };
-            (at, Row::tombstone(at, &key))
+            (row_key, Row::tombstone(row_key, &key))
         })
     }
 

@@ -30,7 +30,7 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 #[derive(Default)]
 pub(crate) struct Tree {
     shelves: Branch<Shelf>,
-    alive: usize,
+    live_keys: usize,
 }
 
 /// A run of adjacent blocks.
@@ -55,16 +55,16 @@ pub(crate) struct CountStep {
     /// Number of keys, blocks and shelves that were visited.
     pub work: usize,
     /// The key at which to resume, unless the count is complete.
-    pub resume: Option<Box<[u8]>>,
+    pub resume_key: Option<Box<[u8]>>,
 }
 
 /// A block's position, as (shelf index, index within the shelf).
-type Place = (usize, usize);
+type BlockPos = (usize, usize);
 
 impl Tree {
     /// Returns the number of keys that exist now.
-    pub(crate) fn alive(&self) -> usize {
-        self.alive
+    pub(crate) fn live_keys(&self) -> usize {
+        self.live_keys
     }
 
     /// Returns the number of keys that have a history.
@@ -75,11 +75,15 @@ impl Tree {
         blocks.map(Block::len).sum()
     }
 
-    /// If the key has a history, calls `look` with its block and its index in that block.
-    pub(crate) fn find<T>(&self, key: &[u8], look: impl FnOnce(&Block, usize) -> T) -> Option<T> {
-        let block = self.block(self.place_of(key));
-        let place = block.names.search(key).ok()?;
-        Some(look(block, place))
+    /// If the key has a history, calls `inspect` with its block and its index in that block.
+    pub(crate) fn find<T>(
+        &self,
+        key: &[u8],
+        inspect: impl FnOnce(&Block, usize) -> T,
+    ) -> Option<T> {
+        let block = self.block(self.locate_block(key));
+        let key_index = block.names.search(key).ok()?;
+        Some(inspect(block, key_index))
     }
 
     /// Records a put, and returns its generation and the revision of the put that it replaces. `shape` computes the
@@ -87,28 +91,29 @@ impl Tree {
     pub(crate) fn put(
         &mut self,
         key: &[u8],
-        at: Revision,
+        revision: Revision,
         shape: impl FnOnce(Generation) -> RowShape,
     ) -> (Generation, Option<Revision>) {
-        let block_place = self.place_of(key);
-        let block = self.block_mut(block_place);
+        let block_pos = self.locate_block(key);
+        let block = self.block_mut(block_pos);
         match block.names.search(key) {
-            Ok(place) => {
-                let replaced = block.at(place, at.main);
-                let generation = block.change(place, |history| history.put(at, shape));
+            Ok(key_index) => {
+                let replaced = block.at_rev(key_index, revision.main);
+                let generation =
+                    block.update_history(key_index, |history| history.put(revision, shape));
                 if replaced.is_none() {
-                    self.record(block_place, at.main, 1);
+                    self.record_live_change(block_pos, revision.main, 1);
                 }
                 (generation, replaced)
             }
-            Err(place) => {
-                let generation = Generation::new(at.main);
-                self.record(block_place, at.main, 1);
+            Err(key_index) => {
+                let generation = Generation::new(revision.main);
+                self.record_live_change(block_pos, revision.main, 1);
                 self.insert(
-                    block_place,
-                    place,
+                    block_pos,
+                    key_index,
                     key,
-                    History::created(at, shape(generation)),
+                    History::created(revision, shape(generation)),
                 );
                 (generation, None)
             }
@@ -121,52 +126,56 @@ impl Tree {
         let mut block = (0, 0);
         // The first key of the next block. It starts out empty, which forces a block lookup for the first row.
         let mut end = Some(Box::default());
-        for (at, row) in rows {
+        for (row_key, row) in rows {
             if end.as_deref().is_some_and(|end| row.key >= end) {
-                block = self.place_of(row.key);
-                end = self.next(block).map(|next| self.first_key(next));
+                block = self.locate_block(row.key);
+                end = self.next_block(block).map(|next| self.first_key(next));
             }
-            if self.restore_row(block, at, &row) {
+            if self.restore_row(block, row_key, &row) {
                 end = Some(Box::default());
             }
         }
     }
 
     /// Inserts a row whose key belongs in the given block. Returns whether any blocks were added.
-    fn restore_row(&mut self, block_place: Place, at: RowKey, row: &RowHead<'_>) -> bool {
+    fn restore_row(&mut self, block_pos: BlockPos, row_key: RowKey, row: &RowHead<'_>) -> bool {
         let shape = RowShape {
             bytes: row.bytes,
             has_lease: row.lease != 0,
         };
-        let block = self.block_mut(block_place);
-        let (place, history) = match block.names.search(row.key) {
+        let block = self.block_mut(block_pos);
+        let (key_index, history) = match block.names.search(row.key) {
             // Like etcd, ignore a tombstone that directly follows another.
-            Ok(place) if at.tombstone => {
-                if block.change(place, |history| history.delete(at.revision)) {
-                    self.record(block_place, at.revision.main, -1);
+            Ok(key_index) if row_key.tombstone => {
+                if block.update_history(key_index, |history| history.delete(row_key.revision)) {
+                    self.record_live_change(block_pos, row_key.revision.main, -1);
                 }
                 return false;
             }
-            Ok(place) => {
-                let is_created = block.at(place, at.revision.main).is_none();
-                block.change(place, |history| history.put(at.revision, |_| shape));
+            Ok(key_index) => {
+                let is_created = block.at_rev(key_index, row_key.revision.main).is_none();
+                block.update_history(key_index, |history| {
+                    history.put(row_key.revision, |_| shape)
+                });
                 if is_created {
-                    self.record(block_place, at.revision.main, 1);
+                    self.record_live_change(block_pos, row_key.revision.main, 1);
                 }
                 return false;
             }
-            Err(place) if at.tombstone => (place, History::restored_tombstone(at.revision)),
-            Err(place) => {
+            Err(key_index) if row_key.tombstone => {
+                (key_index, History::restored_tombstone(row_key.revision))
+            }
+            Err(key_index) => {
                 let generation = Generation {
                     create: row.create,
                     version: row.version,
                 };
-                self.record(block_place, at.revision.main, 1);
-                let history = History::restored(at.revision, generation, shape);
-                (place, history)
+                self.record_live_change(block_pos, row_key.revision.main, 1);
+                let history = History::restored(row_key.revision, generation, shape);
+                (key_index, history)
             }
         };
-        self.insert(block_place, place, row.key, history)
+        self.insert(block_pos, key_index, row.key, history)
     }
 
     /// Visits keys in order until `visit` breaks or [`SCAN_KEYS`] keys have been seen. Returns the key at which to
@@ -176,61 +185,62 @@ impl Tree {
         (from, to): Bounds<'_>,
         visit: &mut impl FnMut(&Block, usize) -> ControlFlow<()>,
     ) -> Option<Box<[u8]>> {
-        let mut at = self.place_of(start(from));
-        let mut seen = 0;
+        let mut block_pos = self.locate_block(start_key(from));
+        let mut visited = 0;
         loop {
-            let block = self.block(at);
-            if seen > 0 && seen + block.len() > SCAN_KEYS {
-                return Some(self.first_key(at));
+            let block = self.block(block_pos);
+            if visited > 0 && visited + block.len() > SCAN_KEYS {
+                return Some(self.first_key(block_pos));
             }
-            seen += block.len();
-            let places = block.names.places(from, to);
-            let ends_here = places.end < block.len();
-            for place in places {
-                if visit(block, place).is_break() {
+            visited += block.len();
+            let key_indexes = block.names.index_range(from, to);
+            let is_last_block = key_indexes.end < block.len();
+            for key_index in key_indexes {
+                if visit(block, key_index).is_break() {
                     return None;
                 }
             }
-            if ends_here {
+            if is_last_block {
                 return None;
             }
-            at = self.next(at)?;
+            block_pos = self.next_block(block_pos)?;
         }
     }
 
     /// Counts the keys that exist just before the change `end`, until about [`SCAN_KEYS`] keys, blocks and shelves have
     /// been visited. A block or shelf is not entered if it lies within the bounds and its count is valid for `end`.
     pub(crate) fn count(&self, (from, to): Bounds<'_>, end: Revision) -> CountStep {
-        let first = self.place_of(start(from));
+        let first = self.locate_block(start_key(from));
         let last = match to {
-            Bound::Included(key) | Bound::Excluded(key) => self.place_of(key),
+            Bound::Included(key) | Bound::Excluded(key) => self.locate_block(key),
             Bound::Unbounded => (self.shelves.len(), 0),
         };
         let mut step = CountStep::default();
         let mut next = Some(first);
-        while let Some(at) = next.filter(|at| *at <= last) {
+        while let Some(block_pos) = next.filter(|block_pos| *block_pos <= last) {
             if step.work + BLOCK_KEYS_MAX > SCAN_KEYS {
-                step.resume = Some(self.first_key(at));
+                step.resume_key = Some(self.first_key(block_pos));
                 break;
             }
-            let shelf = &self.shelves.children()[at.0];
-            let block = self.block(at);
+            let shelf = &self.shelves.children()[block_pos.0];
+            let block = self.block(block_pos);
             // Only the first and the last block can have keys outside the bounds.
-            let part = (at == first || at == last).then(|| block.names.places(from, to));
-            let part = part.filter(|places| places.len() < block.len());
-            let covers_shelf = part.is_none() && at.1 == 0 && at.0 < last.0;
-            next = self.next(at);
-            let (keys, work) = if covers_shelf && let Some(keys) = shelf.live.before(end) {
-                next = self.next((at.0, shelf.blocks.len() - 1));
+            let partial_range = (block_pos == first || block_pos == last)
+                .then(|| block.names.index_range(from, to));
+            let partial_range = partial_range.filter(|key_indexes| key_indexes.len() < block.len());
+            let covers_shelf = partial_range.is_none() && block_pos.1 == 0 && block_pos.0 < last.0;
+            next = self.next_block(block_pos);
+            let (keys, work) = if covers_shelf && let Some(keys) = shelf.live.count_before(end) {
+                next = self.next_block((block_pos.0, shelf.blocks.len() - 1));
                 (keys, 1)
-            } else if part.is_none()
-                && let Some(keys) = block.live.before(end)
+            } else if partial_range.is_none()
+                && let Some(keys) = block.live.count_before(end)
             {
                 (keys, 1)
             } else {
-                let places = part.unwrap_or(0..block.len());
-                let work = places.len().max(1);
-                let live = places.filter(|place| block.exists_before(*place, end));
+                let key_indexes = partial_range.unwrap_or(0..block.len());
+                let work = key_indexes.len().max(1);
+                let live = key_indexes.filter(|key_index| block.exists_before(*key_index, end));
                 (live.count(), work)
             };
             step.keys += keys;
@@ -248,92 +258,102 @@ impl Tree {
         first: Revision,
         deleted: &mut Vec<(Vec<u8>, Revision)>,
     ) -> Option<Box<[u8]>> {
-        let mut at = self.place_of(start(from));
-        let mut seen = 0;
+        let mut block_pos = self.locate_block(start_key(from));
+        let mut visited = 0;
         loop {
-            let block = self.block_mut(at);
-            if seen > 0 && seen + block.len() > SCAN_KEYS {
-                return Some(self.first_key(at));
+            let block = self.block_mut(block_pos);
+            if visited > 0 && visited + block.len() > SCAN_KEYS {
+                return Some(self.first_key(block_pos));
             }
-            seen += block.len();
-            let places = block.names.places(from, to);
-            let ends_here = places.end < block.len();
+            visited += block.len();
+            let key_indexes = block.names.index_range(from, to);
+            let is_last_block = key_indexes.end < block.len();
             let before = deleted.len();
-            for place in places {
-                let at = Revision::new(first.main, first.sub + deleted.len() as u32);
-                if let Some(put) = block.at(place, at.main) {
-                    block.change(place, |history| history.delete(at));
-                    deleted.push((block.names.get(place).to_vec(), put));
+            for key_index in key_indexes {
+                let revision = Revision::new(first.main, first.sub + deleted.len() as u32);
+                if let Some(put) = block.at_rev(key_index, revision.main) {
+                    block.update_history(key_index, |history| history.delete(revision));
+                    deleted.push((block.names.get(key_index).to_vec(), put));
                 }
             }
             if deleted.len() > before {
-                self.record(at, first.main, -((deleted.len() - before) as isize));
+                self.record_live_change(
+                    block_pos,
+                    first.main,
+                    -((deleted.len() - before) as isize),
+                );
             }
-            if ends_here {
+            if is_last_block {
                 return None;
             }
-            at = self.next(at)?;
+            block_pos = self.next_block(block_pos)?;
         }
     }
 
-    /// Removes the history entries that a compaction at `revision` discards, starting at key `resume`. Stops after
+    /// Removes the history entries that a compaction at `revision` discards, starting at key `resume_key`. Stops after
     /// `limit` entries or [`SCAN_KEYS`] keys, and returns the key at which to resume.
     pub(crate) fn compact(
         &mut self,
         revision: i64,
-        resume: Option<Box<[u8]>>,
+        resume_key: Option<Box<[u8]>>,
         limit: usize,
         dropped: &mut Vec<RowKey>,
     ) -> Option<Box<[u8]>> {
         let end = dropped.len().saturating_add(limit);
-        let resume = resume.unwrap_or_default();
-        let mut at = self.place_of(&resume);
-        let mut seen = 0;
+        let resume_key = resume_key.unwrap_or_default();
+        let mut block_pos = self.locate_block(&resume_key);
+        let mut visited = 0;
         loop {
-            let block = self.block_mut(at);
-            if seen > 0 && (seen + block.len() > SCAN_KEYS || dropped.len() == end) {
-                return Some(self.first_key(at));
+            let block = self.block_mut(block_pos);
+            if visited > 0 && (visited + block.len() > SCAN_KEYS || dropped.len() == end) {
+                return Some(self.first_key(block_pos));
             }
             // An empty block counts as one key, so that the loop is bounded.
-            seen += block.len().max(1);
-            // Only the first block can have keys before `resume`.
-            let from = block.names.search(&resume).unwrap_or_else(|place| place);
-            let rest = block.compact(from, revision, end - dropped.len(), dropped);
-            if rest.is_some() {
-                return rest;
+            visited += block.len().max(1);
+            // Only the first block can have keys before `resume_key`.
+            let from = block
+                .names
+                .search(&resume_key)
+                .unwrap_or_else(|key_index| key_index);
+            let stopped_key = block.compact(from, revision, end - dropped.len(), dropped);
+            if stopped_key.is_some() {
+                return stopped_key;
             }
-            at = self.merge_small(at)?;
+            block_pos = self.merge_small(block_pos)?;
         }
     }
 }
 
 /// Block lookup and maintenance. The tree always has at least one block.
 impl Tree {
-    fn block(&self, (shelf, block): Place) -> &Block {
+    fn block(&self, (shelf, block): BlockPos) -> &Block {
         &self.shelves.children()[shelf].blocks.children()[block]
     }
 
-    fn block_mut(&mut self, (shelf, block): Place) -> &mut Block {
+    fn block_mut(&mut self, (shelf, block): BlockPos) -> &mut Block {
         self.shelves.child_mut(shelf).blocks.child_mut(block)
     }
 
-    /// Records that a block gains or loses live keys at main revision `at`. For a new key, call this before
+    /// Records that a block gains or loses live keys at main revision `revision`. For a new key, call this before
     /// [`Self::insert`], which may split the block.
-    fn record(&mut self, (shelf, block): Place, at: i64, change: isize) {
+    fn record_live_change(&mut self, (shelf, block): BlockPos, revision: i64, delta: isize) {
         let shelf = self.shelves.child_mut(shelf);
-        shelf.blocks.child_mut(block).live.record(at, change);
-        shelf.live.record(at, change);
-        self.alive = self.alive.wrapping_add_signed(change);
+        shelf.blocks.child_mut(block).live.record(revision, delta);
+        shelf.live.record(revision, delta);
+        self.live_keys = self.live_keys.wrapping_add_signed(delta);
     }
 
     /// Returns the position of the block that covers `key`.
-    fn place_of(&self, key: &[u8]) -> Place {
-        let shelf = self.shelves.place_of(key);
-        (shelf, self.shelves.children()[shelf].blocks.place_of(key))
+    fn locate_block(&self, key: &[u8]) -> BlockPos {
+        let shelf = self.shelves.child_index(key);
+        (
+            shelf,
+            self.shelves.children()[shelf].blocks.child_index(key),
+        )
     }
 
     /// Returns the next block.
-    fn next(&self, (shelf, block): Place) -> Option<Place> {
+    fn next_block(&self, (shelf, block): BlockPos) -> Option<BlockPos> {
         if block + 1 < self.shelves.children()[shelf].blocks.len() {
             Some((shelf, block + 1))
         } else {
@@ -343,26 +363,32 @@ impl Tree {
 
     /// Returns the block's lower bound, which is greater than all keys in earlier blocks and not greater than the
     /// block's first key.
-    fn first_key(&self, (shelf, block): Place) -> Box<[u8]> {
+    fn first_key(&self, (shelf, block): BlockPos) -> Box<[u8]> {
         let separator = self.shelves.children()[shelf].blocks.separator(block);
         let separator = separator.or_else(|| self.shelves.separator(shelf));
         separator.unwrap_or_default().into()
     }
 
-    /// Inserts a key into block `at`, at index `place`. Returns whether any blocks were added.
-    fn insert(&mut self, at: Place, place: usize, key: &[u8], history: History) -> bool {
-        let shelf = &mut self.shelves.child_mut(at.0).blocks;
-        let behind = shelf.child_mut(at.1).add(place, key, history);
-        if behind.is_empty() {
+    /// Inserts a key into block `block_pos`, at index `key_index`. Returns whether any blocks were added.
+    fn insert(
+        &mut self,
+        block_pos: BlockPos,
+        key_index: usize,
+        key: &[u8],
+        history: History,
+    ) -> bool {
+        let shelf = &mut self.shelves.child_mut(block_pos.0).blocks;
+        let new_blocks = shelf.child_mut(block_pos.1).add(key_index, key, history);
+        if new_blocks.is_empty() {
             return false;
         }
-        for (separator, block) in behind {
+        for (separator, block) in new_blocks {
             shelf.insert(&separator, block);
         }
         if shelf.len() > SHELF_BLOCKS_MAX {
             let (separator, right) = shelf.split();
             let left = Shelf::new(std::mem::take(shelf));
-            *self.shelves.child_mut(at.0) = left;
+            *self.shelves.child_mut(block_pos.0) = left;
             self.shelves.insert(&separator, Shelf::new(right));
         }
         true
@@ -370,34 +396,34 @@ impl Tree {
 
     /// Merges a small block into its predecessor. An empty block is removed, together with its parent node if it was
     /// the only child. Returns the position of the next block.
-    fn merge_small(&mut self, at: Place) -> Option<Place> {
+    fn merge_small(&mut self, block_pos: BlockPos) -> Option<BlockPos> {
         let shelves = self.shelves.len();
-        let shelf = &mut self.shelves.child_mut(at.0).blocks;
-        let (before, block) = shelf.children().split_at(at.1);
-        let is_joined = block[0].len() == 0 && shelf.len() > 1
-            || before
+        let shelf = &mut self.shelves.child_mut(block_pos.0).blocks;
+        let (preceding, block) = shelf.children().split_at(block_pos.1);
+        let should_merge = block[0].len() == 0 && shelf.len() > 1
+            || preceding
                 .last()
-                .is_some_and(|before| before.has_room_for(&block[0]));
-        if is_joined {
-            let block = shelf.remove(at.1);
+                .is_some_and(|previous| previous.can_merge_with(&block[0]));
+        if should_merge {
+            let block = shelf.remove(block_pos.1);
             if block.len() > 0 {
-                shelf.child_mut(at.1 - 1).append(block);
+                shelf.child_mut(block_pos.1 - 1).append(block);
             }
         } else if block[0].len() == 0 && shelves > 1 {
-            self.shelves.remove(at.0);
-            return (at.0 < self.shelves.len()).then_some((at.0, 0));
+            self.shelves.remove(block_pos.0);
+            return (block_pos.0 < self.shelves.len()).then_some((block_pos.0, 0));
         } else {
-            return self.next(at);
+            return self.next_block(block_pos);
         }
-        match at.1.checked_sub(1) {
-            Some(before) => self.next((at.0, before)),
+        match block_pos.1.checked_sub(1) {
+            Some(previous) => self.next_block((block_pos.0, previous)),
             // The first block was removed, so the next block now has its position.
-            None => Some(at),
+            None => Some(block_pos),
         }
     }
 }
 
-fn start(from: Bound<&[u8]>) -> &[u8] {
+fn start_key(from: Bound<&[u8]>) -> &[u8] {
     match from {
         Bound::Included(key) | Bound::Excluded(key) => key,
         Bound::Unbounded => &[],

@@ -33,23 +33,23 @@ pub(crate) fn put(
     reads: &mut Reads,
 ) -> Result<PutResponse, ApplyError> {
     check_lease(request, |lease| txn.leases.read().exists(lease))?;
-    let kept = match ignores(request) {
+    let existing = match ignores_value_or_lease(request) {
         true => txn.view().get(&request.key, txn.revision())?,
         false => None,
     };
     let mut value = &request.value;
     let mut lease = request.lease;
-    if ignores(request) {
-        let kept = kept.as_ref().ok_or(ApplyError::KeyNotFound)?;
+    if ignores_value_or_lease(request) {
+        let existing = existing.as_ref().ok_or(ApplyError::KeyNotFound)?;
         if request.ignore_value {
-            value = &kept.value;
+            value = &existing.value;
         }
         if request.ignore_lease {
-            lease = kept.lease;
+            lease = existing.lease;
         }
     }
     let prev_kv = match request.prev_kv {
-        true => previous(txn, &request.key, &Bytes::new(), reads)?.pop(),
+        true => read_prev_kvs(txn, &request.key, &Bytes::new(), reads)?.pop(),
         false => None,
     };
     txn.put(&request.key, value, lease);
@@ -67,7 +67,7 @@ pub(crate) fn delete_range(
 ) -> Result<DeleteRangeResponse, ApplyError> {
     let interval = KeyInterval::new(&request.key, &request.range_end);
     let prev_kvs = if request.prev_kv {
-        previous(txn, &request.key, &request.range_end, reads)?
+        read_prev_kvs(txn, &request.key, &request.range_end, reads)?
     } else {
         Vec::new()
     };
@@ -80,7 +80,7 @@ pub(crate) fn delete_range(
 }
 
 /// Reads the records that the next change will replace or delete.
-fn previous(
+fn read_prev_kvs(
     txn: &WriteTxn<'_>,
     key: &Bytes,
     range_end: &Bytes,
@@ -100,10 +100,10 @@ pub(crate) fn range(
     request: &RangeRequest,
     reads: &mut Reads,
 ) -> Result<RangeResponse, ApplyError> {
-    reads.range(&mut txn.view(), txn.next(), request)
+    reads.range(&mut txn.view(), txn.next_revision(), request)
 }
 
-fn ignores(request: &PutRequest) -> bool {
+fn ignores_value_or_lease(request: &PutRequest) -> bool {
     request.ignore_value || request.ignore_lease
 }
 
@@ -115,28 +115,31 @@ fn check_lease(request: &PutRequest, exists: impl Fn(i64) -> bool) -> Result<(),
 }
 
 /// The branches that a transaction and its nested transactions take, in order of execution.
-pub(crate) struct Path {
+pub(crate) struct TxnPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<TxnPath>,
 }
 
-impl Path {
+impl TxnPath {
     /// Evaluates the comparisons against `view` to determine which branches run.
-    pub(crate) fn decide(view: &ReadView<'_>, request: &TxnRequest) -> Result<Path, ApplyError> {
+    pub(crate) fn evaluate(
+        view: &ReadView<'_>,
+        request: &TxnRequest,
+    ) -> Result<TxnPath, ApplyError> {
         let mut succeeded = true;
         for compare in &request.compare {
-            if !holds(view, compare)? {
+            if !compare_succeeds(view, compare)? {
                 succeeded = false;
                 break;
             }
         }
-        let mut path = Path {
+        let mut path = TxnPath {
             succeeded,
             nested: Vec::new(),
         };
         for op in path.branch(request) {
             if let Some(Request::RequestTxn(nested)) = &op.request {
-                path.nested.push(Path::decide(view, nested)?);
+                path.nested.push(TxnPath::evaluate(view, nested)?);
             }
         }
         Ok(path)
@@ -145,28 +148,28 @@ impl Path {
     /// Returns the operations on this path in execution order, with nested transactions expanded in place.
     pub(crate) fn operations<'r>(&self, request: &'r TxnRequest) -> Vec<&'r Request> {
         let mut nested = self.nested.iter();
-        let mut all = Vec::new();
+        let mut operations = Vec::new();
         for op in self.branch(request).iter().flat_map(|op| &op.request) {
             match op {
                 Request::RequestTxn(txn) => {
-                    all.extend(
+                    operations.extend(
                         nested
                             .next()
                             .into_iter()
                             .flat_map(|path| path.operations(txn)),
                     );
                 }
-                _ => all.push(op),
+                _ => operations.push(op),
             }
         }
-        all
+        operations
     }
 
     /// Appends whether the comparisons succeeded, for this transaction and then for each nested one.
-    pub(crate) fn list_branches(&self, all: &mut Vec<bool>) {
-        all.push(self.succeeded);
+    pub(crate) fn list_branches(&self, branches: &mut Vec<bool>) {
+        branches.push(self.succeeded);
         for nested in &self.nested {
-            nested.list_branches(all);
+            nested.list_branches(branches);
         }
     }
 
@@ -195,7 +198,7 @@ impl Path {
             match &op.request {
                 Some(Request::RequestRange(range)) => check_range(view, range)?,
                 Some(Request::RequestPut(put)) => {
-                    if ignores(put)
+                    if ignores_value_or_lease(put)
                         && (deleted.contains(&put.key)
                             || view.get(&put.key, view.current)?.is_none())
                     {
@@ -225,8 +228,8 @@ pub(crate) fn check(
     view: &ReadView<'_>,
     leases: &Leases,
     request: &TxnRequest,
-) -> Result<Path, ApplyError> {
-    let path = Path::decide(view, request)?;
+) -> Result<TxnPath, ApplyError> {
+    let path = TxnPath::evaluate(view, request)?;
     path.check(view, leases, request, &mut KeySet::default())?;
     Ok(path)
 }
@@ -242,7 +245,7 @@ fn check_range(view: &ReadView<'_>, request: &RangeRequest) -> Result<(), ApplyE
 }
 
 /// Chooses and validates the branches of a transaction that may write. An error is returned to the client.
-pub(crate) fn prepare(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<Path, ApplyError> {
+pub(crate) fn prepare(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<TxnPath, ApplyError> {
     check(&txn.view(), &txn.leases.read(), request)
 }
 
@@ -250,14 +253,14 @@ pub(crate) fn prepare(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<Path, 
 /// because the transaction may be partly written or the store may be corrupt.
 pub(crate) fn execute(
     txn: &mut WriteTxn<'_>,
-    path: &Path,
+    path: &TxnPath,
     request: &TxnRequest,
     reads: &mut Reads,
 ) -> Result<TxnResponse, ApplyError> {
     let mut nested = path.nested.iter();
     let mut responses = Vec::with_capacity(path.branch(request).len());
     for op in path.branch(request) {
-        reads.begin_operation();
+        reads.start_operation();
         let response = match &op.request {
             Some(Request::RequestRange(request)) => {
                 Some(Response::ResponseRange(range(txn, request, reads)?))
@@ -289,7 +292,7 @@ pub(crate) fn txn_read_only(
     request: &TxnRequest,
     reads: &mut Reads,
 ) -> Result<TxnResponse, ApplyError> {
-    let path = Path::decide(view, request)?;
+    let path = TxnPath::evaluate(view, request)?;
     for op in path.branch(request) {
         if let Some(Request::RequestRange(range)) = &op.request {
             check_range(view, range)?;
@@ -297,7 +300,7 @@ pub(crate) fn txn_read_only(
     }
     let current = view.current;
     let run = |op: &RequestOp| {
-        reads.begin_operation();
+        reads.start_operation();
         let response = match &op.request {
             Some(Request::RequestRange(request)) => {
                 let response = reads.range(view, Revision::after(current), request)?;
@@ -321,13 +324,13 @@ pub(crate) fn txn_read_only(
 /// Returns whether a transaction consists only of ranges, and so does not need to go through the raft log. A nested
 /// transaction always counts as a write (etcd: txn.go, `IsTxnReadonly`).
 pub fn is_read_only(request: &TxnRequest) -> bool {
-    let reads = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
-    request.success.iter().all(reads) && request.failure.iter().all(reads)
+    let is_range = |op: &RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
+    request.success.iter().all(is_range) && request.failure.iter().all(is_range)
 }
 
 /// Returns whether `compare` holds for every key in its range. A missing key is treated as having all fields zero,
 /// except that value comparisons always fail for it.
-fn holds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
+fn compare_succeeds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
     let interval = KeyInterval::new(&compare.key, &compare.range_end);
     let (revisions, _) = view.revisions(interval, view.current, usize::MAX)?;
     if revisions.is_empty() {
@@ -354,14 +357,16 @@ fn holds(view: &ReadView<'_>, compare: &Compare) -> Result<bool, ApplyError> {
 
 fn compare_record(compare: &Compare, kv: &KeyValue) -> bool {
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
-    let given = compare.target_union.as_ref();
+    let operand = compare.target_union.as_ref();
     // If the request supplies a value for a different comparison target, compare against zero.
-    let ordering = match (CompareTarget::try_from(compare.target), given) {
+    let ordering = match (CompareTarget::try_from(compare.target), operand) {
         (Ok(CompareTarget::Version), Some(Version(version))) => kv.version.cmp(version),
         (Ok(CompareTarget::Version), _) => kv.version.cmp(&0),
-        (Ok(CompareTarget::Create), Some(CreateRevision(at))) => kv.create_revision.cmp(at),
+        (Ok(CompareTarget::Create), Some(CreateRevision(revision))) => {
+            kv.create_revision.cmp(revision)
+        }
         (Ok(CompareTarget::Create), _) => kv.create_revision.cmp(&0),
-        (Ok(CompareTarget::Mod), Some(ModRevision(at))) => kv.mod_revision.cmp(at),
+        (Ok(CompareTarget::Mod), Some(ModRevision(revision))) => kv.mod_revision.cmp(revision),
         (Ok(CompareTarget::Mod), _) => kv.mod_revision.cmp(&0),
         (Ok(CompareTarget::Lease), Some(Lease(lease))) => kv.lease.cmp(lease),
         (Ok(CompareTarget::Lease), _) => kv.lease.cmp(&0),

@@ -14,11 +14,11 @@ use super::{
     interval::KeyInterval,
     keyspace::Keyspace,
     names::NameRef,
-    pending::{FoundRow, ReadState, VisitPut, missing},
+    pending::{ReadState, RowValue, VisitPut, missing_row_error},
     revision::Revision,
     row::RowHead,
 };
-use crate::{cancellation::Pace, error::ApplyError, pb::mvccpb::KeyValue};
+use crate::{cancellation::Cancellation, error::ApplyError, pb::mvccpb::KeyValue};
 
 impl From<BelowFloor> for ApplyError {
     fn from(_: BelowFloor) -> Self {
@@ -36,30 +36,34 @@ pub(crate) struct ReadView<'k> {
     pub compacted: i64,
     /// Blocks compaction for the lifetime of the view.
     _pin: Option<Pin>,
-    cancellation: Pace,
+    cancellation: Cancellation,
     /// Whether a range counts the keys beyond its limit.
     counts_all: bool,
     /// Whether the view may read the backend and scan many keys.
-    may_wait: bool,
+    may_block: bool,
 }
 
 /// Reads of more rows than this bypass the cache, so that they do not evict frequently used rows.
 pub(super) const CACHED_READ_ROWS: usize = 64;
-/// Number of keys scanned between cancellation checks ([`Pace`]). Each scanned key counts as `KEY_BYTES` bytes read.
-const KEYS_AT_ONCE: usize = 64;
+/// Number of keys scanned between cancellation checks ([`Cancellation`]). Each scanned key counts as `KEY_BYTES` bytes read.
+const KEYS_PER_CANCEL_CHECK: usize = 64;
 pub(super) const KEY_BYTES: usize = 64;
 /// Number of rows to read at a time when a key's create revision, version or lease is not available from the index.
-const ROWS_AT_ONCE: usize = 1024;
+const ROWS_PER_BATCH: usize = 1024;
 
 impl Keyspace {
     /// Returns a view of the published state. While it exists, compaction cannot pass `revision` (≤ 0 means the current
     /// revision). If that revision has already been compacted, the view does not block compaction.
     pub(crate) fn view(&self, revision: i64) -> ReadView<'_> {
-        self.view_above(revision, || self.compacted())
+        self.view_with_compacted(revision, || self.compacted())
     }
 
     /// Like [`Self::view`], but calls `compacted` to get the revision of the last compaction.
-    fn view_above(&self, revision: i64, mut compacted: impl FnMut() -> i64) -> ReadView<'_> {
+    fn view_with_compacted(
+        &self,
+        revision: i64,
+        mut compacted: impl FnMut() -> i64,
+    ) -> ReadView<'_> {
         loop {
             let compacted = compacted();
             let mut current = 0;
@@ -97,41 +101,41 @@ impl<'k> ReadView<'k> {
             current,
             compacted,
             _pin: None,
-            cancellation: Pace::default(),
+            cancellation: Cancellation::default(),
             counts_all: true,
-            may_wait: true,
+            may_block: true,
         }
     }
 
     /// Lets `cancellation` interrupt the reads.
-    pub(crate) fn with_cancellation(mut self, cancellation: &Pace) -> Self {
+    pub(crate) fn with_cancellation(mut self, cancellation: &Cancellation) -> Self {
         self.set_cancellation(cancellation);
         self
     }
 
-    pub(super) fn set_cancellation(&mut self, cancellation: &Pace) {
+    pub(super) fn set_cancellation(&mut self, cancellation: &Cancellation) {
         self.cancellation = cancellation.clone();
     }
 
     /// Makes ranges stop at their limit, without counting the remaining keys.
-    pub(crate) fn within_limit(mut self) -> Self {
+    pub(crate) fn stop_at_limit(mut self) -> Self {
         self.counts_all = false;
         self
     }
 
     /// Makes a read fail with `Interrupted` instead of reading the backend or scanning many keys.
     pub(crate) fn in_memory(mut self) -> Self {
-        self.may_wait = false;
+        self.may_block = false;
         self
     }
 
-    fn check_may_wait(&self) -> Result<(), ApplyError> {
-        self.may_wait.then_some(()).ok_or(ApplyError::Interrupted)
+    fn check_may_block(&self) -> Result<(), ApplyError> {
+        self.may_block.then_some(()).ok_or(ApplyError::Interrupted)
     }
 
     fn check_span(&self, interval: KeyInterval<'_>) -> Result<(), ApplyError> {
-        let is_few = || self.index().spans_at_most(interval, CACHED_READ_ROWS);
-        let may_scan = self.may_wait || is_few();
+        let is_small = || self.index().spans_at_most(interval, CACHED_READ_ROWS);
+        let may_scan = self.may_block || is_small();
         may_scan.then_some(()).ok_or(ApplyError::Interrupted)
     }
 
@@ -139,7 +143,7 @@ impl<'k> ReadView<'k> {
         &self.keyspace.index
     }
 
-    pub(super) fn cancellation(&self) -> &Pace {
+    pub(super) fn cancellation(&self) -> &Cancellation {
         &self.cancellation
     }
 
@@ -153,23 +157,23 @@ impl<'k> ReadView<'k> {
 
     /// Resolves a requested revision to the revision to read, and checks that it is available.
     pub(crate) fn resolve(&self, revision: i64) -> Result<i64, ApplyError> {
-        let at = if revision <= 0 {
+        let at_rev = if revision <= 0 {
             self.current
         } else {
             revision
         };
-        if at > self.current {
+        if at_rev > self.current {
             return Err(ApplyError::FutureRevision);
         }
-        if at < self.compacted {
+        if at_rev < self.compacted {
             return Err(ApplyError::Compacted);
         }
-        Ok(at)
+        Ok(at_rev)
     }
 
-    /// Returns the record for `key` at revision `at`.
-    pub(crate) fn get(&self, key: &[u8], at: i64) -> Result<Option<KeyValue>, ApplyError> {
-        match self.keyspace.index.lookup(key, at)? {
+    /// Returns the record for `key` at revision `at_rev`.
+    pub(crate) fn get(&self, key: &[u8], at_rev: i64) -> Result<Option<KeyValue>, ApplyError> {
+        match self.keyspace.index.lookup(key, at_rev)? {
             Some(revision) => self.fetch(revision, true).map(Some),
             None => Ok(None),
         }
@@ -180,7 +184,7 @@ impl<'k> ReadView<'k> {
     /// have removed the put.
     pub(super) fn put_before(&self, change: Revision, row: &[u8]) -> Option<Revision> {
         let before = change.main - 1;
-        if let Some(pending) = self.read_state.pending(change) {
+        if let Some(pending) = self.read_state.pending_row(change) {
             let replaced = pending.replaced?;
             // This condition is only false if the transaction changed the key twice.
             if replaced.main <= before {
@@ -191,42 +195,42 @@ impl<'k> ReadView<'k> {
         self.index().lookup(head.key, before).ok()?
     }
 
-    /// Returns the revisions of the first `limit` keys in `interval` as of `at`, in key order, and the key count.
+    /// Returns the revisions of the first `limit` keys in `interval` as of `at_rev`, in key order, and the key count.
     pub(crate) fn revisions(
         &self,
         interval: KeyInterval<'_>,
-        at: i64,
+        at_rev: i64,
         limit: usize,
     ) -> Result<(Vec<Revision>, usize), ApplyError> {
         if let KeyInterval::One(key) = interval {
-            let found = self.keyspace.index.lookup(key, at)?;
+            let found = self.keyspace.index.lookup(key, at_rev)?;
             let count = usize::from(found.is_some());
             return Ok((found.into_iter().take(limit).collect(), count));
         }
         self.check_span(interval)?;
         let mut revisions = Vec::new();
         let mut counter = self.counter(limit);
-        self.keyspace.index.scan(interval, at, |_, revision| {
+        self.keyspace.index.scan(interval, at_rev, |_, revision| {
             if counter.count < limit {
                 revisions.push(revision);
             }
             counter.next()
         })?;
-        Ok((revisions, self.total(counter, interval, at)?))
+        Ok((revisions, self.total_count(counter, interval, at_rev)?))
     }
 
     /// Returns the key count to report for a finished scan, which may have stopped at its limit.
-    fn total(
+    fn total_count(
         &self,
-        scanned: Counter<'_>,
+        counter: ScanCounter<'_>,
         interval: KeyInterval<'_>,
-        at: i64,
+        at_rev: i64,
     ) -> Result<usize, ApplyError> {
-        scanned.outcome?;
-        if self.counts_all && scanned.count >= scanned.limit {
-            return self.count(interval, Revision::after(at));
+        counter.outcome?;
+        if self.counts_all && counter.count >= counter.limit {
+            return self.count(interval, Revision::after(at_rev));
         }
-        Ok(scanned.count)
+        Ok(counter.count)
     }
 
     /// Returns the number of keys in `interval` just before the change `end`.
@@ -239,30 +243,30 @@ impl<'k> ReadView<'k> {
         self.index().count(interval, end, advance)
     }
 
-    /// Returns a key limit for reading `interval` at revision `at`. This is the number of keys whose rows add up to at
+    /// Returns a key limit for reading `interval` at revision `at_rev`. This is the number of keys whose rows add up to at
     /// least `bytes`, or `limit` if the first `limit` keys do not reach that size.
     pub(crate) fn keys_within(
         &self,
         interval: KeyInterval<'_>,
-        at: i64,
+        at_rev: i64,
         (limit, bytes): (usize, usize),
     ) -> Result<usize, ApplyError> {
         let mut keys = 0;
-        let mut seen = 0;
+        let mut total_bytes = 0;
         self.index()
-            .scan_heads(interval, Revision::after(at), |_, head| {
+            .scan_heads(interval, Revision::after(at_rev), |_, head| {
                 keys = keys + 1;
-                seen = seen + head.shape.bytes as usize;
-                match keys < limit && seen < bytes {
+                total_bytes = total_bytes + head.shape.bytes as usize;
+                match keys < limit && total_bytes < bytes {
                     true => ControlFlow::Continue(()),
                     false => ControlFlow::Break(()),
                 }
             })?;
-        Ok(if seen < bytes { limit } else { keys })
+        Ok(if total_bytes < bytes { limit } else { keys })
     }
 
     /// Visits each key that exists now, with the length of its row. Reads only the index.
-    pub(crate) fn each_size(
+    pub(crate) fn for_each_size(
         &self,
         interval: KeyInterval<'_>,
         visit: &mut dyn FnMut(&[u8], u64),
@@ -279,8 +283,8 @@ impl<'k> ReadView<'k> {
         counter.outcome
     }
 
-    fn counter(&self, limit: usize) -> Counter<'_> {
-        Counter {
+    fn counter(&self, limit: usize) -> ScanCounter<'_> {
+        ScanCounter {
             count: 0,
             limit,
             cancellation: &self.cancellation,
@@ -293,7 +297,7 @@ impl<'k> ReadView<'k> {
     pub(crate) fn heads(
         &self,
         interval: KeyInterval<'_>,
-        at: i64,
+        at_rev: i64,
         limit: usize,
     ) -> Result<(Vec<KeyValue>, usize), ApplyError> {
         self.check_span(interval)?;
@@ -301,7 +305,7 @@ impl<'k> ReadView<'k> {
         let mut counter = self.counter(limit);
         let mut incomplete = Vec::new();
         let mut names = KeyBuffer::default();
-        let end = Revision::after(at);
+        let end = Revision::after(at_rev);
         self.index().scan_heads(interval, end, |key, head| {
             if counter.count < limit {
                 if head.shape.has_lease || head.generation.is_none() {
@@ -318,11 +322,11 @@ impl<'k> ReadView<'k> {
             }
             counter.next()
         })?;
-        let count = self.total(counter, interval, at)?;
-        for part in incomplete.chunks(ROWS_AT_ONCE) {
-            let revisions: Vec<Revision> = part.iter().map(|(_, revision)| *revision).collect();
-            for ((place, _), record) in part.iter().zip(self.fetch_all(&revisions)?) {
-                let head = &mut heads[*place];
+        let count = self.total_count(counter, interval, at_rev)?;
+        for chunk in incomplete.chunks(ROWS_PER_BATCH) {
+            let revisions: Vec<Revision> = chunk.iter().map(|(_, revision)| *revision).collect();
+            for ((index, _), record) in chunk.iter().zip(self.fetch_all(&revisions)?) {
+                let head = &mut heads[*index];
                 head.create_revision = record.create_revision;
                 head.version = record.version;
                 head.lease = record.lease;
@@ -338,74 +342,75 @@ impl<'k> ReadView<'k> {
             self.cancellation.advance(KEY_BYTES + record.value.len())?;
             return Ok(vec![record]);
         }
-        let cached = revisions.len() <= CACHED_READ_ROWS;
+        let use_cache = revisions.len() <= CACHED_READ_ROWS;
         let mut records = vec![KeyValue::default(); revisions.len()];
-        self.each_put(revisions.iter().copied(), cached, &mut |place, row| {
-            records[place] = self.read_state.decode(revisions[place], row.to_bytes())?;
+        self.for_each_put(revisions.iter().copied(), use_cache, &mut |index, row| {
+            records[index] = self.read_state.decode(revisions[index], row.to_bytes())?;
             Ok(())
         })?;
         Ok(records)
     }
 
     /// Reads the row of each put in `revisions`, in arbitrary order. Calls `visit` with the put's index in `revisions`
-    /// and its row. `cached` controls whether the row cache is read and filled.
-    pub(super) fn each_put(
+    /// and its row. `use_cache` controls whether the row cache is read and filled.
+    pub(super) fn for_each_put(
         &self,
         revisions: impl Iterator<Item = Revision>,
-        cached: bool,
+        use_cache: bool,
         visit: &mut VisitPut<'_>,
     ) -> Result<(), ApplyError> {
-        let mut visit = |place, row: FoundRow<'_>| {
+        let mut visit = |index, row: RowValue<'_>| {
             self.cancellation
                 .advance(KEY_BYTES + row.as_slice().len())?;
-            visit(place, row)
+            visit(index, row)
         };
         let mut missing = Vec::new();
-        for (place, revision) in revisions.enumerate() {
-            match cached.then(|| self.row_in_memory(revision)).flatten() {
-                Some(row) => visit(place, FoundRow::Shared(&row))?,
-                None => missing.push((revision, place)),
+        for (index, revision) in revisions.enumerate() {
+            match use_cache.then(|| self.row_in_memory(revision)).flatten() {
+                Some(row) => visit(index, RowValue::Shared(&row))?,
+                None => missing.push((revision, index)),
             }
         }
         let is_stored =
             |(revision, _): &(Revision, usize)| revision.main <= self.read_state.flushed;
         if missing.iter().any(is_stored) {
-            self.check_may_wait()?;
+            self.check_may_block()?;
         }
-        if !cached {
-            return self.read_state.each_put(missing, &mut visit);
+        if !use_cache {
+            return self.read_state.for_each_put(missing, &mut visit);
         }
         let wanted = missing.iter().map(|(revision, _)| *revision).zip(0..);
-        self.read_state.each_put(wanted.collect(), &mut |at, row| {
-            let (revision, place) = missing[at];
-            let row = row.to_bytes();
-            self.keyspace.cache.insert(revision, row.clone());
-            visit(place, FoundRow::Shared(&row))
-        })
+        self.read_state
+            .for_each_put(wanted.collect(), &mut |missing_index, row| {
+                let (revision, index) = missing[missing_index];
+                let row = row.to_bytes();
+                self.keyspace.cache.insert(revision, row.clone());
+                visit(index, RowValue::Shared(&row))
+            })
     }
 
-    fn fetch(&self, revision: Revision, cached: bool) -> Result<KeyValue, ApplyError> {
+    fn fetch(&self, revision: Revision, use_cache: bool) -> Result<KeyValue, ApplyError> {
         self.read_state
-            .decode(revision, self.row(revision, cached)?)
+            .decode(revision, self.row(revision, use_cache)?)
     }
 
     pub(super) fn row_in_memory(&self, revision: Revision) -> Option<Bytes> {
         if revision.main > self.read_state.flushed
-            && let Some(row) = self.read_state.pending(revision)
+            && let Some(row) = self.read_state.pending_row(revision)
         {
             return Some(row.value.clone());
         }
         self.keyspace.cache.get(revision)
     }
 
-    pub(super) fn row(&self, revision: Revision, cached: bool) -> Result<Bytes, ApplyError> {
+    pub(super) fn row(&self, revision: Revision, use_cache: bool) -> Result<Bytes, ApplyError> {
         if let Some(row) = self.row_in_memory(revision) {
             return Ok(row);
         }
-        self.check_may_wait()?;
-        let found = self.read_state.stored(revision)?;
-        let value = Bytes::from(found.ok_or_else(|| missing(revision))?);
-        if cached {
+        self.check_may_block()?;
+        let found = self.read_state.read_stored(revision)?;
+        let value = Bytes::from(found.ok_or_else(|| missing_row_error(revision))?);
+        if use_cache {
             self.keyspace.cache.insert(revision, value.clone());
         }
         Ok(value)
@@ -413,18 +418,18 @@ impl<'k> ReadView<'k> {
 }
 
 /// Counts the keys of a scan, and stops it at the limit or on cancellation.
-struct Counter<'v> {
+struct ScanCounter<'v> {
     count: usize,
     limit: usize,
-    cancellation: &'v Pace,
+    cancellation: &'v Cancellation,
     outcome: Result<(), ApplyError>,
 }
 
-impl Counter<'_> {
+impl ScanCounter<'_> {
     fn next(&mut self) -> ControlFlow<()> {
         self.count += 1;
-        if self.count.is_multiple_of(KEYS_AT_ONCE) {
-            self.outcome = self.cancellation.advance(KEYS_AT_ONCE * KEY_BYTES);
+        if self.count.is_multiple_of(KEYS_PER_CANCEL_CHECK) {
+            self.outcome = self.cancellation.advance(KEYS_PER_CANCEL_CHECK * KEY_BYTES);
         }
         match self.outcome.is_ok() && self.count < self.limit {
             true => ControlFlow::Continue(()),

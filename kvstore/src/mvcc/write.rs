@@ -40,7 +40,7 @@ pub(crate) struct Writer {
     /// Packed tombstones that have not been passed to the backend yet. They must be committed together with the batch.
     pub tombstones: Vec<Arc<Tombstones>>,
     /// The run that the open transaction is filling.
-    pub packing: Option<Tombstones>,
+    pub open_run: Option<Tombstones>,
     /// Number of deletions in the open transaction since its last put.
     pub consecutive_deletes: u32,
 }
@@ -78,7 +78,7 @@ pub(crate) struct WriteTxn<'a> {
 impl WriteTxn<'_> {
     /// Returns the current revision. After the first change, this is the transaction's own revision.
     pub(crate) fn revision(&self) -> i64 {
-        self.writer.current + i64::from(self.changed() > 0)
+        self.writer.current + i64::from(self.change_count() > 0)
     }
 
     /// Returns a view that includes this transaction's changes. It needs no pin, because a compaction can only start
@@ -89,9 +89,9 @@ impl WriteTxn<'_> {
 
     /// Writes `key`.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
-        self.end_deletes();
-        let at = RowKey {
-            revision: self.next(),
+        self.finish_deletes();
+        let row_key = RowKey {
+            revision: self.next_revision(),
             tombstone: false,
         };
         let put = |generation: Generation| Put {
@@ -103,19 +103,19 @@ impl WriteTxn<'_> {
         };
         let shape = |generation| RowShape {
             // The length fits, because the backend rejects rows larger than 512 MiB.
-            bytes: put(generation).len(at.revision.main) as u32,
+            bytes: put(generation).len(row_key.revision.main) as u32,
             has_lease: lease != 0,
         };
-        let (generation, replaced) = self.keyspace.index.put(key, at.revision, shape);
+        let (generation, replaced) = self.keyspace.index.put(key, row_key.revision, shape);
         self.changes.puts += 1;
         self.changes.put_bytes += row::put_bytes(key, value) as u64;
         self.attach(key, lease, generation.version > 1);
-        self.note(at, Row::put(at, &put(generation)), replaced);
+        self.append_row(row_key, Row::put(row_key, &put(generation)), replaced);
     }
 
     /// Deletes the existing keys in `interval` and returns how many there were.
     pub(crate) fn delete(&mut self, interval: KeyInterval<'_>) -> usize {
-        let first = self.next();
+        let first = self.next_revision();
         let keyspace = self.keyspace;
         let before = self.changes.deletes;
         keyspace
@@ -130,29 +130,29 @@ impl WriteTxn<'_> {
                     self.pack(revision, key);
                     return;
                 }
-                let at = RowKey {
+                let row_key = RowKey {
                     revision,
                     tombstone: true,
                 };
-                self.note(at, Row::tombstone(at, key), Some(put));
+                self.append_row(row_key, Row::tombstone(row_key, key), Some(put));
             });
         (self.changes.deletes - before) as usize
     }
 
     /// Ends the transaction and returns what it changed.
-    pub(crate) fn end(mut self) -> Changes {
-        self.end_deletes();
+    pub(crate) fn finish(mut self) -> Changes {
+        self.finish_deletes();
         self.writer.current = self.revision();
         self.changes
     }
 
-    fn changed(&self) -> u32 {
+    fn change_count(&self) -> u32 {
         self.changes.puts + self.changes.deletes
     }
 
     /// Returns the revision that the next change gets.
-    pub(crate) fn next(&self) -> Revision {
-        Revision::new(self.writer.current + 1, self.changed())
+    pub(crate) fn next_revision(&self) -> Revision {
+        Revision::new(self.writer.current + 1, self.change_count())
     }
 
     fn attach(&self, key: &[u8], lease: i64, existed: bool) {
@@ -166,24 +166,24 @@ impl WriteTxn<'_> {
         }
     }
 
-    fn pack(&mut self, at: Revision, key: &[u8]) {
-        let packing = &mut self.writer.packing;
-        let run = packing.get_or_insert_with(|| Tombstones::new(at));
-        run.push(at, key);
+    fn pack(&mut self, revision: Revision, key: &[u8]) {
+        let open_run = &mut self.writer.open_run;
+        let run = open_run.get_or_insert_with(|| Tombstones::new(revision));
+        run.push(revision, key);
         if run.is_full() {
-            self.end_run();
+            self.finish_run();
         }
     }
 
     /// Ends a series of consecutive deletions, so that its rows precede those of the next change.
-    fn end_deletes(&mut self) {
+    fn finish_deletes(&mut self) {
         if std::mem::take(&mut self.writer.consecutive_deletes) > UNPACKED_DELETES_MAX {
-            self.end_run();
+            self.finish_run();
         }
     }
 
-    fn end_run(&mut self) {
-        if let Some(mut run) = self.writer.packing.take() {
+    fn finish_run(&mut self) {
+        if let Some(mut run) = self.writer.open_run.take() {
             run.shrink_to_fit();
             let run = Arc::new(run);
             (self.writer.appender).push_tombstones(&self.keyspace.read_states, run.clone());
@@ -191,7 +191,7 @@ impl WriteTxn<'_> {
         }
     }
 
-    fn note(&mut self, key: RowKey, row: Row, replaced: Option<Revision>) {
+    fn append_row(&mut self, key: RowKey, row: Row, replaced: Option<Revision>) {
         let value = row.value.clone();
         let pending = PendingRow {
             key,

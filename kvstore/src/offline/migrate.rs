@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use super::{CACHE_BYTES, OfflineError, about, damaged};
+use super::{CACHE_BYTES, OfflineError, backend_error, corrupt_error};
 use crate::{
-    apply::{STORAGE_VERSION, schema_row, write_schema},
+    apply::{STORAGE_VERSION, storage_version_row, write_storage_version},
     backend::{Backend, Batch, Bucket, bolt::BoltBackend},
     position::Position,
     version::{UNVERSIONED_STORAGE, Version},
@@ -21,27 +21,29 @@ pub fn migrate<E: From<OfflineError>>(
     path: &Path,
     decide: impl FnOnce(Version) -> Result<Version, E>,
 ) -> Result<Version, E> {
-    let backend = BoltBackend::open_existing(path, CACHE_BYTES).map_err(about(path))?;
-    let view = backend.view().map_err(about(path))?;
-    let unknown = |reason: &str| OfflineError::Damaged {
+    let backend = BoltBackend::open_existing(path, CACHE_BYTES).map_err(backend_error(path))?;
+    let view = backend.view().map_err(backend_error(path))?;
+    let unknown_version = |reason: &str| OfflineError::Damaged {
         path: path.into(),
         reason: reason.into(),
     };
     let stored = view.get(Bucket::Meta, STORAGE_VERSION);
-    let present = match stored.map_err(about(path))? {
+    let current = match stored.map_err(backend_error(path))? {
         Some(row) => str::from_utf8(&row)
             .ok()
             .and_then(|text| text.parse().ok())
-            .ok_or_else(|| unknown("meta/storageVersion"))?,
-        None if Position::read(&*view).map_err(damaged(path))?.term > 0 => UNVERSIONED_STORAGE,
-        None => return Err(unknown("missing term information").into()),
+            .ok_or_else(|| unknown_version("meta/storageVersion"))?,
+        None if Position::read(&*view).map_err(corrupt_error(path))?.term > 0 => {
+            UNVERSIONED_STORAGE
+        }
+        None => return Err(unknown_version("missing term information").into()),
     };
     drop(view);
-    let wanted = decide(present)?;
-    if wanted != present {
+    let target = decide(current)?;
+    if target != current {
         let mut batch = Batch::default();
-        write_schema(schema_row(Some(wanted)), &mut batch);
-        backend.commit(&batch).map_err(about(path))?;
+        write_storage_version(storage_version_row(Some(target)), &mut batch);
+        backend.commit(&batch).map_err(backend_error(path))?;
     }
-    Ok(present)
+    Ok(current)
 }

@@ -13,13 +13,13 @@ use std::{
 use prost::Message;
 
 use super::{
-    CACHE_BYTES, OfflineError, about, damaged, io_error,
-    save::{RunningSum, has_checksum},
+    CACHE_BYTES, OfflineError, backend_error, corrupt_error, io_error,
+    save::{RunningChecksum, has_checksum},
 };
 use crate::{
-    backend::{BackendError, Bucket, View, WHOLE},
+    backend::{ALL_ROWS, BackendError, Bucket, View},
     bolt::FileView,
-    files::uninterrupted,
+    files::retry_on_eintr,
     lease,
     mvcc::{
         Revision, RowKey,
@@ -53,10 +53,10 @@ pub struct ListedKey {
 impl SnapshotReader {
     /// Opens a file and validates its pages, its rows, and its checksum if it has one.
     pub fn open(path: &Path) -> Result<SnapshotReader, OfflineError> {
-        check_sum(path)?;
-        let view = FileView::open(path, CACHE_BYTES).map_err(about(path))?;
-        let first = compacted_revision(&view).map_err(damaged(path))?;
-        let last = checked_revision(&view).map_err(damaged(path))?;
+        verify_checksum(path)?;
+        let view = FileView::open(path, CACHE_BYTES).map_err(backend_error(path))?;
+        let first = compacted_revision(&view).map_err(corrupt_error(path))?;
+        let last = checked_revision(&view).map_err(corrupt_error(path))?;
         Ok(SnapshotReader {
             path: path.into(),
             view,
@@ -76,60 +76,63 @@ impl SnapshotReader {
         revision: i64,
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> Result<Vec<ListedKey>, OfflineError> {
-        let mut living = HashMap::<Box<[u8]>, _>::new();
+        let mut live_keys = HashMap::<Box<[u8]>, _>::new();
         let view: &dyn View = &self.view;
-        let scanned = view.each_row(Bucket::Key, WHOLE, |at, row| {
+        let scan_result = view.try_for_each_row(Bucket::Key, ALL_ROWS, |raw_key, row| {
             // `open` has already validated all rows. Skip the keyless row that a restore writes when it bumps the
             // revision.
-            if let (Some(at), Some(row)) = (RowKey::parse(at), RowHead::parse(row))
-                && at.revision.main <= revision
+            if let (Some(row_key), Some(row)) = (RowKey::parse(raw_key), RowHead::parse(row))
+                && row_key.revision.main <= revision
                 && !row.key.is_empty()
                 && is_wanted(row.key)
             {
-                match at.tombstone {
-                    true => living.remove(row.key),
-                    false => living.insert(row.key.into(), (row.create, at.revision)),
+                match row_key.tombstone {
+                    true => live_keys.remove(row.key),
+                    false => live_keys.insert(row.key.into(), (row.create, row_key.revision)),
                 };
             }
             Ok::<_, BackendError>(())
         });
-        scanned.map_err(about(&self.path))?;
-        let listed = |(key, (created, written))| ListedKey {
+        scan_result.map_err(backend_error(&self.path))?;
+        let to_listed_key = |(key, (created, written))| ListedKey {
             key,
             created,
             written,
         };
-        Ok(living.into_iter().map(listed).collect())
+        Ok(live_keys.into_iter().map(to_listed_key).collect())
     }
 
     /// Visits the retained versions of one key with their revisions, oldest first. A deletion has no record.
-    pub fn each_version(
+    pub fn for_each_version(
         &self,
         key: &[u8],
         mut visit: impl FnMut(i64, Option<&KeyValue>),
     ) -> Result<(), OfflineError> {
         let view: &dyn View = &self.view;
         let mut undecodable = None;
-        let scanned = view.each_row(Bucket::Key, WHOLE, |row_key, row| {
-            if let (Some(at), Some(head)) = (RowKey::parse(row_key), RowHead::parse(row))
+        let scan_result = view.try_for_each_row(Bucket::Key, ALL_ROWS, |row_key, row| {
+            if let (Some(parsed_key), Some(head)) = (RowKey::parse(row_key), RowHead::parse(row))
                 && head.key == key
             {
                 match KeyValue::decode(row) {
-                    Ok(record) => visit(at.revision.main, (!at.tombstone).then_some(&record)),
-                    Err(_) => undecodable = Some(self.damaged_row(Bucket::Key, row_key)),
+                    Ok(record) => visit(
+                        parsed_key.revision.main,
+                        (!parsed_key.tombstone).then_some(&record),
+                    ),
+                    Err(_) => undecodable = Some(self.corrupt_row_error(Bucket::Key, row_key)),
                 }
             }
             Ok::<_, BackendError>(())
         });
-        scanned.map_err(about(&self.path))?;
+        scan_result.map_err(backend_error(&self.path))?;
         undecodable.map_or(Ok(()), Err)
     }
 
     /// Reads the full record for a key returned by [`keys`](Self::keys).
     pub fn record(&self, key: &ListedKey) -> Result<KeyValue, OfflineError> {
-        let at = key.written.row_key();
-        let record = self.row(Bucket::Key, &at)?;
-        record.ok_or_else(|| self.damaged_row(Bucket::Key, &at))
+        let row_key = key.written.row_key();
+        let record = self.row(Bucket::Key, &row_key)?;
+        record.ok_or_else(|| self.corrupt_row_error(Bucket::Key, &row_key))
     }
 
     /// Returns a lease's granted TTL in seconds, or `None` if the lease is not in the file.
@@ -143,12 +146,12 @@ impl SnapshotReader {
         bucket: Bucket,
         key: &[u8],
     ) -> Result<Option<M>, OfflineError> {
-        let row = View::get(&self.view, bucket, key).map_err(about(&self.path))?;
+        let row = View::get(&self.view, bucket, key).map_err(backend_error(&self.path))?;
         let decoded = row.map(|row| M::decode(&row[..])).transpose();
-        decoded.map_err(|_| self.damaged_row(bucket, key))
+        decoded.map_err(|_| self.corrupt_row_error(bucket, key))
     }
 
-    fn damaged_row(&self, bucket: Bucket, key: &[u8]) -> OfflineError {
+    fn corrupt_row_error(&self, bucket: Bucket, key: &[u8]) -> OfflineError {
         OfflineError::Damaged {
             path: self.path.clone(),
             reason: format!("{}/{key:02x?}", bucket.name()),
@@ -158,15 +161,15 @@ impl SnapshotReader {
 
 /// Verifies the file's trailing SHA-256, if it has one. Pages written by etcd have no checksums of their own, so this
 /// is the only way to detect a modified value.
-fn check_sum(path: &Path) -> Result<(), OfflineError> {
+fn verify_checksum(path: &Path) -> Result<(), OfflineError> {
     let mut file = File::open(path).map_err(io_error("open", path))?;
     if !has_checksum(file.metadata().map_err(io_error("read", path))?.len()) {
         return Ok(());
     }
-    let mut sum = RunningSum::default();
+    let mut sum = RunningChecksum::default();
     let mut buffer = vec![0; READ_BYTES];
     loop {
-        match uninterrupted(|| file.read(&mut buffer)).map_err(io_error("read", path))? {
+        match retry_on_eintr(|| file.read(&mut buffer)).map_err(io_error("read", path))? {
             0 => return sum.check(),
             read => sum.add(&buffer[..read]),
         }

@@ -15,13 +15,13 @@ use std::{
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 
 use super::{
-    CACHE_BYTES, CHECKSUM_BYTES, OfflineError, about, damaged, io_error,
-    save::{RunningSum, has_checksum},
+    CACHE_BYTES, CHECKSUM_BYTES, OfflineError, backend_error, corrupt_error, io_error,
+    save::{RunningChecksum, has_checksum},
 };
 use crate::{
     apply::check_rows,
     backend::{Backend, BackendError, Batch, Bucket, View, bolt::BoltBackend},
-    files::{create_private, uninterrupted},
+    files::{create_private, retry_on_eintr},
     membership::{Member, Membership},
     mvcc::{
         Revision,
@@ -58,12 +58,12 @@ pub fn restore(
     options: RestoreOptions,
 ) -> Result<Snapshot, OfflineError> {
     copy(from, to, options.skip_hash_check)?;
-    let backend = BoltBackend::open_existing(to, CACHE_BYTES).map_err(about(from))?;
-    let view = backend.view().map_err(about(from))?;
-    check_rows(&*view).map_err(damaged(from))?;
-    let latest = check_keys(&*view).map_err(damaged(from))?;
+    let backend = BoltBackend::open_existing(to, CACHE_BYTES).map_err(backend_error(from))?;
+    let view = backend.view().map_err(backend_error(from))?;
+    check_rows(&*view).map_err(corrupt_error(from))?;
+    let latest = check_keys(&*view).map_err(corrupt_error(from))?;
     let mut batch = Batch::default();
-    let document = replace_members(&*view, members, &mut batch).map_err(about(from))?;
+    let document = replace_members(&*view, members, &mut batch).map_err(backend_error(from))?;
     let position = Position {
         index: metadata.index,
         term: metadata.term,
@@ -74,7 +74,7 @@ pub fn restore(
         bump(latest, options.bump_revision, &mut batch)?;
     }
     drop(view);
-    backend.commit(&batch).map_err(about(to))?;
+    backend.commit(&batch).map_err(backend_error(to))?;
     Ok(Snapshot {
         data: document.into(),
         metadata: Some(metadata),
@@ -85,15 +85,15 @@ pub fn restore(
 fn copy(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineError> {
     let mut source = File::open(from).map_err(io_error("open", from))?;
     let length = source.metadata().map_err(io_error("read", from))?.len();
-    let is_signed = has_checksum(length);
-    if !is_signed && !skip_hash_check {
+    let is_checksummed = has_checksum(length);
+    if !is_checksummed && !skip_hash_check {
         return Err(OfflineError::Unsigned(length));
     }
     let mut target = create_private(to).map_err(io_error("create", to))?;
-    let mut sum = RunningSum::default();
+    let mut sum = RunningChecksum::default();
     let mut buffer = vec![0; COPY_BYTES];
     loop {
-        let read = uninterrupted(|| source.read(&mut buffer)).map_err(io_error("read", from))?;
+        let read = retry_on_eintr(|| source.read(&mut buffer)).map_err(io_error("read", from))?;
         if read == 0 {
             break;
         }
@@ -106,9 +106,9 @@ fn copy(from: &Path, to: &Path, skip_hash_check: bool) -> Result<(), OfflineErro
     if !skip_hash_check {
         sum.check()?;
     }
-    if is_signed {
-        let database = length - CHECKSUM_BYTES as u64;
-        target.set_len(database).map_err(io_error("cut", to))?;
+    if is_checksummed {
+        let database_len = length - CHECKSUM_BYTES as u64;
+        target.set_len(database_len).map_err(io_error("cut", to))?;
     }
     Ok(())
 }
@@ -123,13 +123,13 @@ fn replace_members(
     // As in etcd, the document has no cluster version: the new cluster decides on one.
     let document = v2store::render(&Membership::new(members.clone(), [], None));
     let new = Membership::new(members, [], old.cluster_version());
-    old.write_difference(&new, batch);
+    old.write_diff(&new, batch);
     Ok(document)
 }
 
 fn bump(latest: i64, bump: u64, batch: &mut Batch) -> Result<(), OfflineError> {
-    let raised = latest.checked_add_unsigned(bump);
-    let main = raised.ok_or(OfflineError::Revision { latest, bump })?;
+    let bumped = latest.checked_add_unsigned(bump);
+    let main = bumped.ok_or(OfflineError::Revision { latest, bump })?;
     batch.put(Bucket::Key, Revision::new(main, 0).row_key().to_vec(), "");
     batch.put(Bucket::Meta, SCHEDULED_COMPACT, compact_row(main));
     Ok(())

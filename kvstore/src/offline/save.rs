@@ -14,38 +14,38 @@ use ring::digest::{Context as Sha256, SHA256};
 use sha2::{Digest, Sha256};
 
 use super::{CHECKSUM_BYTES, OfflineError, SECTOR_BYTES, io_error};
-use crate::files::{beside, create_private, remove_if_there, sync_parent};
+use crate::files::{create_private, remove_if_exists, sync_parent, with_suffix};
 
 /// A snapshot file that is being written. If it is dropped before [`SnapshotFile::finish`], it is deleted.
 pub struct SnapshotFile {
     path: PathBuf,
     /// The temporary path used until the file is complete. `etcdctl` uses the same name.
-    unfinished: PathBuf,
+    temp_path: PathBuf,
     file: File,
-    sum: RunningSum,
+    checksum: RunningChecksum,
     bytes: u64,
 }
 
 impl SnapshotFile {
     /// Starts writing a snapshot that will be renamed to `path` when it is finished. The directory must exist.
     pub fn create(path: &Path) -> Result<SnapshotFile, OfflineError> {
-        let unfinished = beside(path, ".part");
-        let file = create_private(&unfinished);
+        let temp_path = with_suffix(path, ".part");
+        let file = create_private(&temp_path);
         Ok(SnapshotFile {
             path: path.into(),
-            file: file.map_err(io_error("create", &unfinished))?,
-            unfinished,
-            sum: RunningSum::default(),
+            file: file.map_err(io_error("create", &temp_path))?,
+            temp_path,
+            checksum: RunningChecksum::default(),
             bytes: 0,
         })
     }
 
     /// Appends the next bytes of the snapshot.
-    pub fn write(&mut self, piece: &[u8]) -> Result<(), OfflineError> {
-        let written = self.file.write_all(piece);
-        written.map_err(io_error("write", &self.unfinished))?;
-        self.sum.add(piece);
-        self.bytes += piece.len() as u64;
+    pub fn write(&mut self, chunk: &[u8]) -> Result<(), OfflineError> {
+        let written = self.file.write_all(chunk);
+        written.map_err(io_error("write", &self.temp_path))?;
+        self.checksum.add(chunk);
+        self.bytes += chunk.len() as u64;
         Ok(())
     }
 
@@ -54,10 +54,10 @@ impl SnapshotFile {
         if !has_checksum(self.bytes) {
             return Err(OfflineError::Unsigned(self.bytes));
         }
-        self.sum.check()?;
+        self.checksum.check()?;
         let synced = self.file.sync_all();
-        synced.map_err(io_error("sync", &self.unfinished))?;
-        fs::rename(&self.unfinished, &self.path)
+        synced.map_err(io_error("sync", &self.temp_path))?;
+        fs::rename(&self.temp_path, &self.path)
             .map_err(io_error("rename a file to", &self.path))?;
         sync_parent(&self.path).map_err(io_error("sync the directory of", &self.path))?;
         Ok(self.bytes)
@@ -68,7 +68,7 @@ impl Drop for SnapshotFile {
     fn drop(&mut self) {
         // After a successful rename, there is nothing to remove. If removal fails, the next snapshot overwrites the
         // file.
-        let _ = remove_if_there(&self.unfinished);
+        let _ = remove_if_exists(&self.temp_path);
     }
 }
 
@@ -78,33 +78,33 @@ pub(super) fn has_checksum(bytes: u64) -> bool {
 }
 
 /// Incrementally computes the SHA-256 of a stream, excluding its last 32 bytes, which hold the expected checksum.
-pub(super) struct RunningSum {
+pub(super) struct RunningChecksum {
     sum: Sha256,
     /// The last bytes added, at most [`CHECKSUM_BYTES`].
-    last: Vec<u8>,
+    tail: Vec<u8>,
 }
 
-impl Default for RunningSum {
-    fn default() -> RunningSum {
-        RunningSum {
+impl Default for RunningChecksum {
+    fn default() -> RunningChecksum {
+        RunningChecksum {
             #[cfg(feature = "ring")]
             sum: Sha256::new(&SHA256),
             #[cfg(not(feature = "ring"))]
             sum: Sha256::new(),
-            last: Vec::new(),
+            tail: Vec::new(),
         }
     }
 }
 
-impl RunningSum {
-    pub(super) fn add(&mut self, piece: &[u8]) {
-        let (before, end) = piece.split_at(piece.len().saturating_sub(CHECKSUM_BYTES));
-        let kept = CHECKSUM_BYTES - end.len();
-        let passed = self.last.len().saturating_sub(kept);
-        self.sum.update(&self.last[..passed]);
-        self.sum.update(before);
-        self.last.drain(..passed);
-        self.last.extend_from_slice(end);
+impl RunningChecksum {
+    pub(super) fn add(&mut self, chunk: &[u8]) {
+        let (body, new_tail) = chunk.split_at(chunk.len().saturating_sub(CHECKSUM_BYTES));
+        let retained = CHECKSUM_BYTES - new_tail.len();
+        let hashable = self.tail.len().saturating_sub(retained);
+        self.sum.update(&self.tail[..hashable]);
+        self.sum.update(body);
+        self.tail.drain(..hashable);
+        self.tail.extend_from_slice(new_tail);
     }
 
     pub(super) fn check(&self) -> Result<(), OfflineError> {
@@ -112,11 +112,11 @@ impl RunningSum {
         let found = self.sum.clone().finish().as_ref().to_vec();
         #[cfg(not(feature = "ring"))]
         let found = self.sum.clone().finalize();
-        if found[..] == self.last[..] {
+        if found[..] == self.tail[..] {
             return Ok(());
         }
         Err(OfflineError::Checksum {
-            expected: hex(&self.last),
+            expected: hex(&self.tail),
             found: hex(&found),
         })
     }
@@ -132,48 +132,48 @@ mod tests {
 
     use super::*;
 
-    fn signed(body: &[u8]) -> Vec<u8> {
+    fn with_checksum(body: &[u8]) -> Vec<u8> {
         [body, &<sha2::Sha256 as sha2::Digest>::digest(body)].concat()
     }
 
     proptest! {
         #[test]
-        fn the_sum_is_right_however_the_bytes_are_cut(
+        fn the_checksum_is_independent_of_chunk_boundaries(
             body in proptest::collection::vec(any::<u8>(), 0..300),
             cuts in proptest::collection::vec(0..100usize, 0..12),
         ) {
-            let file = signed(&body);
-            let mut sum = RunningSum::default();
+            let file = with_checksum(&body);
+            let mut checksum = RunningChecksum::default();
             let mut rest = &file[..];
             for cut in cuts {
-                let (piece, after) = rest.split_at(cut.min(rest.len()));
-                sum.add(piece);
+                let (chunk, after) = rest.split_at(cut.min(rest.len()));
+                checksum.add(chunk);
                 rest = after;
             }
-            sum.add(rest);
-            prop_assert!(sum.check().is_ok());
+            checksum.add(rest);
+            prop_assert!(checksum.check().is_ok());
         }
     }
 
     #[test]
-    fn only_a_whole_snapshot_gets_its_name() {
+    fn only_an_intact_snapshot_is_renamed_into_place() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup.db");
         fs::write(&path, "the last backup").unwrap();
-        let whole = signed(&[7; 1024]);
-        let mut flipped = whole.clone();
+        let intact = with_checksum(&[7; 1024]);
+        let mut flipped = intact.clone();
         flipped[100] ^= 1;
-        for wrong in [&whole[..1000], &flipped] {
+        for invalid in [&intact[..1000], &flipped] {
             let mut file = SnapshotFile::create(&path).unwrap();
-            file.write(wrong).unwrap();
+            file.write(invalid).unwrap();
             file.finish().unwrap_err();
             assert_eq!(fs::read(&path).unwrap(), b"the last backup");
         }
         let mut file = SnapshotFile::create(&path).unwrap();
-        file.write(&whole).unwrap();
+        file.write(&intact).unwrap();
         assert_eq!(file.finish().unwrap(), 1056);
-        assert_eq!(fs::read(&path).unwrap(), whole);
-        let left = fs::read_dir(dir.path()).unwrap().count();
-        assert_eq!(left, 1, "nothing else is left");
+        assert_eq!(fs::read(&path).unwrap(), intact);
+        let file_count = fs::read_dir(dir.path()).unwrap().count();
+        assert_eq!(file_count, 1, "nothing else is left");
     }
 }

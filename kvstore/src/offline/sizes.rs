@@ -9,9 +9,9 @@ use std::{
 
 use rustc_hash::FxHashMap;
 
-use super::{CACHE_BYTES, OfflineError, about, damaged};
+use super::{CACHE_BYTES, OfflineError, backend_error, corrupt_error};
 use crate::{
-    backend::{Bucket, View, WHOLE},
+    backend::{ALL_ROWS, Bucket, View},
     bolt::FileView,
     mvcc::{RowKey, keyspace::FIRST_REVISION, restore, row::RowHead},
     pb::nodebinpb::Sizes,
@@ -26,23 +26,23 @@ pub(crate) struct FileSizes {
 
 /// Measures the keys under `prefix`.
 pub(crate) fn measure(path: &Path, prefix: &[u8]) -> Result<FileSizes, OfflineError> {
-    let file = FileView::open(path, CACHE_BYTES).map_err(about(path))?;
+    let file = FileView::open(path, CACHE_BYTES).map_err(backend_error(path))?;
     let view: &dyn View = &file;
-    let compacted = restore::compacted_revision(view).map_err(damaged(path))?;
+    let compacted = restore::compacted_revision(view).map_err(corrupt_error(path))?;
     let mut keys = SizesByName::default();
     let mut revision = compacted.unwrap_or(0).max(FIRST_REVISION);
-    let scanned = view.each_row(Bucket::Key, WHOLE, |row_key, value| {
-        let (Some(at), Some(row)) = (RowKey::parse(row_key), RowHead::parse(value)) else {
-            return Err(restore::damaged(row_key));
+    let scan_result = view.try_for_each_row(Bucket::Key, ALL_ROWS, |row_key, value| {
+        let (Some(parsed_key), Some(row)) = (RowKey::parse(row_key), RowHead::parse(value)) else {
+            return Err(restore::corrupt_row_error(row_key));
         };
-        revision = revision.max(at.revision.main);
+        revision = revision.max(parsed_key.revision.main);
         // A restore that bumps the revision writes a row without a key.
         if !row.key.is_empty() && row.key.starts_with(prefix) {
             let sizes = keys.entry(row.key);
             sizes.versions += 1;
-            sizes.keys = u64::from(!at.tombstone);
+            sizes.keys = u64::from(!parsed_key.tombstone);
             sizes.history_bytes += mem::take(&mut sizes.live_bytes);
-            if at.tombstone {
+            if parsed_key.tombstone {
                 sizes.history_bytes += u64::from(row.bytes);
             } else {
                 sizes.live_bytes = row.bytes.into();
@@ -50,7 +50,7 @@ pub(crate) fn measure(path: &Path, prefix: &[u8]) -> Result<FileSizes, OfflineEr
         }
         Ok(())
     });
-    scanned.map_err(damaged(path))?;
+    scan_result.map_err(corrupt_error(path))?;
     Ok(FileSizes {
         keys,
         revision,
@@ -96,7 +96,7 @@ impl SizesByName {
     fn name(&self, index: usize) -> &[u8] {
         let start = index
             .checked_sub(1)
-            .map_or(0, |before| self.entries[before].0);
+            .map_or(0, |previous| self.entries[previous].0);
         &self.names[start..self.entries[index].0]
     }
 }

@@ -7,7 +7,7 @@ use crate::bolt::disk::Disk;
 /// Reports a full disk as an ordinary failure.
 pub(super) struct OfflineDisk<D>(pub D);
 
-fn final_error(error: io::Error) -> io::Error {
+fn non_retryable(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => io::Error::other(format!(
             "{error}; the temporary copy of the database needs more space"
@@ -21,24 +21,24 @@ impl<D: Disk> Disk for OfflineDisk<D> {
         self.0.size()
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.0.read(at, buffer)
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.read(offset, buffer)
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write(at, bytes).map_err(final_error)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write(offset, bytes).map_err(non_retryable)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.0.sync().map_err(final_error)
+        self.0.sync().map_err(non_retryable)
     }
 
     fn reserve(&self, len: u64) -> io::Result<()> {
-        self.0.reserve(len).map_err(final_error)
+        self.0.reserve(len).map_err(non_retryable)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.0.truncate(len).map_err(final_error)
+        self.0.truncate(len).map_err(non_retryable)
     }
 }
 
@@ -59,19 +59,19 @@ mod tests {
         salvage::{ApplyRules, Rebuilt},
     };
 
-    struct Filling(MemoryDisk, Arc<AtomicBool>);
+    struct FullDisk(MemoryDisk, Arc<AtomicBool>);
 
-    impl Disk for Filling {
+    impl Disk for FullDisk {
         fn size(&self) -> io::Result<u64> {
             self.0.size()
         }
 
-        fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-            self.0.read(at, buffer)
+        fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+            self.0.read(offset, buffer)
         }
 
-        fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-            self.0.write(at, bytes)
+        fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+            self.0.write(offset, bytes)
         }
 
         fn sync(&self) -> io::Result<()> {
@@ -93,13 +93,13 @@ mod tests {
     #[test]
     fn a_replay_on_a_full_disk_fails_and_does_not_wait() {
         let is_full = Arc::<AtomicBool>::default();
-        let disk = Filling(MemoryDisk::default(), is_full.clone());
+        let disk = FullDisk(MemoryDisk::default(), is_full.clone());
         let rules = ApplyRules {
             max_learners: 1,
             min_lease_ttl_s: 2,
             persist_lease_checkpoints: false,
         };
-        let mut state = Rebuilt::on(disk, "full", rules).unwrap();
+        let mut state = Rebuilt::open_on(disk, "full", rules).unwrap();
         is_full.store(true, Relaxed);
         let put = PutRequest {
             key: "k".into(),
@@ -107,17 +107,17 @@ mod tests {
             ..Default::default()
         };
         let data = Request::Put(put).encode(&Default::default());
-        let applied = state.apply(&[Entry {
+        let apply_result = state.apply(&[Entry {
             term: 1,
             index: 1,
             data,
             ..Entry::default()
         }]);
         let dir = tempfile::tempdir().unwrap();
-        let saved = state.save(&dir.path().join("out.db"), &mut |_| {});
-        let errors = format!("{applied:?} {saved:?}");
+        let save_result = state.save(&dir.path().join("out.db"), &mut |_| {});
+        let errors = format!("{apply_result:?} {save_result:?}");
         assert!(
-            saved.is_err() && errors.contains("needs more space"),
+            save_result.is_err() && errors.contains("needs more space"),
             "{errors}"
         );
     }

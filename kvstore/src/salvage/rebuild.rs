@@ -6,10 +6,11 @@ use sha2::{Digest, Sha256};
 use transport_core::{MemberId, raftpb::Entry};
 
 use super::{
-    Audit, Flaw, Mismatch, Survey, audit::audit, key_row, offline_disk::OfflineDisk, revisions_in,
+    Audit, Defect, Inspection, Mismatch, audit::audit, offline_disk::OfflineDisk, parse_key_row,
+    revisions_in,
 };
 use crate::{
-    backend::{Backend, BackendError, Batch, Bucket, WHOLE, bolt::BoltBackend},
+    backend::{ALL_ROWS, Backend, BackendError, Batch, Bucket, bolt::BoltBackend},
     bolt::{
         disk::{DatabaseFile, Disk, MemoryDisk},
         salvage::Overlay,
@@ -25,7 +26,7 @@ use crate::{
 /// Size in bytes of the page cache, and also of the row cache.
 pub(super) const CACHE_BYTES: usize = 16 << 20;
 /// Number of bytes to process at a time, both when committing copied rows and when writing the snapshot file.
-const STEP_BYTES: usize = 8 << 20;
+const CHUNK_BYTES: usize = 8 << 20;
 
 /// The name under which a difference in the users' password hashes is reported when two stores are compared.
 pub(super) const PASSWORDS: &str = "passwords";
@@ -38,44 +39,47 @@ pub struct Rebuilt {
 }
 
 impl Rebuilt {
-    /// Opens the commit that `state` describes, or an empty store if `state` is `None`. If the survey found flaws, the
+    /// Opens the commit that `survey` describes, or an empty store if `survey` is `None`. If the survey found flaws, the
     /// readable rows are copied into a new database.
     ///
     /// `scratch` is the path for a temporary file, which must not exist and is unlinked immediately. Without it,
     /// changes are kept in memory. `progress` is called with the length of each copied row.
     pub fn open(
-        state: Option<&Survey>,
+        survey: Option<&Inspection>,
         scratch: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Rebuilt, OpenError> {
-        let mut config = settings(scratch.unwrap_or(Path::new("memory")));
+        let mut config = replay_config(scratch.unwrap_or(Path::new("memory")));
         // The learner limit is irrelevant, because a restore replaces the members.
         config.max_learners = usize::MAX;
-        let mut fill = || -> Result<(BoltBackend, u64), BackendError> {
+        let mut build_backend = || -> Result<(BoltBackend, u64), BackendError> {
             let scratch = scratch_disk(scratch)?;
-            let disk = match state.filter(|state| state.flaws.is_empty()) {
-                Some(whole) => whole.walk.overlay(scratch)?,
+            let disk = match survey.filter(|state| state.flaws.is_empty()) {
+                Some(intact) => intact.walk.overlay(scratch)?,
                 None => Overlay::empty(scratch),
             };
-            let backend = BoltBackend::on(OfflineDisk(disk), CACHE_BYTES)?;
-            let stray_rows = match state.filter(|state| !state.flaws.is_empty()) {
-                Some(damaged) => copy_rows(damaged, &backend, progress)?,
+            let backend = BoltBackend::with_disk(OfflineDisk(disk), CACHE_BYTES)?;
+            let orphaned_rows = match survey.filter(|state| !state.flaws.is_empty()) {
+                Some(corrupt) => copy_rows(corrupt, &backend, progress)?,
                 None => 0,
             };
-            Ok((backend, stray_rows))
+            Ok((backend, orphaned_rows))
         };
-        let (backend, stray_rows) = fill().map_err(|source| OpenError::Backend {
+        let (backend, orphaned_rows) = build_backend().map_err(|source| OpenError::Backend {
             path: config.path.clone(),
             source,
         })?;
         let mut store = Store::open_on(config, Arc::new(backend))?;
         store.defer_reads(|_| false);
-        Ok(Rebuilt { store, stray_rows })
+        Ok(Rebuilt {
+            store,
+            stray_rows: orphaned_rows,
+        })
     }
 
     /// Applies committed entries. They must continue directly from the last applied entry.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<(), OpenError> {
-        self.store.apply_alone(MemberId(0), entries)?;
+        self.store.apply_without_raft(MemberId(0), entries)?;
         Ok(())
     }
 
@@ -99,13 +103,16 @@ impl Rebuilt {
     /// that differs. Both stores must have applied the same entries.
     ///
     /// Rows are compared semantically, because different etcd versions encode them differently.
-    pub fn difference_beside_keys(
+    pub fn non_key_difference(
         &self,
         other: &Rebuilt,
     ) -> Result<Option<&'static str>, BackendError> {
-        let own = self.non_key_state()?;
-        let its = other.non_key_state()?;
-        let differing = own.iter().zip(&its).find(|(own, its)| own != its);
+        let local_state = self.non_key_state()?;
+        let other_state = other.non_key_state()?;
+        let differing = local_state
+            .iter()
+            .zip(&other_state)
+            .find(|(local_state, other_state)| local_state != other_state);
         Ok(differing.map(|((name, _), _)| *name))
     }
 
@@ -117,9 +124,9 @@ impl Rebuilt {
         let view = reader.last_commit();
         let auth = reader.auth();
         let leases = reader.leases();
-        let described = |bucket, describe: &dyn Fn(&[u8]) -> String| {
+        let describe_rows = |bucket, describe: &dyn Fn(&[u8]) -> String| {
             let mut rows = Vec::new();
-            view.each_row(bucket, WHOLE, |name, _| {
+            view.try_for_each_row(bucket, ALL_ROWS, |name, _| {
                 rows.push(format!("{name:?} {}", describe(name)));
                 Ok::<_, BackendError>(())
             })?;
@@ -137,7 +144,9 @@ impl Rebuilt {
                 .role(name)
                 .into_iter()
                 .flat_map(|role| &role.key_permission);
-            let permissions: BTreeSet<String> = permissions.map(|one| format!("{one:?}")).collect();
+            let permissions: BTreeSet<String> = permissions
+                .map(|permission| format!("{permission:?}"))
+                .collect();
             format!("{permissions:?}")
         };
         let lease =
@@ -145,9 +154,9 @@ impl Rebuilt {
         let leases: BTreeSet<String> = leases.read().iter().map(lease).collect();
         Ok([
             ("the auth status", vec![auth.enabled().to_string()]),
-            ("users", described(Bucket::AuthUsers, &user)?),
-            (PASSWORDS, described(Bucket::AuthUsers, &password)?),
-            ("roles", described(Bucket::AuthRoles, &role)?),
+            ("users", describe_rows(Bucket::AuthUsers, &user)?),
+            (PASSWORDS, describe_rows(Bucket::AuthUsers, &password)?),
+            ("roles", describe_rows(Bucket::AuthRoles, &role)?),
             ("leases", leases.into_iter().collect()),
             ("alarms", vec![format!("{:?}", reader.alarms())]),
         ])
@@ -159,30 +168,30 @@ impl Rebuilt {
         path: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<u64, OfflineError> {
-        let about = |source| OfflineError::Backend {
+        let backend_error = |source| OfflineError::Backend {
             path: path.into(),
             source,
         };
         let flushed = self.store.flush();
-        flushed.map_err(|error| about(BackendError::Other(error.to_string())))?;
+        flushed.map_err(|error| backend_error(BackendError::Other(error.to_string())))?;
         let view = self.store.reader().last_commit();
         let mut file = SnapshotFile::create(path)?;
-        let mut sum = Sha256::new();
-        let mut buffer = vec![0; view.image_len().min(STEP_BYTES as u64) as usize];
-        for at in (0..view.image_len()).step_by(STEP_BYTES) {
-            let piece = &mut buffer[..(view.image_len() - at).min(STEP_BYTES as u64) as usize];
-            view.read_image(at, piece).map_err(about)?;
-            sum.update(&*piece);
-            file.write(piece)?;
-            progress(piece.len() as u64);
+        let mut hasher = Sha256::new();
+        let mut buffer = vec![0; view.image_len().min(CHUNK_BYTES as u64) as usize];
+        for offset in (0..view.image_len()).step_by(CHUNK_BYTES) {
+            let chunk = &mut buffer[..(view.image_len() - offset).min(CHUNK_BYTES as u64) as usize];
+            view.read_image(offset, chunk).map_err(backend_error)?;
+            hasher.update(&*chunk);
+            file.write(chunk)?;
+            progress(chunk.len() as u64);
         }
-        file.write(&sum.finalize())?;
+        file.write(&hasher.finalize())?;
         file.finish()
     }
 }
 
 /// Returns the configuration for a store that only replays entries. `path` is only used in error messages.
-pub(super) fn settings(path: &Path) -> StoreConfig {
+pub(super) fn replay_config(path: &Path) -> StoreConfig {
     let mut config = StoreConfig::new(path);
     config.backend_cache_bytes = CACHE_BYTES;
     config.row_cache_bytes = CACHE_BYTES;
@@ -209,11 +218,11 @@ fn scratch_disk(path: Option<&Path>) -> Result<Box<dyn Disk>, BackendError> {
 /// Each revision is written only once, so a `key` row on a free page is still valid history. However, a compaction may
 /// have removed both that row and the tombstone that later deleted its key, in which case the key reappears.
 fn copy_rows(
-    state: &Survey,
+    survey: &Inspection,
     backend: &BoltBackend,
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, BackendError> {
-    backend.commit(&state.small_rows)?;
+    backend.commit(&survey.metadata_rows)?;
     let mut batch = Batch::default();
     let mut bytes = 0;
     let mut outcome = Ok(());
@@ -221,50 +230,51 @@ fn copy_rows(
         progress((key.len() + value.len()) as u64);
         batch.put(Bucket::Key, key.to_vec(), value.to_vec());
         bytes += key.len() + value.len();
-        if bytes >= STEP_BYTES {
-            let full = std::mem::take(&mut batch);
+        if bytes >= CHUNK_BYTES {
+            let full_batch = std::mem::take(&mut batch);
             bytes = 0;
             if outcome.is_ok() {
-                outcome = backend.commit(&full);
+                outcome = backend.commit(&full_batch);
             }
         }
     };
-    let keys = Bucket::Key.name().as_bytes();
-    let mut walk = state.remains.walk();
-    walk.state(state.list, &mut |bucket, key, value| {
-        if bucket == keys && key_row(key, value).is_some() {
+    let key_bucket = Bucket::Key.name().as_bytes();
+    let mut walk = survey.file.walk();
+    walk.visit_rows(survey.root_page, &mut |bucket, key, value| {
+        if bucket == key_bucket && parse_key_row(key, value).is_some() {
             add(key, value);
         }
     });
     let mut missing: Vec<(i64, i64)> = Vec::new();
-    for flaw in &state.flaws {
+    for flaw in &survey.flaws {
         match flaw {
-            Flaw::Missing(gap) if gap.bucket.as_deref() == Some(keys) => {
+            Defect::Missing(gap) if gap.bucket.as_deref() == Some(key_bucket) => {
                 let (first, last) = revisions_in(gap);
                 missing.push((first, last.unwrap_or(i64::MAX)));
             }
-            Flaw::Skipped(last, next) => missing.push((*last, *next)),
+            Defect::Skipped(last, next) => missing.push((*last, *next)),
             _ => {}
         }
     }
-    if !walk.buckets.iter().any(|name| name == keys) {
+    if !walk.buckets.iter().any(|name| name == key_bucket) {
         missing = vec![(0, i64::MAX)];
     }
-    let mut stray_rows = 0;
+    let mut orphaned_rows = 0;
     if !missing.is_empty() {
-        walk.strays(&mut |_, bucket, key, value| {
-            let Some((at, _)) = key_row(key, value).filter(|_| bucket.is_none_or(|b| b == keys))
+        walk.visit_orphans(&mut |_, bucket, key, value| {
+            let Some((row_key, _)) =
+                parse_key_row(key, value).filter(|_| bucket.is_none_or(|b| b == key_bucket))
             else {
                 return;
             };
-            let place = missing.partition_point(|(_, last)| *last < at.revision.main);
-            if (missing.get(place)).is_some_and(|(first, _)| *first <= at.revision.main) {
-                stray_rows += 1;
+            let index = missing.partition_point(|(_, last)| *last < row_key.revision.main);
+            if (missing.get(index)).is_some_and(|(first, _)| *first <= row_key.revision.main) {
+                orphaned_rows += 1;
                 add(key, value);
             }
         });
     }
     outcome?;
     backend.commit(&batch)?;
-    Ok(stray_rows)
+    Ok(orphaned_rows)
 }

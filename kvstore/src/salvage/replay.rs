@@ -8,7 +8,7 @@ use transport_core::{MemberId, raftpb::Entry};
 use super::{
     Rebuilt,
     offline_disk::OfflineDisk,
-    rebuild::{CACHE_BYTES, PASSWORDS, settings},
+    rebuild::{CACHE_BYTES, PASSWORDS, replay_config},
 };
 use crate::{
     apply::{Decoded, EntryOutcome, check_rows, decode},
@@ -47,7 +47,11 @@ pub struct Fingerprint(Vec<(&'static str, Vec<String>)>);
 impl Fingerprint {
     /// Returns the name of the first component in which the two fingerprints differ, or `None` if they are equal.
     pub fn difference(&self, other: &Fingerprint) -> Option<&'static str> {
-        let differing = self.0.iter().zip(&other.0).find(|(own, its)| own != its);
+        let differing = self
+            .0
+            .iter()
+            .zip(&other.0)
+            .find(|(left, right)| left != right);
         differing.map(|((name, _), _)| *name)
     }
 
@@ -62,10 +66,10 @@ impl Fingerprint {
 
 impl Rebuilt {
     /// Opens the database on `disk` and modifies it in place. `name` is only used in error messages.
-    pub fn on(disk: impl Disk, name: &str, rules: ApplyRules) -> Result<Rebuilt, OpenError> {
-        let mut config = settings(Path::new(name));
+    pub fn open_on(disk: impl Disk, name: &str, rules: ApplyRules) -> Result<Rebuilt, OpenError> {
+        let mut config = replay_config(Path::new(name));
         rules.configure(&mut config);
-        let backend = BoltBackend::on(OfflineDisk(disk), CACHE_BYTES).map_err(|source| {
+        let backend = BoltBackend::with_disk(OfflineDisk(disk), CACHE_BYTES).map_err(|source| {
             OpenError::Backend {
                 path: name.into(),
                 source,
@@ -73,13 +77,16 @@ impl Rebuilt {
         })?;
         let mut store = Store::open_on(config, Arc::new(backend))?;
         store.defer_reads(|_| false);
-        let stray_rows = 0;
-        Ok(Rebuilt { store, stray_rows })
+        let orphaned_rows = 0;
+        Ok(Rebuilt {
+            store,
+            stray_rows: orphaned_rows,
+        })
     }
 
     /// Applies the next entry. Call [`Rebuilt::publish`] after each batch.
     pub fn step(&mut self, entry: &Entry) -> Result<&EntryOutcome, FatalError> {
-        self.store.apply_one_alone(MemberId(0), entry)?;
+        self.store.apply_one_without_raft(MemberId(0), entry)?;
         Ok(self.store.outcome())
     }
 
@@ -93,25 +100,27 @@ impl Rebuilt {
         self.store.flush()?;
         let keys = self.reader().hash_kv(0);
         let keys = keys.map_err(|error| FatalError::Read(error.to_string()))?;
-        let rest = self.non_key_state();
-        let rest = rest.map_err(|error| FatalError::Read(error.to_string()))?;
+        let non_key_state = self.non_key_state();
+        let non_key_state = non_key_state.map_err(|error| FatalError::Read(error.to_string()))?;
         let keys = ("keys", vec![format!("{keys:?}")]);
-        Ok(Fingerprint([keys].into_iter().chain(rest).collect()))
+        Ok(Fingerprint(
+            [keys].into_iter().chain(non_key_state).collect(),
+        ))
     }
 }
 
 /// Checks that a store could be opened on the database on `disk`, without building a key index. Returns its revision.
 pub fn check_copy(disk: impl Disk) -> Result<i64, BackendError> {
-    let view = FileView::on(disk, CACHE_BYTES)?;
+    let view = FileView::with_disk(disk, CACHE_BYTES)?;
     let checked = check_rows(&view).and_then(|()| checked_revision(&view));
     checked.map_err(|error| match error {
         RestoreError::Backend(error) => error,
-        damaged => BackendError::Damaged(damaged.to_string()),
+        other => BackendError::Damaged(other.to_string()),
     })
 }
 
 /// Decodes the v3 request in a normal entry, together with the user who sent it.
-pub fn request_of(entry: &Entry) -> Option<(Identity, Request)> {
+pub fn decode_request(entry: &Entry) -> Option<(Identity, Request)> {
     match decode(&entry.data) {
         Ok(Decoded::V3 { user, request, .. }) => Some((user, request)),
         _ => None,

@@ -3,7 +3,7 @@
 
 use transport_core::raftpb::{ConfChange, ConfState, Entry, Snapshot};
 
-use super::{Store, logged::LoggedState};
+use super::{Store, logged_state::LoggedState};
 use crate::{
     backend::Batch,
     error::OpenError,
@@ -16,22 +16,22 @@ impl Store {
     /// starts from an older `snapshot`, or from the start of the log (`None`). The result of a replayed configuration
     /// change depends on the membership at that time, which is taken from the snapshot.
     pub fn begin_replay(&mut self, snapshot: Option<&Snapshot>) -> Result<(), OpenError> {
-        self.replayed = match snapshot {
+        self.replay_membership = match snapshot {
             Some(snapshot) if !snapshot.data.is_empty() => {
-                v2store::parse(&snapshot.data).map_err(damaged)?
+                v2store::parse(&snapshot.data).map_err(corrupt_snapshot_error)?
             }
             _ => Membership::default(),
         };
         Ok(())
     }
 
-    /// Sets the stored term of the last entry to `logged`, its term in the raft log, and waits for the commit. The
+    /// Sets the stored term of the last entry to `log_term`, its term in the raft log, and waits for the commit. The
     /// stored term can be wrong because etcd 3.4 never writes it. When 3.4 restores a backup from a newer version, the
     /// old term stays in the database, although the restored log starts in term 1.
-    pub fn correct_term(&mut self, logged: u64) -> Result<(), OpenError> {
-        if logged > self.position.term || (logged == 1 && self.position.term > 1) {
-            self.position.term = logged;
-            self.handed_over = 0;
+    pub fn correct_term(&mut self, log_term: u64) -> Result<(), OpenError> {
+        if log_term > self.position.term || (log_term == 1 && self.position.term > 1) {
+            self.position.term = log_term;
+            self.submitted_index = 0;
             self.flush()?;
         }
         Ok(())
@@ -52,7 +52,7 @@ impl Store {
         let Some(LoggedState {
             membership: corrected,
             conf_state,
-        }) = corrected(self.position.index, stored, snapshot, entries)?
+        }) = corrected_state(self.position.index, stored, snapshot, entries)?
         else {
             return Ok(());
         };
@@ -62,35 +62,36 @@ impl Store {
         if corrected == **stored && sorted(&conf_state) == sorted(&stored_conf_state) {
             return Ok(());
         }
-        let members = |membership: &Membership| {
+        let format_members = |membership: &Membership| {
             String::from_utf8_lossy(&crate::membership::json::members(membership.members()))
                 .into_owned()
         };
         tracing::warn!(
-            stored = %members(stored), corrected = %members(&corrected),
+            stored = %format_members(stored), corrected = %format_members(&corrected),
             stored_conf_state = stored_conf_state.summary(), conf_state = conf_state.summary(),
             "corrected the member list in the database, which differed from the one in the WAL"
         );
-        stored.write_difference(&corrected, &mut self.machine.batch);
+        stored.write_diff(&corrected, &mut self.machine.batch);
         self.machine.state.membership = corrected.into();
         self.machine.metadata_changed = true;
         self.position.conf_state = Some(conf_state.into());
-        self.handed_over = 0;
+        self.submitted_index = 0;
         Ok(self.flush()?)
     }
 }
 
 /// Derives the membership and configuration at `index` from the `stored` membership and the raft log. Returns `None` if
 /// the log does not have enough information.
-pub(super) fn corrected(
+pub(super) fn corrected_state(
     index: u64,
     stored: &Membership,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
 ) -> Result<Option<LoggedState>, OpenError> {
-    let contained = index.checked_sub(snapshot.map_or(0, Snapshot::index));
-    let contained = contained.and_then(|count| entries.get(..usize::try_from(count).ok()?));
-    let Some(contained) = contained else {
+    let applied_count = index.checked_sub(snapshot.map_or(0, Snapshot::index));
+    let applied_entries =
+        applied_count.and_then(|count| entries.get(..usize::try_from(count).ok()?));
+    let Some(applied_entries) = applied_entries else {
         return Ok(None);
     };
     if index == 0 {
@@ -106,7 +107,8 @@ pub(super) fn corrected(
             conf_state: ConfState::default(),
         }));
     }
-    let logged = LoggedState::replay(snapshot, contained, stored).map_err(damaged)?;
+    let logged =
+        LoggedState::replay(snapshot, applied_entries, stored).map_err(corrupt_snapshot_error)?;
     Ok(logged.map(|mut logged| {
         logged.membership = Membership::merge(stored.clone(), Some(logged.membership));
         logged.membership.promote(&logged.conf_state);
@@ -114,7 +116,7 @@ pub(super) fn corrected(
     }))
 }
 
-fn damaged(error: V2StoreError) -> OpenError {
+fn corrupt_snapshot_error(error: V2StoreError) -> OpenError {
     OpenError::Damaged {
         bucket: "snapshot",
         reason: error.to_string(),

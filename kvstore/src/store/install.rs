@@ -15,9 +15,9 @@ use crate::{
     backend::{Backend, BackendError, Batch, View, bolt::BoltBackend},
     bolt::UncheckedDatabase,
     error::{OpenError, RestoreError},
+    file_identity::FileIdentity,
     files::sync_parent,
     mvcc::{deferred::RetiredKeyspace, restore::check_key},
-    own_file::OwnFile,
     position::Position,
 };
 
@@ -55,8 +55,8 @@ impl Store {
         // Discard the pending changes, because the snapshot already contains them.
         drop(self.threads.stop(true));
         // Rename before indexing. If two indexes do not fit into memory, the next start then only builds the new one.
-        put_in_place(&self.shared.file, received, &self.config.path)?;
-        self.switch_to(IndexedBackend::of_file(&self.config, Ok(file))?, metadata)
+        replace_database_file(&self.shared.file, received, &self.config.path)?;
+        self.switch_to(IndexedBackend::from_file(&self.config, Ok(file))?, metadata)
     }
 
     fn open_received(&self, received: &Path) -> Result<UncheckedDatabase, OpenError> {
@@ -86,13 +86,17 @@ impl Store {
         backend: IndexedBackend,
         metadata: &SnapshotMetadata,
     ) -> Result<(), OpenError> {
-        let (machine, threads, _) =
-            load(&self.config, backend, &self.shared.metrics, &self.durable)?;
-        self.replaced = Some(RetiredKeyspace::new(&self.machine.state.answered));
+        let (machine, threads, _) = load(
+            &self.config,
+            backend,
+            &self.shared.metrics,
+            &self.durable_index,
+        )?;
+        self.retired_keyspace = Some(RetiredKeyspace::new(&self.machine.state.response_keyspace));
         self.machine = machine;
         self.threads = threads;
         self.staged = Batch::default();
-        self.steps.clear();
+        self.intermediate_states.clear();
         self.pending_bytes = 0;
         // A database from etcd 3.4 has no term or configuration. The first batch writes the ones from the snapshot.
         self.position = Position {
@@ -100,8 +104,8 @@ impl Store {
             term: metadata.term,
             conf_state: Some(metadata.conf_state.clone().unwrap_or_default().into()),
         };
-        self.handed_over = 0;
-        self.durable.store(metadata.index, Release);
+        self.submitted_index = 0;
+        self.durable_index.store(metadata.index, Release);
         Ok(self.publish()?)
     }
 }
@@ -115,12 +119,16 @@ fn check_index(view: &dyn View, expected: u64) -> Result<(), OpenError> {
 }
 
 /// Renames the received file to the store's path and makes the new name durable.
-fn put_in_place(own: &OwnFile, received: &Path, path: &Path) -> Result<(), OpenError> {
-    let io = |doing: &str, source| OpenError::Io {
-        doing: format!("{doing} {}", path.display()),
+fn replace_database_file(
+    file: &FileIdentity,
+    received: &Path,
+    path: &Path,
+) -> Result<(), OpenError> {
+    let io_error = |action: &str, source| OpenError::Io {
+        doing: format!("{action} {}", path.display()),
         source,
     };
-    own.replace(received, path)
-        .map_err(|error| io("renaming the received database to", error))?;
-    sync_parent(path).map_err(|error| io("syncing the directory of", error))
+    file.replace(received, path)
+        .map_err(|error| io_error("renaming the received database to", error))?;
+    sync_parent(path).map_err(|error| io_error("syncing the directory of", error))
 }

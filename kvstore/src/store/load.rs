@@ -7,7 +7,7 @@ use std::{
 
 use super::threads::Threads;
 use crate::{
-    apply::Machine,
+    apply::StateMachine,
     backend::{Backend, BackendError},
     bolt::{BoltError, UncheckedDatabase},
     config::StoreConfig,
@@ -46,7 +46,7 @@ impl IndexedBackend {
     }
 
     /// Validates a file and reads its keys in one pass.
-    pub(super) fn of_file(
+    pub(super) fn from_file(
         config: &StoreConfig,
         file: Result<UncheckedDatabase, BoltError>,
     ) -> Result<Self, OpenError> {
@@ -70,17 +70,17 @@ pub(super) fn load(
     config: &Arc<StoreConfig>,
     indexed: IndexedBackend,
     metrics: &Arc<StoreMetrics>,
-    durable: &Arc<AtomicU64>,
-) -> Result<(Machine, Threads, Position), OpenError> {
+    durable_index: &Arc<AtomicU64>,
+) -> Result<(StateMachine, Threads, Position), OpenError> {
     let IndexedBackend {
         backend,
         keys,
         leases,
     } = indexed;
-    let restore = || -> Result<(Machine, Position), RestoreError> {
+    let restore = || -> Result<(StateMachine, Position), RestoreError> {
         let view = backend.view()?;
         let position = Position::read(&*view)?;
-        let machine = Machine::load(view, keys, leases, config, metrics.clone())?;
+        let machine = StateMachine::load(view, keys, leases, config, metrics.clone())?;
         Ok((machine, position))
     };
     let (mut machine, mut position) = restore().map_err(|error| open_error(&config.path, error))?;
@@ -89,14 +89,14 @@ pub(super) fn load(
         position.write(&mut machine.batch);
     }
     backend.set_quota(machine.quota.limit());
-    machine.state.keyspace.sizes.measure(&*backend);
-    metrics.sized(&machine.state.keyspace.sizes);
+    machine.state.keyspace.sizes.refresh(&*backend);
+    metrics.set_db_sizes(&machine.state.keyspace.sizes);
     let threads = Threads::start(Background {
         config: config.clone(),
         backend,
         keyspace: machine.state.keyspace.clone(),
         backlog: Arc::new(Backlog::new(config)),
-        durable: durable.clone(),
+        durable_index: durable_index.clone(),
         metrics: metrics.clone(),
     })?;
     Ok((machine, threads, position))
@@ -108,7 +108,7 @@ pub(super) fn open_error(path: &Path, error: RestoreError) -> OpenError {
             path: path.into(),
             source,
         },
-        RestoreError::Damaged { bucket, reason } => OpenError::Damaged {
+        RestoreError::Corrupt { bucket, reason } => OpenError::Damaged {
             bucket: bucket.name(),
             reason,
         },

@@ -10,12 +10,12 @@
 
 use super::Store;
 
-/// Late entries may add `1 / AHEAD_SHARES` of the database while a compaction runs. A member that was away only briefly
-/// therefore does not wait for a long compaction.
-const AHEAD_SHARES: u64 = 16;
+/// Late entries may add `1 / AHEAD_DIVISOR` of the database while a compaction runs. A member that was away only
+/// briefly therefore does not wait for a long compaction.
+const AHEAD_DIVISOR: u64 = 16;
 const AHEAD_BYTES_MIN: u64 = 4 << 20;
-/// The database is near its quota if less than `1 / RESERVE_SHARES` of it would remain.
-const RESERVE_SHARES: u64 = 4;
+/// The database is near its quota if less than `1 / RESERVE_DIVISOR` of it would remain.
+const RESERVE_DIVISOR: u64 = 4;
 
 impl Store {
     /// Returns whether `bytes` of entries that were committed long ago may be applied now, and counts them if so. Call
@@ -26,19 +26,18 @@ impl Store {
         // Rows can take twice their size in the file.
         let used = reader.size_in_use() + 2 * (reader.uncommitted_bytes() + bytes) as u64;
         let quota = self.machine.quota.limit();
-        let has_room = quota.is_none_or(|quota| used <= quota - quota / RESERVE_SHARES);
-        if has_room || reader.finished_compaction() >= reader.compact_revision() {
+        let has_free_space = quota.is_none_or(|quota| used <= quota - quota / RESERVE_DIVISOR);
+        if has_free_space || reader.finished_compaction() >= reader.compact_revision() {
             self.ahead_of_compaction_bytes = 0;
             return true;
         }
         let backlog = &self.threads.backlog;
-        let is_held_up =
-            backlog.obstacles.of_compaction.lock().is_some() || backlog.check().is_err();
-        let ahead = self.ahead_of_compaction_bytes + bytes as u64;
-        let fits = ahead <= (reader.size_in_use() / AHEAD_SHARES).max(AHEAD_BYTES_MIN);
-        if fits || is_held_up {
-            self.ahead_of_compaction_bytes = ahead;
+        let is_blocked = backlog.blockers.compaction.lock().is_some() || backlog.check().is_err();
+        let ahead_bytes = self.ahead_of_compaction_bytes + bytes as u64;
+        let fits = ahead_bytes <= (reader.size_in_use() / AHEAD_DIVISOR).max(AHEAD_BYTES_MIN);
+        if fits || is_blocked {
+            self.ahead_of_compaction_bytes = ahead_bytes;
         }
-        fits || is_held_up
+        fits || is_blocked
     }
 }

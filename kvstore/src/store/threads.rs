@@ -44,14 +44,14 @@ impl Threads {
         let background = self.background.clone();
         let thread = Builder::new().name(name.into()).spawn(move || {
             // `AssertUnwindSafe` is justified, because the thread's state is not used after a panic.
-            let ended = catch_unwind(AssertUnwindSafe(|| run(&background)));
-            let ended = ended.unwrap_or_else(|panic| {
+            let result = catch_unwind(AssertUnwindSafe(|| run(&background)));
+            let result = result.unwrap_or_else(|panic| {
                 Err(FatalError::Panicked {
                     thread: name,
-                    message: text(&*panic).into(),
+                    message: panic_message(&*panic).into(),
                 })
             });
-            if let Err(error) = ended {
+            if let Err(error) = result {
                 background.backlog.fail(error.clone());
                 if error != FatalError::Closed {
                     (background.config.on_fatal)(error);
@@ -74,10 +74,10 @@ impl Threads {
     }
 }
 
-fn text(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let owned = panic.downcast_ref::<String>().map(String::as_str);
-    let fixed = panic.downcast_ref::<&str>().copied();
-    owned.or(fixed).unwrap_or("without a message")
+    let literal = panic.downcast_ref::<&str>().copied();
+    owned.or(literal).unwrap_or("without a message")
 }
 
 impl Drop for Threads {

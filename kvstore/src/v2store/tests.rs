@@ -1,4 +1,4 @@
-//! Documents of Go are parsed, ours are accepted by Go, damaged ones are refused.
+//! Documents written by etcd are parsed, those written by node-bin are accepted by etcd, and corrupt ones are rejected.
 
 use bytes::{Buf, Bytes};
 use proptest::prelude::*;
@@ -10,8 +10,9 @@ use crate::version::Version;
 
 const MINIMAL: &[u8] = include_bytes!("../../tests/fixtures/minimal-v2store.json");
 
-/// The document in a `.snap` file of 3.5.30. The file has a checksum and, as field 2, the snapshot.
-fn document_of_go() -> Bytes {
+/// Returns the document in a `.snap` file written by etcd 3.5.30. The file holds a checksum and, in field 2, the
+/// snapshot.
+fn etcd_document() -> Bytes {
     let mut file = Bytes::from_static(include_bytes!("../../tests/fixtures/member.snap"));
     assert_eq!(file.get_u8(), 0x08);
     decode_varint(&mut file).unwrap();
@@ -26,8 +27,8 @@ fn parse_text(text: &str) -> Result<Membership, V2StoreError> {
 }
 
 #[test]
-fn a_document_of_go_is_read() {
-    let membership = parse(&document_of_go()).unwrap();
+fn parses_a_document_written_by_etcd() {
+    let membership = parse(&etcd_document()).unwrap();
     let members: Vec<_> = membership.members().cloned().collect();
     let member = |id, name: &str, port: u16| Member {
         id: MemberId(id),
@@ -47,12 +48,12 @@ fn a_document_of_go_is_read() {
     let removed: Vec<_> = membership.removed().collect();
     assert_eq!(removed, [MemberId(0xd0dc_0b27_1fa1_c7df)]);
     assert_eq!(membership.cluster_version(), Some(Version::new(3, 4, 0)));
-    assert!(!holds_client_keys(&document_of_go()).unwrap());
+    assert!(!holds_client_keys(&etcd_document()).unwrap());
 }
 
 #[test]
-fn we_write_the_document_that_go_accepted() {
-    let membership = parse(&document_of_go()).unwrap();
+fn rendered_document_matches_the_fixture_accepted_by_etcd() {
+    let membership = parse(&etcd_document()).unwrap();
     let rendered = render(&membership);
     assert_eq!(
         String::from_utf8_lossy(&rendered),
@@ -84,46 +85,46 @@ fn missing_parts_are_omitted() {
     ));
     assert!(rendered.find("\"10\"") < rendered.find("\"9\""));
     assert_eq!(parse_text(&rendered).unwrap(), membership);
-    let nobody = render(&Membership::default());
-    assert_eq!(parse(&nobody).unwrap(), Membership::default());
-    assert!(String::from_utf8_lossy(&nobody).contains(r#""Path":"/0/members""#));
+    let empty = render(&Membership::default());
+    assert_eq!(parse(&empty).unwrap(), Membership::default());
+    assert!(String::from_utf8_lossy(&empty).contains(r#""Path":"/0/members""#));
 }
 
 #[test]
-fn keys_of_the_v2_api_are_detected_and_dropped() {
+fn v2_keys_are_detected_and_dropped() {
     let deep = r#"{"Path":"/1/a","Value":"v","Children":{"b":[[{"x":[null,1e9]}]]}}"#;
     let text = format!(
         r#"{{"WatcherHub":[],"Root":{{"Children":{{"1":{{"Children":{{"a":{deep}}}}}}}}}}}"#
     );
     assert!(holds_client_keys(text.as_bytes()).unwrap());
     assert_eq!(parse_text(&text).unwrap(), Membership::default());
-    for none in [r#"{"Children":{}}"#, r#"{"Children":null}"#, "{}", "null"] {
-        let text = format!(r#"{{"Root":{{"Children":{{"1":{none}}}}}}}"#);
-        assert!(!holds_client_keys(text.as_bytes()).unwrap(), "{none}");
+    for empty in [r#"{"Children":{}}"#, r#"{"Children":null}"#, "{}", "null"] {
+        let text = format!(r#"{{"Root":{{"Children":{{"1":{empty}}}}}}}"#);
+        assert!(!holds_client_keys(text.as_bytes()).unwrap(), "{empty}");
     }
-    // Go's decoder stops at 10 000 levels. Our parser skips this part at any depth.
+    // Go's JSON decoder stops at 10 000 levels of nesting. This parser skips the subtree at any depth.
     let deep = "[".repeat(100_000) + &"]".repeat(100_000);
     let text = format!(r#"{{"Root":{{"Children":{{"1":{{"Children":{{"a":{deep}}}}}}}}}}}"#);
     assert!(holds_client_keys(text.as_bytes()).unwrap());
 }
 
 #[test]
-fn users_of_the_v2_api_are_data_but_their_directories_are_not() {
-    let held = |users: &str| {
+fn v2_users_count_as_client_data_but_empty_auth_directories_do_not() {
+    let has_data = |users: &str| {
         let text = format!(
             r#"{{"Root":{{"Children":{{"2":{{"Children":{{
                 "enabled":{{"Value":"false","Children":null}},"users":{{"Children":{users}}}}}}}}}}}}}"#
         );
         holds_client_keys(text.as_bytes()).unwrap()
     };
-    assert!(held(r#"{"ann":{"Value":"{}","Children":null}}"#));
-    assert!(!held("{}"));
+    assert!(has_data(r#"{"ann":{"Value":"{}","Children":null}}"#));
+    assert!(!has_data("{}"));
 }
 
 #[test]
-fn writes_of_v2_clients_are_found_in_a_log() {
-    // As 3.5 writes them: id, method, path, value.
-    let v2 = |method: &str, path: &str| {
+fn v2_client_writes_are_detected_in_the_raft_log() {
+    // Encoded as by etcd 3.5: ID, method, path and value.
+    let v2_entry = |method: &str, path: &str| {
         let field = |tag: u8, text: &str| [&[tag, text.len() as u8], text.as_bytes()].concat();
         let data = [
             &[8, 1][..],
@@ -133,33 +134,33 @@ fn writes_of_v2_clients_are_found_in_a_log() {
         ];
         raftpb::proposal(data.concat())
     };
-    let own = [
-        v2("QGET", ""),
-        v2("SYNC", ""),
-        v2("PUT", "/0/version"),
+    let internal_entries = [
+        v2_entry("QGET", ""),
+        v2_entry("SYNC", ""),
+        v2_entry("PUT", "/0/version"),
         Entry::default(),
     ];
-    assert!(!log_holds_client_keys(None, &own).unwrap());
-    assert!(log_holds_client_keys(None, &[v2("PUT", "/1/a")]).unwrap());
+    assert!(!log_holds_client_keys(None, &internal_entries).unwrap());
+    assert!(log_holds_client_keys(None, &[v2_entry("PUT", "/1/a")]).unwrap());
     let snapshot = |data: &'static [u8]| Snapshot {
         data: data.into(),
         ..Snapshot::default()
     };
-    for none in [&b""[..], MINIMAL] {
-        assert!(!log_holds_client_keys(Some(&snapshot(none)), &own).unwrap());
+    for empty in [&b""[..], MINIMAL] {
+        assert!(!log_holds_client_keys(Some(&snapshot(empty)), &internal_entries).unwrap());
     }
     let keys = br#"{"Root":{"Children":{"1":{"Children":{"a":{}}}}}}"#;
-    assert!(log_holds_client_keys(Some(&snapshot(keys)), &own).unwrap());
+    assert!(log_holds_client_keys(Some(&snapshot(keys)), &internal_entries).unwrap());
 }
 
-fn cluster(children: &str) -> Result<Membership, V2StoreError> {
+fn parse_cluster(children: &str) -> Result<Membership, V2StoreError> {
     parse_text(&format!(
         r#"{{"Root":{{"Children":{{"0":{{"Children":{children}}}}}}}}}"#
     ))
 }
 
 #[test]
-fn bad_documents_are_refused_with_their_reason() {
+fn invalid_documents_are_rejected_with_the_matching_error() {
     for bad in [
         "",
         "null",
@@ -174,7 +175,7 @@ fn bad_documents_are_refused_with_their_reason() {
         );
     }
     let member = |files: &str| {
-        cluster(&format!(
+        parse_cluster(&format!(
             r#"{{"members":{{"Children":{{"7":{{"Children":{files}}}}}}}}}"#
         ))
     };
@@ -197,35 +198,35 @@ fn bad_documents_are_refused_with_their_reason() {
             "{bad}"
         );
     }
-    let id = |children: &str| matches!(cluster(children), Err(V2StoreError::Id(_)));
-    assert!(id(r#"{"members":{"Children":{"x":{}}}}"#));
-    assert!(id(r#"{"members":{"Children":{"":{}}}}"#));
-    assert!(id(r#"{"removed_members":{"Children":{"+1":{}}}}"#));
+    let is_id_error = |children: &str| matches!(parse_cluster(children), Err(V2StoreError::Id(_)));
+    assert!(is_id_error(r#"{"members":{"Children":{"x":{}}}}"#));
+    assert!(is_id_error(r#"{"members":{"Children":{"":{}}}}"#));
+    assert!(is_id_error(r#"{"removed_members":{"Children":{"+1":{}}}}"#));
     for bad in ["", "3.5", "3.5.x"] {
-        let outcome = cluster(&format!(r#"{{"version":{{"Value":"{bad}"}}}}"#));
+        let outcome = parse_cluster(&format!(r#"{{"version":{{"Value":"{bad}"}}}}"#));
         assert!(matches!(outcome, Err(V2StoreError::Version(_))), "{bad}");
     }
 }
 
 #[test]
-fn numbers_of_members_are_bounded() {
-    let named = |count: usize, node: &str| -> String {
+fn member_counts_are_bounded() {
+    let named_nodes = |count: usize, node: &str| -> String {
         let nodes: Vec<_> = (0..count).map(|id| format!("\"{id:x}\":{node}")).collect();
         nodes.join(",")
     };
     let raft = r#"{"Children":{"raftAttributes":{"Value":"{}"}}}"#;
     let members = |count| {
-        cluster(&format!(
+        parse_cluster(&format!(
             r#"{{"members":{{"Children":{{{}}}}}}}"#,
-            named(count, raft)
+            named_nodes(count, raft)
         ))
     };
     assert_eq!(members(MEMBERS_MAX).unwrap().members().len(), MEMBERS_MAX);
     assert!(members(MEMBERS_MAX + 1).is_err());
     let removed = |count| {
-        cluster(&format!(
+        parse_cluster(&format!(
             r#"{{"removed_members":{{"Children":{{{}}}}}}}"#,
-            named(count, "{}")
+            named_nodes(count, "{}")
         ))
     };
     assert_eq!(removed(REMOVED_MAX).unwrap().removed().len(), REMOVED_MAX);
@@ -259,7 +260,7 @@ fn any_membership() -> impl Strategy<Value = Membership> {
 
 proptest! {
     #[test]
-    fn what_is_written_is_read(membership in any_membership()) {
+    fn any_membership_round_trips(membership in any_membership()) {
         let rendered = render(&membership);
         prop_assert_eq!(parse(&rendered).unwrap(), membership);
         // The output is valid JSON for other parsers, too.
@@ -267,7 +268,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_documents_are_read_or_refused(
+    fn corrupt_documents_never_panic_the_parser(
         place in any::<prop::sample::Index>(),
         bytes in proptest::collection::vec(any::<u8>(), 0..4),
         is_cut in any::<bool>(),

@@ -10,11 +10,11 @@ use std::{sync::Arc, task::Waker};
 use parking_lot::MutexGuard;
 
 use super::{
+    chunk::{Chunk, Oversized, ReadError, RowSource},
     delivery::Delivery,
     interval_index::IntervalIndex,
     notification::Events,
     options::Options,
-    piece::{Oversized, Piece, ReadError, RowSource},
     registry::{Registry, SyncState, WatcherRef},
 };
 use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
@@ -23,7 +23,7 @@ use crate::{error::ApplyError, mvcc::keyspace::Keyspace};
 #[derive(Default)]
 struct Round {
     /// The first revision to read.
-    first: i64,
+    first_revision: i64,
     /// The filters that all of the watchers have. Events that they exclude are not read, so they count against no limit.
     filters: Options,
     index: IntervalIndex,
@@ -46,8 +46,8 @@ pub(super) fn catch_up(
     if registry.watchers.is_empty() {
         return Ok(None);
     }
-    let last = registry.head_on(keyspace).delivered;
-    let Some(round) = registry.begin_round() else {
+    let last = registry.head_for(keyspace).delivered;
+    let Some(round) = registry.start_round() else {
         return Ok(None);
     };
     let unavailable_bytes = registry.unavailable_bytes();
@@ -58,19 +58,19 @@ pub(super) fn catch_up(
         // from the view.
         let compacted = keyspace.compacted();
         let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
-        let span = (round.first.max(compacted), last);
-        let piece = Piece::read(&view, watched, round.filters, span, limits.round, source)?;
-        Ok(piece.map(|piece| (piece, compacted)))
+        let span = (round.first_revision.max(compacted), last);
+        let chunk = Chunk::read(&view, watched, round.filters, span, limits.round, source)?;
+        Ok(chunk.map(|chunk| (chunk, compacted)))
     };
-    let mut found = Ok(None);
-    if last - round.first < limits.locked_revisions {
-        found = read(RowSource::Memory);
+    let mut read_result = Ok(None);
+    if last - round.first_revision < limits.locked_revisions {
+        read_result = read(RowSource::Memory);
     }
-    if matches!(found, Ok(None)) {
-        found = MutexGuard::unlocked(registry, || read(RowSource::Disk));
+    if matches!(read_result, Ok(None)) {
+        read_result = MutexGuard::unlocked(registry, || read(RowSource::Disk));
     }
-    let found = match found {
-        Ok(found) => found,
+    let read_result = match read_result {
+        Ok(read_result) => read_result,
         Err(ReadError::Store(error)) => {
             registry.fail_round(&round, wakers);
             return Err(error);
@@ -87,36 +87,37 @@ pub(super) fn catch_up(
         }
     };
     // Only a read from `RowSource::Memory` can return `None`.
-    let (piece, compacted) = found.expect("the disk has every piece");
-    Ok(Some(registry.end_round(round, piece, compacted, wakers)))
+    let (chunk, compacted) = read_result.expect("the disk has every piece");
+    Ok(Some(registry.finish_round(round, chunk, compacted, wakers)))
 }
 
 impl Registry {
-    fn begin_round(&mut self) -> Option<Round> {
+    fn start_round(&mut self) -> Option<Round> {
         let limits = self.limits;
         let mut round = Round::default();
-        let mut others = Vec::new();
-        let mut taken = 0;
-        while taken < limits.round_watchers
+        let mut skipped = Vec::new();
+        let mut selected = 0;
+        while selected < limits.round_watchers
             && let Some(waiting) = self.ready.pop_front()
         {
             if !self.is_waiting(waiting) {
                 continue;
             }
             let watcher = &self.watchers[waiting.key as usize];
-            if taken == 0 {
-                round.first = watcher.next;
+            if selected == 0 {
+                round.first_revision = watcher.next;
                 round.filters = watcher.options;
             }
-            let near = round.first..round.first.saturating_add(limits.round_revisions);
+            let nearby_revisions =
+                round.first_revision..round.first_revision.saturating_add(limits.round_revisions);
             let reads_alone = watcher.reads_alone;
-            let is_similar =
-                near.contains(&watcher.next) && watcher.options.has_filters_of(round.filters);
-            if !is_similar || (reads_alone && taken > 0) {
-                others.push(waiting);
+            let is_similar = nearby_revisions.contains(&watcher.next)
+                && watcher.options.has_same_filters(round.filters);
+            if !is_similar || (reads_alone && selected > 0) {
+                skipped.push(waiting);
                 continue;
             }
-            taken += 1;
+            selected += 1;
             let interval = &self.groups[watcher.group as usize].interval;
             let groups = &mut round.groups;
             let group = round.index.get_or_insert(interval, || {
@@ -130,27 +131,27 @@ impl Registry {
                 break;
             }
         }
-        for waiting in others.into_iter().rev() {
+        for waiting in skipped.into_iter().rev() {
             self.ready.push_front(waiting);
         }
-        (taken > 0).then_some(round)
+        (selected > 0).then_some(round)
     }
 
     /// Handles a failed round by retrying its watchers individually. If a watcher fails on its own, its stream is
     /// marked as broken.
     fn fail_round(&mut self, round: &Round, wakers: &mut Vec<Waker>) {
         let members = round.groups.iter().flat_map(|group| &group.members);
-        let is_alone = members.clone().count() == 1;
+        let is_only_watcher = members.clone().count() == 1;
         for member in members {
             if !self.is_waiting(*member) {
                 continue;
             }
             let watcher = &mut self.watchers[member.key as usize];
             watcher.reads_alone = true;
-            match is_alone {
+            match is_only_watcher {
                 true => self.streams[watcher.stream as usize]
                     .queue
-                    .break_off(wakers),
+                    .mark_broken(wakers),
                 false => self.ready.push_back(*member),
             }
         }
@@ -180,14 +181,14 @@ impl Registry {
                 // The events may fit without the previous records that others in the group want.
                 let is_cause = is_large && watcher.options.prev_kv == group.prev_kv;
                 if watcher.next < compacted {
-                    self.end_compacted(member.key, compacted, wakers);
+                    self.cancel_compacted(member.key, compacted, wakers);
                 } else if is_cause && watcher.next <= revision {
                     if unavailable_bytes > 0 {
                         // It has no earlier events, so a compaction up to this revision need not cancel it.
                         watcher.next = revision;
                         self.defer(member.key, unavailable_bytes, compacted);
                     } else {
-                        self.end_compacted(member.key, revision + 1, wakers);
+                        self.cancel_compacted(member.key, revision + 1, wakers);
                         canceled += 1;
                     }
                 } else {
@@ -218,10 +219,10 @@ impl Registry {
     }
 
     /// Delivers the events of a round, and marks the watchers that have caught up as synced.
-    fn end_round(
+    fn finish_round(
         &mut self,
         round: Round,
-        mut piece: Piece,
+        mut chunk: Chunk,
         compacted: i64,
         wakers: &mut Vec<Waker>,
     ) -> usize {
@@ -233,37 +234,37 @@ impl Registry {
                     continue;
                 }
                 if self.watchers[member.key as usize].next < compacted {
-                    self.end_compacted(member.key, compacted, wakers);
+                    self.cancel_compacted(member.key, compacted, wakers);
                 } else {
                     remaining.push(member.key);
                 }
             }
             members.push(remaining);
         }
-        let limits = self.limits_now();
+        let limits = self.current_limits();
         let mut delivery = Delivery {
             watchers: &mut self.watchers,
             streams: &self.streams,
             wakers,
             budget: usize::MAX,
             limits,
-            batched: if limits.has_large_revision(&piece.events) {
-                &self.batched_large
+            batched_bytes: if limits.has_large_revision(&chunk.events) {
+                &self.large_batched_bytes
             } else {
-                &self.batched
+                &self.batched_bytes
             },
             queued: 0,
             blocked: 0,
         };
-        let events = Events::new(piece.events);
-        piece.hits.sort_by_key(|hit| hit.interval);
-        for hits in piece.hits.chunk_by(|a, b| a.interval == b.interval) {
+        let events = Events::new(chunk.events);
+        chunk.hits.sort_by_key(|hit| hit.interval);
+        for hits in chunk.hits.chunk_by(|a, b| a.interval == b.interval) {
             let members = &members[hits[0].interval as usize];
             delivery.deliver(&events, hits, members, SyncState::Unsynced);
         }
         let queued = delivery.queued;
         for key in members.into_iter().flatten() {
-            self.resume(key, piece.reached + 1);
+            self.resume(key, chunk.last_revision + 1);
         }
         queued
     }

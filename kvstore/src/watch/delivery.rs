@@ -8,10 +8,10 @@ use parking_lot::MutexGuard;
 use slab::Slab;
 
 use super::{
+    chunk::Hit,
     limits::Limits,
     notification::{BatchedBytes, EventBatch, Events},
     options::Options,
-    piece::Hit,
     queue::State,
     registry::{Stream, SyncState, Watcher},
 };
@@ -24,7 +24,7 @@ pub(super) struct Delivery<'a> {
     /// Number of notifications that may still be created.
     pub budget: usize,
     pub limits: Limits,
-    pub batched: &'a BatchedBytes,
+    pub batched_bytes: &'a BatchedBytes,
     /// Number of events queued so far.
     pub queued: usize,
     /// Number of watchers that were blocked because their stream's queue was full.
@@ -46,8 +46,8 @@ impl Delivery<'_> {
             events,
             hits,
             bytes: self.limits.batch_bytes,
-            batched: self.batched,
-            made: Default::default(),
+            batched_bytes: self.batched_bytes,
+            cached: Default::default(),
         };
         let mut locked: Option<(u32, MutexGuard<'_, State>)> = None;
         for member in members {
@@ -55,7 +55,7 @@ impl Delivery<'_> {
             if watcher.sync_state != sync_state {
                 continue;
             }
-            for batch in batches.from(watcher.next, watcher.options) {
+            for batch in batches.starting_at(watcher.next, watcher.options) {
                 if self.budget == 0 {
                     return false;
                 }
@@ -69,8 +69,8 @@ impl Delivery<'_> {
                     }
                 };
                 let (_, queue) = locked.insert((watcher.stream, queue));
-                let to = (watcher.id, watcher.options);
-                if !queue.push_events(to, batch, self.limits.queue_bytes, self.wakers) {
+                let recipient = (watcher.id, watcher.options);
+                if !queue.push_events(recipient, batch, self.limits.queue_bytes, self.wakers) {
                     watcher.next = batch.first_revision();
                     watcher.sync_state = SyncState::Blocked;
                     self.blocked += 1;
@@ -78,7 +78,7 @@ impl Delivery<'_> {
                 }
                 watcher.next = batch.last_revision() + 1;
                 watcher.resumes_from = watcher.next;
-                watcher.quiet = false;
+                watcher.is_quiet = false;
                 self.queued += batch.events().len();
             }
         }
@@ -91,49 +91,55 @@ struct Batches<'a> {
     events: &'a Events,
     hits: &'a [Hit],
     bytes: usize,
-    batched: &'a BatchedBytes,
+    batched_bytes: &'a BatchedBytes,
     /// One list of batches for each combination of the NOPUT and NODELETE filters, together with the index in `hits` at
     /// which the list starts.
-    made: [Option<(usize, Vec<Arc<EventBatch>>)>; 4],
+    cached: [Option<(usize, Vec<Arc<EventBatch>>)>; 4],
 }
 
 impl Batches<'_> {
     /// Returns the batches of events from revision `next` onwards, excluding those that `options` filters out.
-    fn from(&mut self, next: i64, options: Options) -> &[Arc<EventBatch>] {
+    fn starting_at(&mut self, next: i64, options: Options) -> &[Arc<EventBatch>] {
         let events = self.events;
         let hits = self.hits;
-        let before = |hit: &Hit| events[hit.event as usize].revision().main < next;
-        let start = hits.partition_point(before);
+        let is_before = |hit: &Hit| events[hit.event as usize].revision().main < next;
+        let start = hits.partition_point(is_before);
         let filter = usize::from(options.no_put) | usize::from(options.no_delete) << 1;
-        let made = &mut self.made[filter];
-        if made.as_ref().is_none_or(|(from, _)| *from != start) {
+        let cached = &mut self.cached[filter];
+        if cached
+            .as_ref()
+            .is_none_or(|(cached_start, _)| *cached_start != start)
+        {
             let wanted = hits[start..].iter().map(|hit| hit.event as usize);
-            let wanted = wanted.filter(|at| options.wants(events[*at].kind()));
-            *made = Some((start, batches(events, wanted, self.bytes, self.batched)));
+            let wanted = wanted.filter(|index| options.wants(events[*index].kind()));
+            *cached = Some((
+                start,
+                split_into_batches(events, wanted, self.bytes, self.batched_bytes),
+            ));
         }
-        made.as_ref().map_or(&[], |(_, batches)| batches)
+        cached.as_ref().map_or(&[], |(_, batches)| batches)
     }
 }
 
 /// Divides the events with the ascending indexes `wanted` into batches of about `bytes`, without splitting a revision.
-fn batches(
+fn split_into_batches(
     events: &Events,
     mut wanted: impl Iterator<Item = usize> + Clone,
     bytes: usize,
-    batched: &BatchedBytes,
+    batched_bytes: &BatchedBytes,
 ) -> Vec<Arc<EventBatch>> {
     let mut batches = Vec::new();
     while let Some(first) = wanted.next() {
         let mut last = first;
         let mut count = 1;
         let mut weight = events[first].weight();
-        for at in wanted.clone() {
-            if weight >= bytes && events[at].revision().main != events[last].revision().main {
+        for index in wanted.clone() {
+            if weight >= bytes && events[index].revision().main != events[last].revision().main {
                 break;
             }
-            last = at;
+            last = index;
             count = count + 1;
-            weight = weight + events[at].weight();
+            weight = weight + events[index].weight();
         }
         let others = wanted.by_ref().take(count - 1);
         let batch = if first + count == last + 1
@@ -144,10 +150,10 @@ fn batches(
         } else {
             let mut copied = Vec::with_capacity(count);
             copied.push(events[first].clone());
-            copied.extend(others.map(|at| events[at].clone()));
+            copied.extend(others.map(|index| events[index].clone()));
             Events::Owned(copied)
         };
-        batches.push(Arc::new(EventBatch::new(batch, batched)));
+        batches.push(Arc::new(EventBatch::new(batch, batched_bytes)));
     }
     batches
 }

@@ -31,9 +31,9 @@ impl Notification {
                 revision: self.revision,
                 ..*header
             }),
-            shared: match &self.content {
+            shared_events: match &self.content {
                 Content::Events { batch, prev_kv, .. } if !self.others.is_empty() => {
-                    encoded(batch.events(), *prev_kv)
+                    events_to_vec(batch.events(), *prev_kv)
                 }
                 _ => Vec::new(),
             },
@@ -47,7 +47,7 @@ pub struct Messages<'a> {
     notification: &'a Notification,
     header: HeaderField,
     /// The encoded events, shared by all messages. Empty if there is only one watcher.
-    shared: Vec<u8>,
+    shared_events: Vec<u8>,
     fragment_bytes: usize,
 }
 
@@ -55,7 +55,7 @@ impl Messages<'_> {
     /// Iterates over the messages. There is one per watcher, or several if the events are fragmented.
     pub fn iter(&self) -> impl Iterator<Item = WatchMessage<'_>> {
         let content = &self.notification.content;
-        let whole = WatchMessage {
+        let unfragmented = WatchMessage {
             watch_id: self.notification.watch_id,
             content,
             header: &self.header,
@@ -63,21 +63,24 @@ impl Messages<'_> {
                 Content::Events { batch, .. } => batch.events(),
                 _ => &[],
             },
-            encoded_events: &self.shared,
-            more: false,
+            encoded_events: &self.shared_events,
+            has_more: false,
         };
         let is_split = matches!(content, Content::Events { fragment: true, .. })
-            && whole.encoded_len() >= self.fragment_bytes;
+            && unfragmented.encoded_len() >= self.fragment_bytes;
         let mut others = self.notification.others.iter();
-        let mut next = Some(whole);
+        let mut next = Some(unfragmented);
         std::iter::from_fn(move || {
             let (message, rest) = match next.take()? {
-                message if is_split => message.part(self.fragment_bytes),
+                message if is_split => message.split_fragment(self.fragment_bytes),
                 message => (message, None),
             };
             next = rest.or_else(|| {
                 let watch_id = *others.next()?;
-                Some(WatchMessage { watch_id, ..whole })
+                Some(WatchMessage {
+                    watch_id,
+                    ..unfragmented
+                })
             });
             Some(message)
         })
@@ -125,7 +128,7 @@ pub struct WatchMessage<'a> {
     /// The pre-encoded `events`, or empty if they still have to be encoded.
     encoded_events: &'a [u8],
     /// Whether further events of the same notification follow.
-    more: bool,
+    has_more: bool,
 }
 
 /// Protobuf tags (field number and wire type) of `WatchResponse`.
@@ -137,28 +140,28 @@ const EVENTS: u8 = 11 << 3 | 2;
 impl<'a> WatchMessage<'a> {
     /// Splits off a fragment that is smaller than `bytes` but has at least one event. Returns the fragment, and a
     /// message with the remaining events if there are any.
-    fn part(mut self, bytes: usize) -> (WatchMessage<'a>, Option<WatchMessage<'a>>) {
+    fn split_fragment(mut self, bytes: usize) -> (WatchMessage<'a>, Option<WatchMessage<'a>>) {
         let prev_kv = self.prev_kv();
         self.encoded_events = &[];
-        self.more = true;
+        self.has_more = true;
         let mut len = WatchMessage {
             events: &[],
             ..self
         }
         .encoded_len();
-        let fits = self.events.iter().take_while(|event| {
+        let fitting = self.events.iter().take_while(|event| {
             len += field_len(event.encoded_len(prev_kv));
             len < bytes
         });
-        let (first, others) = self.events.split_at(fits.count().max(1));
-        let rest = (!others.is_empty()).then_some(WatchMessage {
-            events: others,
-            more: false,
+        let (first, remaining) = self.events.split_at(fitting.count().max(1));
+        let rest = (!remaining.is_empty()).then_some(WatchMessage {
+            events: remaining,
+            has_more: false,
             ..self
         });
         let first = WatchMessage {
             events: first,
-            more: rest.is_some(),
+            has_more: rest.is_some(),
             ..self
         };
         (first, rest)
@@ -173,7 +176,7 @@ impl<'a> WatchMessage<'a> {
         let mut response = WatchResponse {
             header: Some(self.header.header),
             watch_id: self.watch_id,
-            fragment: self.more,
+            fragment: self.has_more,
             ..Default::default()
         };
         match self.content {
@@ -201,7 +204,7 @@ impl<'a> WatchMessage<'a> {
         let Content::Events { prev_kv, .. } = *self.content else {
             return self.to_pb().encoded_len();
         };
-        let id = match self.watch_id {
+        let id_len = match self.watch_id {
             0 => 0,
             id => 1 + encoded_len_varint(id as u64),
         };
@@ -209,32 +212,32 @@ impl<'a> WatchMessage<'a> {
             [] => events_len(self.events, prev_kv),
             encoded => encoded.len(),
         };
-        self.header.encoded().len() + id + usize::from(self.more) * 2 + events
+        self.header.encoded().len() + id_len + usize::from(self.has_more) * 2 + events
     }
 
     /// Appends the encoded message.
-    pub fn encode(&self, to: &mut impl BufMut) {
+    pub fn encode(&self, buf: &mut impl BufMut) {
         let Content::Events { prev_kv, .. } = *self.content else {
-            self.to_pb().encode_raw(to);
+            self.to_pb().encode_raw(buf);
             return;
         };
-        to.put_slice(self.header.encoded());
+        buf.put_slice(self.header.encoded());
         if self.watch_id != 0 {
-            to.put_u8(WATCH_ID);
-            encode_varint(self.watch_id as u64, to);
+            buf.put_u8(WATCH_ID);
+            encode_varint(self.watch_id as u64, buf);
         }
-        if self.more {
-            to.put_slice(&[FRAGMENT, 1]);
+        if self.has_more {
+            buf.put_slice(&[FRAGMENT, 1]);
         }
         match self.encoded_events {
-            [] => encode_events(self.events, prev_kv, to),
-            encoded => to.put_slice(encoded),
+            [] => encode_events(self.events, prev_kv, buf),
+            encoded => buf.put_slice(encoded),
         }
     }
 }
 
 /// Encodes the `events` field.
-fn encoded(events: &[Event], prev_kv: bool) -> Vec<u8> {
+fn events_to_vec(events: &[Event], prev_kv: bool) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(events_len(events, prev_kv));
     encode_events(events, prev_kv, &mut encoded);
     encoded
@@ -245,11 +248,11 @@ fn events_len(events: &[Event], prev_kv: bool) -> usize {
     lengths.map(field_len).sum()
 }
 
-fn encode_events(events: &[Event], prev_kv: bool, to: &mut impl BufMut) {
+fn encode_events(events: &[Event], prev_kv: bool, buf: &mut impl BufMut) {
     for event in events {
-        to.put_u8(EVENTS);
-        encode_varint(event.encoded_len(prev_kv) as u64, to);
-        event.encode(prev_kv, to);
+        buf.put_u8(EVENTS);
+        encode_varint(event.encoded_len(prev_kv) as u64, buf);
+        event.encode(prev_kv, buf);
     }
 }
 
@@ -297,7 +300,7 @@ mod tests {
         let events: Vec<Event> = sizes
             .iter()
             .zip(5..)
-            .map(|(size, at)| event(at, *size))
+            .map(|(size, revision)| event(revision, *size))
             .collect();
         let content = Content::Events {
             batch: Arc::new(EventBatch::new(
@@ -311,39 +314,40 @@ mod tests {
     }
 
     #[test]
-    fn each_watcher_gets_messages_of_its_own() {
+    fn a_shared_notification_yields_separate_messages_per_watcher() {
         let shared = |fragment| Notification {
             others: vec![0, -5, 300],
             ..events(&[400, 700], fragment)
         };
-        for (fragment, parts) in [(false, vec![2]), (true, vec![1, 1])] {
+        for (fragment, event_counts) in [(false, vec![2]), (true, vec![1, 1])] {
             let notification = shared(fragment);
-            let mut got = Vec::new();
+            let mut actual = Vec::new();
             for message in notification.messages(&HEADER, 1000).iter() {
                 let mut encoded = Vec::new();
                 message.encode(&mut encoded);
                 assert_eq!(encoded.len(), message.encoded_len());
                 let response = WatchResponse::decode(&encoded[..]).unwrap();
                 assert_eq!(response, message.to_pb());
-                got.push((response.watch_id, response.events.len()));
+                actual.push((response.watch_id, response.events.len()));
             }
             let expected = [7, 0, -5, 300].into_iter();
-            let expected = expected.flat_map(|id| parts.iter().map(move |events| (id, *events)));
-            assert_eq!(got, expected.collect::<Vec<_>>());
+            let expected =
+                expected.flat_map(|id| event_counts.iter().map(move |events| (id, *events)));
+            assert_eq!(actual, expected.collect::<Vec<_>>());
         }
     }
 
     #[test]
-    fn every_notification_is_encoded_as_the_api_defines_it() {
-        let other = |watch_id, content| Notification::new(watch_id, 9, content);
+    fn every_notification_encodes_identically_to_prost() {
+        let without_events = |watch_id, content| Notification::new(watch_id, 9, content);
         let cases = [
             events(&[3, 300], false),
             events(&[10, 10, 10], true),
-            other(0, Content::Created),
-            other(NO_WATCHER, Content::Refused("because".into())),
-            other(3, Content::Canceled),
-            other(3, Content::Compacted(12)),
-            other(NO_WATCHER, Content::Progress),
+            without_events(0, Content::Created),
+            without_events(NO_WATCHER, Content::Refused("because".into())),
+            without_events(3, Content::Canceled),
+            without_events(3, Content::Compacted(12)),
+            without_events(NO_WATCHER, Content::Progress),
         ];
         for notification in cases {
             for message in notification.messages(&HEADER, 60).iter() {
@@ -357,7 +361,7 @@ mod tests {
     }
 
     /// The value sizes in each message, and its `fragment` flag.
-    fn parts(sizes: &[usize], fragment: bool, bytes: usize) -> Vec<(Vec<usize>, bool)> {
+    fn fragments(sizes: &[usize], fragment: bool, bytes: usize) -> Vec<(Vec<usize>, bool)> {
         let notification = events(sizes, fragment);
         let messages = notification.messages(&HEADER, bytes);
         let messages = messages.iter().map(|message| {
@@ -376,7 +380,7 @@ mod tests {
     fn events_are_split_below_the_limit_and_all_fragments_but_the_last_are_marked() {
         let sizes = [400, 400, 400, 2000, 10];
         assert_eq!(
-            parts(&sizes, true, 1000),
+            fragments(&sizes, true, 1000),
             [
                 (vec![400, 400], true),
                 (vec![400], true),
@@ -384,8 +388,8 @@ mod tests {
                 (vec![10], false)
             ]
         );
-        assert_eq!(parts(&sizes, false, 1000), [(sizes.to_vec(), false)]);
-        assert_eq!(parts(&sizes, true, 10_000), [(sizes.to_vec(), false)]);
-        assert_eq!(parts(&[2000], true, 1000), [(vec![2000], false)]);
+        assert_eq!(fragments(&sizes, false, 1000), [(sizes.to_vec(), false)]);
+        assert_eq!(fragments(&sizes, true, 10_000), [(sizes.to_vec(), false)]);
+        assert_eq!(fragments(&[2000], true, 1000), [(vec![2000], false)]);
     }
 }

@@ -5,11 +5,11 @@ use std::{sync::Arc, task::Waker};
 use parking_lot::MutexGuard;
 
 use super::{
+    chunk::{Chunk, Hit, ReadError, RowSource, for_each_change},
     delivery::Delivery,
     interval_index::{Interval, IntervalIndex},
     notification::Events,
     options::Options,
-    piece::{Hit, Piece, ReadError, RowSource, each_change},
     registry::{Registry, SyncState, Watcher},
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Step {
     /// Whether there is more to deliver.
-    pub more: bool,
+    pub has_more: bool,
     /// Number of events queued.
     pub queued: usize,
 }
@@ -36,7 +36,7 @@ pub(super) fn follow(
     if registry.watchers.is_empty() {
         return Ok(Some(Step::default()));
     }
-    let head = registry.head_on(keyspace);
+    let head = registry.head_for(keyspace);
     let delivered = head.delivered;
     let published = keyspace.current();
     if delivered >= published {
@@ -44,10 +44,10 @@ pub(super) fn follow(
     }
     let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
     let view = keyspace.unpinned_view();
-    let limits = registry.limits_now();
+    let limits = registry.current_limits();
     let watched = (&registry.index, |group| registry.wants_previous(group));
     let unfiltered = Options::default();
-    let found = match Piece::read(
+    let read_result = match Chunk::read(
         &view,
         watched,
         unfiltered,
@@ -55,16 +55,16 @@ pub(super) fn follow(
         limits.step,
         RowSource::Memory,
     ) {
-        Ok(Some(piece)) => {
-            let step = registry.send(keyspace, piece, limits.step_notifications, wakers);
+        Ok(Some(chunk)) => {
+            let step = registry.send(keyspace, chunk, limits.step_notifications, wakers);
             return Ok(Some(step));
         }
         Ok(None) | Err(ReadError::Oversized(_)) if source == RowSource::Memory => return Ok(None),
         Ok(None) => read_unlocked(registry, keyspace, span),
         Err(error) => Err(error),
     };
-    let piece = match found {
-        Ok(piece) => piece,
+    let chunk = match read_result {
+        Ok(chunk) => chunk,
         Err(ReadError::Store(error)) => return Err(error),
         Err(ReadError::Oversized(oversized)) => {
             let last = oversized.revision;
@@ -73,11 +73,11 @@ pub(super) fn follow(
             skip(registry, keyspace, (span.0, last))?
         }
     };
-    Ok(Some(match piece {
+    Ok(Some(match chunk {
         // Deliver to all watchers in one step, to avoid reading the chunk from disk again.
-        Some(piece) => registry.send(keyspace, piece, usize::MAX, wakers),
+        Some(chunk) => registry.send(keyspace, chunk, usize::MAX, wakers),
         None => Step {
-            more: true,
+            has_more: true,
             queued: 0,
         },
     }))
@@ -90,8 +90,8 @@ fn skip(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
     span: (i64, i64),
-) -> Result<Option<Piece>, ApplyError> {
-    let last_included = registry.created;
+) -> Result<Option<Chunk>, ApplyError> {
+    let last_included = registry.last_serial;
     let intervals = registry.intervals();
     let mut has_puts = vec![false; registry.groups.capacity()];
     let mut has_deletes = has_puts.clone();
@@ -100,7 +100,12 @@ fn skip(
             EventKind::Put => has_puts[group as usize] = true,
             EventKind::Delete => has_deletes[group as usize] = true,
         };
-        each_change(&keyspace.unpinned_view(), &index_of(&intervals), span, mark)
+        for_each_change(
+            &keyspace.unpinned_view(),
+            &build_index(&intervals),
+            span,
+            mark,
+        )
     })?;
     if !registry.delivers_next(keyspace, span.0) {
         return Ok(None);
@@ -111,15 +116,15 @@ fn skip(
             || has_puts[group] && watcher.options.wants(EventKind::Put)
             || has_deletes[group] && watcher.options.wants(EventKind::Delete)
     });
-    Ok(Some(Piece {
+    Ok(Some(Chunk {
         events: Vec::new(),
         hits: Vec::new(),
-        reached: span.1,
+        last_revision: span.1,
     }))
 }
 
 /// Builds an index that can be used without the registry lock.
-fn index_of(intervals: &[(u32, Interval)]) -> IntervalIndex {
+fn build_index(intervals: &[(u32, Interval)]) -> IntervalIndex {
     let mut index = IntervalIndex::default();
     for (group, interval) in intervals {
         index.get_or_insert(interval, || *group);
@@ -134,19 +139,19 @@ fn read_unlocked(
     registry: &mut MutexGuard<'_, Registry>,
     keyspace: &Arc<Keyspace>,
     span: (i64, i64),
-) -> Result<Option<Piece>, ReadError> {
+) -> Result<Option<Chunk>, ReadError> {
     let view = keyspace.unpinned_view();
-    let limits = registry.limits_now().step;
+    let limits = registry.current_limits().step;
     let unfiltered = Options::default();
-    let read = || Piece::read_rows(&view, None, unfiltered, span, limits, RowSource::Disk);
-    let mut piece = MutexGuard::unlocked(registry, read)?;
+    let read = || Chunk::read_rows(&view, None, unfiltered, span, limits, RowSource::Disk);
+    let mut chunk = MutexGuard::unlocked(registry, read)?;
     // A large revision is only read for the watchers that exist now, so that unwatched keys take no memory.
-    let last_included = piece.is_none().then_some(registry.created);
-    if piece.is_none() {
+    let last_included = chunk.is_none().then_some(registry.last_serial);
+    if chunk.is_none() {
         let intervals = registry.intervals();
-        piece = MutexGuard::unlocked(registry, || {
-            let index = index_of(&intervals);
-            Piece::read_rows(
+        chunk = MutexGuard::unlocked(registry, || {
+            let index = build_index(&intervals);
+            Chunk::read_rows(
                 &view,
                 Some(&index),
                 unfiltered,
@@ -156,7 +161,7 @@ fn read_unlocked(
             )
         })?;
     }
-    let Some(mut piece) = piece else {
+    let Some(mut chunk) = chunk else {
         return Ok(None);
     };
     // The loop terminates, because the chunk is finite and every iteration except the last looks up more of its
@@ -165,16 +170,18 @@ fn read_unlocked(
         if !registry.delivers_next(keyspace, span.0) {
             return Ok(None);
         }
-        piece.find_hits(&registry.index);
-        let lacking = piece.lacking_previous(|group| registry.wants_previous(group));
-        if lacking.is_empty() {
+        chunk.find_hits(&registry.index);
+        let missing = chunk.events_missing_previous(|group| registry.wants_previous(group));
+        if missing.is_empty() {
             if let Some(serial) = last_included {
-                registry.unsync((span.0, piece.reached), |watcher| watcher.serial > serial);
+                registry.unsync((span.0, chunk.last_revision), |watcher| {
+                    watcher.serial > serial
+                });
             }
-            return Ok(Some(piece));
+            return Ok(Some(chunk));
         }
         MutexGuard::unlocked(registry, || {
-            piece.add_previous(&view, &lacking, limits, RowSource::Disk)
+            chunk.add_previous(&view, &missing, limits, RowSource::Disk)
         })?;
     }
 }
@@ -213,38 +220,38 @@ impl Registry {
         }
     }
 
-    /// Sends a chunk of history to the synced watchers, creating at most `notifications` notifications. Every watcher
+    /// Sends a chunk of history to the synced watchers, creating at most `max_notifications` notifications. Every watcher
     /// receives a revision before any watcher receives the next one. As an exception, consecutive revisions that only
     /// affect a single watched interval are sent together.
     fn send(
         &mut self,
         keyspace: &Arc<Keyspace>,
-        mut piece: Piece,
-        notifications: usize,
+        mut chunk: Chunk,
+        max_notifications: usize,
         wakers: &mut Vec<Waker>,
     ) -> Step {
         let groups = &self.groups;
-        let limits = self.limits_now();
+        let limits = self.current_limits();
         let mut delivery = Delivery {
             watchers: &mut self.watchers,
             streams: &self.streams,
             wakers,
-            budget: notifications,
+            budget: max_notifications,
             limits,
-            batched: if limits.has_large_revision(&piece.events) {
-                &self.batched_large
+            batched_bytes: if limits.has_large_revision(&chunk.events) {
+                &self.large_batched_bytes
             } else {
-                &self.batched
+                &self.batched_bytes
             },
             queued: 0,
             blocked: 0,
         };
-        let events = &Events::new(piece.events);
-        let mut reached = piece.reached;
+        let events = &Events::new(chunk.events);
+        let mut last_revision = chunk.last_revision;
         let mut partly_delivered = None;
-        let mut rest = &mut piece.hits[..];
+        let mut rest = &mut chunk.hits[..];
         'deliveries: while !rest.is_empty() {
-            let (hits, later) = rest.split_at_mut(delivered_together(events, rest));
+            let (hits, later) = rest.split_at_mut(delivery_group_len(events, rest));
             rest = later;
             let span = (
                 revision(events, &hits[0]),
@@ -254,22 +261,22 @@ impl Registry {
             for hits in hits.chunk_by(|a, b| a.interval == b.interval) {
                 let members = &groups[hits[0].interval as usize].members;
                 if !delivery.deliver(events, hits, members, SyncState::Synced) {
-                    reached = span.0 - 1;
+                    last_revision = span.0 - 1;
                     partly_delivered = Some(span.1);
                     break 'deliveries;
                 }
             }
         }
         let step = Step {
-            more: reached < keyspace.current(),
+            has_more: last_revision < keyspace.current(),
             queued: delivery.queued,
         };
         self.unsynced += delivery.blocked;
-        let head = self.head_on(keyspace);
-        head.advance(reached);
-        let earlier = head.partly_delivered.filter(|last| *last > reached);
+        let head = self.head_for(keyspace);
+        head.advance(last_revision);
+        let earlier = head.partly_delivered.filter(|last| *last > last_revision);
         head.partly_delivered = partly_delivered.max(earlier);
-        self.answer_progress(wakers);
+        self.respond_to_progress_requests(wakers);
         step
     }
 }
@@ -277,17 +284,17 @@ impl Registry {
 /// Returns how many of the leading `hits` are delivered together. If the first revisions all affect only the same
 /// watched interval, they are delivered together. Otherwise the first revision is delivered on its own. Returns 0 only
 /// if `hits` is empty.
-fn delivered_together(events: &[Event], hits: &[Hit]) -> usize {
+fn delivery_group_len(events: &[Event], hits: &[Hit]) -> usize {
     let Some(first) = hits.first() else {
         return 0;
     };
     let Some(other) = hits.iter().position(|hit| hit.interval != first.interval) else {
         return hits.len();
     };
-    let mixed = revision(events, &hits[other]);
-    match hits.partition_point(|hit| revision(events, hit) < mixed) {
-        0 => hits.partition_point(|hit| revision(events, hit) == mixed),
-        alone => alone,
+    let mixed_revision = revision(events, &hits[other]);
+    match hits.partition_point(|hit| revision(events, hit) < mixed_revision) {
+        0 => hits.partition_point(|hit| revision(events, hit) == mixed_revision),
+        count => count,
     }
 }
 

@@ -27,7 +27,7 @@ impl Interval {
         match interval {
             _ if interval.is_empty() => None,
             KeyInterval::One(key) => Some(Interval::One(copy(key))),
-            KeyInterval::From(key) => Some(Interval::Range(copy(key), End::Never)),
+            KeyInterval::From(key) => Some(Interval::Range(copy(key), End::Unbounded)),
             KeyInterval::Between(key, end) => {
                 Some(Interval::Range(copy(key), End::Before(copy(end))))
             }
@@ -43,12 +43,16 @@ pub(super) struct IntervalIndex {
 }
 
 impl IntervalIndex {
-    /// Returns the value for `interval`, first inserting the result of `new` if the interval is not in the index.
-    pub(super) fn get_or_insert(&mut self, interval: &Interval, new: impl FnOnce() -> u32) -> u32 {
+    /// Returns the value for `interval`, first inserting the result of `make_value` if the interval is not in the index.
+    pub(super) fn get_or_insert(
+        &mut self,
+        interval: &Interval,
+        make_value: impl FnOnce() -> u32,
+    ) -> u32 {
         match interval {
-            Interval::One(key) => *self.keys.entry(key.clone()).or_insert_with(new),
+            Interval::One(key) => *self.keys.entry(key.clone()).or_insert_with(make_value),
             Interval::Range(start, end) => self.ranges.get(start, end).unwrap_or_else(|| {
-                let value = new();
+                let value = make_value();
                 self.ranges.insert(start.clone(), end.clone(), value);
                 value
             }),
@@ -62,12 +66,12 @@ impl IntervalIndex {
         }
     }
 
-    /// Calls `found` with the value of each interval that contains `key`.
-    pub(super) fn each_with(&self, key: &[u8], mut found: impl FnMut(u32)) {
+    /// Calls `visit` with the value of each interval that contains `key`.
+    pub(super) fn for_each_containing(&self, key: &[u8], mut visit: impl FnMut(u32)) {
         if let Some(value) = self.keys.get(key) {
-            found(*value);
+            visit(*value);
         }
-        self.ranges.each_with(key, &mut found);
+        self.ranges.for_each_containing(key, &mut visit);
     }
 }
 
@@ -76,12 +80,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_follow_etcds_range_end_rules() {
+    fn intervals_follow_etcd_range_end_rules() {
         let interval = |key: &str, end: &str| Interval::new(key.as_bytes(), end.as_bytes());
         assert_eq!(interval("k", ""), Some(Interval::One("k".into())));
         assert_eq!(
             interval("k", "\0"),
-            Some(Interval::Range("k".into(), End::Never))
+            Some(Interval::Range("k".into(), End::Unbounded))
         );
         assert_eq!(interval("k", "k"), None);
         assert_eq!(interval("k", "a"), None);
@@ -97,16 +101,16 @@ mod tests {
             );
             assert_eq!(index.get_or_insert(&interval, || 99), value as u32);
         }
-        let found = |index: &IntervalIndex, key: &str| {
+        let lookup = |index: &IntervalIndex, key: &str| {
             let mut found = Vec::new();
-            index.each_with(key.as_bytes(), |value| found.push(value));
+            index.for_each_containing(key.as_bytes(), |value| found.push(value));
             found
         };
-        assert_eq!(found(&index, "k"), [0, 1, 2]);
-        assert_eq!(found(&index, "kk"), [1, 2]);
-        assert_eq!(found(&index, "l"), [2, 3]);
+        assert_eq!(lookup(&index, "k"), [0, 1, 2]);
+        assert_eq!(lookup(&index, "kk"), [1, 2]);
+        assert_eq!(lookup(&index, "l"), [2, 3]);
         index.remove(&interval("k", "").unwrap());
         index.remove(&interval("k", "\0").unwrap());
-        assert_eq!(found(&index, "k"), [1]);
+        assert_eq!(lookup(&index, "k"), [1]);
     }
 }

@@ -1,6 +1,6 @@
 //! Limits on the watch hub's work per step and on its memory usage.
 
-use super::piece::PieceLimits;
+use super::chunk::ChunkLimits;
 use crate::mvcc::Event;
 
 /// The limits of a hub.
@@ -12,15 +12,15 @@ pub(super) struct Limits {
     /// If the ordinary events in all queues together exceed this many bytes, the [tight](Limits::tight) limits apply.
     pub total_bytes: usize,
     /// A revision whose watched events take at most this many bytes is ordinary, and never waits for memory. Larger ones
-    /// count against [`PieceLimits::revision_bytes`] instead of `total_bytes` until they have been sent.
+    /// count against [`ChunkLimits::revision_bytes`] instead of `total_bytes` until they have been sent.
     pub ordinary_bytes: usize,
     /// Maximum amount of history to read per delivery of published events. It is small, because delivery runs on a
     /// thread that also serves sockets.
-    pub step: PieceLimits,
+    pub step: ChunkLimits,
     /// Maximum number of notifications per delivery. A revision with more watchers takes several deliveries.
     pub step_notifications: usize,
     /// Maximum amount of history to read per catch-up round.
-    pub round: PieceLimits,
+    pub round: ChunkLimits,
     /// Maximum number of watchers per catch-up round.
     pub round_watchers: usize,
     /// Unsynced watchers are served in the same catch-up round if their next revisions differ by less than this.
@@ -54,7 +54,7 @@ impl Limits {
     }
 
     /// Deducts the large revisions that streams still hold from the limit for the next one.
-    pub(super) fn less_held(mut self, held_bytes: usize) -> Limits {
+    pub(super) fn minus_held(mut self, held_bytes: usize) -> Limits {
         for bytes in [
             &mut self.step.revision_bytes,
             &mut self.round.revision_bytes,
@@ -84,13 +84,13 @@ impl Default for Limits {
             queue_bytes: 1 << 20,
             total_bytes: 64 << 20,
             ordinary_bytes: usize::MAX,
-            step: PieceLimits {
+            step: ChunkLimits {
                 rows: 256,
                 bytes: 1 << 20,
                 revision_bytes: usize::MAX,
             },
             step_notifications: 4096,
-            round: PieceLimits {
+            round: ChunkLimits {
                 rows: 16 << 10,
                 bytes: 1 << 20,
                 revision_bytes: usize::MAX,

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use super::{piece::LARGE_REVISION_ROWS, signal::Signal};
+use super::{chunk::LARGE_REVISION_ROWS, signal::Signal};
 use crate::mvcc::Event;
 
 /// The watch ID used in responses that do not refer to a specific watcher.
@@ -41,7 +41,7 @@ impl BatchedBytes {
     }
 
     /// Returns the size of all batches so far, including those that have been dropped.
-    pub(super) fn created(&self) -> u64 {
+    pub(super) fn created_bytes(&self) -> u64 {
         self.0.created_bytes.load(Relaxed)
     }
 }
@@ -66,11 +66,11 @@ impl Events {
     pub(super) fn share(&self, range: Range<usize>) -> Option<Events> {
         let weight = |events: &[Event]| events.iter().map(Event::weight).sum::<usize>();
         match self {
-            Events::Shared(all, own)
+            Events::Shared(all, current_range)
                 if range.len() > all.len() / 2
                     && weight(&self[range.clone()]) > weight(all) / 2 =>
             {
-                let range = own.start + range.start..own.start + range.end;
+                let range = current_range.start + range.start..current_range.start + range.end;
                 Some(Events::Shared(all.clone(), range))
             }
             _ => None,
@@ -94,12 +94,12 @@ impl Deref for Events {
 pub struct EventBatch {
     events: Events,
     weight: usize,
-    batched: BatchedBytes,
+    batched_bytes: BatchedBytes,
 }
 
 impl Drop for EventBatch {
     fn drop(&mut self) {
-        let total = &self.batched.0;
+        let total = &self.batched_bytes.0;
         total.bytes.fetch_sub(self.weight, Relaxed);
         if let Some(released) = &total.released {
             released.notify();
@@ -109,15 +109,18 @@ impl Drop for EventBatch {
 
 impl EventBatch {
     /// Creates a batch of at least one event.
-    pub(super) fn new(events: Events, batched: &BatchedBytes) -> Self {
+    pub(super) fn new(events: Events, batched_bytes: &BatchedBytes) -> Self {
         let weight = events.iter().map(Event::weight).sum();
-        batched.0.bytes.fetch_add(weight, Relaxed);
-        batched.0.created_bytes.fetch_add(weight as u64, Relaxed);
-        let batched = batched.clone();
+        batched_bytes.0.bytes.fetch_add(weight, Relaxed);
+        batched_bytes
+            .0
+            .created_bytes
+            .fetch_add(weight as u64, Relaxed);
+        let batched_bytes = batched_bytes.clone();
         EventBatch {
             events,
             weight,
-            batched,
+            batched_bytes,
         }
     }
 
@@ -191,8 +194,8 @@ impl Notification {
     }
 
     /// Returns whether the notification counts against the limit for large revisions.
-    pub(super) fn is_of_large_revision(&self) -> bool {
-        matches!(&self.content, Content::Events { batch, .. } if batch.batched.0.released.is_some())
+    pub(super) fn is_from_large_revision(&self) -> bool {
+        matches!(&self.content, Content::Events { batch, .. } if batch.batched_bytes.0.released.is_some())
     }
 
     /// Returns the number of events sent, summed over all of the notification's watchers.

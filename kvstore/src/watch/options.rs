@@ -17,15 +17,15 @@ pub(super) struct Options {
 
 impl Options {
     /// Returns whether both filter out the same kinds of events.
-    pub(super) fn has_filters_of(self, other: Options) -> bool {
+    pub(super) fn has_same_filters(self, other: Options) -> bool {
         self.no_put == other.no_put && self.no_delete == other.no_delete
     }
 
     pub(super) fn new(request: &WatchCreateRequest) -> Self {
-        let filters = |filter: FilterType| request.filters.contains(&(filter as i32));
+        let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
         Options {
-            no_put: filters(FilterType::Noput),
-            no_delete: filters(FilterType::Nodelete),
+            no_put: has_filter(FilterType::Noput),
+            no_delete: has_filter(FilterType::Nodelete),
             prev_kv: request.prev_kv,
             fragment: request.fragment,
             progress_notify: request.progress_notify,

@@ -25,7 +25,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{
     WatchStream,
-    piece::Oversized,
+    chunk::Oversized,
     registry::{Registry, Retry, SyncState},
 };
 use crate::mvcc::{Event, keyspace::Keyspace};
@@ -34,8 +34,10 @@ impl Registry {
     /// Returns how much of the limit a read of a large revision must leave to others.
     pub(super) fn unavailable_bytes(&self) -> usize {
         match self.retry {
-            Some(retry) if self.batched_large.created() >= retry.overtaken_until => usize::MAX,
-            _ => self.batched_large.get(),
+            Some(retry) if self.large_batched_bytes.created_bytes() >= retry.overtaken_until => {
+                usize::MAX
+            }
+            _ => self.large_batched_bytes.get(),
         }
     }
 
@@ -44,9 +46,11 @@ impl Registry {
         let allowance = self.limits.round.revision_bytes as u64;
         let watcher = &mut self.watchers[key as usize];
         watcher.sync_state = SyncState::Deferred;
-        let overtaken_until = *watcher
-            .overtaken_until
-            .get_or_insert(self.batched_large.created().saturating_add(allowance));
+        let overtaken_until = *watcher.overtaken_until.get_or_insert(
+            self.large_batched_bytes
+                .created_bytes()
+                .saturating_add(allowance),
+        );
         // A watcher that only queues behind others is retried with them, or at once if they no longer wait.
         let held_bytes_max = match (unavailable_bytes, self.retry) {
             (usize::MAX, Some(_)) => 0,
@@ -65,7 +69,7 @@ impl Registry {
     /// Requeues the deferred watchers if another attempt may have a different outcome.
     pub(super) fn retry_deferred(&mut self, keyspace: &Keyspace) {
         let is_due = |retry: &mut Retry| {
-            self.batched_large.get() <= retry.held_bytes_max
+            self.large_batched_bytes.get() <= retry.held_bytes_max
                 || keyspace.compacted() != retry.compacted
         };
         if self.retry.take_if(is_due).is_none() {
@@ -104,17 +108,17 @@ impl Oversized {
     /// Returns the fewest intervals that hold half of the bytes read so far, in ascending order. Removing only the largest
     /// could take as many attempts as there are intervals.
     pub(super) fn largest_intervals(self, wants_previous: impl Fn(u32) -> bool) -> Vec<u32> {
-        let mut shares = BTreeMap::<u32, usize>::new();
+        let mut bytes_by_interval = BTreeMap::<u32, usize>::new();
         for hit in &self.hits {
             let event = &self.events[hit.event as usize];
             let is_cause = !self.is_due_to_previous || wants_previous(hit.interval);
             if is_cause && event.revision().main == self.revision {
                 let bytes = size_of::<Event>() + event.encoded_len(true);
-                *shares.entry(hit.interval).or_default() += bytes;
+                *bytes_by_interval.entry(hit.interval).or_default() += bytes;
             }
         }
-        let mut excess = shares.values().sum::<usize>().div_ceil(2);
-        let mut shares: Vec<_> = shares.into_iter().collect();
+        let mut excess = bytes_by_interval.values().sum::<usize>().div_ceil(2);
+        let mut shares: Vec<_> = bytes_by_interval.into_iter().collect();
         shares.sort_by_key(|(_, bytes)| Reverse(*bytes));
         let mut largest = Vec::new();
         for (interval, bytes) in shares {

@@ -25,12 +25,12 @@ impl Registry {
         if !entry.watchers.is_empty() && !entry.progress_requested {
             entry.progress_requested = true;
             self.progress_requested.push((published, stream));
-            self.answer_progress(wakers);
+            self.respond_to_progress_requests(wakers);
         }
     }
 
     /// Responds to the progress requests whose revision has been delivered.
-    pub(super) fn answer_progress(&mut self, wakers: &mut Vec<Waker>) {
+    pub(super) fn respond_to_progress_requests(&mut self, wakers: &mut Vec<Waker>) {
         let delivered = self.head.as_ref().map_or(0, |head| head.delivered);
         let mut requests = std::mem::take(&mut self.progress_requested);
         requests.retain(|(published, stream)| {
@@ -40,7 +40,7 @@ impl Registry {
             let entry = &self.streams[*stream as usize];
             let mut watchers = entry.watchers.values();
             if watchers.len() > 0
-                && watchers.all(|key| self.watchers[*key as usize].is_up_to(delivered))
+                && watchers.all(|key| self.watchers[*key as usize].is_synced_to(delivered))
             {
                 entry.queue.push(progress(NO_WATCHER, delivered), wakers);
                 for key in entry.watchers.values() {
@@ -60,11 +60,14 @@ impl Registry {
         let entry = &self.streams[stream as usize];
         for (id, key) in &entry.watchers {
             let watcher = &mut self.watchers[*key as usize];
-            if watcher.options.progress_notify && watcher.quiet && watcher.is_up_to(delivered) {
+            if watcher.options.progress_notify
+                && watcher.is_quiet
+                && watcher.is_synced_to(delivered)
+            {
                 entry.queue.push(progress(*id, delivered), wakers);
                 watcher.resumes_from = delivered + 1;
             }
-            watcher.quiet = true;
+            watcher.is_quiet = true;
         }
     }
 
@@ -81,7 +84,7 @@ impl Registry {
         for (id, key) in &entry.watchers {
             let watcher = &self.watchers[*key as usize];
             let is_wanted = watcher.options.progress_notify || watcher.resumes_from < compacted;
-            if is_wanted && watcher.is_up_to(delivered) {
+            if is_wanted && watcher.is_synced_to(delivered) {
                 entry.queue.push(progress(*id, delivered), wakers);
             }
         }

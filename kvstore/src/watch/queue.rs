@@ -23,7 +23,7 @@ struct Entry {
 
 impl Entry {
     fn is_large(&self) -> bool {
-        self.notification.is_of_large_revision()
+        self.notification.is_from_large_revision()
     }
 }
 
@@ -34,11 +34,11 @@ pub(super) struct State {
     bytes: usize,
     /// Size in bytes of the most recently dequeued notification. The sender task keeps that notification in memory
     /// until it asks for the next one.
-    in_hand: usize,
+    in_flight_bytes: usize,
     /// Whether that notification belongs to a large revision.
-    is_large_in_hand: bool,
+    is_large_in_flight: bool,
     /// The byte limit that was in force when events were last rejected. Cleared once the queue has space again.
-    refused_at: Option<usize>,
+    rejection_limit: Option<usize>,
     waker: Option<Waker>,
     /// Whether the events for one of the stream's watchers could not be read from the store.
     is_broken: bool,
@@ -48,10 +48,10 @@ pub(super) struct State {
 pub(super) struct Queue(Mutex<State>);
 
 /// The result of dequeuing a notification.
-pub(super) struct Taken {
+pub(super) struct Dequeued {
     pub notification: Option<Notification>,
     /// Whether the queue has space again after rejecting events.
-    pub refill: bool,
+    pub should_refill: bool,
 }
 
 impl Queue {
@@ -61,9 +61,9 @@ impl Queue {
             bytes_max,
             entries: VecDeque::new(),
             bytes: 0,
-            in_hand: 0,
-            is_large_in_hand: false,
-            refused_at: None,
+            in_flight_bytes: 0,
+            is_large_in_flight: false,
+            rejection_limit: None,
             waker: None,
             is_broken: false,
         }))
@@ -77,14 +77,14 @@ impl Queue {
     }
 
     /// Marks the stream as broken because a watcher's events cannot be read. See [`Self::push`] for `wakers`.
-    pub(super) fn break_off(&self, wakers: &mut Vec<Waker>) {
+    pub(super) fn mark_broken(&self, wakers: &mut Vec<Waker>) {
         let mut state = self.0.lock();
         state.is_broken = true;
         wakers.extend(state.waker.take());
     }
 
-    /// Returns whether the stream has been marked as broken by [`Self::break_off`]. There is no need to poll this,
-    /// because `break_off` wakes the waker registered by [`Self::take`].
+    /// Returns whether the stream has been marked as broken by [`Self::mark_broken`]. There is no need to poll this,
+    /// because `mark_broken` wakes the waker registered by [`Self::take`].
     pub(super) fn is_broken(&self) -> bool {
         self.0.lock().is_broken
     }
@@ -95,13 +95,13 @@ impl Queue {
     }
 
     /// Dequeues the oldest notification. If there is none, registers `waker` to be woken by the next one.
-    pub(super) fn take(&self, waker: Option<&Waker>) -> Taken {
+    pub(super) fn take(&self, waker: Option<&Waker>) -> Dequeued {
         let mut state = self.0.lock();
-        let taken = state.take();
-        if let (None, Some(waker)) = (&taken.notification, waker) {
+        let dequeued = state.take();
+        if let (None, Some(waker)) = (&dequeued.notification, waker) {
             state.waker = Some(waker.clone());
         }
-        taken
+        dequeued
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -111,7 +111,7 @@ impl Queue {
     /// Returns whether the stream holds events of a large revision, including the notification that is being sent.
     pub(super) fn holds_large_revision(&self) -> bool {
         let state = self.0.lock();
-        state.is_large_in_hand || state.entries.iter().any(Entry::is_large)
+        state.is_large_in_flight || state.entries.iter().any(Entry::is_large)
     }
 
     /// Returns whether the queue is full.
@@ -147,18 +147,18 @@ impl State {
         bytes_max: usize,
         wakers: &mut Vec<Waker>,
     ) -> bool {
-        if self.held(bytes_max) >= bytes_max {
-            self.refused_at = Some(bytes_max);
+        if self.held_bytes(bytes_max) >= bytes_max {
+            self.rejection_limit = Some(bytes_max);
             return false;
         }
         let mut weight = size_of::<Entry>() + batch.weight();
         if let Some(last) = self.entries.back_mut()
             && let Content::Events {
-                batch: known,
+                batch: last_batch,
                 prev_kv,
                 fragment,
             } = &last.notification.content
-            && Arc::ptr_eq(known, batch)
+            && Arc::ptr_eq(last_batch, batch)
         {
             if (*prev_kv, *fragment) == (options.prev_kv, options.fragment) {
                 last.notification.others.push(watch_id);
@@ -190,31 +190,32 @@ impl State {
 
     /// Returns the number of bytes that count against `limit`. If `limit` is below the queue's normal limit, the
     /// notification that is being sent counts too. A slow client then gets only one revision at a time.
-    fn held(&self, limit: usize) -> usize {
+    fn held_bytes(&self, limit: usize) -> usize {
         self.bytes
             + if limit < self.bytes_max {
-                self.in_hand
+                self.in_flight_bytes
             } else {
                 0
             }
     }
 
     /// Takes the oldest notification. Rejected events may be retried once the queue is half empty.
-    fn take(&mut self) -> Taken {
+    fn take(&mut self) -> Dequeued {
         let entry = self.entries.pop_front();
-        self.in_hand = entry.as_ref().map_or(0, |entry| entry.weight);
-        self.is_large_in_hand = entry.as_ref().is_some_and(Entry::is_large);
-        self.bytes -= self.in_hand;
+        self.in_flight_bytes = entry.as_ref().map_or(0, |entry| entry.weight);
+        self.is_large_in_flight = entry.as_ref().is_some_and(Entry::is_large);
+        self.bytes -= self.in_flight_bytes;
         if self.entries.is_empty() && self.entries.capacity() > IDLE_CAPACITY {
             self.entries = VecDeque::new();
         }
-        let refill = (self.refused_at).is_some_and(|limit| self.held(limit) <= limit / 2);
+        let refill =
+            (self.rejection_limit).is_some_and(|limit| self.held_bytes(limit) <= limit / 2);
         if refill {
-            self.refused_at = None;
+            self.rejection_limit = None;
         }
-        Taken {
+        Dequeued {
             notification: entry.map(|entry| entry.notification),
-            refill,
+            should_refill: refill,
         }
     }
 }
@@ -224,14 +225,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn under_a_tight_limit_the_notification_that_is_being_sent_counts() {
+    fn the_in_flight_notification_counts_against_a_tight_limit() {
         let queue = Queue::new(1000);
         let large = Notification::new(1, 1, Content::Progress);
         queue.lock().push(large, 100, &mut Vec::new());
-        queue.lock().refused_at = Some(10);
-        assert!(!queue.take(None).refill);
-        let held = |limit| queue.lock().held(limit);
-        assert_eq!([held(10), held(1000)], [100, 0]);
-        assert!(queue.take(None).refill && held(10) == 0);
+        queue.lock().rejection_limit = Some(10);
+        assert!(!queue.take(None).should_refill);
+        let held_bytes = |limit| queue.lock().held_bytes(limit);
+        assert_eq!([held_bytes(10), held_bytes(1000)], [100, 0]);
+        assert!(queue.take(None).should_refill && held_bytes(10) == 0);
     }
 }

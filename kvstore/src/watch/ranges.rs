@@ -3,7 +3,7 @@
 //! It is an interval tree, implemented as a treap ordered by start and end, in which each node tracks the greatest end
 //! in its subtree. A lookup takes time proportional to the depth of the tree plus the number of ranges found.
 //!
-//! Invariant: `farthest` is the node with the greatest end in the subtree.
+//! Invariant: `max_end` is the node with the greatest end in the subtree.
 
 use std::cmp::Ordering;
 
@@ -16,14 +16,14 @@ pub(super) enum End {
     /// The range ends before this key (exclusive).
     Before(Bytes),
     /// The range is unbounded.
-    Never,
+    Unbounded,
 }
 
 impl End {
-    fn lies_after(&self, key: &[u8]) -> bool {
+    fn is_after(&self, key: &[u8]) -> bool {
         match self {
             End::Before(end) => key < &end[..],
-            End::Never => true,
+            End::Unbounded => true,
         }
     }
 }
@@ -37,12 +37,12 @@ struct Node {
     priority: u64,
     left: Link,
     right: Link,
-    farthest: u32,
+    max_end: u32,
 }
 
 impl Node {
     /// Returns the sort key of the tree.
-    fn place(&self) -> (&[u8], &End) {
+    fn sort_key(&self) -> (&[u8], &End) {
         (&self.start, &self.end)
     }
 }
@@ -52,16 +52,16 @@ impl Node {
 pub(super) struct Ranges {
     nodes: Slab<Node>,
     root: Link,
-    inserted: u64,
+    insert_count: u64,
 }
 
 impl Ranges {
     /// Returns the value of a range.
     pub(super) fn get(&self, start: &[u8], end: &End) -> Option<u32> {
-        let mut at = self.root;
-        while let Some(link) = at {
+        let mut current = self.root;
+        while let Some(link) = current {
             let node = &self.nodes[link as usize];
-            at = match (start, end).cmp(&node.place()) {
+            current = match (start, end).cmp(&node.sort_key()) {
                 Ordering::Less => node.left,
                 Ordering::Greater => node.right,
                 Ordering::Equal => return Some(node.value),
@@ -72,16 +72,16 @@ impl Ranges {
 
     /// Adds a range, which must not already be in the set.
     pub(super) fn insert(&mut self, start: Bytes, end: End, value: u32) {
-        self.inserted += 1;
+        self.insert_count += 1;
         let (smaller, greater) = self.split(self.root, (&start, &end), false);
         let new = self.nodes.insert(Node {
             start,
             end,
             value,
-            priority: scatter(self.inserted),
+            priority: splitmix64(self.insert_count),
             left: None,
             right: None,
-            farthest: 0,
+            max_end: 0,
         }) as u32;
         self.update(new);
         let left = self.merge(smaller, Some(new));
@@ -95,45 +95,45 @@ impl Ranges {
         removed.map(|link| self.nodes.remove(link as usize).value)
     }
 
-    /// Calls `found` with the value of each range that contains `key`.
-    pub(super) fn each_with(&self, key: &[u8], found: &mut impl FnMut(u32)) {
-        self.each_below(self.root, key, found);
+    /// Calls `visit` with the value of each range that contains `key`.
+    pub(super) fn for_each_containing(&self, key: &[u8], visit: &mut impl FnMut(u32)) {
+        self.visit_subtree(self.root, key, visit);
     }
 
-    fn each_below(&self, mut at: Link, key: &[u8], found: &mut impl FnMut(u32)) {
-        while let Some(link) = at {
+    fn visit_subtree(&self, mut current: Link, key: &[u8], visit: &mut impl FnMut(u32)) {
+        while let Some(link) = current {
             let node = &self.nodes[link as usize];
-            let farthest = &self.nodes[node.farthest as usize].end;
-            if !farthest.lies_after(key) {
+            let max_end = &self.nodes[node.max_end as usize].end;
+            if !max_end.is_after(key) {
                 return;
             }
-            self.each_below(node.left, key, found);
+            self.visit_subtree(node.left, key, visit);
             if key < &node.start[..] {
                 return;
             }
-            if node.end.lies_after(key) {
-                found(node.value);
+            if node.end.is_after(key) {
+                visit(node.value);
             }
-            at = node.right;
+            current = node.right;
         }
     }
 
     /// Splits a tree into the ranges before and after the given one. If `included` is set, the range itself goes into
     /// the first part.
-    fn split(&mut self, at: Link, range: (&[u8], &End), included: bool) -> (Link, Link) {
-        let Some(link) = at else {
+    fn split(&mut self, root: Link, range: (&[u8], &End), included: bool) -> (Link, Link) {
+        let Some(link) = root else {
             return (None, None);
         };
         let node = &self.nodes[link as usize];
-        let order = node.place().cmp(&range);
+        let order = node.sort_key().cmp(&range);
         let parts = if order.is_lt() || (included && order.is_eq()) {
             let (smaller, greater) = self.split(node.right, range, included);
             self.nodes[link as usize].right = smaller;
-            (at, greater)
+            (root, greater)
         } else {
             let (smaller, greater) = self.split(node.left, range, included);
             self.nodes[link as usize].left = greater;
-            (smaller, at)
+            (smaller, root)
         };
         self.update(link);
         parts
@@ -159,21 +159,21 @@ impl Ranges {
 
     fn update(&mut self, link: u32) {
         let node = &self.nodes[link as usize];
-        let below = [node.left, node.right].into_iter().flatten();
-        let ends = below.map(|child| self.nodes[child as usize].farthest);
-        let farthest = ends.fold(link, |best, other| {
+        let children = [node.left, node.right].into_iter().flatten();
+        let ends = children.map(|child| self.nodes[child as usize].max_end);
+        let max_end = ends.fold(link, |best, other| {
             if self.nodes[other as usize].end > self.nodes[best as usize].end {
                 other
             } else {
                 best
             }
         });
-        self.nodes[link as usize].farthest = farthest;
+        self.nodes[link as usize].max_end = max_end;
     }
 }
 
 /// Hashes a counter into a uniformly distributed priority (the splitmix64 finalizer), which keeps the treap balanced.
-fn scatter(counter: u64) -> u64 {
+fn splitmix64(counter: u64) -> u64 {
     let mut mixed = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -188,8 +188,8 @@ mod tests {
 
     use super::*;
 
-    fn depth(ranges: &Ranges, at: Link) -> usize {
-        at.map_or(0, |link| {
+    fn depth(ranges: &Ranges, root: Link) -> usize {
+        root.map_or(0, |link| {
             let node = &ranges.nodes[link as usize];
             1 + depth(ranges, node.left).max(depth(ranges, node.right))
         })
@@ -197,27 +197,27 @@ mod tests {
 
     fn end(end: u8) -> End {
         if end == 0 {
-            End::Never
+            End::Unbounded
         } else {
             End::Before(vec![end].into())
         }
     }
 
     #[test]
-    fn ranges_added_in_order_make_a_flat_tree() {
+    fn sorted_inserts_keep_the_tree_balanced() {
         let mut ranges = Ranges::default();
         for n in 0..10_000_u32 {
-            ranges.insert(n.to_be_bytes().to_vec().into(), End::Never, n);
+            ranges.insert(n.to_be_bytes().to_vec().into(), End::Unbounded, n);
         }
         assert!(depth(&ranges, ranges.root) < 50);
         let mut found = 0;
-        ranges.each_with(&99_u32.to_be_bytes(), &mut |_| found += 1);
+        ranges.for_each_containing(&99_u32.to_be_bytes(), &mut |_| found += 1);
         assert_eq!(found, 100);
     }
 
     proptest! {
         #[test]
-        fn finds_what_a_plain_search_finds(
+        fn lookups_match_a_linear_search(
             steps in proptest::collection::vec((any::<bool>(), 0..12_u8, 0..12_u8), 0..200),
             keys in proptest::collection::vec(0..14_u8, 1..8),
         ) {
@@ -236,8 +236,8 @@ mod tests {
             }
             for key in keys {
                 let mut found = Vec::new();
-                ranges.each_with(&[key], &mut |value| found.push(value));
-                let holds = |(start, end): &(u8, End)| *start <= key && end.lies_after(&[key]);
+                ranges.for_each_containing(&[key], &mut |value| found.push(value));
+                let holds = |(start, end): &(u8, End)| *start <= key && end.is_after(&[key]);
                 let expected = model.iter().filter(|(range, _)| holds(range)).map(|(_, value)| *value);
                 prop_assert_eq!(found, expected.collect::<Vec<_>>());
             }

@@ -26,7 +26,7 @@ use crate::mvcc::{
 
 /// Maximum number of IDs that a stream remembers for watchers that were canceled by a compaction. The client may still
 /// send cancel requests for them.
-const ENDED_IDS_MAX: usize = 1024;
+const CANCELED_IDS_MAX: usize = 1024;
 
 /// Whether a watcher is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,12 +60,12 @@ pub(super) struct Watcher {
     pub sync_state: SyncState,
     pub options: Options,
     /// Whether nothing was sent since the last progress interval.
-    pub quiet: bool,
+    pub is_quiet: bool,
     /// Whether a shared read has failed for this watcher. It then catches up alone, to determine which watcher needs
     /// the unreadable rows, or to avoid an oversized revision that precedes its own.
     pub reads_alone: bool,
     /// Set from the first time that the watcher is deferred until it makes progress. Other large revisions may overtake
-    /// it until their [running total](BatchedBytes::created) reaches this value.
+    /// it until their [running total](BatchedBytes::created_bytes) reaches this value.
     pub overtaken_until: Option<u64>,
 }
 
@@ -82,7 +82,7 @@ pub(super) struct Stream {
     pub queue: Arc<Queue>,
     pub watchers: HashMap<i64, u32>,
     next_id: i64,
-    ended: VecDeque<i64>,
+    canceled_ids: VecDeque<i64>,
     /// Whether a progress request is waiting for its response.
     pub progress_requested: bool,
     /// The client's address and user name, if the stream's owner has provided them.
@@ -103,7 +103,7 @@ pub(super) struct Head {
 
 impl Head {
     /// Creates a delivery position at the currently published revision.
-    fn now(keyspace: &Arc<Keyspace>) -> Head {
+    fn at_current_revision(keyspace: &Arc<Keyspace>) -> Head {
         let mut delivered = FIRST_REVISION;
         let pin = keyspace.index.pin(|| {
             delivered = keyspace.current();
@@ -149,9 +149,9 @@ pub(super) struct Retry {
 pub(super) struct Registry {
     pub limits: Limits,
     /// The batches of ordinary revisions.
-    pub batched: BatchedBytes,
+    pub batched_bytes: BatchedBytes,
     /// The batches of [large](Limits::ordinary_bytes) revisions.
-    pub batched_large: BatchedBytes,
+    pub large_batched_bytes: BatchedBytes,
     /// When to retry the deferred watchers, if there may be any.
     pub retry: Option<Retry>,
     /// The delivery position of the synced watchers, or `None` while there are no watchers.
@@ -167,19 +167,19 @@ pub(super) struct Registry {
     /// Number of watchers that are not synced.
     pub unsynced: usize,
     /// The serial number of the newest watcher.
-    pub created: u64,
+    pub last_serial: u64,
 }
 
 impl Registry {
     /// Returns the limits that currently apply. They are tighter while the queues exceed their total memory limit.
-    pub(super) fn limits_now(&self) -> Limits {
+    pub(super) fn current_limits(&self) -> Limits {
         self.limits_with(self.unavailable_bytes())
     }
 
-    /// Like [`Self::limits_now`], given the result of [`Self::unavailable_bytes`].
+    /// Like [`Self::current_limits`], given the result of [`Self::unavailable_bytes`].
     pub(super) fn limits_with(&self, unavailable_bytes: usize) -> Limits {
-        let limits = self.limits.less_held(unavailable_bytes);
-        if self.batched.get() < limits.total_bytes {
+        let limits = self.limits.minus_held(unavailable_bytes);
+        if self.batched_bytes.get() < limits.total_bytes {
             limits
         } else {
             limits.tight()
@@ -189,18 +189,18 @@ impl Registry {
     /// Returns the delivery position for the currently published keyspace. If a snapshot has been installed since the
     /// last call, the watchers become unsynced, because this member never published the revisions that the snapshot
     /// skipped over.
-    pub(super) fn head_on(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {
+    pub(super) fn head_for(&mut self, keyspace: &Arc<Keyspace>) -> &mut Head {
         let old = self.head.take();
         match old {
             Some(head) if Arc::ptr_eq(&head.keyspace, keyspace) => self.head.insert(head),
             Some(old) => self.restart_head(&old, keyspace),
-            None => self.head.insert(Head::now(keyspace)),
+            None => self.head.insert(Head::at_current_revision(keyspace)),
         }
     }
 
     /// Moves the delivery position to the published revision. Synced watchers that would miss events become unsynced.
     pub(super) fn restart_head(&mut self, old: &Head, keyspace: &Arc<Keyspace>) -> &mut Head {
-        let head = Head::now(keyspace);
+        let head = Head::at_current_revision(keyspace);
         for (key, watcher) in &mut self.watchers {
             if watcher.sync_state != SyncState::Synced {
                 continue;
@@ -216,10 +216,10 @@ impl Registry {
     }
 
     /// Chooses the ID for a new watcher on `stream`. Returns `None` if the requested ID is already in use.
-    pub(super) fn choose_id(&mut self, stream: u32, wanted: i64) -> Option<i64> {
+    pub(super) fn choose_id(&mut self, stream: u32, requested: i64) -> Option<i64> {
         let stream = &mut self.streams[stream as usize];
-        if wanted != 0 {
-            return (!stream.watchers.contains_key(&wanted)).then_some(wanted);
+        if requested != 0 {
+            return (!stream.watchers.contains_key(&requested)).then_some(requested);
         }
         while stream.watchers.contains_key(&stream.next_id) {
             stream.next_id += 1;
@@ -228,16 +228,16 @@ impl Registry {
         Some(stream.next_id - 1)
     }
 
-    /// Adds a watcher that starts at revision `start`, or just after `present` if `start` is 0. Call [`Self::head_on`]
+    /// Adds a watcher that starts at revision `start`, or just after `current` if `start` is 0. Call [`Self::head_for`]
     /// first.
     pub(super) fn add(
         &mut self,
         (stream, id): (u32, i64),
         interval: Interval,
-        (start, present): (i64, i64),
+        (start, current): (i64, i64),
         options: Options,
     ) {
-        let next = if start == 0 { present + 1 } else { start };
+        let next = if start == 0 { current + 1 } else { start };
         let groups = &mut self.groups;
         let group = self.index.get_or_insert(&interval, || {
             groups.insert(Group {
@@ -247,9 +247,9 @@ impl Registry {
             }) as u32
         });
         let group_entry = &mut self.groups[group as usize];
-        self.created += 1;
+        self.last_serial += 1;
         let watcher = Watcher {
-            serial: self.created,
+            serial: self.last_serial,
             id,
             stream,
             group,
@@ -257,10 +257,10 @@ impl Registry {
             start,
             next,
             // clientv3 resumes from the revision in the creation response, not from the one after it.
-            resumes_from: if start == 0 { present } else { start },
+            resumes_from: if start == 0 { current } else { start },
             sync_state: SyncState::Unsynced,
             options,
-            quiet: true,
+            is_quiet: true,
             reads_alone: false,
             overtaken_until: None,
         };
@@ -268,7 +268,7 @@ impl Registry {
         group_entry.members.push(key);
         group_entry.prev_kv += u32::from(options.prev_kv);
         let stream = &mut self.streams[stream as usize];
-        stream.ended.retain(|ended| *ended != id);
+        stream.canceled_ids.retain(|canceled_id| *canceled_id != id);
         stream.watchers.insert(id, key);
         self.unsynced += 1;
         self.resume(key, next);
@@ -296,17 +296,17 @@ impl Registry {
     }
 
     /// Drops the delivery position, so that it no longer blocks compaction. Call this when there are no watchers.
-    pub(super) fn release(&mut self) {
+    pub(super) fn release_head(&mut self) {
         self.head = None;
         self.ready = VecDeque::new();
     }
 
     /// Cancels a watcher because it cannot be sent the revisions before `compacted`. The ID is remembered, because the
     /// client may still send a cancel request and wait for the response.
-    pub(super) fn end_compacted(&mut self, key: u32, compacted: i64, wakers: &mut Vec<Waker>) {
+    pub(super) fn cancel_compacted(&mut self, key: u32, compacted: i64, wakers: &mut Vec<Waker>) {
         let Watcher { id, stream, .. } = self.watchers[key as usize];
         self.remove(key);
-        self.streams[stream as usize].end_compacted(id, compacted, wakers);
+        self.streams[stream as usize].cancel_compacted(id, compacted, wakers);
     }
 
     /// Removes all watchers of a stream without notifying the client.
@@ -329,9 +329,9 @@ impl Registry {
 
 impl Watcher {
     /// Returns whether the watcher has been sent every event up to `delivered` and does not start at a later revision.
-    pub(super) fn is_up_to(&self, delivered: i64) -> bool {
-        let begun = self.start <= delivered && self.next <= delivered + 1;
-        self.sync_state == SyncState::Synced && begun
+    pub(super) fn is_synced_to(&self, delivered: i64) -> bool {
+        let has_started = self.start <= delivered && self.next <= delivered + 1;
+        self.sync_state == SyncState::Synced && has_started
     }
 
     /// Returns a reference to this watcher; `key` is its key in the slab.
@@ -349,25 +349,28 @@ impl Stream {
             queue,
             watchers: HashMap::new(),
             next_id: 0,
-            ended: VecDeque::new(),
+            canceled_ids: VecDeque::new(),
             progress_requested: false,
             client: None,
         }
     }
 
     /// Notifies the client that compaction canceled a watcher.
-    pub(super) fn end_compacted(&mut self, id: i64, compacted: i64, wakers: &mut Vec<Waker>) {
-        if self.ended.len() == ENDED_IDS_MAX {
-            self.ended.pop_front();
+    pub(super) fn cancel_compacted(&mut self, id: i64, compacted: i64, wakers: &mut Vec<Waker>) {
+        if self.canceled_ids.len() == CANCELED_IDS_MAX {
+            self.canceled_ids.pop_front();
         }
-        self.ended.push_back(id);
+        self.canceled_ids.push_back(id);
         let notification = Notification::new(id, 0, Content::Compacted(compacted));
         self.queue.push(notification, wakers);
     }
 
     /// Forgets a watcher that compaction canceled. Returns whether there was one with this id.
-    pub(super) fn take_ended(&mut self, id: i64) -> bool {
-        let at = self.ended.iter().position(|ended| *ended == id);
-        at.is_some_and(|at| self.ended.remove(at).is_some())
+    pub(super) fn take_canceled(&mut self, id: i64) -> bool {
+        let position = self
+            .canceled_ids
+            .iter()
+            .position(|canceled_id| *canceled_id == id);
+        position.is_some_and(|position| self.canceled_ids.remove(position).is_some())
     }
 }

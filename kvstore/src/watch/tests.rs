@@ -1,9 +1,9 @@
-//! The watch engine on a real store. The tests drive it step by step.
+//! Tests of the watch hub on a real store. The tests drive the hub step by step.
 
 mod contract;
 mod deferred;
 mod oversized;
-mod reach;
+mod resource_usage;
 mod rules;
 mod slow;
 
@@ -28,19 +28,19 @@ use crate::{
     },
 };
 
-/// A store with its log and its watchers.
-struct Watched {
+/// A store with its applied index and its watch hub.
+struct Fixture {
     store: Store,
     backend: Arc<MemoryBackend>,
     index: u64,
     hub: WatchHub,
 }
 
-impl Watched {
+impl Fixture {
     fn new() -> Self {
         let backend = Arc::new(MemoryBackend::default());
         let store = Store::open_on(StoreConfig::new("unused"), backend.clone()).unwrap();
-        Watched {
+        Fixture {
             hub: store.watch_hub(),
             store,
             backend,
@@ -48,7 +48,7 @@ impl Watched {
         }
     }
 
-    fn limit(&self, limits: Limits) {
+    fn set_limits(&self, limits: Limits) {
         self.hub.inner.registry.lock().limits = limits;
     }
 
@@ -88,8 +88,8 @@ impl Watched {
         self.run(compaction(revision));
     }
 
-    /// Delivers everything for which the queues have room.
-    fn settle(&self) {
+    /// Delivers as many events as the queues can hold.
+    fn deliver_all(&self) {
         while self.hub.deliver().unwrap() {}
         while self.hub.catch_up().unwrap() {}
     }
@@ -101,14 +101,14 @@ impl Watched {
     }
 
     /// Delivers everything and returns what the stream received.
-    fn sent(&self, stream: &WatchStream) -> Vec<String> {
-        let mut sent = Vec::new();
+    fn receive_all(&self, stream: &WatchStream) -> Vec<String> {
+        let mut received = Vec::new();
         loop {
-            self.settle();
-            let before = sent.len();
-            sent.extend(taken(stream).iter().map(show));
-            if sent.len() == before {
-                return sent;
+            self.deliver_all();
+            let before = received.len();
+            received.extend(drain(stream).iter().map(format_notification));
+            if received.len() == before {
+                return received;
             }
         }
     }
@@ -130,15 +130,15 @@ fn txn(operations: Vec<Request>) -> InternalRaftRequest {
     internal!(txn = request::txn(operations))
 }
 
-/// All queued notifications of a stream, one per watcher.
-fn taken(stream: &WatchStream) -> Vec<Notification> {
+/// Returns all queued notifications of a stream, one per watcher.
+fn drain(stream: &WatchStream) -> Vec<Notification> {
     std::iter::from_fn(|| stream.try_next())
-        .flat_map(each)
+        .flat_map(split_by_watcher)
         .collect()
 }
 
 /// Splits a shared notification into one per watcher.
-fn each(shared: Notification) -> impl Iterator<Item = Notification> {
+fn split_by_watcher(shared: Notification) -> impl Iterator<Item = Notification> {
     let ids = std::iter::once(shared.watch_id).chain(shared.others.clone());
     ids.map(move |watch_id| Notification {
         watch_id,
@@ -147,29 +147,29 @@ fn each(shared: Notification) -> impl Iterator<Item = Notification> {
     })
 }
 
-/// A notification as text: `id@revision` and its content. Puts are `key=value`, deletes are `-key`, previous records
-/// are in brackets.
-fn show(notification: &Notification) -> String {
+/// Formats a notification as `id@revision` followed by its content. Puts are `key=value`, deletes are `-key`, and
+/// previous values are in parentheses.
+fn format_notification(notification: &Notification) -> String {
     let header = ResponseHeader::default();
     let messages = notification.messages(&header, usize::MAX);
     let response = messages.iter().next().unwrap().to_pb();
     let id = response.watch_id;
     let revision = response.header.unwrap().revision;
-    let said = match &notification.content {
+    let content = match &notification.content {
         Content::Created => "created".into(),
         Content::Refused(reason) => format!("refused: {reason}"),
         Content::Canceled => "canceled".into(),
-        Content::Compacted(at) => format!("compacted {at}"),
+        Content::Compacted(compact_revision) => format!("compacted {compact_revision}"),
         Content::Progress => "progress".into(),
         Content::Events { .. } => {
-            let events = response.events.iter().map(show_event);
+            let events = response.events.iter().map(format_event);
             events.collect::<Vec<_>>().join(" ")
         }
     };
-    format!("{id}@{revision} {said}")
+    format!("{id}@{revision} {content}")
 }
 
-fn show_event(event: &mvccpb::Event) -> String {
+fn format_event(event: &mvccpb::Event) -> String {
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     let kv = event.kv.as_ref().unwrap();
     let previous = event.prev_kv.as_ref();

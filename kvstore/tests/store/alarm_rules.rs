@@ -1,11 +1,11 @@
-//! Alarms: raising and clearing them, and the requests they forbid.
+//! Tests of activating and deactivating alarms, and of the requests that they reject.
 
 use std::sync::Arc;
 
 use AlarmAction::{Activate, Deactivate, Get};
 use AlarmType::{Corrupt, None as All, Nospace};
 use kvstore::{
-    ApplyError, Code, Duty, Response, StoreConfig,
+    ApplyError, Code, Response, SideEffect, StoreConfig,
     backend::memory::MemoryBackend,
     pb::etcdserverpb::{
         AlarmMember, AlarmResponse, AlarmType, InternalRaftRequest, LeaseCheckpoint,
@@ -17,8 +17,8 @@ use testkit::{internal, request};
 
 use crate::common::*;
 
-fn alarms(log: &mut Log, request: InternalRaftRequest) -> Vec<(u64, i32)> {
-    match log.ok(request) {
+fn apply_alarm(log: &mut TestStore, request: InternalRaftRequest) -> Vec<(u64, i32)> {
+    match log.apply_ok(request) {
         Response::Alarm(AlarmResponse { alarms, .. }) => {
             let pair = |alarm: &AlarmMember| (alarm.member_id, alarm.alarm);
             alarms.iter().map(pair).collect()
@@ -28,32 +28,35 @@ fn alarms(log: &mut Log, request: InternalRaftRequest) -> Vec<(u64, i32)> {
 }
 
 #[test]
-fn alarms_are_raised_listed_and_lowered() {
+fn alarms_are_activated_listed_and_deactivated() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = Log::on(backend.clone());
-    assert_eq!(alarms(&mut log, alarm(Get, 0, All)), []);
-    assert_eq!(alarms(&mut log, alarm(Activate, 7, All)), []);
-    assert_eq!(alarms(&mut log, alarm(Activate, 7, Nospace)), [(7, 1)]);
-    assert_eq!(alarms(&mut log, alarm(Activate, 7, Nospace)), [(7, 1)]);
-    assert_eq!(alarms(&mut log, alarm(Activate, 0, Corrupt)), [(0, 2)]);
-    assert_eq!(alarms(&mut log, alarm(Get, 0, All)), [(7, 1), (0, 2)]);
-    assert_eq!(alarms(&mut log, alarm(Get, 0, Corrupt)), [(0, 2)]);
-    assert_eq!(alarms(&mut log, alarm(Deactivate, 8, Nospace)), []);
-    assert_eq!(alarms(&mut log, alarm(Deactivate, 0, Corrupt)), [(0, 2)]);
+    let mut log = TestStore::with_backend(backend.clone());
+    assert_eq!(apply_alarm(&mut log, alarm(Get, 0, All)), []);
+    assert_eq!(apply_alarm(&mut log, alarm(Activate, 7, All)), []);
+    assert_eq!(apply_alarm(&mut log, alarm(Activate, 7, Nospace)), [(7, 1)]);
+    assert_eq!(apply_alarm(&mut log, alarm(Activate, 7, Nospace)), [(7, 1)]);
+    assert_eq!(apply_alarm(&mut log, alarm(Activate, 0, Corrupt)), [(0, 2)]);
+    assert_eq!(apply_alarm(&mut log, alarm(Get, 0, All)), [(7, 1), (0, 2)]);
+    assert_eq!(apply_alarm(&mut log, alarm(Get, 0, Corrupt)), [(0, 2)]);
+    assert_eq!(apply_alarm(&mut log, alarm(Deactivate, 8, Nospace)), []);
+    assert_eq!(
+        apply_alarm(&mut log, alarm(Deactivate, 0, Corrupt)),
+        [(0, 2)]
+    );
     log.store.close().unwrap();
     let reopened = kvstore::Store::open_on(config(), backend).unwrap();
     assert_eq!(reopened.reader().alarms().len(), 1);
 }
 
 /// One request of each kind that alarms treat differently.
-fn kinds() -> Vec<(&'static str, InternalRaftRequest)> {
-    let txn_of = |request: Request| internal(txn(request::txn([request])));
+fn sample_requests() -> Vec<(&'static str, InternalRaftRequest)> {
+    let txn_with = |request: Request| internal(txn(request::txn([request])));
     vec![
         ("put", internal(put("k", "v"))),
         ("range", internal(range("k", ""))),
         ("delete", internal(delete("none", ""))),
-        ("writing txn", txn_of(put("k", "v"))),
-        ("deleting txn", txn_of(delete("none", ""))),
+        ("writing txn", txn_with(put("k", "v"))),
+        ("deleting txn", txn_with(delete("none", ""))),
         (
             "compaction",
             internal!(compaction = request::compaction(99)),
@@ -81,7 +84,7 @@ fn kinds() -> Vec<(&'static str, InternalRaftRequest)> {
 }
 
 #[test]
-fn alarms_refuse_the_requests_they_concern() {
+fn each_alarm_rejects_the_expected_request_kinds() {
     let cases: [(AlarmType, ApplyError, &[&str]); 2] = [
         (
             Nospace,
@@ -103,18 +106,18 @@ fn alarms_refuse_the_requests_they_concern() {
             ],
         ),
     ];
-    for (kind, error, refused) in cases {
-        let mut log = Log::new();
-        log.ok(alarm(Activate, 1, kind));
-        for (name, request) in kinds() {
+    for (kind, error, rejected) in cases {
+        let mut log = TestStore::new();
+        log.apply_ok(alarm(Activate, 1, kind));
+        for (name, request) in sample_requests() {
             let applied = log.apply(request);
-            let is_refused = applied.outcome == Err(error.clone());
-            assert_eq!(is_refused, refused.contains(&name), "{kind:?} {name}");
+            let is_rejected = applied.outcome == Err(error.clone());
+            assert_eq!(is_rejected, rejected.contains(&name), "{kind:?} {name}");
             assert_eq!(applied.revision, 1, "a refusal consumes no revision");
             assert_eq!(applied.duty, None);
         }
-        log.ok(alarm(Deactivate, 1, kind));
-        log.ok(internal(put("k", "v")));
+        log.apply_ok(alarm(Deactivate, 1, kind));
+        log.apply_ok(internal(put("k", "v")));
     }
     assert_eq!(ApplyError::NoSpace.code(), Code::ResourceExhausted);
     assert_eq!(ApplyError::Corrupt.code(), Code::DataLoss);
@@ -122,26 +125,29 @@ fn alarms_refuse_the_requests_they_concern() {
 
 #[test]
 fn a_member_over_its_quota_executes_the_request_but_responds_no_space() {
-    let small = StoreConfig {
+    let tiny_quota = StoreConfig {
         quota_bytes: 1,
         ..config()
     };
-    let mut log = Log::with(small, Arc::new(MemoryBackend::default()));
+    let mut log = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
     let applied = log.apply(internal(put("k", "v")));
     assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
     assert_eq!(applied.revision, 2, "executed as on every member");
-    assert_eq!(applied.duty, Some(Duty::RaiseNoSpace));
-    assert_eq!(log.show(&request::range("k", "")), "k=v");
-    // Requests without cost, or with another error, get their normal response.
-    log.ok(internal(delete("k", "")));
+    assert_eq!(applied.duty, Some(SideEffect::RaiseNoSpace));
+    assert_eq!(log.format_range(&request::range("k", "")), "k=v");
+    // Requests that use no space, or that fail with another error, get their normal response.
+    log.apply_ok(internal(delete("k", "")));
     let missing = request::leased_put("k", "v", 4);
-    assert_eq!(log.err(internal!(put = missing)), ApplyError::LeaseNotFound);
+    assert_eq!(
+        log.apply_err(internal!(put = missing)),
+        ApplyError::LeaseNotFound
+    );
     // Once the alarm is active, it is not requested again and nothing is executed.
-    log.ok(alarm(Activate, 1, Nospace));
+    log.apply_ok(alarm(Activate, 1, Nospace));
     let applied = log.apply(internal(put("k", "v")));
     assert_eq!(
         (applied.outcome, applied.duty),
         (Err(ApplyError::NoSpace), None)
     );
-    assert_eq!(log.show(&request::range("k", "")), "");
+    assert_eq!(log.format_range(&request::range("k", "")), "");
 }

@@ -1,10 +1,10 @@
-//! The contents of entries, who may refuse them, and what the member must do afterwards.
+//! Tests of what entries may contain, when they are rejected, and what the member must do after applying them.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore::{
-    ApplyError, Code, Duty, FatalError, Response, SharedRecorder, StoreConfig,
+    ApplyError, Code, FatalError, Response, SharedRecorder, SideEffect, StoreConfig,
     backend::memory::MemoryBackend,
     pb::{
         etcdserverpb::{
@@ -20,8 +20,8 @@ use testkit::{internal, recorder::TestRecorder, request, wait::eventually};
 
 use crate::common::*;
 
-fn fatal(data: &[u8]) -> String {
-    let mut log = Log::new();
+fn fatal_error_message(data: &[u8]) -> String {
+    let mut log = TestStore::new();
     match log.try_apply_bytes(Bytes::copy_from_slice(data)) {
         Err(error @ FatalError::UnknownRequest { .. }) => error.to_string(),
         other => panic!("{other:?}"),
@@ -31,18 +31,18 @@ fn fatal(data: &[u8]) -> String {
 #[test]
 fn an_entry_that_cannot_be_applied_is_fatal() {
     let header = internal!(header = request::header(9));
-    assert!(fatal(&header.encode_to_vec()).contains("unknown to this version"));
-    // A request of a newer member, in the unknown field 777.
+    assert!(fatal_error_message(&header.encode_to_vec()).contains("unknown to this version"));
+    // A request from a newer member, stored in the unknown field 777.
     let unknown = [&header.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
-    assert!(fatal(&unknown).contains("unknown to this version"));
+    assert!(fatal_error_message(&unknown).contains("unknown to this version"));
     let bare = internal!(put = PutRequest::default());
-    assert!(fatal(&bare.encode_to_vec()).contains("neither an ID nor a header"));
-    assert!(fatal(b"\xff\xff\xff").contains("entry 1"));
+    assert!(fatal_error_message(&bare.encode_to_vec()).contains("neither an ID nor a header"));
+    assert!(fatal_error_message(b"\xff\xff\xff").contains("entry 1"));
 }
 
 #[test]
-fn an_unknown_field_beside_a_known_request_is_ignored() {
-    let mut log = Log::new();
+fn an_unknown_field_alongside_a_known_request_is_ignored() {
+    let mut log = TestStore::new();
     let mut put = internal(put("k", "v"));
     put.header = Some(request::header(5));
     let data = [&put.encode_to_vec()[..], b"\xca\x30\x02\x08\x01"].concat();
@@ -52,9 +52,9 @@ fn an_unknown_field_beside_a_known_request_is_ignored() {
 
 #[test]
 fn every_entry_advances_the_index_even_if_it_fails() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     log.try_apply_bytes(Bytes::new()).unwrap();
-    log.err(internal!(lease_revoke = LeaseRevokeRequest { id: 3 }));
+    log.apply_err(internal!(lease_revoke = LeaseRevokeRequest { id: 3 }));
     log.put("k", "v");
     assert_eq!(log.store.applied(), (3, 1));
     log.store.flush().unwrap();
@@ -64,17 +64,17 @@ fn every_entry_advances_the_index_even_if_it_fails() {
             .load(std::sync::atomic::Ordering::Acquire),
         3
     );
-    // An applied entry is recognised and gets no response. A gap is refused.
-    let again = log.store.apply(2, 1, &log.entries[2].clone()).unwrap();
-    assert_eq!((again.request_id, again.revision), (None, 2));
+    // An entry that was already applied is recognized and gets no response. A gap in the indexes is an error.
+    let reapplied = log.store.apply(2, 1, &log.entries[2].clone()).unwrap();
+    assert_eq!((reapplied.request_id, reapplied.revision), (None, 2));
     assert!(matches!(
         log.store.apply(5, 1, &Bytes::new()),
         Err(FatalError::Impossible { index: 5, .. })
     ));
 }
 
-fn v2(method: &str, path: &str, val: &str) -> Bytes {
-    // Includes the zero fields that Go writes.
+fn v2_request(method: &str, path: &str, val: &str) -> Bytes {
+    // Includes the zero-valued fields that etcd writes.
     let request = kvstore::pb::etcdserverpb::Request {
         id: Some(42),
         method: Some(method.into()),
@@ -90,15 +90,15 @@ fn v2(method: &str, path: &str, val: &str) -> Bytes {
 
 #[test]
 fn v2_requests_set_the_cluster_version_or_change_nothing() {
-    let mut log = Log::new();
-    let set = log
-        .try_apply_bytes(v2("PUT", "/0/version", "3.5.0"))
+    let mut log = TestStore::new();
+    let version_applied = log
+        .try_apply_bytes(v2_request("PUT", "/0/version", "3.5.0"))
         .unwrap();
     let current = Version::new(3, 5, 0);
-    assert_eq!(set.request_id, Some(42));
+    assert_eq!(version_applied.request_id, Some(42));
     assert_eq!(
-        set.duty,
-        Some(Duty::ClusterVersion {
+        version_applied.duty,
+        Some(SideEffect::ClusterVersion {
             previous: None,
             current
         })
@@ -110,7 +110,7 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
         ("DELETE", "/1/mine"),
         ("POST", "/1/q"),
     ] {
-        let applied = log.try_apply_bytes(v2(method, path, "x")).unwrap();
+        let applied = log.try_apply_bytes(v2_request(method, path, "x")).unwrap();
         assert_eq!(
             (applied.outcome, applied.duty),
             (Ok(Response::Empty), None),
@@ -118,61 +118,61 @@ fn v2_requests_set_the_cluster_version_or_change_nothing() {
         );
     }
     assert_eq!(log.store.reader().cluster_version(), Some(current));
-    let broken = log.try_apply_bytes(v2("PUT", "/0/version", "three"));
+    let broken = log.try_apply_bytes(v2_request("PUT", "/0/version", "three"));
     assert!(matches!(broken, Err(FatalError::Impossible { .. })));
 }
 
 #[test]
-fn the_cluster_version_may_fall_and_the_member_learns_it() {
-    let mut log = Log::new();
-    let set =
+fn lowering_the_cluster_version_notifies_the_member() {
+    let mut log = TestStore::new();
+    let set_version =
         |ver: &str| internal!(cluster_version_set = ClusterVersionSetRequest { ver: ver.into() });
-    log.ok(set("3.6.0"));
-    let applied = log.apply(set("3.5.0"));
+    log.apply_ok(set_version("3.6.0"));
+    let applied = log.apply(set_version("3.5.0"));
     let previous = Some(Version::new(3, 6, 0));
     let current = Version::new(3, 5, 0);
     assert_eq!(
         applied.duty,
-        Some(Duty::ClusterVersion { previous, current })
+        Some(SideEffect::ClusterVersion { previous, current })
     );
     let test = internal!(downgrade_version_test = DowngradeVersionTestRequest::default());
-    assert_eq!(log.ok(test), Response::Empty);
+    assert_eq!(log.apply_ok(test), Response::Empty);
 }
 
 #[test]
-fn leases_are_granted_once_and_for_at_least_the_minimum() {
-    let mut log = Log::new();
+fn a_lease_is_granted_only_once_and_with_at_least_the_minimum_ttl() {
+    let mut log = TestStore::new();
     let grant = |id, ttl| internal!(lease_grant = LeaseGrantRequest { id, ttl });
-    let Response::LeaseGrant(response) = log.ok(grant(1, 1)) else {
+    let Response::LeaseGrant(response) = log.apply_ok(grant(1, 1)) else {
         panic!()
     };
     assert_eq!((response.id, response.ttl), (1, 2));
-    assert_eq!(log.err(grant(1, 5)), ApplyError::LeaseExists);
+    assert_eq!(log.apply_err(grant(1, 5)), ApplyError::LeaseExists);
     assert_eq!(
-        log.err(grant(2, 9_000_000_001)),
+        log.apply_err(grant(2, 9_000_000_001)),
         ApplyError::LeaseTtlTooLarge
     );
-    log.ok(grant(2, 9_000_000_000));
+    log.apply_ok(grant(2, 9_000_000_000));
 }
 
 #[test]
-fn a_compaction_begins_at_once_and_names_the_revision_to_wait_for() {
+fn a_compaction_starts_immediately_and_returns_the_revision_to_wait_for() {
     let config = StoreConfig {
         flush_interval: std::time::Duration::from_secs(3600),
         ..config()
     };
-    let mut log = Log::with(config, Arc::new(MemoryBackend::default()));
+    let mut log = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
     log.put("k", "1");
     log.put("k", "2");
     let applied = log.apply(internal!(compaction = request::physical_compaction(3)));
-    assert_eq!(applied.duty, Some(Duty::Compacted(3)));
+    assert_eq!(applied.duty, Some(SideEffect::Compacted(3)));
     let reader = log.store.reader();
     eventually("compacted", || reader.finished_compaction() >= 3);
-    assert_eq!(log.show(&request::range("k", "")), "k=2");
+    assert_eq!(log.format_range(&request::range("k", "")), "k=2");
 }
 
 #[test]
-fn every_error_has_the_text_and_code_of_etcd() {
+fn error_messages_and_codes_match_etcd() {
     use Code::*;
     let table = [
         (
@@ -243,17 +243,17 @@ fn every_error_has_the_text_and_code_of_etcd() {
 }
 
 #[test]
-fn answers_are_counted_under_etcds_names() {
-    let seen = TestRecorder::default();
-    let observed = StoreConfig {
-        recorder: SharedRecorder::new(seen.clone()),
+fn applied_requests_are_recorded_under_etcd_metric_names() {
+    let recorder = TestRecorder::default();
+    let with_metrics = StoreConfig {
+        recorder: SharedRecorder::new(recorder.clone()),
         ..config()
     };
-    let mut log = Log::with(observed, Arc::new(MemoryBackend::default()));
+    let mut log = TestStore::with_config(with_metrics, Arc::new(MemoryBackend::default()));
     log.put("k", "v");
-    log.err(internal!(put = request::leased_put("k", "v", 4)));
-    log.ok(alarm(AlarmAction::Activate, 0xab, AlarmType::Nospace));
-    let names = seen.names();
+    log.apply_err(internal!(put = request::leased_put("k", "v", 4)));
+    log.apply_ok(alarm(AlarmAction::Activate, 0xab, AlarmType::Nospace));
+    let names = recorder.names();
     for expected in [
         "etcd_mvcc_put_total",
         "etcd_disk_backend_commit_duration_seconds",

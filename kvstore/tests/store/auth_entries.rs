@@ -1,4 +1,4 @@
-//! Users and roles in the encoding of other members.
+//! Tests of users and roles as encoded by etcd members.
 
 use std::sync::Arc;
 
@@ -10,29 +10,29 @@ use kvstore::{
 };
 use testkit::internal;
 
-use crate::common::{Log, config};
+use crate::common::{TestStore, config};
 
 /// Members up to 3.6 accept such names from any client while auth is disabled.
 #[test]
-fn names_need_not_be_text() {
+fn user_and_role_names_need_not_be_utf8() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = Log::on(backend.clone());
+    let mut log = TestStore::with_backend(backend.clone());
     let user = Bytes::from_static(b"\xffu");
     let role = Bytes::from_static(b"r\xc0\x80");
-    // A member of 3.6 logs the addition of a user as header and {name, hashed password}.
+    // An etcd 3.6 member logs a user addition as the header followed by {name, hashed password}.
     let add = b"\xa2\x06\x02\x08\x07\xe2\x44\x0e\x0a\x02\xffu\x22\x08JDJhJA==";
     let added = log.try_apply_bytes(Bytes::from_static(add)).unwrap();
     assert!(added.outcome.is_ok(), "{:?}", added.outcome);
-    log.ok(internal!(
+    log.apply_ok(internal!(
         auth_role_add = AuthRoleAddRequest { name: role.clone() }
     ));
-    log.ok(internal!(
+    log.apply_ok(internal!(
         auth_user_grant_role = AuthUserGrantRoleRequest {
             user: user.clone(),
             role: role.clone(),
         }
     ));
-    log.ok(internal!(
+    log.apply_ok(internal!(
         auth_user_get = AuthUserGetRequest { name: user.clone() }
     ));
     log.store.close().unwrap();
@@ -40,7 +40,7 @@ fn names_need_not_be_text() {
     let row = backend.view().unwrap().get(Bucket::AuthUsers, &user);
     let expected = b"\x0a\x02\xffu\x12\x04$2a$\x1a\x03r\xc0\x80\x22\x00";
     assert_eq!(row.unwrap().unwrap(), expected);
-    let again = Store::open_on(config(), backend).unwrap();
-    let auth = again.reader().auth();
+    let reopened = Store::open_on(config(), backend).unwrap();
+    let auth = reopened.reader().auth();
     assert_eq!(auth.user(&user).unwrap().roles, [role]);
 }

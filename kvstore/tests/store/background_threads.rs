@@ -1,4 +1,5 @@
-//! The background threads: a panic stops the store with its reason, and late entries wait for a compaction.
+//! Tests of the background threads: a panic stops the store and reports its message, and late entries wait for a
+//! compaction.
 
 use std::{
     ops::Bound,
@@ -24,26 +25,26 @@ const SCAN: u8 = 3;
 
 /// A backend that panics at a chosen call.
 #[derive(Default)]
-struct Fragile {
+struct PanickingBackend {
     inner: MemoryBackend,
-    breaks_at: Arc<AtomicU8>,
+    panic_on: Arc<AtomicU8>,
 }
 
-fn reach(place: u8, breaks_at: &AtomicU8) {
-    assert!(breaks_at.load(Acquire) != place, "page 7 is damaged");
+fn maybe_panic(operation: u8, panic_on: &AtomicU8) {
+    assert!(panic_on.load(Acquire) != operation, "page 7 is damaged");
 }
 
-impl Backend for Fragile {
+impl Backend for PanickingBackend {
     fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
-        reach(COMMIT, &self.breaks_at);
+        maybe_panic(COMMIT, &self.panic_on);
         self.inner.commit(batch)
     }
 
     fn view(&self) -> Result<Arc<dyn View>, BackendError> {
-        reach(VIEW, &self.breaks_at);
-        Ok(Arc::new(FragileView {
+        maybe_panic(VIEW, &self.panic_on);
+        Ok(Arc::new(PanickingView {
             inner: self.inner.view()?,
-            breaks_at: self.breaks_at.clone(),
+            panic_on: self.panic_on.clone(),
         }))
     }
 
@@ -56,12 +57,12 @@ impl Backend for Fragile {
     }
 }
 
-struct FragileView {
+struct PanickingView {
     inner: Arc<dyn View>,
-    breaks_at: Arc<AtomicU8>,
+    panic_on: Arc<AtomicU8>,
 }
 
-impl View for FragileView {
+impl View for PanickingView {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Vec<u8>>, BackendError> {
         self.inner.get(bucket, key)
     }
@@ -72,7 +73,7 @@ impl View for FragileView {
         range: (Bound<&[u8]>, Bound<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> Result<(), BackendError> {
-        reach(SCAN, &self.breaks_at);
+        maybe_panic(SCAN, &self.panic_on);
         self.inner.scan(bucket, range, visit)
     }
 
@@ -80,37 +81,37 @@ impl View for FragileView {
         self.inner.image_len()
     }
 
-    fn read_image(&self, at: u64, buffer: &mut [u8]) -> Result<(), BackendError> {
-        self.inner.read_image(at, buffer)
+    fn read_image(&self, offset: u64, buffer: &mut [u8]) -> Result<(), BackendError> {
+        self.inner.read_image(offset, buffer)
     }
 }
 
 #[test]
-fn a_panic_under_a_background_thread_ends_the_store_with_its_reason() {
-    for (place, thread) in [
+fn a_background_thread_panic_stops_the_store_and_reports_its_message() {
+    for (operation, thread) in [
         (COMMIT, "kv-flush"),
         (VIEW, "kv-flush"),
         (SCAN, "kv-compact"),
     ] {
-        let backend = Fragile::default();
-        let breaks_at = backend.breaks_at.clone();
-        let (report, reports) = mpsc::channel();
-        let report = Mutex::new(report);
+        let backend = PanickingBackend::default();
+        let panic_on = backend.panic_on.clone();
+        let (error_tx, error_rx) = mpsc::channel();
+        let error_tx = Mutex::new(error_tx);
         let config = StoreConfig {
             flush_interval: Duration::from_millis(1),
-            on_fatal: Arc::new(move |error| report.lock().unwrap().send(error).unwrap()),
+            on_fatal: Arc::new(move |error| error_tx.lock().unwrap().send(error).unwrap()),
             ..config()
         };
-        let mut log = Log::with(config, Arc::new(backend));
+        let mut log = TestStore::with_config(config, Arc::new(backend));
         for round in 0..5 {
             log.put("k", &round.to_string());
         }
         log.store.flush().unwrap();
         let durable = log.store.durable().load(Acquire);
-        breaks_at.store(place, Release);
+        panic_on.store(operation, Release);
         // Gives both threads some work. The entry itself may succeed or fail.
         drop(log.try_apply(internal!(compaction = request::compaction(4))));
-        let reported = reports.recv_timeout(Duration::from_secs(10)).unwrap();
+        let reported = error_rx.recv_timeout(Duration::from_secs(10)).unwrap();
         let expected = FatalError::Panicked {
             thread,
             message: "page 7 is damaged".into(),
@@ -122,13 +123,13 @@ fn a_panic_under_a_background_thread_ends_the_store_with_its_reason() {
             assert_eq!(log.store.durable().load(Acquire), durable);
         }
         assert_eq!(log.store.close(), Err(expected));
-        assert!(reports.try_recv().is_err(), "reported once");
+        assert!(error_rx.try_recv().is_err(), "reported once");
     }
 }
 
 #[test]
 fn late_entries_wait_only_for_an_unfinished_compaction_near_the_quota() {
-    for (pause_s, quota_bytes, waits) in [
+    for (pause_s, quota_bytes, should_wait) in [
         (3600, 4 << 20, true),
         (0, 4 << 20, false),
         (3600, 8 << 30, false),
@@ -139,12 +140,12 @@ fn late_entries_wait_only_for_an_unfinished_compaction_near_the_quota() {
             compaction_pause: Duration::from_secs(pause_s),
             ..config()
         };
-        let mut log = Log::with(config, Arc::new(MemoryBackend::default()));
+        let mut log = TestStore::with_config(config, Arc::new(MemoryBackend::default()));
         let revision = (0..5).map(|_| log.put("k", "v")).max().unwrap();
         assert!(log.store.admit_late_entries(1 << 30));
         log.compact(revision).unwrap();
         assert!(log.store.admit_late_entries(3 << 20));
-        if waits {
+        if should_wait {
             assert!(!log.store.admit_late_entries(2 << 20));
         } else {
             testkit::wait::eventually("admitted", || log.store.admit_late_entries(1 << 30));

@@ -1,4 +1,4 @@
-//! Helpers of the integration tests: a store with its log, and short forms of requests.
+//! Helpers for the integration tests: a store with its log, and shorthand constructors for requests.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -28,22 +28,22 @@ pub(crate) fn fixture(name: &str) -> PathBuf {
 }
 
 /// A store and the entries applied to it.
-pub(crate) struct Log {
+pub(crate) struct TestStore {
     pub store: Store,
     pub entries: Vec<Bytes>,
 }
 
-impl Log {
+impl TestStore {
     pub(crate) fn new() -> Self {
-        Log::on(Arc::new(MemoryBackend::default()))
+        TestStore::with_backend(Arc::new(MemoryBackend::default()))
     }
 
-    pub(crate) fn on(backend: Arc<dyn Backend>) -> Self {
-        Log::with(config(), backend)
+    pub(crate) fn with_backend(backend: Arc<dyn Backend>) -> Self {
+        TestStore::with_config(config(), backend)
     }
 
-    pub(crate) fn with(config: StoreConfig, backend: Arc<dyn Backend>) -> Self {
-        Log {
+    pub(crate) fn with_config(config: StoreConfig, backend: Arc<dyn Backend>) -> Self {
+        TestStore {
             store: Store::open_on(config, backend).unwrap(),
             entries: Vec::new(),
         }
@@ -70,11 +70,11 @@ impl Log {
         Ok(applied)
     }
 
-    pub(crate) fn ok(&mut self, request: InternalRaftRequest) -> Response {
+    pub(crate) fn apply_ok(&mut self, request: InternalRaftRequest) -> Response {
         self.apply(request).outcome.unwrap()
     }
 
-    pub(crate) fn err(&mut self, request: InternalRaftRequest) -> ApplyError {
+    pub(crate) fn apply_err(&mut self, request: InternalRaftRequest) -> ApplyError {
         self.apply(request).outcome.unwrap_err()
     }
 
@@ -84,14 +84,14 @@ impl Log {
     }
 
     pub(crate) fn delete(&mut self, key: &str, end: &str) -> i64 {
-        match self.ok(internal(delete(key, end))) {
+        match self.apply_ok(internal(delete(key, end))) {
             Response::DeleteRange(response) => response.deleted,
             other => panic!("{other:?}"),
         }
     }
 
     pub(crate) fn grant(&mut self, id: i64) {
-        self.ok(internal!(lease_grant = LeaseGrantRequest { id, ttl: 100 }));
+        self.apply_ok(internal!(lease_grant = LeaseGrantRequest { id, ttl: 100 }));
     }
 
     pub(crate) fn compact(&mut self, revision: i64) -> Result<Response, ApplyError> {
@@ -117,17 +117,17 @@ impl Log {
     }
 
     pub(crate) fn set_cluster_version(&mut self, version: &str) {
-        self.ok(internal!(
+        self.apply_ok(internal!(
             cluster_version_set = ClusterVersionSetRequest {
                 ver: version.into(),
             }
         ));
     }
 
-    /// The records of a range as `key=value`, separated by spaces.
-    pub(crate) fn show(&self, request: &RangeRequest) -> String {
+    /// Formats the records of a range as `key=value`, separated by spaces.
+    pub(crate) fn format_range(&self, request: &RangeRequest) -> String {
         match self.store.reader().range(request) {
-            Ok(response) => show_kvs(&response.kvs),
+            Ok(response) => format_kvs(&response.kvs),
             Err(error) => error.to_string(),
         }
     }
@@ -137,18 +137,18 @@ pub(crate) fn config() -> StoreConfig {
     StoreConfig::new("unused")
 }
 
-pub(crate) fn show_kvs(kvs: &[kvstore::pb::mvccpb::KeyValue]) -> String {
-    let show = |kv: &kvstore::pb::mvccpb::KeyValue| {
+pub(crate) fn format_kvs(kvs: &[kvstore::pb::mvccpb::KeyValue]) -> String {
+    let format_kv = |kv: &kvstore::pb::mvccpb::KeyValue| {
         format!(
             "{}={}",
             String::from_utf8_lossy(&kv.key),
             String::from_utf8_lossy(&kv.value)
         )
     };
-    kvs.iter().map(show).collect::<Vec<_>>().join(" ")
+    kvs.iter().map(format_kv).collect::<Vec<_>>().join(" ")
 }
 
-/// Wraps a request for the log.
+/// Wraps a request in an `InternalRaftRequest`.
 pub(crate) fn internal(request: impl Into<Request>) -> InternalRaftRequest {
     let mut internal = InternalRaftRequest::default();
     match request.into() {
@@ -176,32 +176,33 @@ pub(crate) fn txn(request: TxnRequest) -> Request {
     Request::RequestTxn(request)
 }
 
-pub(crate) fn range_of(log: &Log, request: &RangeRequest) -> RangeResponse {
+pub(crate) fn read_range(log: &TestStore, request: &RangeRequest) -> RangeResponse {
     log.store.reader().range(request).unwrap()
 }
 
 /// The record of an existing key.
-pub(crate) fn get(log: &Log, key: &str) -> KeyValue {
-    range_of(log, &request::range(key, "")).kvs.swap_remove(0)
+pub(crate) fn get(log: &TestStore, key: &str) -> KeyValue {
+    read_range(log, &request::range(key, "")).kvs.swap_remove(0)
 }
 
-pub(crate) fn run_txn(log: &mut Log, request: TxnRequest) -> TxnResponse {
-    match log.ok(internal(txn(request))) {
+pub(crate) fn run_txn(log: &mut TestStore, request: TxnRequest) -> TxnResponse {
+    match log.apply_ok(internal(txn(request))) {
         Response::Txn(response) => response,
         other => panic!("{other:?}"),
     }
 }
 
-/// a=1 (2), b=2 (3), c=3 (4), a=4 (5), d=0 (6): revisions and values are not in key order.
-pub(crate) fn five() -> Log {
-    let mut log = Log::new();
+/// Returns a store after the puts a=1, b=2, c=3, a=4 and d=0 at revisions 2 to 6, so that neither revisions nor values
+/// are in key order.
+pub(crate) fn store_with_five_puts() -> TestStore {
+    let mut log = TestStore::new();
     for (key, value) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("d", "0")] {
         log.put(key, value);
     }
     log
 }
 
-/// A request for an alarm of `member_id`.
+/// Builds an alarm request for `member_id`.
 pub(crate) fn alarm(action: AlarmAction, member_id: u64, alarm: AlarmType) -> InternalRaftRequest {
     internal!(alarm = request::alarm(action, member_id, alarm))
 }

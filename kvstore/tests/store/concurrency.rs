@@ -10,7 +10,7 @@ use std::{
 };
 
 use kvstore::{
-    ApplyError, Pace, Reader, StoreConfig,
+    ApplyError, Cancellation, Reader, StoreConfig,
     backend::bolt::BoltBackend,
     pb::etcdserverpb::{RangeRequest, TxnRequest, response_op::Response},
 };
@@ -18,7 +18,7 @@ use testkit::{internal, request, wait::eventually};
 
 use crate::common::*;
 
-fn everything(revision: i64) -> RangeRequest {
+fn all_keys_at(revision: i64) -> RangeRequest {
     request::range_at("\0", "\0", revision)
 }
 
@@ -26,7 +26,7 @@ fn everything(revision: i64) -> RangeRequest {
 /// again.
 const KEYS: usize = 600;
 
-fn round(number: u64) -> TxnRequest {
+fn round_txn(number: u64) -> TxnRequest {
     let mut success: Vec<_> = (0..KEYS)
         .filter(|key| *key as u64 != number % KEYS as u64)
         .map(|key| op(put(&format!("{key:04}"), &number.to_string())))
@@ -35,10 +35,10 @@ fn round(number: u64) -> TxnRequest {
     request::txn(success)
 }
 
-/// At every revision there are all keys but one, and all values belong to that revision.
+/// Checks that the revision has all keys but one, and that all values were written by that revision.
 fn check(reader: &Reader, revision: i64) -> Result<i64, ApplyError> {
-    let response = reader.range(&everything(revision))?;
-    let at = if revision > 0 {
+    let response = reader.range(&all_keys_at(revision))?;
+    let read_revision = if revision > 0 {
         revision
     } else {
         response.header.unwrap().revision
@@ -46,38 +46,38 @@ fn check(reader: &Reader, revision: i64) -> Result<i64, ApplyError> {
     assert_eq!(
         (response.kvs.len(), response.count),
         (KEYS - 1, KEYS as i64 - 1),
-        "at {at}"
+        "at {read_revision}"
     );
-    let expected = (at - 1).to_string();
+    let expected = (read_revision - 1).to_string();
     assert!(
         response.kvs.iter().all(|kv| kv.value == expected),
-        "at {at}"
+        "at {read_revision}"
     );
-    Ok(at)
+    Ok(read_revision)
 }
 
-fn read_on(reader: &Reader, done: &AtomicBool, compacted: &AtomicU64) -> u64 {
+fn read_until_done(reader: &Reader, done: &AtomicBool, compacted: &AtomicU64) -> u64 {
     let mut reads = 0;
     while !done.load(Acquire) {
         let current = check(reader, 0).unwrap();
         // Past revisions are complete or compacted, never partial.
-        for back in [1, 2, 7] {
-            match check(reader, (current - back).max(2)) {
+        for revisions_back in [1, 2, 7] {
+            match check(reader, (current - revisions_back).max(2)) {
                 Ok(_) => {}
                 Err(ApplyError::Compacted) => {
-                    assert!(compacted.load(Acquire) as i64 > current - back)
+                    assert!(compacted.load(Acquire) as i64 > current - revisions_back)
                 }
                 Err(other) => panic!("{other}"),
             }
         }
-        let one = request::range("0000", "");
+        let single_key = request::range("0000", "");
         assert!(
-            reader.range(&one).is_ok(),
+            reader.range(&single_key).is_ok(),
             "a read of now is never compacted"
         );
-        let both = request::txn([range("0001", ""), range("0002", "")]);
-        let both = reader.txn_read_only(&both).unwrap();
-        let values: Vec<_> = both
+        let two_ranges = request::txn([range("0001", ""), range("0002", "")]);
+        let response = reader.txn_read_only(&two_ranges).unwrap();
+        let values: Vec<_> = response
             .responses
             .iter()
             .filter_map(|op| match &op.response {
@@ -94,7 +94,7 @@ fn read_on(reader: &Reader, done: &AtomicBool, compacted: &AtomicU64) -> u64 {
 }
 
 #[test]
-fn readers_see_whole_revisions_under_load() {
+fn readers_see_only_complete_revisions_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let backend = BoltBackend::open(&dir.path().join("db"), 1 << 20).unwrap();
     let config = StoreConfig {
@@ -102,8 +102,8 @@ fn readers_see_whole_revisions_under_load() {
         flush_interval: Duration::from_millis(2),
         ..config()
     };
-    let mut log = Log::with(config, Arc::new(backend));
-    log.ok(internal(txn(round(1))));
+    let mut log = TestStore::with_config(config, Arc::new(backend));
+    log.apply_ok(internal(txn(round_txn(1))));
     let done = Arc::new(AtomicBool::new(false));
     let compacted = Arc::new(AtomicU64::new(0));
     let readers: Vec<_> = (0..2)
@@ -111,13 +111,13 @@ fn readers_see_whole_revisions_under_load() {
             let reader = log.store.reader();
             let done = done.clone();
             let compacted = compacted.clone();
-            std::thread::spawn(move || read_on(&reader, &done, &compacted))
+            std::thread::spawn(move || read_until_done(&reader, &done, &compacted))
         })
         .collect();
-    let until = Instant::now() + Duration::from_secs(3);
+    let deadline = Instant::now() + Duration::from_secs(3);
     let mut number = 2;
-    while Instant::now() < until || number < 50 {
-        let revision = log.apply(internal(txn(round(number)))).revision;
+    while Instant::now() < deadline || number < 50 {
+        let revision = log.apply(internal(txn(round_txn(number)))).revision;
         assert_eq!(revision, number as i64 + 1);
         if number % 10 == 0 {
             compacted.store(revision as u64 - 4, Release);
@@ -140,36 +140,36 @@ fn readers_see_whole_revisions_under_load() {
 
 /// The writes are applied between the steps of the count. They split blocks on both sides of its position.
 #[test]
-fn a_count_does_not_hold_up_writes_and_does_not_see_them() {
+fn a_count_neither_blocks_nor_sees_concurrent_writes() {
     const TOTAL: usize = 20_000;
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     let key = |number: usize| format!("/registry/{:08}", number % TOTAL);
     run_txn(
         &mut log,
-        request::txn((0..TOTAL).map(|at| put(&key(at), "v"))),
+        request::txn((0..TOTAL).map(|index| put(&key(index), "v"))),
     );
     let reader = log.store.reader();
-    let count = request::count_only(everything(reader.revision()));
+    let count = request::count_only(all_keys_at(reader.revision()));
     // With a new key in every block, the count cannot skip any of them.
     for number in (0..TOTAL).step_by(50) {
         log.put(&(key(number) + "x"), "v");
     }
-    let (pauses, paused) = mpsc::channel();
-    let reader = reader.paced(Pace::new(move |_| {
-        let (resume, resumed) = mpsc::channel();
-        pauses.send(resume).is_ok() && resumed.recv_timeout(Duration::from_secs(60)).is_ok()
+    let (pause_tx, pause_rx) = mpsc::channel();
+    let reader = reader.with_cancellation(Cancellation::new(move |_| {
+        let (resume_tx, resume_rx) = mpsc::channel();
+        pause_tx.send(resume_tx).is_ok() && resume_rx.recv_timeout(Duration::from_secs(60)).is_ok()
     }));
     let counter = std::thread::spawn(move || reader.range(&count));
     let mut steps = 0;
-    for resume in paused {
+    for resume_tx in pause_rx {
         steps += 1;
         let first = key(steps * 7919);
         run_txn(
             &mut log,
-            request::txn((0..70).map(|at| put(&format!("{first}/{at}"), "v"))),
+            request::txn((0..70).map(|index| put(&format!("{first}/{index}"), "v"))),
         );
         log.delete(&first, "");
-        resume.send(()).unwrap();
+        resume_tx.send(()).unwrap();
     }
     assert_eq!(counter.join().unwrap().unwrap().count, TOTAL as i64);
     assert!(steps >= TOTAL / 256, "{steps}");
@@ -181,7 +181,7 @@ fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
     use kvstore::pb::etcdserverpb::{AuthRoleAddRequest, InternalRaftRequest};
     use prost::Message;
 
-    let mut store = Log::new().store;
+    let mut store = TestStore::new().store;
     let reader = store.reader();
     let done = AtomicBool::new(false);
     let first = reader.auth().revision();
@@ -192,7 +192,7 @@ fn a_reader_never_combines_keys_and_permissions_of_different_entries() {
                 let before = roles();
                 let puts = reader.revision() as u64 - 1;
                 let after = roles();
-                // Put number n follows 2n - 1 roles and precedes the next one.
+                // The nth put comes after 2n - 1 roles and before the next role.
                 assert!(
                     2 * puts <= after + 1 && before <= 2 * puts + 1,
                     "{before} {puts} {after}"

@@ -1,4 +1,4 @@
-//! The batches that reach the backend, and errors of the backend.
+//! Tests of the batches that are committed to the backend, and of backend errors.
 
 use std::{
     sync::{
@@ -17,9 +17,9 @@ use testkit::{raftpb, request};
 
 use crate::common::*;
 
-/// Records commits. Waits before each one while the gate is closed.
+/// A backend that records its commits, and blocks them while its gate is closed.
 #[derive(Default)]
-struct Watched {
+struct GatedBackend {
     inner: MemoryBackend,
     commits: Mutex<Vec<Batch>>,
     closed: Mutex<bool>,
@@ -27,14 +27,14 @@ struct Watched {
     fail_at: AtomicUsize,
 }
 
-impl Watched {
-    fn gate(&self, closed: bool) {
+impl GatedBackend {
+    fn set_gate_closed(&self, closed: bool) {
         *self.closed.lock().unwrap() = closed;
         self.opened.notify_all();
     }
 }
 
-impl Backend for Watched {
+impl Backend for GatedBackend {
     fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
         let mut closed = self.closed.lock().unwrap();
         while *closed {
@@ -63,19 +63,19 @@ impl Backend for Watched {
     }
 }
 
-fn quick() -> StoreConfig {
+fn fast_flush_config() -> StoreConfig {
     StoreConfig {
         flush_interval: Duration::from_millis(1),
         ..config()
     }
 }
 
-/// A history with all kinds of rows, flushed in many batches.
-fn history(log: &mut Log) {
+/// Writes a history with every kind of row, flushed in many batches.
+fn write_history(log: &mut TestStore) {
     for round in 0..30 {
         let key = format!("k{}", round % 7);
         log.put(&key, &format!("{round}"));
-        log.ok(internal(txn(request::txn([
+        log.apply_ok(internal(txn(request::txn([
             put(&format!("t{round}"), "x"),
             put("shared", &key),
             delete("k2", "k4"),
@@ -96,28 +96,28 @@ fn history(log: &mut Log) {
 
 #[test]
 fn after_any_commit_the_backend_is_the_state_after_some_entry() {
-    let backend = Arc::new(Watched::default());
-    let mut log = Log::with(quick(), backend.clone());
-    history(&mut log);
+    let backend = Arc::new(GatedBackend::default());
+    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
+    write_history(&mut log);
     log.store.flush().unwrap();
     let expected = log.store.reader().hash_kv(0).unwrap();
-    let everything = log.show(&request::range("\0", "\0"));
+    let all_keys = log.format_range(&request::range("\0", "\0"));
     let entries = std::mem::take(&mut log.entries);
     log.store.close().unwrap();
 
     let commits = backend.commits.lock().unwrap().clone();
     assert!(commits.len() > 10, "{}", commits.len());
     let mut indexes = Vec::new();
-    for kept in 0..=commits.len() {
-        let found = Arc::new(MemoryBackend::default());
-        commits[..kept]
+    for commit_count in 0..=commits.len() {
+        let recovered = Arc::new(MemoryBackend::default());
+        commits[..commit_count]
             .iter()
-            .for_each(|batch| found.commit(batch).unwrap());
-        let mut store = Store::open_on(quick(), found).unwrap();
+            .for_each(|batch| recovered.commit(batch).unwrap());
+        let mut store = Store::open_on(fast_flush_config(), recovered).unwrap();
         indexes.push(store.applied().0);
         let mut revision = store.reader().revision();
-        for (at, data) in entries.iter().enumerate() {
-            let applied = store.apply(at as u64 + 1, 1, data).unwrap();
+        for (position, data) in entries.iter().enumerate() {
+            let applied = store.apply(position as u64 + 1, 1, data).unwrap();
             // No entry is applied twice, and none is missing.
             assert!(applied.revision == revision || applied.revision == revision + 1);
             revision = applied.revision;
@@ -126,13 +126,13 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
         assert_eq!(
             store.reader().hash_kv(0).unwrap(),
             expected,
-            "{kept} commits kept"
+            "{commit_count} commits kept"
         );
-        let mut log = Log {
+        let mut log = TestStore {
             store,
             entries: Vec::new(),
         };
-        assert_eq!(log.show(&request::range("\0", "\0")), everything);
+        assert_eq!(log.format_range(&request::range("\0", "\0")), all_keys);
         assert_eq!(log.store.reader().leases().read().len(), 6);
         log.store.flush().unwrap();
     }
@@ -145,12 +145,12 @@ fn after_any_commit_the_backend_is_the_state_after_some_entry() {
 
 #[test]
 fn a_batch_carries_index_and_term_with_its_rows() {
-    let backend = Arc::new(Watched::default());
-    let mut log = Log::with(quick(), backend.clone());
+    let backend = Arc::new(GatedBackend::default());
+    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
     log.put("k", "v");
     log.store.flush().unwrap();
     let commits = backend.commits.lock().unwrap().clone();
-    let with_row = commits
+    let batch_with_row = commits
         .iter()
         .find(|batch| {
             batch.ops.iter().any(|op| {
@@ -165,7 +165,7 @@ fn a_batch_carries_index_and_term_with_its_rows() {
         })
         .unwrap();
     let meta = |name: &str| {
-        with_row.ops.iter().find_map(|op| match op {
+        batch_with_row.ops.iter().find_map(|op| match op {
             Op::Put {
                 bucket: Bucket::Meta,
                 key,
@@ -179,9 +179,9 @@ fn a_batch_carries_index_and_term_with_its_rows() {
 }
 
 #[test]
-fn entries_without_rows_reach_the_backend_as_an_index() {
+fn an_entry_without_rows_still_commits_the_consistent_index() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = Log::with(quick(), backend.clone());
+    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
     log.try_apply_bytes(bytes::Bytes::new()).unwrap();
     log.store.close().unwrap();
     let row = backend
@@ -194,93 +194,93 @@ fn entries_without_rows_reach_the_backend_as_an_index() {
 
 #[test]
 fn a_failed_commit_is_reported_once_and_never_retried() {
-    let backend = Arc::new(Watched::default());
+    let backend = Arc::new(GatedBackend::default());
     backend.fail_at.store(3, Release);
-    let (report, reports) = mpsc::channel();
-    let report = Mutex::new(report);
+    let (error_tx, error_rx) = mpsc::channel();
+    let error_tx = Mutex::new(error_tx);
     let config = StoreConfig {
-        on_fatal: Arc::new(move |error| report.lock().unwrap().send(error).unwrap()),
-        ..quick()
+        on_fatal: Arc::new(move |error| error_tx.lock().unwrap().send(error).unwrap()),
+        ..fast_flush_config()
     };
-    let mut log = Log::with(config, backend.clone());
-    let failed = (0..10).find_map(|round| {
+    let mut log = TestStore::with_config(config, backend.clone());
+    let error = (0..10).find_map(|round| {
         let request = internal(put("k", &format!("{round}")));
         let outcome = log.try_apply(request).map(drop);
         outcome.and_then(|()| log.store.flush()).err()
     });
-    assert!(matches!(&failed, Some(FatalError::Commit(text)) if text.contains("no space left")));
-    assert_eq!(reports.recv_timeout(Duration::from_secs(10)).ok(), failed);
+    assert!(matches!(&error, Some(FatalError::Commit(text)) if text.contains("no space left")));
+    assert_eq!(error_rx.recv_timeout(Duration::from_secs(10)).ok(), error);
     assert_eq!(
         log.store.publish().err(),
-        failed,
+        error,
         "and the store goes nowhere from here"
     );
     let durable = log.store.durable().load(Acquire);
     drop(log);
     assert_eq!(backend.commits.lock().unwrap().len(), 3);
-    assert!(reports.try_recv().is_err());
+    assert!(error_rx.try_recv().is_err());
     assert!(durable < 3);
 }
 
 #[test]
 #[allow(deprecated, reason = "released")]
-fn a_put_is_applied_quickly_while_the_backlog_has_room() {
-    let backend = Arc::new(Watched::default());
+fn a_put_is_applied_quickly_while_the_backlog_is_not_full() {
+    let backend = Arc::new(GatedBackend::default());
     let config = StoreConfig {
         backlog_bytes_max: 2 << 20,
-        ..quick()
+        ..fast_flush_config()
     };
-    let mut log = Log::with(config, backend.clone());
+    let mut log = TestStore::with_config(config, backend.clone());
     let put = [4 << 3 | 2, 0];
     assert!(log.store.applies_quickly(&put));
     assert!(
         !log.store.applies_quickly(&[5 << 3 | 2, 0]),
         "a range of deletes"
     );
-    backend.gate(true);
+    backend.set_gate_closed(true);
     for round in 0..3 {
         log.put(&format!("k{round}"), &"x".repeat(500 << 10));
     }
     assert!(!log.store.applies_quickly(&put));
-    backend.gate(false);
+    backend.set_gate_closed(false);
     log.store.flush().unwrap();
     assert!(log.store.applies_quickly(&put));
 }
 
 #[test]
 fn apply_waits_for_the_backend_when_the_backlog_is_full_and_not_before() {
-    let backend = Arc::new(Watched::default());
+    let backend = Arc::new(GatedBackend::default());
     let config = StoreConfig {
         backlog_bytes_max: 64 * 1024,
         flush_bytes: 1024,
-        ..quick()
+        ..fast_flush_config()
     };
-    let mut log = Log::with(config, backend.clone());
-    backend.gate(true);
+    let mut log = TestStore::with_config(config, backend.clone());
+    backend.set_gate_closed(true);
     // Some rows fit into the backlog, so apply does not wait for a commit.
     for round in 0..10 {
         log.put(&format!("free{round}"), &"x".repeat(1024));
     }
-    let (progress, seen) = mpsc::channel();
+    let (progress_tx, progress_rx) = mpsc::channel();
     let writer = std::thread::spawn(move || {
         for round in 0..200 {
             log.put(&format!("k{round}"), &"x".repeat(1024));
-            progress.send(round).unwrap();
+            progress_tx.send(round).unwrap();
         }
         log
     });
     // Apply stops at the limit. Reads continue.
-    let mut reached = 0;
+    let mut last_round = 0;
     loop {
-        match seen.recv_timeout(Duration::from_millis(500)) {
-            Ok(round) => reached = round,
+        match progress_rx.recv_timeout(Duration::from_millis(500)) {
+            Ok(round) => last_round = round,
             // On a busy machine a timeout alone does not prove that apply has stopped.
-            Err(_) if reached >= 20 => break,
+            Err(_) if last_round >= 20 => break,
             Err(_) => assert!(!writer.is_finished()),
         }
     }
-    assert!(reached < 100, "{reached}");
-    backend.gate(false);
+    assert!(last_round < 100, "{last_round}");
+    backend.set_gate_closed(false);
     let log = writer.join().unwrap();
     assert_eq!(log.store.reader().revision(), 211);
     log.store.close().unwrap();
@@ -288,14 +288,14 @@ fn apply_waits_for_the_backend_when_the_backlog_is_full_and_not_before() {
 
 #[test]
 fn unflushed_changes_can_be_read() {
-    let backend = Arc::new(Watched::default());
-    let mut log = Log::with(quick(), backend.clone());
+    let backend = Arc::new(GatedBackend::default());
+    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
     log.put("a", "old");
     log.store.flush().unwrap();
-    backend.gate(true);
+    backend.set_gate_closed(true);
     log.put("a", "new");
     log.put("b", "1");
-    assert_eq!(log.show(&request::range("\0", "\0")), "a=new b=1");
+    assert_eq!(log.format_range(&request::range("\0", "\0")), "a=new b=1");
     let hash = log.store.reader().hash_kv(0).unwrap();
     let image = log.store.image().unwrap();
     assert_eq!(
@@ -303,7 +303,7 @@ fn unflushed_changes_can_be_read() {
         1,
         "an image is the last commit, without waiting for the next"
     );
-    backend.gate(false);
+    backend.set_gate_closed(false);
     log.store.flush().unwrap();
     assert_eq!(log.store.reader().hash_kv(0).unwrap(), hash);
     assert_eq!(log.store.image().unwrap().index(), 3);
@@ -311,24 +311,24 @@ fn unflushed_changes_can_be_read() {
 
 #[test]
 fn a_snapshot_has_all_applied_entries() {
-    let backend = Arc::new(Watched::default());
-    let mut log = Log::with(quick(), backend.clone());
+    let backend = Arc::new(GatedBackend::default());
+    let mut log = TestStore::with_config(fast_flush_config(), backend.clone());
     assert_eq!(log.store.snapshot(), None);
-    backend.gate(true);
+    backend.set_gate_closed(true);
     log.put("a", "1");
     log.store
         .set_conf_state(2, 1, &raftpb::voters(&[1]))
         .unwrap();
-    let early = log.store.snapshot().unwrap();
-    assert_eq!(early.index(), 2);
-    backend.gate(false);
+    let before_commit = log.store.snapshot().unwrap();
+    assert_eq!(before_commit.index(), 2);
+    backend.set_gate_closed(false);
     log.store.flush().unwrap();
-    assert_eq!(log.store.durable_snapshot().unwrap(), Some(early));
+    assert_eq!(log.store.durable_snapshot().unwrap(), Some(before_commit));
 }
 
 #[test]
 fn a_store_that_never_flushed_has_no_image() {
-    let log = Log::new();
+    let log = TestStore::new();
     assert!(matches!(log.store.image(), Err(kvstore::ImageError::Empty)));
     assert_eq!(log.store.durable_snapshot().unwrap(), None);
 }

@@ -22,22 +22,22 @@ use testkit::{request, wait::eventually};
 
 use crate::common::*;
 
-const NEVER: i64 = -1;
+const NEVER_COMPACTED: i64 = -1;
 
 /// A row of bucket `key`.
 #[derive(Clone)]
 struct Row {
-    at: Vec<u8>,
+    row_key: Vec<u8>,
     value: Vec<u8>,
 }
 
 impl Row {
     fn main(&self) -> i64 {
-        i64::from_be_bytes(self.at[..8].try_into().unwrap())
+        i64::from_be_bytes(self.row_key[..8].try_into().unwrap())
     }
 
-    fn tombstone(&self) -> bool {
-        self.at.len() == 18
+    fn is_tombstone(&self) -> bool {
+        self.row_key.len() == 18
     }
 
     fn key(&self) -> Vec<u8> {
@@ -45,61 +45,72 @@ impl Row {
     }
 }
 
-/// The rows up to `at` that a compaction at `at` keeps. `with_tombstones` includes the tombstones written by `at`
-/// itself: they stay in the database, but no hash includes them.
-fn kept(rows: &[Row], at: i64, with_tombstones: bool) -> BTreeSet<Vec<u8>> {
+/// Returns the rows up to `revision` that a compaction at `revision` retains. `with_tombstones` includes the tombstones
+/// written by that revision itself, which stay in the database but are not part of any hash.
+fn retained_rows(rows: &[Row], revision: i64, with_tombstones: bool) -> BTreeSet<Vec<u8>> {
     let mut last = BTreeMap::new();
-    for row in rows.iter().filter(|row| row.main() <= at) {
+    for row in rows.iter().filter(|row| row.main() <= revision) {
         last.insert(row.key(), row);
     }
     last.into_values()
-        .filter(|row| !row.tombstone() || (with_tombstones && row.main() == at))
-        .map(|row| row.at.clone())
+        .filter(|row| !row.is_tombstone() || (with_tombstones && row.main() == revision))
+        .map(|row| row.row_key.clone())
         .collect()
 }
 
-/// The rows that exist after a compaction at `at`.
-fn compacted(rows: &[Row], at: i64) -> Vec<Row> {
-    let kept = kept(rows, at, true);
-    let left = rows
+/// Returns the rows that exist after a compaction at `revision`.
+fn rows_after_compaction(rows: &[Row], revision: i64) -> Vec<Row> {
+    let retained = retained_rows(rows, revision, true);
+    let remaining = rows
         .iter()
-        .filter(|row| row.main() > at || kept.contains(&row.at));
-    left.cloned().collect()
+        .filter(|row| row.main() > revision || retained.contains(&row.row_key));
+    remaining.cloned().collect()
 }
 
 /// The hash of the existing rows up to `revision`, after a compaction at `compact`.
-fn checksum(rows: &[Row], compact: i64, revision: i64, keep: &BTreeSet<Vec<u8>>) -> u32 {
+fn checksum(rows: &[Row], compact: i64, revision: i64, retained: &BTreeSet<Vec<u8>>) -> u32 {
     let mut hash = crc32c::crc32c(b"key");
     for row in rows.iter().filter(|row| row.main() <= revision) {
-        let superseded = row.main() <= compact && !keep.is_empty() && !keep.contains(&row.at);
+        let superseded =
+            row.main() <= compact && !retained.is_empty() && !retained.contains(&row.row_key);
         // Older members do not have this row.
-        let newer_only = row.main() == compact && row.tombstone();
+        let newer_only = row.main() == compact && row.is_tombstone();
         if !superseded && !newer_only {
-            hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &row.at), &row.value);
+            hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &row.row_key), &row.value);
         }
     }
     hash
 }
 
-/// The hash that a member returns if it has the whole `history` and was last compacted at `compact`.
-fn answered(history: &[Row], compact: i64, revision: i64) -> u32 {
-    let rows = compacted(history, compact);
-    checksum(&rows, compact, revision, &kept(&rows, revision, false))
+/// Returns the hash that a member reports if it has the full `history` and was last compacted at `compact`.
+fn expected_hash(history: &[Row], compact: i64, revision: i64) -> u32 {
+    let rows = rows_after_compaction(history, compact);
+    checksum(
+        &rows,
+        compact,
+        revision,
+        &retained_rows(&rows, revision, false),
+    )
 }
 
-/// The hash that a compaction at `at` stores.
-fn stored(history: &[Row], previous: i64, at: i64) -> u32 {
-    let rows = compacted(history, previous);
-    checksum(&rows, previous, at, &kept(&rows, at, true))
+/// Returns the hash that a compaction at `revision` stores.
+fn expected_compaction_hash(history: &[Row], previous: i64, revision: i64) -> u32 {
+    let rows = rows_after_compaction(history, previous);
+    checksum(
+        &rows,
+        previous,
+        revision,
+        &retained_rows(&rows, revision, true),
+    )
 }
 
 fn rows(backend: &MemoryBackend) -> Vec<Row> {
     let mut rows = Vec::new();
-    let whole = (Bound::Unbounded, Bound::Unbounded);
+    let full_range = (Bound::Unbounded, Bound::Unbounded);
     let view = backend.view().unwrap();
-    view.scan(Bucket::Key, whole, &mut |at, value| {
+    view.scan(Bucket::Key, full_range, &mut |row_key, value| {
         rows.push(Row {
-            at: at.to_vec(),
+            row_key: row_key.to_vec(),
             value: value.to_vec(),
         });
         ControlFlow::Continue(())
@@ -109,55 +120,62 @@ fn rows(backend: &MemoryBackend) -> Vec<Row> {
 }
 
 /// A store whose rows can be inspected, and one with the same history that is never compacted.
-struct Twins {
-    log: Log,
+struct StorePair {
+    log: TestStore,
     backend: Arc<MemoryBackend>,
-    whole: Log,
-    whole_backend: Arc<MemoryBackend>,
+    uncompacted: TestStore,
+    uncompacted_backend: Arc<MemoryBackend>,
 }
 
-impl Twins {
-    fn new() -> Twins {
+impl StorePair {
+    fn new() -> StorePair {
         let backend = Arc::default();
-        let whole_backend = Arc::default();
-        let quick = || StoreConfig {
+        let uncompacted_backend = Arc::default();
+        let fast_flush_config = || StoreConfig {
             flush_interval: Duration::from_millis(1),
             ..config()
         };
-        Twins {
-            log: Log::with(quick(), Arc::clone(&backend) as _),
+        StorePair {
+            log: TestStore::with_config(fast_flush_config(), Arc::clone(&backend) as _),
             backend,
-            whole: Log::with(quick(), Arc::clone(&whole_backend) as _),
-            whole_backend,
+            uncompacted: TestStore::with_config(
+                fast_flush_config(),
+                Arc::clone(&uncompacted_backend) as _,
+            ),
+            uncompacted_backend,
         }
     }
 
     fn put(&mut self, key: &str, value: &str) -> i64 {
-        self.whole.put(key, value);
+        self.uncompacted.put(key, value);
         self.log.put(key, value)
     }
 
     fn delete(&mut self, key: &str, end: &str) -> i64 {
-        self.whole.delete(key, end);
+        self.uncompacted.delete(key, end);
         self.log.delete(key, end);
-        self.current()
+        self.current_revision()
     }
 
-    fn current(&self) -> i64 {
+    fn current_revision(&self) -> i64 {
         self.log.store.reader().revision()
     }
 
     fn history(&mut self) -> Vec<Row> {
-        self.whole.store.flush().unwrap();
-        rows(&self.whole_backend)
+        self.uncompacted.store.flush().unwrap();
+        rows(&self.uncompacted_backend)
     }
 
     fn hash(&self, revision: i64) -> Result<KeyValueHash, ApplyError> {
-        self.log.store.reader().hash_kv(revision).map(|both| both.0)
+        self.log
+            .store
+            .reader()
+            .hash_kv(revision)
+            .map(|result| result.0)
     }
 
     /// Waits until the rows of the last compaction are deleted.
-    fn finish(&mut self) {
+    fn wait_for_compaction(&mut self) {
         let reader = self.log.store.reader();
         while reader.finished_compaction() < reader.compact_revision() {
             std::thread::yield_now();
@@ -169,10 +187,10 @@ impl Twins {
     fn check(&mut self) {
         let history = self.history();
         let compact = self.log.store.reader().compact_revision();
-        let current = self.current();
+        let current = self.current_revision();
         for revision in (compact + 1).max(1)..=current {
             let expected = KeyValueHash {
-                hash: answered(&history, compact, revision),
+                hash: expected_hash(&history, compact, revision),
                 compact_revision: compact,
                 revision,
             };
@@ -180,156 +198,178 @@ impl Twins {
         }
         assert_eq!(
             self.hash(0).unwrap().hash,
-            answered(&history, compact, current)
+            expected_hash(&history, compact, current)
         );
     }
 }
 
 #[test]
 fn a_key_that_is_deleted_and_recreated_in_the_hashed_revision_counts_as_deleted() {
-    let mut twins = Twins::new();
-    let compact = twins.put("a", "old");
-    twins.log.compact(compact).unwrap();
-    for log in [&mut twins.log, &mut twins.whole] {
+    let mut stores = StorePair::new();
+    let compact = stores.put("a", "old");
+    stores.log.compact(compact).unwrap();
+    for log in [&mut stores.log, &mut stores.uncompacted] {
         run_txn(log, request::txn([delete("a", "\0"), put("a", "new")]));
     }
     // etcd finds no row to keep, so it also hashes the superseded one.
-    let expected = checksum(&twins.history(), compact, twins.current(), &BTreeSet::new());
-    assert_eq!(twins.hash(0).unwrap().hash, expected);
+    let expected = checksum(
+        &stores.history(),
+        compact,
+        stores.current_revision(),
+        &BTreeSet::new(),
+    );
+    assert_eq!(stores.hash(0).unwrap().hash, expected);
 }
 
 #[test]
-fn every_revision_has_the_checksum_of_its_rows_while_and_after_they_are_compacted() {
+fn every_revision_hashes_correctly_during_and_after_compaction() {
     for seed in 0..30 {
         let mut random = SmallRng::seed_from_u64(seed);
-        let mut twins = Twins::new();
-        let mut compacted_at = NEVER;
+        let mut stores = StorePair::new();
+        let mut compacted_at = NEVER_COMPACTED;
         for step in 0..60 {
             let key = ["a", "b", "c"][random.random_range(0..3)];
             match random.random_range(0..10) {
-                0..5 => drop(twins.put(key, &step.to_string())),
-                5..8 => drop(twins.delete(key, "")),
+                0..5 => drop(stores.put(key, &step.to_string())),
+                5..8 => drop(stores.delete(key, "")),
                 // Deletes everything. A hash then skips no rows.
-                8 => drop(twins.delete("a", "z")),
+                8 => drop(stores.delete("a", "z")),
                 _ => {
-                    let at = random.random_range(compacted_at.max(0)..=twins.current());
-                    if at > compacted_at.max(0) {
-                        twins.log.compact(at).unwrap();
-                        compacted_at = at;
-                        twins.check();
-                        twins.finish();
-                        let history = twins.history();
-                        let left = rows(&twins.backend);
-                        let expected = compacted(&history, at);
+                    let revision =
+                        random.random_range(compacted_at.max(0)..=stores.current_revision());
+                    if revision > compacted_at.max(0) {
+                        stores.log.compact(revision).unwrap();
+                        compacted_at = revision;
+                        stores.check();
+                        stores.wait_for_compaction();
+                        let history = stores.history();
+                        let remaining = rows(&stores.backend);
+                        let expected = rows_after_compaction(&history, revision);
                         assert!(
-                            left.iter()
-                                .map(|row| &row.at)
-                                .eq(expected.iter().map(|row| &row.at))
+                            remaining
+                                .iter()
+                                .map(|row| &row.row_key)
+                                .eq(expected.iter().map(|row| &row.row_key))
                         );
                     }
                 }
             }
         }
-        twins.check();
+        stores.check();
     }
 }
 
 #[test]
 fn a_tombstone_at_the_compaction_stays_in_the_database_but_in_no_hash() {
-    for others in [false, true] {
-        let mut twins = Twins::new();
-        twins.put("gone", "1");
-        if others {
-            twins.put("stays", "1");
+    for has_other_keys in [false, true] {
+        let mut stores = StorePair::new();
+        stores.put("gone", "1");
+        if has_other_keys {
+            stores.put("stays", "1");
         }
-        let at = twins.delete("gone", "");
-        twins.log.compact(at).unwrap();
-        twins.finish();
-        let left = rows(&twins.backend);
-        assert!(left.iter().any(|row| row.tombstone() && row.main() == at));
-        twins.put("later", "1");
-        twins.check();
-        let without: Vec<_> = left.into_iter().filter(|row| !row.tombstone()).collect();
-        let none = BTreeSet::new();
-        twins.put("last", "1");
-        let later = twins.history().into_iter().filter(|row| row.main() > at);
-        let rows: Vec<_> = without.into_iter().chain(later).collect();
+        let revision = stores.delete("gone", "");
+        stores.log.compact(revision).unwrap();
+        stores.wait_for_compaction();
+        let remaining = rows(&stores.backend);
+        assert!(
+            remaining
+                .iter()
+                .any(|row| row.is_tombstone() && row.main() == revision)
+        );
+        stores.put("later", "1");
+        stores.check();
+        let without_tombstones: Vec<_> = remaining
+            .into_iter()
+            .filter(|row| !row.is_tombstone())
+            .collect();
+        let nothing_retained = BTreeSet::new();
+        stores.put("last", "1");
+        let later = stores
+            .history()
+            .into_iter()
+            .filter(|row| row.main() > revision);
+        let rows: Vec<_> = without_tombstones.into_iter().chain(later).collect();
         assert_eq!(
-            twins.hash(0).unwrap().hash,
-            checksum(&rows, at, twins.current(), &none)
+            stores.hash(0).unwrap().hash,
+            checksum(
+                &rows,
+                revision,
+                stores.current_revision(),
+                &nothing_retained
+            )
         );
     }
 }
 
 #[test]
-fn a_compaction_leaves_the_checksum_at_its_revision_as_it_was() {
-    let mut twins = Twins::new();
+fn a_compaction_does_not_change_the_hash_at_its_revision() {
+    let mut stores = StorePair::new();
     for round in 0..5 {
         for key in ["a", "b", "c"] {
-            twins.put(key, &round.to_string());
+            stores.put(key, &round.to_string());
         }
-        twins.delete("b", "");
-        let at = twins.put("a", "last");
-        twins.put("a", "newer");
-        let before = twins.hash(at).unwrap();
-        twins.log.compact(at).unwrap();
-        twins.finish();
-        assert_eq!(twins.hash(at), Ok(before));
+        stores.delete("b", "");
+        let revision = stores.put("a", "last");
+        stores.put("a", "newer");
+        let before = stores.hash(revision).unwrap();
+        stores.log.compact(revision).unwrap();
+        stores.wait_for_compaction();
+        assert_eq!(stores.hash(revision), Ok(before));
     }
 }
 
 #[test]
 fn the_last_ten_compactions_keep_their_checksums() {
-    let mut twins = Twins::new();
-    let mut points = vec![NEVER];
+    let mut stores = StorePair::new();
+    let mut compact_revisions = vec![NEVER_COMPACTED];
     for round in 0..13 {
-        twins.put("k", &round.to_string());
-        twins.put(&format!("k{}", round % 4), "v");
-        let at = if round % 3 == 0 {
-            twins.delete("k", "l")
+        stores.put("k", &round.to_string());
+        stores.put(&format!("k{}", round % 4), "v");
+        let revision = if round % 3 == 0 {
+            stores.delete("k", "l")
         } else {
-            twins.current()
+            stores.current_revision()
         };
-        twins.log.compact(at).unwrap();
+        stores.log.compact(revision).unwrap();
         // A compaction stores no hash if the previous one is unfinished.
-        twins.finish();
-        points.push(at);
+        stores.wait_for_compaction();
+        compact_revisions.push(revision);
     }
-    let history = twins.history();
-    for (n, pair) in points.windows(2).enumerate() {
+    let history = stores.history();
+    for (n, pair) in compact_revisions.windows(2).enumerate() {
         let previous = pair[0];
-        let at = pair[1];
-        let answer = twins.hash(at);
+        let revision = pair[1];
+        let response = stores.hash(revision);
         if n < 3 {
-            assert_eq!(answer, Err(ApplyError::Compacted), "{at}");
+            assert_eq!(response, Err(ApplyError::Compacted), "{revision}");
             continue;
         }
         let expected = KeyValueHash {
-            hash: stored(&history, previous, at),
+            hash: expected_compaction_hash(&history, previous, revision),
             compact_revision: previous,
-            revision: at,
+            revision,
         };
-        assert_eq!(answer, Ok(expected));
+        assert_eq!(response, Ok(expected));
     }
 }
 
 #[test]
-fn hashes_computed_during_compactions_are_right() {
-    let mut twins = Twins::new();
+fn hashes_computed_during_compactions_are_correct() {
+    let mut stores = StorePair::new();
     let done = Arc::new(AtomicBool::new(false));
     let hashes = Arc::new(AtomicUsize::new(0));
-    let askers: Vec<_> = (0..2)
+    let threads: Vec<_> = (0..2)
         .map(|_| {
-            let reader = twins.log.store.reader();
+            let reader = stores.log.store.reader();
             let done = done.clone();
             let hashes = hashes.clone();
             std::thread::spawn(move || {
-                let mut answers = Vec::new();
+                let mut responses = Vec::new();
                 while !done.load(Acquire) {
-                    answers.extend(reader.hash_kv(0).map(|both| both.0));
+                    responses.extend(reader.hash_kv(0).map(|result| result.0));
                     hashes.fetch_add(1, Relaxed);
                 }
-                answers
+                responses
             })
         })
         .collect();
@@ -337,25 +377,28 @@ fn hashes_computed_during_compactions_are_right() {
         if round >= 400 && hashes.load(Relaxed) >= 200 {
             break;
         }
-        twins.put(&format!("k{}", round % 7), &round.to_string());
+        stores.put(&format!("k{}", round % 7), &round.to_string());
         if round % 11 == 10 {
-            twins.delete("k", "l");
+            stores.delete("k", "l");
         }
         if round % 3 == 2 {
-            let at = twins.current() - round % 2;
-            twins.log.compact(at).unwrap();
+            let revision = stores.current_revision() - round % 2;
+            stores.log.compact(revision).unwrap();
         }
     }
     done.store(true, Release);
-    let history = twins.history();
+    let history = stores.history();
     let mut expected = BTreeMap::new();
     let mut checked = 0;
-    for answer in askers.into_iter().flat_map(|asker| asker.join().unwrap()) {
-        let of = (answer.compact_revision, answer.revision);
+    for response in threads
+        .into_iter()
+        .flat_map(|thread| thread.join().unwrap())
+    {
+        let revisions = (response.compact_revision, response.revision);
         let expected = expected
-            .entry(of)
-            .or_insert_with(|| answered(&history, of.0, of.1));
-        assert_eq!(answer.hash, *expected, "{of:?}");
+            .entry(revisions)
+            .or_insert_with(|| expected_hash(&history, revisions.0, revisions.1));
+        assert_eq!(response.hash, *expected, "{revisions:?}");
         checked += 1;
     }
     assert!(checked > 100, "{checked}");
@@ -364,7 +407,7 @@ fn hashes_computed_during_compactions_are_right() {
 #[test]
 fn a_large_store_hashes_a_compacted_revision_as_after_a_restart() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = Log::on(backend.clone());
+    let mut log = TestStore::with_backend(backend.clone());
     log.store.hash_compactions_up_to(1 << 20);
     let reader = log.store.reader();
     for bytes in [1, 2 << 20] {
@@ -376,5 +419,12 @@ fn a_large_store_hashes_a_compacted_revision_as_after_a_restart() {
     }
     let hash = reader.hash_kv(3).unwrap();
     log.store.close().unwrap();
-    assert_eq!(Log::on(backend).store.reader().hash_kv(3).unwrap(), hash);
+    assert_eq!(
+        TestStore::with_backend(backend)
+            .store
+            .reader()
+            .hash_kv(3)
+            .unwrap(),
+        hash
+    );
 }

@@ -10,7 +10,7 @@ use std::{
 use kvstore::{
     EventKind, Reader, Revision, Store, StoreConfig,
     backend::{
-        Backend, BackendError, Batch, Bucket, Fit, View, WHOLE, bolt::BoltBackend,
+        ALL_ROWS, Backend, BackendError, Batch, Bucket, CommitOutcome, View, bolt::BoltBackend,
         memory::MemoryBackend,
     },
     bolt::disk::MemoryDisk,
@@ -21,8 +21,8 @@ use crate::common::*;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Commits only when a flush or a compaction asks for it.
-fn on_request() -> StoreConfig {
+/// Returns a configuration that commits only on an explicit flush or a compaction.
+fn manual_flush_config() -> StoreConfig {
     StoreConfig {
         flush_interval: Duration::from_secs(36_000),
         flush_rows: usize::MAX,
@@ -34,7 +34,7 @@ fn on_request() -> StoreConfig {
 #[test]
 fn the_write_buffer_and_the_file_hold_the_same_history() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = Log::with(on_request(), backend.clone());
+    let mut log = TestStore::with_config(manual_flush_config(), backend.clone());
     // Long keys fill several runs.
     let key = |number: usize| format!("{number:0300}");
     for number in 0..9000 {
@@ -54,7 +54,7 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
     run_txn(&mut log, request::txn(operations));
     log.put(&key(8000), "again");
 
-    let check = |log: &Log| {
+    let check = |log: &TestStore| {
         let events = log.events(main);
         assert_eq!(
             events.partition_point(|event| event.revision().main == main),
@@ -69,36 +69,40 @@ fn the_write_buffer_and_the_file_hold_the_same_history() {
         }
         assert_eq!(log.events(main + 1).len(), 1);
         let revisions = [main - 1, main, main + 1];
-        let count = |at| range_of(log, &request::range_at("0", "z", at)).kvs.len();
+        let count = |revision| {
+            read_range(log, &request::range_at("0", "z", revision))
+                .kvs
+                .len()
+        };
         assert_eq!(revisions.map(count), [9000, 4, 5]);
-        revisions.map(|at| log.store.reader().hash_kv(at).unwrap())
+        revisions.map(|revision| log.store.reader().hash_kv(revision).unwrap())
     };
     let hashes = check(&log);
     assert!(log.store.reader().uncommitted_bytes() > 9000 * 300);
     log.store.flush().unwrap();
     assert_eq!(check(&log), hashes);
     log.store.close().unwrap();
-    assert_eq!(check(&Log::on(backend)), hashes);
+    assert_eq!(check(&TestStore::with_backend(backend)), hashes);
 }
 
-/// A backend that stops before each batch of a compaction, until the test says whether the batch fits.
-struct Stepped {
+/// A backend that pauses before each compaction batch, until the test decides whether the batch fits.
+struct SteppedBackend {
     inner: BoltBackend,
-    batches: mpsc::Sender<mpsc::Sender<Fit>>,
+    batches: mpsc::Sender<mpsc::Sender<CommitOutcome>>,
     /// If set, the next large delete is written slowly, and must report its progress to this reader.
     observer: Mutex<Option<Reader>>,
 }
 
-impl Backend for Stepped {
+impl Backend for SteppedBackend {
     fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
         self.inner.commit(batch)
     }
 
-    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<Fit, BackendError> {
+    fn commit_below(&self, batch: &Batch, limit: u64) -> Result<CommitOutcome, BackendError> {
         let (reply, verdict) = mpsc::channel();
         drop(self.batches.send(reply));
         match verdict.recv_timeout(DEADLINE) {
-            Ok(Fit::Committed) | Err(_) => self.inner.commit_below(batch, limit),
+            Ok(CommitOutcome::Committed) | Err(_) => self.inner.commit_below(batch, limit),
             Ok(declined) => Ok(declined),
         }
     }
@@ -134,18 +138,18 @@ impl Backend for Stepped {
     }
 }
 
-fn backend_of(file: Vec<u8>) -> BoltBackend {
-    BoltBackend::on(MemoryDisk::new(file), 1 << 20).unwrap()
+fn backend_from_bytes(file: Vec<u8>) -> BoltBackend {
+    BoltBackend::with_disk(MemoryDisk::new(file), 1 << 20).unwrap()
 }
 
 #[test]
 fn a_large_delete_that_makes_progress_does_not_look_like_a_stalled_commit() {
-    let backend = Arc::new(Stepped {
-        inner: backend_of(Vec::new()),
+    let backend = Arc::new(SteppedBackend {
+        inner: backend_from_bytes(Vec::new()),
         batches: mpsc::channel().0,
         observer: Mutex::default(),
     });
-    let mut log = Log::with(on_request(), backend.clone());
+    let mut log = TestStore::with_config(manual_flush_config(), backend.clone());
     let puts = (0..1500).map(|key| put(&format!("{key:04}"), "value"));
     run_txn(&mut log, request::txn(puts));
     *backend.observer.lock().unwrap() = Some(log.store.reader().clone());
@@ -154,23 +158,25 @@ fn a_large_delete_that_makes_progress_does_not_look_like_a_stalled_commit() {
     assert!(backend.observer.lock().unwrap().is_none());
 }
 
-/// Returns what a crash would leave of a backend.
-fn crash(backend: &dyn Backend) -> Arc<dyn Backend> {
+/// Returns a copy of the backend as it would be after a crash.
+fn crash_copy(backend: &dyn Backend) -> Arc<dyn Backend> {
     let view = backend.view().unwrap();
     let mut file = vec![0; view.image_len() as usize];
     view.read_image(0, &mut file).unwrap();
-    Arc::new(backend_of(file))
+    Arc::new(backend_from_bytes(file))
 }
 
-/// Waits for the compaction at `at`, and returns the keys of the rows that remain in the `key` bucket.
-fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, at: i64) -> Vec<Vec<u8>> {
-    eventually("compacted", || store.reader().finished_compaction() >= at);
+/// Waits for the compaction at `revision`, and returns the keys of the rows that remain in the `key` bucket.
+fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, revision: i64) -> Vec<Vec<u8>> {
+    eventually("compacted", || {
+        store.reader().finished_compaction() >= revision
+    });
     store.flush().unwrap();
     let mut rows = Vec::new();
     let scanned = backend
         .view()
         .unwrap()
-        .scan(Bucket::Key, WHOLE, &mut |key, _| {
+        .scan(Bucket::Key, ALL_ROWS, &mut |key, _| {
             rows.push(key.to_vec());
             ControlFlow::Continue(())
         });
@@ -181,17 +187,21 @@ fn rows_after_compaction(store: &mut Store, backend: &dyn Backend, at: i64) -> V
 #[test]
 fn a_compaction_batch_may_coincide_with_a_large_delete() {
     const KEYS: u32 = 1500;
-    for verdict in [Fit::Committed, Fit::TooLarge, Fit::Held] {
-        let (batches, waiting) = mpsc::channel();
-        let backend = Arc::new(Stepped {
-            inner: backend_of(Vec::new()),
+    for verdict in [
+        CommitOutcome::Committed,
+        CommitOutcome::TooLarge,
+        CommitOutcome::Held,
+    ] {
+        let (batches, paused_batches) = mpsc::channel();
+        let backend = Arc::new(SteppedBackend {
+            inner: backend_from_bytes(Vec::new()),
             batches,
             observer: Mutex::default(),
         });
-        let mut log = Log::with(
+        let mut log = TestStore::with_config(
             StoreConfig {
                 compaction_batch_rows: 1000,
-                ..on_request()
+                ..manual_flush_config()
             },
             backend.clone(),
         );
@@ -199,41 +209,43 @@ fn a_compaction_batch_may_coincide_with_a_large_delete() {
             let puts = (0..KEYS).map(|key| put(&format!("{key:04}"), value));
             run_txn(&mut log, request::txn(puts));
         }
-        let at = log.store.reader().revision();
-        log.compact(at).unwrap();
+        let revision = log.store.reader().revision();
+        log.compact(revision).unwrap();
 
         // The delete arrives during the first batch, so it is flushed together with the second, which is the last.
-        let first = waiting.recv_timeout(DEADLINE).unwrap();
+        let first = paused_batches.recv_timeout(DEADLINE).unwrap();
         assert_eq!(log.delete("0", "z"), i64::from(KEYS));
-        let delete = log.store.applied().0;
-        let before = crash(&*backend);
-        first.send(Fit::Committed).unwrap();
-        let last = waiting.recv_timeout(DEADLINE).unwrap();
-        let between = crash(&*backend);
-        assert_eq!(log.store.durable().load(Acquire), delete - 1);
+        let delete_index = log.store.applied().0;
+        let before = crash_copy(&*backend);
+        first.send(CommitOutcome::Committed).unwrap();
+        let last = paused_batches.recv_timeout(DEADLINE).unwrap();
+        let between = crash_copy(&*backend);
+        assert_eq!(log.store.durable().load(Acquire), delete_index - 1);
         last.send(verdict).unwrap();
-        if verdict != Fit::Committed {
-            let _retry = waiting.recv_timeout(DEADLINE).unwrap();
-            assert_eq!(log.store.durable().load(Acquire), delete);
-            assert!(log.store.reader().finished_compaction() < at);
+        if verdict != CommitOutcome::Committed {
+            let _retry = paused_batches.recv_timeout(DEADLINE).unwrap();
+            assert_eq!(log.store.durable().load(Acquire), delete_index);
+            assert!(log.store.reader().finished_compaction() < revision);
         }
-        drop(waiting);
+        drop(paused_batches);
 
-        let puts = (0..KEYS).map(|sub| Revision::new(at, sub).row_key().to_vec());
-        let tombstone = |sub| [&Revision::new(at + 1, sub).row_key()[..], b"t"].concat();
+        let puts = (0..KEYS).map(|sub| Revision::new(revision, sub).row_key().to_vec());
+        let tombstone = |sub| [&Revision::new(revision + 1, sub).row_key()[..], b"t"].concat();
         let expected: Vec<_> = puts.chain((0..KEYS).map(tombstone)).collect();
-        assert!(rows_after_compaction(&mut log.store, &*backend, at) == expected);
-        assert_eq!(log.events(at + 1).len(), KEYS as usize);
+        assert!(rows_after_compaction(&mut log.store, &*backend, revision) == expected);
+        assert_eq!(log.events(revision + 1).len(), KEYS as usize);
         let hash = log.store.reader().hash_kv(0).unwrap();
         for (file, applied) in [
-            (before, delete - 1),
-            (between, delete),
-            (crash(&*backend), delete),
+            (before, delete_index - 1),
+            (between, delete_index),
+            (crash_copy(&*backend), delete_index),
         ] {
             let mut store = Store::open_on(config(), file.clone()).unwrap();
             assert_eq!(store.applied().0, applied);
-            store.apply(delete, 1, log.entries.last().unwrap()).unwrap();
-            assert!(rows_after_compaction(&mut store, &*file, at) == expected);
+            store
+                .apply(delete_index, 1, log.entries.last().unwrap())
+                .unwrap();
+            assert!(rows_after_compaction(&mut store, &*file, revision) == expected);
             assert_eq!(store.reader().hash_kv(0).unwrap(), hash);
         }
     }

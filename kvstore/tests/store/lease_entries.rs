@@ -1,4 +1,4 @@
-//! Changes of leases: what is stored, and what the timers learn.
+//! Tests of lease changes: what is stored, and what is reported to the lease timers.
 
 use std::sync::Arc;
 
@@ -29,28 +29,28 @@ fn checkpoint(id: i64, remaining_ttl: i64) -> InternalRaftRequest {
 }
 
 #[test]
-fn timers_learn_of_every_change_of_leases() {
-    let mut log = Log::new();
+fn every_lease_change_is_reported_to_the_timers() {
+    let mut log = TestStore::new();
     let mut change = |request| log.apply(request).leases;
     let granted = LeaseChange::Granted { id: 7, ttl_s: 2 };
     assert_eq!(change(grant(7, 1)), Some(granted));
     assert_eq!(change(grant(7, 1)), None, "it exists");
-    let noted = LeaseChange::Checkpointed(vec![LeaseCheckpoint {
+    let checkpointed = LeaseChange::Checkpointed(vec![LeaseCheckpoint {
         id: 7,
         remaining_ttl: 1,
     }]);
-    assert_eq!(change(checkpoint(7, 1)), Some(noted));
+    assert_eq!(change(checkpoint(7, 1)), Some(checkpointed));
     assert_eq!(change(revoke(7)), Some(LeaseChange::Revoked(7)));
     assert_eq!(change(revoke(7)), None, "it is gone");
 }
 
 #[test]
 fn a_lease_granted_over_the_quota_has_a_timer_too() {
-    let small = StoreConfig {
+    let tiny_quota = StoreConfig {
         quota_bytes: 1,
         ..config()
     };
-    let mut log = Log::with(small, Arc::new(MemoryBackend::default()));
+    let mut log = TestStore::with_config(tiny_quota, Arc::new(MemoryBackend::default()));
     let applied = log.apply(grant(7, 60));
     assert_eq!(applied.outcome, Err(ApplyError::NoSpace));
     let granted = LeaseChange::Granted { id: 7, ttl_s: 60 };
@@ -65,9 +65,9 @@ fn checkpoints_are_stored_below_3_6_only_if_configured() {
             persist_lease_checkpoints: persist,
             ..config()
         };
-        let mut log = Log::with(config, backend.clone());
-        log.ok(grant(7, 900));
-        log.ok(checkpoint(7, 600));
+        let mut log = TestStore::with_config(config, backend.clone());
+        log.apply_ok(grant(7, 900));
+        log.apply_ok(checkpoint(7, 600));
         log.store.flush().unwrap();
         let stored = Leases::load(&*backend.view().unwrap(), 2).unwrap();
         let remaining = stored.get(7).unwrap().remaining_s();

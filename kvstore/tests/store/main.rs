@@ -1,15 +1,15 @@
-//! The store through its public API.
+//! Tests of the store through its public API.
 
 mod alarm_rules;
-mod answers;
 mod apply_rules;
 mod auth_entries;
 mod background_threads;
-mod bolt_exchange;
+mod bolt_compatibility;
+mod chunked_responses;
 mod common;
 mod concurrency;
 mod durability;
-mod go_log;
+mod etcd_log;
 mod hash_kv;
 mod large_deletes;
 mod lease_entries;

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use kvstore::{
-    Duty, FatalError, Response, Store, StoreConfig,
+    FatalError, Response, SideEffect, Store, StoreConfig,
     backend::{Backend, Batch, Bucket, memory::MemoryBackend},
     membership::{MembershipError, MembershipEvent},
     pb::{
@@ -52,7 +52,7 @@ fn publish_attributes(id: u64, name: &str) -> Bytes {
     request.encode_to_vec().into()
 }
 
-fn quick() -> StoreConfig {
+fn fast_flush_config() -> StoreConfig {
     StoreConfig {
         flush_interval: Duration::from_millis(1),
         member_id: MemberId(1),
@@ -70,8 +70,8 @@ use Entry::{Change, Normal};
 use crate::common::*;
 
 impl Entry {
-    /// As the log has it.
-    fn at(&self, index: u64) -> transport_core::raftpb::Entry {
+    /// Converts this into the raft log entry at `index`.
+    fn to_raft_entry(&self, index: u64) -> transport_core::raftpb::Entry {
         let (kind, data) = match self {
             Normal(data) => (EntryType::Normal, data.clone()),
             Change(change) => (EntryType::ConfChange, change.encode_gogo()),
@@ -85,26 +85,29 @@ impl Entry {
     }
 }
 
-/// Runs entries as a node does: a configuration change is followed by the new configuration of raft. Returns the result
-/// of each change.
-fn run(store: &mut Store, entries: &[Entry]) -> Vec<Result<MembershipEvent, MembershipError>> {
-    let mut answers = Vec::new();
+/// Applies entries as a node does, recording the new raft configuration after each configuration change. Returns the
+/// result of each change.
+fn apply_all(
+    store: &mut Store,
+    entries: &[Entry],
+) -> Vec<Result<MembershipEvent, MembershipError>> {
+    let mut results = Vec::new();
     let mut state = ConfState::default();
     for (index, entry) in (1..).zip(entries) {
         match entry {
             Normal(data) => drop(store.apply(index, 1, data).unwrap()),
             Change(change) => {
-                let answer = store.conf_change(index, change);
-                if answer.is_ok() {
+                let result = store.conf_change(index, change);
+                if result.is_ok() {
                     state = state.after(change);
                 }
                 store.set_conf_state(index, 1, &state).unwrap();
-                answers.push(answer);
+                results.push(result);
             }
         }
         store.publish().unwrap();
     }
-    answers
+    results
 }
 
 fn entries() -> Vec<Entry> {
@@ -114,33 +117,33 @@ fn entries() -> Vec<Entry> {
         Change(add(2, AddNode)),
         Normal(Bytes::new()),
         Normal(publish_attributes(1, "one")),
-        Change(add(2, AddNode)), // refused: exists
+        Change(add(2, AddNode)), // rejected: already exists
         Change(add(3, AddLearnerNode)),
-        Change(add(4, AddLearnerNode)), // refused: one learner is enough
+        Change(add(4, AddLearnerNode)), // rejected: too many learners
         Change(remove(2)),
         Normal(publish_attributes(2, "late")), // ignored: removed
-        Change(add(2, AddNode)),               // refused: removed for good
-        Change(remove(9)),                     // refused: unknown
+        Change(add(2, AddNode)),               // rejected: permanently removed
+        Change(remove(9)),                     // rejected: unknown member
     ]
 }
 
-fn shape(answers: &[Result<MembershipEvent, MembershipError>]) -> Vec<bool> {
-    answers.iter().map(Result::is_ok).collect()
+fn accepted_flags(results: &[Result<MembershipEvent, MembershipError>]) -> Vec<bool> {
+    results.iter().map(Result::is_ok).collect()
 }
 
 const ACCEPTED: [bool; 8] = [true, true, false, true, false, true, false, false];
 
 #[test]
-fn changes_are_validated_stored_and_survive() {
+fn conf_changes_are_validated_stored_and_survive_a_restart() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
-    let answers = run(&mut store, &entries());
-    assert_eq!(shape(&answers), ACCEPTED);
-    assert_eq!(answers[2], Err(MembershipError::IdExists));
-    assert_eq!(answers[4], Err(MembershipError::TooManyLearners));
-    assert_eq!(answers[6], Err(MembershipError::IdRemoved));
-    assert_eq!(answers[7], Err(MembershipError::IdNotFound));
-    let look = |store: &Store| {
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
+    let results = apply_all(&mut store, &entries());
+    assert_eq!(accepted_flags(&results), ACCEPTED);
+    assert_eq!(results[2], Err(MembershipError::IdExists));
+    assert_eq!(results[4], Err(MembershipError::TooManyLearners));
+    assert_eq!(results[6], Err(MembershipError::IdRemoved));
+    assert_eq!(results[7], Err(MembershipError::IdNotFound));
+    let check = |store: &Store| {
         let reader = store.reader();
         let members: Vec<_> = reader
             .members()
@@ -155,7 +158,7 @@ fn changes_are_validated_stored_and_survive() {
         assert_eq!(reader.conf_state().voters, [1]);
         assert_eq!(store.applied(), (11, 1));
     };
-    look(&store);
+    check(&store);
     store.close().unwrap();
     let conf_state = backend
         .view()
@@ -166,19 +169,19 @@ fn changes_are_validated_stored_and_survive() {
         conf_state.unwrap(),
         br#"{"voters":[1],"learners":[3],"auto_leave":false}"#
     );
-    look(&Store::open_on(quick(), backend).unwrap());
+    check(&Store::open_on(fast_flush_config(), backend).unwrap());
 }
 
-/// A snapshot for a new member contains the last commit, which must name the member.
+/// A snapshot for a new member contains the last commit, which must therefore include that member.
 #[test]
-fn a_configuration_change_is_stored_at_once() {
-    let rarely = StoreConfig {
+fn a_configuration_change_is_committed_immediately() {
+    let slow_flush_config = StoreConfig {
         flush_interval: Duration::from_secs(3600),
-        ..quick()
+        ..fast_flush_config()
     };
-    let mut store = Store::open_on(rarely, Arc::new(MemoryBackend::default())).unwrap();
-    let founder = Change(add(1, ConfChangeType::AddNode));
-    run(&mut store, &[founder]);
+    let mut store = Store::open_on(slow_flush_config, Arc::new(MemoryBackend::default())).unwrap();
+    let initial_member = Change(add(1, ConfChangeType::AddNode));
+    apply_all(&mut store, &[initial_member]);
     store.flush().unwrap();
 
     let learner = add(3, ConfChangeType::AddLearnerNode);
@@ -194,25 +197,25 @@ fn a_configuration_change_is_stored_at_once() {
 }
 
 #[test]
-fn a_replay_answers_each_change_as_it_was_answered() {
+fn a_replayed_conf_change_has_its_original_result() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
     let all = entries();
-    let first = run(&mut store, &all);
+    let first = apply_all(&mut store, &all);
     // A snapshot after the first six entries.
-    let half = Arc::new(MemoryBackend::default());
-    let mut short = Store::open_on(quick(), half).unwrap();
-    run(&mut short, &all[..6]);
-    short.flush().unwrap();
-    let snapshot: Snapshot = short.durable_snapshot().unwrap().unwrap();
+    let partial_backend = Arc::new(MemoryBackend::default());
+    let mut partial_store = Store::open_on(fast_flush_config(), partial_backend).unwrap();
+    apply_all(&mut partial_store, &all[..6]);
+    partial_store.flush().unwrap();
+    let snapshot: Snapshot = partial_store.durable_snapshot().unwrap().unwrap();
     assert_eq!(snapshot.metadata.as_ref().unwrap().index, 6);
     let members = store.reader().members();
     store.close().unwrap();
 
-    // Raft starts from nothing and repeats all changes.
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
+    // Raft starts without a snapshot and replays all changes.
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
     store.begin_replay(None).unwrap();
-    assert_eq!(run(&mut store, &all), first);
+    assert_eq!(apply_all(&mut store, &all), first);
     assert_eq!(
         store.reader().members(),
         members,
@@ -220,22 +223,22 @@ fn a_replay_answers_each_change_as_it_was_answered() {
     );
     store.close().unwrap();
 
-    // Raft starts from the snapshot and repeats the later changes.
-    let mut store = Store::open_on(quick(), backend).unwrap();
+    // Raft starts from the snapshot and replays the later changes.
+    let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
     store.begin_replay(Some(&snapshot)).unwrap();
-    let mut answers = Vec::new();
+    let mut results = Vec::new();
     for (index, entry) in (1..).zip(&all).skip(6) {
         match entry {
             Normal(data) => drop(store.apply(index, 1, data).unwrap()),
             Change(change) => {
-                answers.push(store.conf_change(index, change));
+                results.push(store.conf_change(index, change));
                 store
                     .set_conf_state(index, 1, &ConfState::default())
                     .unwrap();
             }
         }
     }
-    assert_eq!(answers, first[4..]);
+    assert_eq!(results, first[4..]);
     assert_eq!(
         store.reader().conf_state().voters,
         [1],
@@ -243,14 +246,14 @@ fn a_replay_answers_each_change_as_it_was_answered() {
     );
 }
 
-/// The rows of members as 3.5.1 leaves them, with a member of an older cluster and that cluster's configuration.
+/// The member rows are as etcd 3.5.1 leaves them, with a member and the configuration of an older cluster.
 #[test]
 fn members_and_configuration_are_corrected_from_the_log() {
     let promotion = ConfChange {
         context: r#"{"id":3,"peerURLs":null,"isPromote":true}"#.into(),
         ..add(3, ConfChangeType::AddNode)
     };
-    let moved = ConfChange {
+    let url_update = ConfChange {
         change_type: ConfChangeType::UpdateNode as i32,
         context: r#"{"id":1,"peerURLs":["http://127.0.0.1:99"]}"#.into(),
         ..add(1, ConfChangeType::AddNode)
@@ -258,23 +261,23 @@ fn members_and_configuration_are_corrected_from_the_log() {
     let mut all = entries();
     all.extend([
         Change(promotion),
-        Change(moved),
+        Change(url_update),
         Normal(publish_attributes(3, "three")),
         Change(add(5, ConfChangeType::AddLearnerNode)),
     ]);
     let backend = Arc::new(MemoryBackend::default());
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
-    run(&mut store, &all);
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
+    apply_all(&mut store, &all);
     let expected = store.reader().members();
     assert_eq!(expected.len(), 3);
     store.close().unwrap();
 
     let log: Vec<_> = (1..)
         .zip(&all)
-        .map(|(index, entry)| entry.at(index))
+        .map(|(index, entry)| entry.to_raft_entry(index))
         .collect();
-    for cut in [0, 6, log.len()] {
-        let snapshot = snapshot_after(&all[..cut]);
+    for snapshot_index in [0, 6, log.len()] {
+        let snapshot = snapshot_after(&all[..snapshot_index]);
         let mut stale = Batch::default();
         let learner = r#"{"id":3,"peerURLs":["http://127.0.0.1:3"],"isLearner":true}"#;
         stale.put(Bucket::Members, "3", learner);
@@ -295,14 +298,14 @@ fn members_and_configuration_are_corrected_from_the_log() {
         );
         backend.commit(&stale).unwrap();
 
-        let mut store = Store::open_on(quick(), backend.clone()).unwrap();
+        let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
         assert_ne!(store.reader().members(), expected);
-        // The log does not say that member 4 was refused. The database does.
+        // Only the database, not the log, shows that member 4 was rejected.
         store
-            .correct_membership(snapshot.as_ref(), &log[cut..])
+            .correct_membership(snapshot.as_ref(), &log[snapshot_index..])
             .unwrap();
-        assert_eq!(store.reader().members(), expected, "{cut}");
-        // They are on the disk, so no snapshot has the old ones.
+        assert_eq!(store.reader().members(), expected, "{snapshot_index}");
+        // The corrections are committed, so no snapshot contains the stale members.
         let (document, metadata) = store
             .durable_snapshot()
             .unwrap()
@@ -323,11 +326,11 @@ fn members_and_configuration_are_corrected_from_the_log() {
 #[test]
 fn the_configuration_comes_from_the_log_even_if_its_snapshot_has_no_document() {
     let log = entries();
-    for cut in 1..=log.len() {
+    for snapshot_index in 1..=log.len() {
         let backend = Arc::new(MemoryBackend::default());
-        let mut store = Store::open_on(quick(), backend.clone()).unwrap();
-        run(&mut store, &log);
-        let right = store.reader().conf_state();
+        let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
+        apply_all(&mut store, &log);
+        let expected = store.reader().conf_state();
         store.close().unwrap();
         let mut stale = Batch::default();
         stale.put(
@@ -337,47 +340,51 @@ fn the_configuration_comes_from_the_log_even_if_its_snapshot_has_no_document() {
         );
         backend.commit(&stale).unwrap();
 
-        let mut store = Store::open_on(quick(), backend).unwrap();
+        let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
         assert_eq!(store.reader().conf_state().voters, [77]);
-        let mut snapshot = snapshot_after(&log[..cut]).unwrap();
+        let mut snapshot = snapshot_after(&log[..snapshot_index]).unwrap();
         snapshot.data.clear();
-        let logged: Vec<_> = (1..).zip(&log).map(|(at, entry)| entry.at(at)).collect();
-        let corrected = store.correct_membership(Some(&snapshot), &logged[cut..]);
+        let logged: Vec<_> = (1..)
+            .zip(&log)
+            .map(|(index, entry)| entry.to_raft_entry(index))
+            .collect();
+        let corrected = store.correct_membership(Some(&snapshot), &logged[snapshot_index..]);
         corrected.unwrap();
-        let found = store.reader().conf_state();
+        let actual = store.reader().conf_state();
         assert_eq!(
-            (&found.voters, &found.learners),
-            (&right.voters, &right.learners),
-            "{cut}"
+            (&actual.voters, &actual.learners),
+            (&expected.voters, &expected.learners),
+            "{snapshot_index}"
         );
     }
 }
 
-/// The snapshot of a store with these entries; `None` without entries.
+/// Returns the snapshot of a store that has applied these entries, or `None` if there are no entries.
 fn snapshot_after(entries: &[Entry]) -> Option<Snapshot> {
-    let mut store = Store::open_on(quick(), Arc::new(MemoryBackend::default())).unwrap();
-    run(&mut store, entries);
+    let mut store =
+        Store::open_on(fast_flush_config(), Arc::new(MemoryBackend::default())).unwrap();
+    apply_all(&mut store, entries);
     store.flush().unwrap();
     store.durable_snapshot().unwrap()
 }
 
 #[test]
-fn a_database_of_etcd_3_4_gets_its_configuration_and_term() {
+fn an_etcd_3_4_database_gets_a_conf_state_and_term() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
-    run(&mut store, &entries());
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
+    apply_all(&mut store, &entries());
     store.close().unwrap();
-    let mut without = Batch::default();
-    without.delete(Bucket::Meta, b"confState".to_vec());
-    backend.commit(&without).unwrap();
+    let mut remove_conf_state = Batch::default();
+    remove_conf_state.delete(Bucket::Meta, b"confState".to_vec());
+    backend.commit(&remove_conf_state).unwrap();
 
-    let mut store = Store::open_on(quick(), backend).unwrap();
+    let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
     let conf_state = store.reader().conf_state();
     assert_eq!(
         (&*conf_state.voters, &*conf_state.learners),
         (&[1][..], &[3][..])
     );
-    // That version stores the index but not the term.
+    // etcd 3.4 stores the index but not the term.
     store.correct_term(9).unwrap();
     let snapshot = store.durable_snapshot().unwrap().unwrap();
     let metadata = snapshot.metadata.unwrap();
@@ -388,14 +395,14 @@ fn a_database_of_etcd_3_4_gets_its_configuration_and_term() {
 #[test]
 fn a_change_reaches_the_backend_only_with_its_entry() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
     store.apply(1, 1, &Bytes::new()).unwrap();
     let change = add(1, ConfChangeType::AddNode);
     store.conf_change(2, &change).unwrap();
     // A flush before raft has decided must not store half of the entry.
     store.flush().unwrap();
     drop(store);
-    let mut store = Store::open_on(quick(), backend).unwrap();
+    let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
     assert_eq!(store.applied().0, 1);
     assert!(store.reader().members().is_empty());
     assert!(
@@ -404,29 +411,29 @@ fn a_change_reaches_the_backend_only_with_its_entry() {
     );
 }
 
-/// Members of 3.6 publish the bytes of `--name` unchanged. Their JSON rows have a replacement character for each
-/// invalid byte, and so have ours.
+/// etcd 3.6 members publish the bytes of `--name` unchanged. Their JSON rows have a replacement character for each
+/// invalid byte, and so do those of node-bin.
 #[test]
-fn a_published_name_need_not_be_text() {
+fn a_published_name_need_not_be_utf8() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut store = Store::open_on(quick(), backend.clone()).unwrap();
+    let mut store = Store::open_on(fast_flush_config(), backend.clone()).unwrap();
     // Field 1301 with member 1 and the name "n", ff, e2, 82, followed by the header.
     let publish = b"\xaa\x51\x0a\x08\x01\x12\x06\x0a\x04n\xff\xe2\x82\xa2\x06\x02\x08\x07";
     let entries = [
         Change(add(1, ConfChangeType::AddNode)),
         Normal(Bytes::from_static(publish)),
     ];
-    run(&mut store, &entries);
+    apply_all(&mut store, &entries);
     let name = |store: &Store| store.reader().members().swap_remove(0).name;
     assert_eq!(name(&store), "n\u{fffd}\u{fffd}\u{fffd}");
     store.close().unwrap();
-    let again = Store::open_on(quick(), backend).unwrap();
-    assert_eq!(name(&again), "n\u{fffd}\u{fffd}\u{fffd}");
+    let reopened = Store::open_on(fast_flush_config(), backend).unwrap();
+    assert_eq!(name(&reopened), "n\u{fffd}\u{fffd}\u{fffd}");
 }
 
 #[test]
 fn attributes_of_an_unknown_member_are_fatal() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     let outcome = log.try_apply_bytes(publish_attributes(5, "five"));
     assert!(matches!(
         outcome,
@@ -437,8 +444,8 @@ fn attributes_of_an_unknown_member_are_fatal() {
 #[test]
 fn the_schema_version_follows_the_cluster_version() {
     let backend = Arc::new(MemoryBackend::default());
-    let mut log = Log::on(backend.clone());
-    let storage = |log: &mut Log| {
+    let mut log = TestStore::with_backend(backend.clone());
+    let storage_version = |log: &mut TestStore| {
         log.store.flush().unwrap();
         let row = backend
             .view()
@@ -454,8 +461,11 @@ fn the_schema_version_follows_the_cluster_version() {
             }
         ));
         assert_eq!(applied.outcome, Ok(Response::Empty));
-        assert!(matches!(applied.duty, Some(Duty::ClusterVersion { .. })));
-        assert_eq!(storage(&mut log).as_deref(), expected);
+        assert!(matches!(
+            applied.duty,
+            Some(SideEffect::ClusterVersion { .. })
+        ));
+        assert_eq!(storage_version(&mut log).as_deref(), expected);
     }
 }
 
@@ -470,9 +480,9 @@ fn members_that_etcd_3_4_stored_without_an_index_are_added_again() {
     );
     backend.commit(&rows).unwrap();
     let change = add(1, ConfChangeType::AddNode);
-    let mut store = Store::open_on(quick(), backend).unwrap();
+    let mut store = Store::open_on(fast_flush_config(), backend).unwrap();
     store
-        .correct_membership(None, &[Change(change.clone()).at(1)])
+        .correct_membership(None, &[Change(change.clone()).to_raft_entry(1)])
         .unwrap();
     store.conf_change(1, &change).expect("not a duplicate");
 }

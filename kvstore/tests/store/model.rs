@@ -21,27 +21,27 @@ use crate::common::*;
 
 /// A backend that can lose its last commits in a crash.
 #[derive(Default)]
-struct CutBackend {
+struct CrashableBackend {
     live: MemoryBackend,
-    kept: Mutex<Vec<Batch>>,
-    cut: AtomicBool,
+    durable_commits: Mutex<Vec<Batch>>,
+    is_losing_commits: AtomicBool,
 }
 
-impl CutBackend {
-    /// The backend after a crash: the commits before the cut.
-    fn after_crash(&self) -> Arc<CutBackend> {
-        let next = CutBackend::default();
-        for batch in self.kept.lock().unwrap().drain(..) {
+impl CrashableBackend {
+    /// Returns the backend as it would be after a crash, with only the durable commits.
+    fn after_crash(&self) -> Arc<CrashableBackend> {
+        let next = CrashableBackend::default();
+        for batch in self.durable_commits.lock().unwrap().drain(..) {
             next.commit(&batch).unwrap();
         }
         Arc::new(next)
     }
 }
 
-impl Backend for CutBackend {
+impl Backend for CrashableBackend {
     fn commit(&self, batch: &Batch) -> Result<(), BackendError> {
-        if !self.cut.load(Acquire) {
-            self.kept.lock().unwrap().push(batch.clone());
+        if !self.is_losing_commits.load(Acquire) {
+            self.durable_commits.lock().unwrap().push(batch.clone());
         }
         self.live.commit(batch)
     }
@@ -59,7 +59,7 @@ impl Backend for CutBackend {
     }
 }
 
-/// The lease of some keys.
+/// The lease that some keys are attached to.
 const LEASE: i64 = 7;
 
 #[derive(Clone, Debug)]
@@ -75,11 +75,11 @@ enum Step {
     Compact(i64),
     /// Flush everything to the backend.
     Flush,
-    /// From now on nothing reaches the backend.
-    Cut,
+    /// From now on, commits are not durable.
+    LoseCommits,
     /// Crash and replay.
     Restart,
-    /// Close properly and open again.
+    /// Close cleanly and reopen.
     Reopen,
 }
 
@@ -106,7 +106,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => proptest::collection::vec(change(), 2..5).prop_map(Step::Txn),
         2 => (0i64..8).prop_map(Step::Compact),
         2 => Just(Step::Flush),
-        1 => Just(Step::Cut),
+        1 => Just(Step::LoseCommits),
         1 => Just(Step::Restart),
         1 => Just(Step::Reopen),
     ]
@@ -123,26 +123,26 @@ fn request(change: &Change) -> Request {
 
 fn test_config() -> StoreConfig {
     StoreConfig {
-        // Small, so that rows are read from pending rows, cache and backend.
+        // The cache is small, so that reads hit the pending rows, the cache and the backend.
         row_cache_bytes: 4096,
         flush_interval: std::time::Duration::from_millis(1),
         ..config()
     }
 }
 
-struct World {
-    log: Log,
-    backend: Arc<CutBackend>,
+struct Simulation {
+    log: TestStore,
+    backend: Arc<CrashableBackend>,
     model: Keyspace,
     compacted: i64,
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
-        let backend = Arc::new(CutBackend::default());
-        let mut log = Log::with(test_config(), backend.clone());
+        let backend = Arc::new(CrashableBackend::default());
+        let mut log = TestStore::with_config(test_config(), backend.clone());
         log.grant(LEASE);
-        World {
+        Simulation {
             log,
             backend,
             model: Keyspace::default(),
@@ -154,14 +154,14 @@ impl World {
         match step {
             Step::Txn(changes) => {
                 let internal = match &changes[..] {
-                    [one] => internal(request(one)),
+                    [change] => internal(request(change)),
                     many => internal(txn(request::txn(many.iter().map(request)))),
                 };
                 for change in &changes {
                     match request(change) {
                         Request::RequestPut(put) => _ = self.model.put(&put),
-                        Request::RequestDeleteRange(of) => {
-                            _ = self.model.delete(&of.key, &of.range_end)
+                        Request::RequestDeleteRange(delete) => {
+                            _ = self.model.delete(&delete.key, &delete.range_end)
                         }
                         other => unreachable!("{other:?}"),
                     }
@@ -171,30 +171,30 @@ impl World {
                 assert!(applied.outcome.is_ok());
                 assert_eq!(applied.revision, self.model.revision);
             }
-            Step::Compact(below) => {
-                let at = self.model.revision - below;
-                let expected = at > self.compacted;
-                assert_eq!(self.log.compact(at).is_ok(), expected);
-                self.compacted = self.compacted.max(at);
+            Step::Compact(revisions_back) => {
+                let revision = self.model.revision - revisions_back;
+                let expected = revision > self.compacted;
+                assert_eq!(self.log.compact(revision).is_ok(), expected);
+                self.compacted = self.compacted.max(revision);
             }
             Step::Flush => self.log.store.flush().unwrap(),
-            Step::Cut => self.backend.cut.store(true, Release),
+            Step::LoseCommits => self.backend.is_losing_commits.store(true, Release),
             Step::Restart => self = self.restart(drop),
             Step::Reopen => self = self.restart(|store| store.close().unwrap()),
         }
         self
     }
 
-    fn restart(self, end: impl FnOnce(Store)) -> Self {
-        end(self.log.store);
+    fn restart(self, stop: impl FnOnce(Store)) -> Self {
+        stop(self.log.store);
         let backend = self.backend.after_crash();
         let mut store = Store::open_on(test_config(), backend.clone()).unwrap();
-        for (at, data) in self.log.entries.iter().enumerate() {
-            store.apply(at as u64 + 1, 1, data).unwrap();
+        for (position, data) in self.log.entries.iter().enumerate() {
+            store.apply(position as u64 + 1, 1, data).unwrap();
         }
         store.publish().unwrap();
-        World {
-            log: Log {
+        Simulation {
+            log: TestStore {
                 store,
                 entries: self.log.entries,
             },
@@ -203,38 +203,38 @@ impl World {
         }
     }
 
-    fn check(&self, key: &[u8], end: &[u8], back: i64, limit: i64) {
+    fn check(&self, key: &[u8], end: &[u8], revisions_back: i64, limit: i64) {
         let reader = self.log.store.reader();
         let current = self.model.revision;
         assert_eq!(reader.revision(), current);
         assert_eq!(reader.compact_revision(), self.compacted);
-        let revision = (current - back).max(1);
+        let revision = (current - revisions_back).max(1);
         let request = RangeRequest {
             revision,
             limit,
             ..request::range(key, end)
         };
-        let answer = reader.range(&request);
+        let response = reader.range(&request);
         if revision < self.compacted {
-            assert_eq!(answer, Err(ApplyError::Compacted));
+            assert_eq!(response, Err(ApplyError::Compacted));
             return;
         }
-        let answer = answer.unwrap();
+        let response = response.unwrap();
         let expected = self.model.range(key, end, revision);
-        assert_eq!(answer.count, expected.len() as i64);
-        let cut = if limit > 0 {
+        assert_eq!(response.count, expected.len() as i64);
+        let returned_len = if limit > 0 {
             expected.len().min(limit as usize)
         } else {
             expected.len()
         };
-        assert_eq!(answer.kvs, expected[..cut]);
-        assert_eq!(answer.more, cut < expected.len());
+        assert_eq!(response.kvs, expected[..returned_len]);
+        assert_eq!(response.more, returned_len < expected.len());
         let keys = reader.range(&request::keys_only(request));
         let without_value = |kv: &KeyValue| KeyValue {
             value: Default::default(),
             ..kv.clone()
         };
-        let expected: Vec<KeyValue> = expected[..cut].iter().map(without_value).collect();
+        let expected: Vec<KeyValue> = expected[..returned_len].iter().map(without_value).collect();
         assert_eq!(keys.unwrap().kvs, expected);
     }
 }
@@ -243,38 +243,38 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_is_its_model(
+    fn the_store_matches_its_model(
         steps in proptest::collection::vec((step(), key(), end(), 0i64..12, 0i64..4), 1..80)
     ) {
-        let mut world = World::new();
-        for (step, key, end, back, limit) in steps {
-            world = world.step(step);
-            world.check(&key, &end, back, limit);
-            world.check(b"\0", b"\0", back, 0);
+        let mut simulation = Simulation::new();
+        for (step, key, end, revisions_back, limit) in steps {
+            simulation = simulation.step(step);
+            simulation.check(&key, &end, revisions_back, limit);
+            simulation.check(b"\0", b"\0", revisions_back, 0);
         }
-        // Check the whole readable history, also in a store that was built only from the log.
-        let twin = Log::new().replay_all(&world.log.entries);
-        let ours = world.log.store.reader();
-        let theirs = twin.store.reader();
-        for revision in world.compacted.max(1)..=world.model.revision {
-            world.check(b"\0", b"\0", world.model.revision - revision, 0);
-            if revision >= world.compacted {
+        // Check the entire readable history, and compare it with a store that was built only from the log.
+        let replayed = TestStore::new().replay_all(&simulation.log.entries);
+        let reader = simulation.log.store.reader();
+        let replayed_reader = replayed.store.reader();
+        for revision in simulation.compacted.max(1)..=simulation.model.revision {
+            simulation.check(b"\0", b"\0", simulation.model.revision - revision, 0);
+            if revision >= simulation.compacted {
                 // One store may return a stored hash, which assumes the previous compaction to be finished. Members
                 // compare only hashes with the same compact revision.
-                let ours = ours.hash_kv(revision).unwrap().0;
-                let theirs = theirs.hash_kv(revision).unwrap().0;
-                if ours.compact_revision == theirs.compact_revision {
-                    prop_assert_eq!(ours, theirs);
+                let hash = reader.hash_kv(revision).unwrap().0;
+                let replayed_hash = replayed_reader.hash_kv(revision).unwrap().0;
+                if hash.compact_revision == replayed_hash.compact_revision {
+                    prop_assert_eq!(hash, replayed_hash);
                 } else {
-                    prop_assert_eq!(revision, world.compacted);
+                    prop_assert_eq!(revision, simulation.compacted);
                 }
             }
         }
     }
 }
 
-impl Log {
-    fn replay_all(mut self, entries: &[bytes::Bytes]) -> Log {
+impl TestStore {
+    fn replay_all(mut self, entries: &[bytes::Bytes]) -> TestStore {
         for data in entries {
             self.try_apply_bytes(data.clone()).unwrap();
         }

@@ -1,4 +1,4 @@
-//! The rules of revisions, put, delete, range, leases and compaction.
+//! Tests of the MVCC semantics of revisions, put, delete, range, leases and compaction.
 
 use kvstore::{
     ApplyError, Response,
@@ -13,8 +13,8 @@ use testkit::{internal, request};
 use crate::common::*;
 
 #[test]
-fn revisions_begin_at_one_and_count_transactions_with_a_change() {
-    let mut log = Log::new();
+fn revisions_start_at_one_and_advance_only_on_changes() {
+    let mut log = TestStore::new();
     let reader = log.store.reader();
     assert_eq!((reader.revision(), reader.compact_revision()), (1, -1));
     assert_eq!(log.put("a", "1"), 2);
@@ -23,13 +23,13 @@ fn revisions_begin_at_one_and_count_transactions_with_a_change() {
     assert_eq!(reader.revision(), 3, "deleting nothing is no change");
     assert_eq!(log.delete("a", ""), 1);
     assert_eq!(reader.revision(), 4);
-    log.ok(internal(txn(TxnRequest::default())));
+    log.apply_ok(internal(txn(TxnRequest::default())));
     assert_eq!(reader.revision(), 4, "an empty transaction is no change");
 }
 
 #[test]
 fn put_counts_versions_within_a_generation() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     log.put("k", "1");
     log.put("k", "2");
     let kv = get(&log, "k");
@@ -41,8 +41,8 @@ fn put_counts_versions_within_a_generation() {
 }
 
 #[test]
-fn put_options() {
-    let mut log = Log::new();
+fn put_honors_ignore_value_ignore_lease_and_prev_kv() {
+    let mut log = TestStore::new();
     log.grant(7);
     let put = |change: &dyn Fn(&mut PutRequest)| {
         let mut request = request::put("k", "new");
@@ -54,12 +54,15 @@ fn put_options() {
         request.value.clear();
     };
     let ignore_lease = |request: &mut PutRequest| request.ignore_lease = true;
-    assert_eq!(log.err(put(&ignore_value)), ApplyError::KeyNotFound);
-    assert_eq!(log.err(put(&ignore_lease)), ApplyError::KeyNotFound);
-    assert_eq!(log.err(put(&|r| r.lease = 8)), ApplyError::LeaseNotFound);
+    assert_eq!(log.apply_err(put(&ignore_value)), ApplyError::KeyNotFound);
+    assert_eq!(log.apply_err(put(&ignore_lease)), ApplyError::KeyNotFound);
+    assert_eq!(
+        log.apply_err(put(&|r| r.lease = 8)),
+        ApplyError::LeaseNotFound
+    );
     let both = |r: &mut PutRequest| (r.lease, r.ignore_value) = (8, true);
     assert_eq!(
-        log.err(put(&both)),
+        log.apply_err(put(&both)),
         ApplyError::LeaseNotFound,
         "the lease is looked at first"
     );
@@ -69,16 +72,16 @@ fn put_options() {
         "refusals consume no revision"
     );
 
-    log.ok(put(&|r| r.lease = 7));
-    log.ok(put(&ignore_value));
+    log.apply_ok(put(&|r| r.lease = 7));
+    log.apply_ok(put(&ignore_value));
     let kv = get(&log, "k");
     assert_eq!(
         (&kv.value[..], kv.lease),
         (&b"new"[..], 0),
         "the lease is given anew each time"
     );
-    log.ok(put(&|r| r.lease = 7));
-    let Response::Put(response) = log.ok(put(&|r| {
+    log.apply_ok(put(&|r| r.lease = 7));
+    let Response::Put(response) = log.apply_ok(put(&|r| {
         ignore_lease(r);
         r.value = "newer".into();
         r.prev_kv = true;
@@ -93,7 +96,7 @@ fn put_options() {
 
 #[test]
 fn deletes_follow_the_interval_rules_and_return_previous_records() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     for key in ["a", "b", "b1", "c", "d"] {
         log.put(key, key);
     }
@@ -103,18 +106,21 @@ fn deletes_follow_the_interval_rules_and_return_previous_records() {
     if let Request::RequestDeleteRange(request) = &mut request {
         request.prev_kv = true;
     }
-    let Response::DeleteRange(response) = log.ok(internal(request)) else {
+    let Response::DeleteRange(response) = log.apply_ok(internal(request)) else {
         panic!()
     };
     assert_eq!(
-        (response.deleted, show_kvs(&response.prev_kvs)),
+        (response.deleted, format_kvs(&response.prev_kvs)),
         (2, "c=c d=d".to_owned())
     );
-    assert_eq!(log.show(&request::range("\0", "\0")), "a=a");
-    assert_eq!(log.show(&request::range_at("b", "\0", 7)), "c=c d=d");
+    assert_eq!(log.format_range(&request::range("\0", "\0")), "a=a");
+    assert_eq!(
+        log.format_range(&request::range_at("b", "\0", 7)),
+        "c=c d=d"
+    );
 }
 
-fn all(change: impl Fn(&mut RangeRequest)) -> RangeRequest {
+fn range_all(change: impl Fn(&mut RangeRequest)) -> RangeRequest {
     let mut request = request::range("\0", "\0");
     change(&mut request);
     request
@@ -122,7 +128,7 @@ fn all(change: impl Fn(&mut RangeRequest)) -> RangeRequest {
 
 #[test]
 fn range_limits_filters_and_orders() {
-    let log = five();
+    let log = store_with_five_puts();
     let sorted = |target: SortTarget, order: SortOrder| {
         move |r: &mut RangeRequest| {
             r.sort_target = target as i32;
@@ -132,42 +138,50 @@ fn range_limits_filters_and_orders() {
     use {SortOrder::*, SortTarget::*};
     // (request, result, more). `count` is always 4, whatever the limit and filters.
     let cases: Vec<(RangeRequest, &str, bool)> = vec![
-        (all(|_| {}), "a=4 b=2 c=3 d=0", false),
-        (all(|r| r.limit = 2), "a=4 b=2", true),
-        (all(|r| r.limit = 4), "a=4 b=2 c=3 d=0", false),
-        (all(|r| r.limit = -1), "a=4 b=2 c=3 d=0", false),
-        (all(|r| r.keys_only = true), "a= b= c= d=", false),
-        (all(|r| r.count_only = true), "", false),
-        (all(|r| (r.count_only, r.limit) = (true, 1)), "", false),
-        (all(|r| r.min_mod_revision = 4), "a=4 c=3 d=0", false),
-        (all(|r| r.max_mod_revision = 4), "b=2 c=3", false),
+        (range_all(|_| {}), "a=4 b=2 c=3 d=0", false),
+        (range_all(|r| r.limit = 2), "a=4 b=2", true),
+        (range_all(|r| r.limit = 4), "a=4 b=2 c=3 d=0", false),
+        (range_all(|r| r.limit = -1), "a=4 b=2 c=3 d=0", false),
+        (range_all(|r| r.keys_only = true), "a= b= c= d=", false),
+        (range_all(|r| r.count_only = true), "", false),
         (
-            all(|r| (r.min_mod_revision, r.max_mod_revision) = (4, 5)),
+            range_all(|r| (r.count_only, r.limit) = (true, 1)),
+            "",
+            false,
+        ),
+        (range_all(|r| r.min_mod_revision = 4), "a=4 c=3 d=0", false),
+        (range_all(|r| r.max_mod_revision = 4), "b=2 c=3", false),
+        (
+            range_all(|r| (r.min_mod_revision, r.max_mod_revision) = (4, 5)),
             "a=4 c=3",
             false,
         ),
-        (all(|r| r.min_create_revision = 4), "c=3 d=0", false),
-        (all(|r| r.max_create_revision = 3), "a=4 b=2", false),
+        (range_all(|r| r.min_create_revision = 4), "c=3 d=0", false),
+        (range_all(|r| r.max_create_revision = 3), "a=4 b=2", false),
         (
-            all(|r| (r.min_mod_revision, r.limit) = (4, 2)),
+            range_all(|r| (r.min_mod_revision, r.limit) = (4, 2)),
             "a=4 c=3",
             true,
         ),
         (
-            all(|r| (r.min_mod_revision, r.limit) = (6, 1)),
+            range_all(|r| (r.min_mod_revision, r.limit) = (6, 1)),
             "d=0",
             false,
         ),
-        (all(sorted(Key, Ascend)), "a=4 b=2 c=3 d=0", false),
-        (all(sorted(Key, Descend)), "d=0 c=3 b=2 a=4", false),
-        (all(sorted(Mod, Ascend)), "b=2 c=3 a=4 d=0", false),
-        (all(sorted(Mod, Descend)), "d=0 a=4 c=3 b=2", false),
-        (all(sorted(Create, Descend)), "d=0 c=3 b=2 a=4", false),
-        (all(sorted(Value, Ascend)), "d=0 b=2 c=3 a=4", false),
-        (all(sorted(Version, Descend)), "a=4 b=2 c=3 d=0", false),
-        (all(sorted(Mod, None)), "b=2 c=3 a=4 d=0", false),
+        (range_all(sorted(Key, Ascend)), "a=4 b=2 c=3 d=0", false),
+        (range_all(sorted(Key, Descend)), "d=0 c=3 b=2 a=4", false),
+        (range_all(sorted(Mod, Ascend)), "b=2 c=3 a=4 d=0", false),
+        (range_all(sorted(Mod, Descend)), "d=0 a=4 c=3 b=2", false),
+        (range_all(sorted(Create, Descend)), "d=0 c=3 b=2 a=4", false),
+        (range_all(sorted(Value, Ascend)), "d=0 b=2 c=3 a=4", false),
         (
-            all(|r| {
+            range_all(sorted(Version, Descend)),
+            "a=4 b=2 c=3 d=0",
+            false,
+        ),
+        (range_all(sorted(Mod, None)), "b=2 c=3 a=4 d=0", false),
+        (
+            range_all(|r| {
                 sorted(Mod, Descend)(r);
                 r.limit = 2
             }),
@@ -176,7 +190,7 @@ fn range_limits_filters_and_orders() {
         ),
         // As in etcd, order NONE sorts only the records within the limit: here a, b and c.
         (
-            all(|r| {
+            range_all(|r| {
                 sorted(Value, None)(r);
                 r.limit = 2
             }),
@@ -184,7 +198,7 @@ fn range_limits_filters_and_orders() {
             true,
         ),
         (
-            all(|r| {
+            range_all(|r| {
                 sorted(Value, Descend)(r);
                 r.keys_only = true;
                 r.limit = 1
@@ -192,47 +206,62 @@ fn range_limits_filters_and_orders() {
             "a=",
             true,
         ),
-        // Unknown targets, which current proposers refuse, keep the key order.
-        (all(|r| r.sort_target = 9), "a=4 b=2 c=3 d=0", false),
+        // Unknown sort targets, which current proposers reject, keep the key order.
+        (range_all(|r| r.sort_target = 9), "a=4 b=2 c=3 d=0", false),
         (
-            all(|r| (r.sort_target, r.sort_order) = (2, 9)),
+            range_all(|r| (r.sort_target, r.sort_order) = (2, 9)),
             "a=4 b=2 c=3 d=0",
             false,
         ),
     ];
     for (request, expected, more) in cases {
-        let response = range_of(&log, &request);
-        assert_eq!(show_kvs(&response.kvs), expected, "{request:?}");
+        let response = read_range(&log, &request);
+        assert_eq!(format_kvs(&response.kvs), expected, "{request:?}");
         assert_eq!((response.more, response.count), (more, 4), "{request:?}");
         assert_eq!(response.header.unwrap().revision, 6);
     }
 }
 
 #[test]
-fn range_reads_the_past_down_to_the_compaction() {
-    let mut log = five();
-    let at = |revision| all(|r| r.revision = revision);
-    assert_eq!(log.show(&at(4)), "a=1 b=2 c=3");
-    assert_eq!(log.show(&at(0)), log.show(&at(6)));
-    assert_eq!(log.show(&at(-3)), log.show(&at(6)));
-    assert_eq!(log.show(&at(1)), "");
+fn range_reads_past_revisions_down_to_the_compact_revision() {
+    let mut log = store_with_five_puts();
+    let at_revision = |revision| range_all(|r| r.revision = revision);
+    assert_eq!(log.format_range(&at_revision(4)), "a=1 b=2 c=3");
+    assert_eq!(
+        log.format_range(&at_revision(0)),
+        log.format_range(&at_revision(6))
+    );
+    assert_eq!(
+        log.format_range(&at_revision(-3)),
+        log.format_range(&at_revision(6))
+    );
+    assert_eq!(log.format_range(&at_revision(1)), "");
     let future = ApplyError::FutureRevision;
-    assert_eq!(log.store.reader().range(&at(7)), Err(future.clone()));
+    assert_eq!(
+        log.store.reader().range(&at_revision(7)),
+        Err(future.clone())
+    );
     assert_eq!(log.compact(7), Err(future));
     log.compact(4).unwrap();
     assert_eq!(log.store.reader().compact_revision(), 4);
     assert_eq!(
-        log.show(&at(4)),
+        log.format_range(&at_revision(4)),
         "a=1 b=2 c=3",
         "the compacted revision itself can be read"
     );
     let compacted = ApplyError::Compacted;
-    assert_eq!(log.store.reader().range(&at(3)), Err(compacted.clone()));
-    let one = request::get_at("a", 3);
-    assert_eq!(log.store.reader().range(&one), Err(compacted.clone()));
+    assert_eq!(
+        log.store.reader().range(&at_revision(3)),
+        Err(compacted.clone())
+    );
+    let single_key = request::get_at("a", 3);
+    assert_eq!(
+        log.store.reader().range(&single_key),
+        Err(compacted.clone())
+    );
     assert_eq!(log.compact(4), Err(compacted.clone()));
     assert_eq!(log.compact(0), Err(compacted));
-    let response = range_of(&log, &at(5));
+    let response = read_range(&log, &at_revision(5));
     assert_eq!(
         response.header.unwrap().revision,
         6,
@@ -255,11 +284,11 @@ fn invalid_sort_options_are_detected() {
 
 #[test]
 fn keys_change_their_lease_and_are_deleted_with_it() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     log.grant(7);
     log.grant(8);
-    let put = |log: &mut Log, key: &str, lease| {
-        log.ok(internal!(put = request::leased_put(key, "v", lease)));
+    let put = |log: &mut TestStore, key: &str, lease| {
+        log.apply_ok(internal!(put = request::leased_put(key, "v", lease)));
     };
     for (key, lease) in [
         ("b", 7),
@@ -274,7 +303,7 @@ fn keys_change_their_lease_and_are_deleted_with_it() {
     put(&mut log, "gone", 7);
     log.delete("gone", "");
     log.put("gone", "again");
-    let attached = |log: &Log, lease| log.store.reader().leases().read().keys(lease);
+    let attached = |log: &TestStore, lease| log.store.reader().leases().read().keys(lease);
     assert_eq!(attached(&log, 7), ["a", "b"]);
     assert_eq!(attached(&log, 8), ["moved"]);
     let before = log.store.reader().revision();
@@ -287,12 +316,15 @@ fn keys_change_their_lease_and_are_deleted_with_it() {
     let events = log.events(applied.revision);
     let keys: Vec<_> = events.iter().map(|event| event.key_value().key).collect();
     assert_eq!(keys, ["a", "b"], "in one revision, in key order");
-    assert_eq!(log.err(revoke(7)), ApplyError::LeaseNotFound);
+    assert_eq!(log.apply_err(revoke(7)), ApplyError::LeaseNotFound);
     log.delete("moved", "");
     assert_eq!(
         log.apply(revoke(8)).revision,
         before + 2,
         "a lease without keys takes no revision"
     );
-    assert_eq!(log.show(&request::range("\0", "\0")), "freed=v gone=again");
+    assert_eq!(
+        log.format_range(&request::range("\0", "\0")),
+        "freed=v gone=again"
+    );
 }

@@ -11,7 +11,9 @@ use crate::common::*;
 fn bytes_read<T>(work: impl FnOnce() -> T) -> (T, u64) {
     let total = || -> u64 {
         let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
-        let line = counters.lines().find_map(|it| it.strip_prefix("rchar: "));
+        let line = counters
+            .lines()
+            .find_map(|line| line.strip_prefix("rchar: "));
         line.unwrap().parse().unwrap()
     };
     let before = total();
@@ -20,7 +22,7 @@ fn bytes_read<T>(work: impl FnOnce() -> T) -> (T, u64) {
 
 #[test]
 fn checking_installing_and_opening_each_read_the_file_once() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     for key in 0..3000 {
         log.put(&key.to_string(), &"v".repeat(1200));
     }
@@ -35,15 +37,15 @@ fn checking_installing_and_opening_each_read_the_file_once() {
     let open = || Store::open(StoreConfig::new(dir.path().join("db"))).unwrap();
     let keys = |store: &Store| store.reader().range(&request::all_keys()).unwrap().kvs;
 
-    let ((), checking) = bytes_read(|| prepare_received(&received, &snapshot).unwrap());
+    let ((), check_bytes) = bytes_read(|| prepare_received(&received, &snapshot).unwrap());
     let mut store = open();
     let metadata = snapshot.metadata.unwrap();
-    let ((), installing) = bytes_read(|| store.install_prepared(&received, &metadata).unwrap());
+    let ((), install_bytes) = bytes_read(|| store.install_prepared(&received, &metadata).unwrap());
     assert!(keys(&store) == keys(&log.store));
     store.close().unwrap();
-    let (store, opening) = bytes_read(open);
+    let (store, open_bytes) = bytes_read(open);
     assert!(keys(&store) == keys(&log.store));
-    for read in [checking, installing, opening] {
+    for read in [check_bytes, install_bytes, open_bytes] {
         assert!(
             (3000 * 1200..size * 11 / 10).contains(&read),
             "{read} of {size}"
@@ -53,7 +55,7 @@ fn checking_installing_and_opening_each_read_the_file_once() {
 
 #[test]
 fn a_file_is_renamed_before_it_is_indexed_but_not_before_it_is_validated() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     log.put("key", &"v".repeat(3000));
     log.store.flush().unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -61,16 +63,18 @@ fn a_file_is_renamed_before_it_is_indexed_but_not_before_it_is_validated() {
     let image = log.store.image().unwrap();
     let mut content = Vec::new();
     image.write_to(&mut content).unwrap();
-    // The damage stops the indexing, as running out of memory would.
-    let value = content.windows(64).position(|it| it == [b'v'; 64]);
+    // The corruption stops the indexing, as running out of memory would.
+    let value = content.windows(64).position(|window| window == [b'v'; 64]);
     content[value.unwrap()] = b'w';
     fs::write(&received, &content).unwrap();
     let metadata = raftpb::metadata(image.index(), 1, None);
     let mut store = Store::open(StoreConfig::new(db.clone())).unwrap();
 
     store.install(&received, &metadata).unwrap_err();
-    let wrong = raftpb::metadata(image.index() + 1, 1, None);
-    store.install_prepared(&received, &wrong).unwrap_err();
+    let wrong_metadata = raftpb::metadata(image.index() + 1, 1, None);
+    store
+        .install_prepared(&received, &wrong_metadata)
+        .unwrap_err();
     assert!(received.exists());
     store.flush().unwrap();
 

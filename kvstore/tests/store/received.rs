@@ -1,4 +1,4 @@
-//! Databases that are refused when they are received with a snapshot.
+//! Tests of the validation of a database that is received with a snapshot.
 
 use std::fs;
 
@@ -26,12 +26,12 @@ fn put<'a>((key, value): &Row<'a>) -> Change<'a> {
     }
 }
 
-fn bolt(buckets: &[(&str, Vec<Row<'_>>)]) -> Vec<u8> {
+fn bolt_file(buckets: &[(&str, Vec<Row<'_>>)]) -> Vec<u8> {
     let changes: Vec<_> = buckets
         .iter()
         .map(|(name, rows)| (name.as_bytes(), rows.iter().map(put).collect()))
         .collect();
-    let database = Database::on(MemoryDisk::default(), 1 << 20).unwrap();
+    let database = Database::with_disk(MemoryDisk::default(), 1 << 20).unwrap();
     database.commit(&changes).unwrap();
     let view = database.view();
     let mut file = vec![0; view.image_len() as usize];
@@ -43,12 +43,13 @@ fn snapshot_at(index: u64) -> Snapshot {
     raftpb::snapshot(index, 0, None, "")
 }
 
-/// Everything that a store reads on opening is checked before raft records the snapshot, which cannot be undone.
+/// Everything that a store reads when it opens is validated before raft records the snapshot, because that cannot be
+/// undone.
 #[test]
-fn a_received_database_that_no_store_opens_on_is_refused() {
+fn a_received_database_that_cannot_be_opened_is_rejected() {
     let index: Row<'_> = (b"consistent_index", &7u64.to_be_bytes());
-    let at = |main: u8| [&[0; 7][..], &[main, b'_'], &[0; 8]].concat();
-    let key = at(2);
+    let row_key = |main: u8| [&[0; 7][..], &[main, b'_'], &[0; 8]].concat();
+    let key = row_key(2);
     let row: Row<'_> = (&key, b"\x0a\x01k\x2a\x01v");
     let cases: [Case<'_>; 7] = [
         (
@@ -101,14 +102,18 @@ fn a_received_database_that_no_store_opens_on_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("received");
     for (reason, buckets) in cases {
-        fs::write(&path, bolt(&buckets)).unwrap();
+        fs::write(&path, bolt_file(&buckets)).unwrap();
         let error = prepare_received(&path, &snapshot_at(7)).unwrap_err();
         assert!(
             matches!(&error, ReceivedError::Damaged(what) if what.contains(reason)),
             "{error}"
         );
     }
-    fs::write(&path, bolt(&[("key", vec![row]), ("meta", vec![index])])).unwrap();
+    fs::write(
+        &path,
+        bolt_file(&[("key", vec![row]), ("meta", vec![index])]),
+    )
+    .unwrap();
     let error = prepare_received(&path, &snapshot_at(8)).unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -118,23 +123,23 @@ fn a_received_database_that_no_store_opens_on_is_refused() {
 }
 
 #[test]
-fn a_file_that_is_no_database_is_refused() {
-    let go = fs::read(fixture("go34.db")).unwrap();
-    let mut damaged = go.clone();
-    // A leaf with the number of another page.
+fn a_file_that_is_not_a_valid_database_is_rejected() {
+    let etcd_database = fs::read(fixture("go34.db")).unwrap();
+    let mut corrupt = etcd_database.clone();
+    // Give a leaf page the ID of another page.
     let leaf = (2..)
-        .find(|page| damaged[page * 4096] == *page as u8 && damaged[page * 4096 + 8] == 2)
+        .find(|page| corrupt[page * 4096] == *page as u8 && corrupt[page * 4096 + 8] == 2)
         .unwrap();
-    damaged[leaf * 4096] ^= 0x40;
+    corrupt[leaf * 4096] ^= 0x40;
     let cases: [(&str, &[u8]); 5] = [
         ("both meta pages", &b"no database".repeat(10_000)),
-        ("truncated", &go[..20_000]),
-        ("damaged at page", &damaged),
+        ("truncated", &etcd_database[..20_000]),
+        ("damaged at page", &corrupt),
         (
             "consistent_index is [39]",
-            &bolt(&[("key", vec![]), ("meta", vec![(b"consistent_index", b"9")])]),
+            &bolt_file(&[("key", vec![]), ("meta", vec![(b"consistent_index", b"9")])]),
         ),
-        ("at index 0", &bolt(&[("key", vec![])])),
+        ("at index 0", &bolt_file(&[("key", vec![])])),
     ];
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("received");
@@ -154,9 +159,9 @@ fn a_file_that_is_no_database_is_refused() {
     }
 }
 
-/// 3.5.4 does not count entries without a write, until the next one with a write.
+/// etcd 3.5.4 does not advance its consistent index for entries without a write, until the next entry with a write.
 #[test]
-fn an_index_of_3_5_may_lag_behind_the_snapshot() {
+fn an_etcd_3_5_consistent_index_may_lag_behind_the_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("received");
     for (version, index, accepted) in [
@@ -169,7 +174,7 @@ fn an_index_of_3_5_may_lag_behind_the_snapshot() {
         let index: Row<'_> = (b"consistent_index", &index.to_be_bytes());
         fs::write(
             &path,
-            bolt(&[("cluster", vec![version]), ("meta", vec![index])]),
+            bolt_file(&[("cluster", vec![version]), ("meta", vec![index])]),
         )
         .unwrap();
         let prepared = prepare_received(&path, &snapshot_at(9));
@@ -183,7 +188,7 @@ fn an_index_of_3_5_may_lag_behind_the_snapshot() {
 }
 
 #[test]
-fn before_3_5_the_document_is_the_membership() {
+fn before_3_5_the_membership_comes_from_the_v2store_document() {
     let document = fs::read(fixture("minimal-v2store.json")).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("received");
@@ -198,22 +203,22 @@ fn before_3_5_the_document_is_the_membership() {
         let view = BoltBackend::open(&path, 1 << 20)?.view()?;
         Ok::<_, ReceivedError>(Membership::load(&*view)?)
     };
-    // Only the members n0 and n2, and another cluster version.
+    // A document with only the members n0 and n2, and a different cluster version.
     let mut json: serde_json::Value = serde_json::from_slice(&document).unwrap();
     let tree = &mut json["Root"]["Children"]["0"]["Children"];
     let members = tree["members"]["Children"].as_object_mut().unwrap();
     members.remove("bab344ef759be6ee").unwrap();
     tree["version"]["Value"] = "3.3.0".into();
-    let fewer = serde_json::to_vec(&json).unwrap();
+    let reduced_document = serde_json::to_vec(&json).unwrap();
 
-    let whole = load("go34.db", &document).unwrap();
-    assert_eq!(whole, v2store::parse(&document).unwrap());
-    assert_eq!(whole, load("go34.db", &[]).unwrap());
-    let fewer_members = load("go34.db", &fewer).unwrap();
-    assert_eq!(fewer_members, v2store::parse(&fewer).unwrap());
+    let all_members = load("go34.db", &document).unwrap();
+    assert_eq!(all_members, v2store::parse(&document).unwrap());
+    assert_eq!(all_members, load("go34.db", &[]).unwrap());
+    let fewer_members = load("go34.db", &reduced_document).unwrap();
+    assert_eq!(fewer_members, v2store::parse(&reduced_document).unwrap());
     assert_eq!(fewer_members.members().len(), 2);
     // From 3.5 on the database is authoritative.
-    let newer = load("go36-snapshot.db", &fewer).unwrap();
+    let newer = load("go36-snapshot.db", &reduced_document).unwrap();
     assert!(newer.member(MemberId(0x0628_170c_800d_bcee)).is_some());
     assert_eq!(newer, load("go36-snapshot.db", &[]).unwrap());
     assert!(matches!(

@@ -1,4 +1,4 @@
-//! Whole databases: images for other members, and databases of Go members.
+//! Tests of complete databases: images that are sent to other members, and databases written by etcd.
 
 use std::{fs::File, path::Path, sync::Arc};
 
@@ -15,8 +15,8 @@ use crate::common::*;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 
-/// (requested revision, hash) from three members of a mixed cluster of 3.4.23 and 3.5.30.
-fn vectors() -> Vec<(i64, u32)> {
+/// Returns (requested revision, hash) pairs recorded from three members of a mixed etcd 3.4.23 and 3.5.30 cluster.
+fn hash_vectors() -> Vec<(i64, u32)> {
     let text = std::fs::read_to_string(format!("{FIXTURES}/hashkv.txt")).unwrap();
     let mut vectors = Vec::new();
     let mut revision = 0;
@@ -33,27 +33,27 @@ fn vectors() -> Vec<(i64, u32)> {
     vectors
 }
 
-/// A copy of a fixture, because opening a database may change it.
-fn copy(dir: &Path, name: &str) -> Arc<BoltBackend> {
-    let to = dir.join("db");
-    std::fs::copy(format!("{FIXTURES}/{name}"), &to).unwrap();
-    Arc::new(BoltBackend::open(&to, 1 << 20).unwrap())
+/// Opens a copy of a fixture, because opening a database may modify it.
+fn open_fixture_copy(dir: &Path, name: &str) -> Arc<BoltBackend> {
+    let path = dir.join("db");
+    std::fs::copy(format!("{FIXTURES}/{name}"), &path).unwrap();
+    Arc::new(BoltBackend::open(&path, 1 << 20).unwrap())
 }
 
 #[test]
-fn hash_kv_is_that_of_gos_members() {
+fn hash_kv_matches_etcd() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open_on(config(), copy(dir.path(), "go34.db")).unwrap();
+    let store = Store::open_on(config(), open_fixture_copy(dir.path(), "go34.db")).unwrap();
     let reader = store.reader();
     assert_eq!((reader.revision(), reader.compact_revision()), (35, 28));
-    for (revision, hash) in vectors() {
-        let (answer, current) = reader.hash_kv(revision).unwrap();
+    for (revision, hash) in hash_vectors() {
+        let (response, current) = reader.hash_kv(revision).unwrap();
         let expected = KeyValueHash {
             hash,
             compact_revision: 28,
             revision: if revision == 0 { 35 } else { revision },
         };
-        assert_eq!((answer, current), (expected, 35));
+        assert_eq!((response, current), (expected, 35));
     }
     let before_all = reader.hash_kv(-1).unwrap().0;
     assert_eq!((before_all.hash, before_all.revision), (1_084_519_789, -1));
@@ -63,9 +63,9 @@ fn hash_kv_is_that_of_gos_members() {
 
 /// Checks the leases of the keys, the users and the members of the fixture.
 #[test]
-fn a_database_of_go_is_a_store() {
+fn a_store_opens_an_etcd_database() {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::open_on(config(), copy(dir.path(), "go34.db")).unwrap();
+    let store = Store::open_on(config(), open_fixture_copy(dir.path(), "go34.db")).unwrap();
     let reader = store.reader();
     assert!(store.applied().0 > 0);
     assert_eq!(reader.members().len(), 3);
@@ -93,7 +93,7 @@ fn a_database_of_go_is_a_store() {
 #[test]
 fn hashes_do_not_depend_on_the_progress_of_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let mut log = Log::on(Arc::new(
+    let mut log = TestStore::with_backend(Arc::new(
         BoltBackend::open(&dir.path().join("a"), 1 << 20).unwrap(),
     ));
     for round in 0..50 {
@@ -105,7 +105,7 @@ fn hashes_do_not_depend_on_the_progress_of_compaction() {
     log.compact(40).unwrap();
     // Before, during and after the compaction.
     let revisions: Vec<i64> = (41..=log.store.reader().revision()).chain([0]).collect();
-    let hashes = |log: &Log| -> Vec<u32> {
+    let hashes = |log: &TestStore| -> Vec<u32> {
         let reader = log.store.reader();
         revisions
             .iter()
@@ -122,7 +122,7 @@ fn hashes_do_not_depend_on_the_progress_of_compaction() {
     assert_eq!((stored.compact_revision, stored.revision), (-1, 40));
 }
 
-fn history(log: &mut Log) {
+fn write_history(log: &mut TestStore) {
     for round in 0..200 {
         log.put(&format!("key{}", round % 40), &"v".repeat(round));
     }
@@ -132,10 +132,10 @@ fn history(log: &mut Log) {
 }
 
 #[test]
-fn an_installed_image_is_the_same_store() {
+fn an_installed_image_reproduces_the_senders_state() {
     let dir = tempfile::tempdir().unwrap();
-    let mut sender = Log::new();
-    history(&mut sender);
+    let mut sender = TestStore::new();
+    write_history(&mut sender);
     sender.store.flush().unwrap();
     let image = sender.store.image().unwrap();
     let mut metadata = image.snapshot().metadata.clone().unwrap();
@@ -151,7 +151,7 @@ fn an_installed_image_is_the_same_store() {
         ..config()
     };
     let mut receiver = Store::open(receiver_config.clone()).unwrap();
-    let old = Log {
+    let old = TestStore {
         store: receiver,
         entries: Vec::new(),
     };
@@ -161,12 +161,12 @@ fn an_installed_image_is_the_same_store() {
     let reader = receiver.reader();
     prepare_received(&file, image.snapshot()).unwrap();
 
-    let wrong = SnapshotMetadata {
+    let wrong_metadata = SnapshotMetadata {
         index: 5,
         ..metadata.clone()
     };
     assert!(matches!(
-        receiver.install(&file, &wrong),
+        receiver.install(&file, &wrong_metadata),
         Err(OpenError::IndexMismatch { expected: 5, .. })
     ));
     assert_eq!(
@@ -190,13 +190,16 @@ fn an_installed_image_is_the_same_store() {
         metadata.index
     );
 
-    // The store continues from there, also after it is opened again.
-    let mut receiver = Log {
+    // The store continues from the installed state, even after it is reopened.
+    let mut receiver = TestStore {
         store: receiver,
         entries: sender.entries.clone(),
     };
     receiver.put("after", "1");
-    assert_eq!(receiver.show(&request::range("after", "")), "after=1");
+    assert_eq!(
+        receiver.format_range(&request::range("after", "")),
+        "after=1"
+    );
     receiver.store.close().unwrap();
     // A reader keeps the file open.
     drop(reader);
@@ -232,7 +235,7 @@ fn a_bumped_revision_row_without_a_key_is_accepted() {
 }
 
 #[test]
-fn a_damaged_row_is_refused_with_its_bucket() {
+fn a_corrupt_row_is_rejected_with_its_bucket_name() {
     use kvstore::backend::{Backend, Batch, Bucket};
     for (bucket, key, value) in [
         (Bucket::Key, &b"short"[..], &b""[..]),
@@ -249,21 +252,21 @@ fn a_damaged_row_is_refused_with_its_bucket() {
         let mut batch = Batch::default();
         batch.put(bucket, key.to_vec(), value.to_vec());
         backend.commit(&batch).unwrap();
-        let refused = Store::open_on(config(), backend).err().unwrap();
+        let error = Store::open_on(config(), backend).err().unwrap();
         assert!(
-            matches!(&refused, OpenError::Damaged { bucket: at, .. } if *at == bucket.name()),
-            "{refused}"
+            matches!(&error, OpenError::Damaged { bucket: at, .. } if *at == bucket.name()),
+            "{error}"
         );
     }
 }
 
 #[test]
-fn a_damaged_page_is_not_sent_and_the_store_goes_on() {
+fn a_corrupt_page_is_not_sent_and_the_store_keeps_running() {
     use std::os::unix::fs::FileExt;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     let backend = BoltBackend::open(&path, 1 << 20).unwrap();
-    let mut log = Log::with(config(), Arc::new(backend));
+    let mut log = TestStore::with_config(config(), Arc::new(backend));
     log.put("large", &("v".repeat(20_000) + "the end"));
     let image = log.store.reader().flushed_image().unwrap();
     let content = std::fs::read(&path).unwrap();
@@ -272,19 +275,19 @@ fn a_damaged_page_is_not_sent_and_the_store_goes_on() {
     let file = File::options().write(true).open(&path).unwrap();
     file.write_all_at(&[0; 4096], last_page).unwrap();
 
-    let refused = image.write_to(&mut std::io::sink()).unwrap_err();
-    assert_eq!(refused.kind(), std::io::ErrorKind::InvalidData);
+    let error = image.write_to(&mut std::io::sink()).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
     log.store.publish().unwrap();
     assert!(log.store.reader().has_found_corruption());
 }
 
 #[test]
-fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
+fn a_reader_reports_that_a_read_hit_a_corrupt_page() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     config.backend_cache_bytes = 0;
     config.row_cache_bytes = 0;
-    let mut log = Log {
+    let mut log = TestStore {
         store: Store::open(config.clone()).unwrap(),
         entries: Vec::new(),
     };
@@ -302,7 +305,7 @@ fn a_reader_tells_that_a_read_has_met_a_damaged_page() {
 }
 
 #[test]
-fn damage_breaks_only_the_streams_whose_watchers_need_it() {
+fn corruption_breaks_only_the_streams_that_need_the_corrupt_row() {
     use std::{
         os::unix::fs::FileExt,
         task::{Context, Poll, Waker},
@@ -310,7 +313,7 @@ fn damage_breaks_only_the_streams_whose_watchers_need_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::new(dir.path().join("db"));
     config.row_cache_bytes = 0;
-    let mut log = Log {
+    let mut log = TestStore {
         store: Store::open(config.clone()).unwrap(),
         entries: Vec::new(),
     };
@@ -318,11 +321,11 @@ fn damage_breaks_only_the_streams_whose_watchers_need_it() {
     log.put("other", "1");
     drop(log.store.reader().flushed_image().unwrap());
     let content = std::fs::read(&config.path).unwrap();
-    let at = content.windows(8).position(|bytes| bytes == b"MARKMARK");
+    let offset = content.windows(8).position(|bytes| bytes == b"MARKMARK");
     let file = File::options().write(true).open(&config.path).unwrap();
-    file.write_all_at(b"x", at.unwrap() as u64).unwrap();
+    file.write_all_at(b"x", offset.unwrap() as u64).unwrap();
 
-    // Both get the next event. Only one needs the damaged previous value.
+    // Both streams get the next event, but only one needs the corrupt previous value.
     let hub = log.store.watch_hub();
     let streams = [true, false].map(|prev_kv| {
         let stream = hub.open();

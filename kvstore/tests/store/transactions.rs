@@ -7,9 +7,9 @@ use kvstore::{
 };
 use testkit::request;
 
-use crate::common::{Log, delete, five, internal, op, put, txn};
+use crate::common::{TestStore, delete, internal, op, put, store_with_five_puts, txn};
 
-fn keep(key: &str) -> RequestOp {
+fn put_ignoring_value(key: &str) -> RequestOp {
     op(PutRequest {
         ignore_value: true,
         ..request::put(key, "")
@@ -23,37 +23,51 @@ fn nested(depth: usize) -> TxnRequest {
 }
 
 #[test]
-fn a_put_that_keeps_a_value_deleted_by_its_transaction_is_refused() {
-    let all = || op(delete("b", "\0"));
+fn an_ignore_value_put_after_a_delete_in_the_same_transaction_is_rejected() {
+    let delete_from_b = || op(delete("b", "\0"));
     let cases = [
-        vec![all(), keep("b")],
-        vec![op(put("a", "new")), all(), keep("c")],
-        vec![op(delete("b", "")), keep("b")],
-        vec![op(delete("a", "d")), keep("c")],
-        vec![op(txn(request::txn(vec![all()]))), keep("c")],
-        vec![all(), op(txn(request::txn(vec![keep("c")])))],
-        vec![keep("missing")],
+        vec![delete_from_b(), put_ignoring_value("b")],
+        vec![
+            op(put("a", "new")),
+            delete_from_b(),
+            put_ignoring_value("c"),
+        ],
+        vec![op(delete("b", "")), put_ignoring_value("b")],
+        vec![op(delete("a", "d")), put_ignoring_value("c")],
+        vec![
+            op(txn(request::txn(vec![delete_from_b()]))),
+            put_ignoring_value("c"),
+        ],
+        vec![
+            delete_from_b(),
+            op(txn(request::txn(vec![put_ignoring_value("c")]))),
+        ],
+        vec![put_ignoring_value("missing")],
     ];
     for ops in cases {
-        let mut log = Log::new();
+        let mut log = TestStore::new();
         log.put("b", "1");
         let before = log.put("c", "2");
         let applied = log.apply(internal(txn(request::txn(ops.clone()))));
         assert_eq!(applied.outcome, Err(ApplyError::KeyNotFound), "{ops:?}");
         assert_eq!(applied.revision, before);
-        assert_eq!(log.show(&request::range("\0", "\0")), "b=1 c=2");
+        assert_eq!(log.format_range(&request::range("\0", "\0")), "b=1 c=2");
     }
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     log.put("b", "1");
     log.put("c", "2");
-    let ops = vec![keep("c"), op(delete("c", "\0")), keep("b")];
-    log.ok(internal(txn(request::txn(ops))));
-    assert_eq!(log.show(&request::range("\0", "\0")), "b=1");
+    let ops = vec![
+        put_ignoring_value("c"),
+        op(delete("c", "\0")),
+        put_ignoring_value("b"),
+    ];
+    log.apply_ok(internal(txn(request::txn(ops))));
+    assert_eq!(log.format_range(&request::range("\0", "\0")), "b=1");
 }
 
 #[test]
 fn transactions_deeper_than_the_protobuf_limit_are_applied() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     for depth in [1, 48, 50, 128, 256] {
         let applied = log.apply(internal(txn(nested(depth))));
         let Ok(Response::Txn(response)) = applied.outcome else {
@@ -71,18 +85,18 @@ fn transactions_deeper_than_the_protobuf_limit_are_applied() {
             Some(response_op::Response::ResponsePut(_))
         ));
     }
-    assert_eq!(log.show(&request::range("k", "")), "k=deep");
-    let refused = log.try_apply(internal(txn(nested(257))));
+    assert_eq!(log.format_range(&request::range("k", "")), "k=deep");
+    let result = log.try_apply(internal(txn(nested(257))));
     assert!(
-        matches!(&refused, Err(FatalError::UnknownRequest { reason, .. }) if reason.contains("more than 256 levels"))
+        matches!(&result, Err(FatalError::UnknownRequest { reason, .. }) if reason.contains("more than 256 levels"))
     );
 }
 
 #[test]
-fn the_error_of_a_damaged_request_names_the_reason() {
-    let mut log = Log::new();
-    let refused = log.try_apply_bytes(Bytes::from_static(b"\x22\x05\x0a\x01k"));
-    assert!(matches!(refused, Err(FatalError::UnknownRequest { .. })));
+fn a_corrupt_request_fails_with_unknown_request() {
+    let mut log = TestStore::new();
+    let result = log.try_apply_bytes(Bytes::from_static(b"\x22\x05\x0a\x01k"));
+    assert!(matches!(result, Err(FatalError::UnknownRequest { .. })));
 }
 
 /// Writes `w` and reads `a` at the given revision.
@@ -94,16 +108,16 @@ fn write_and_read(revision: i64) -> TxnRequest {
 }
 
 #[test]
-fn up_to_3_6_writes_are_applied_though_what_is_read_beside_them_is_gone_or_to_come() {
+fn up_to_3_6_a_txn_writes_even_if_it_reads_a_compacted_or_future_revision() {
     for (revision, reason) in [
         (2, ApplyError::Compacted),
         (-1, ApplyError::Compacted),
         (9, ApplyError::FutureRevision),
     ] {
         for version in [None, Some("3.5.0"), Some("3.6.0")] {
-            let mut log = five();
-            let mut others = five();
-            for log in [&mut log, &mut others] {
+            let mut log = store_with_five_puts();
+            let mut other_member = store_with_five_puts();
+            for log in [&mut log, &mut other_member] {
                 log.compact(3).unwrap();
                 if let Some(version) = version {
                     log.set_cluster_version(version);
@@ -112,25 +126,25 @@ fn up_to_3_6_writes_are_applied_though_what_is_read_beside_them_is_gone_or_to_co
             let applied = log.apply(internal(txn(write_and_read(revision))));
             let unread = ApplyError::AppliedUnread(Box::new(reason.clone()));
             assert_eq!((applied.outcome, applied.revision), (Err(unread), 7));
-            // Go members that did not receive the transaction apply it without the range.
-            others.ok(internal(txn(request::txn(vec![op(put("w", "written"))]))));
-            let hash = |log: &Log| log.store.reader().hash_kv(0).unwrap();
-            assert_eq!(hash(&log), hash(&others), "{revision} at {version:?}");
+            // etcd members that did not receive the transaction from the client apply it without the range.
+            other_member.apply_ok(internal(txn(request::txn(vec![op(put("w", "written"))]))));
+            let hash = |log: &TestStore| log.store.reader().hash_kv(0).unwrap();
+            assert_eq!(hash(&log), hash(&other_member), "{revision} at {version:?}");
         }
-        // From 3.7 on all members refuse it. If the range is in a nested transaction, members of all versions do.
-        let mut log = five();
+        // From 3.7 on, all members reject it. If the range is in a nested transaction, members of all versions do.
+        let mut log = store_with_five_puts();
         log.compact(3).unwrap();
-        let deeper = request::txn(vec![op(txn(write_and_read(revision)))]);
-        assert_eq!(log.err(internal(txn(deeper))), reason);
+        let nested_txn = request::txn(vec![op(txn(write_and_read(revision)))]);
+        assert_eq!(log.apply_err(internal(txn(nested_txn))), reason);
         log.set_cluster_version("3.7.0");
-        let refused = log.apply(internal(txn(write_and_read(revision))));
-        assert_eq!((refused.outcome, refused.revision), (Err(reason), 6));
+        let rejected = log.apply(internal(txn(write_and_read(revision))));
+        assert_eq!((rejected.outcome, rejected.revision), (Err(reason), 6));
     }
 }
 
 #[test]
 fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
-    let mut log = five();
+    let mut log = store_with_five_puts();
     log.compact(3).unwrap();
     let reader = log.store.reader();
     for (revision, outcome) in [
@@ -141,8 +155,8 @@ fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
     ] {
         let request = write_and_read(revision);
         assert_eq!(reader.check_txn(&request), outcome, "{revision}");
-        let deeper = request::txn(vec![op(txn(request.clone()))]);
-        assert_eq!(reader.check_txn(&deeper), outcome, "{revision}");
+        let nested_txn = request::txn(vec![op(txn(request.clone()))]);
+        assert_eq!(reader.check_txn(&nested_txn), outcome, "{revision}");
         // In the branch that is not taken, the range does not matter.
         let not_taken = TxnRequest {
             failure: request.success,
@@ -152,6 +166,6 @@ fn unreadable_ranges_are_found_before_a_transaction_is_proposed() {
     }
     // The first error is returned, as when the transaction is applied.
     let mut request = write_and_read(7);
-    request.success.insert(0, keep("none"));
+    request.success.insert(0, put_ignoring_value("none"));
     assert_eq!(reader.check_txn(&request), Err(ApplyError::KeyNotFound));
 }

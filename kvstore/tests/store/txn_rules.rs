@@ -1,4 +1,4 @@
-//! The rules of transactions: compares, order of changes, refusals, and which transactions are read-only.
+//! Tests of transaction semantics: comparisons, the order of changes, rejections, and which transactions are read-only.
 
 use kvstore::{
     ApplyError, Event, EventKind,
@@ -13,10 +13,10 @@ use testkit::{internal, request};
 
 use crate::common::*;
 
-fn compare(key: &str, of: Of, is: Is, target: TargetUnion) -> Compare {
+fn compare(key: &str, target_kind: Of, operator: Is, target: TargetUnion) -> Compare {
     Compare {
-        result: is as i32,
-        target: of as i32,
+        result: operator as i32,
+        target: target_kind as i32,
         key: key.to_owned().into(),
         range_end: Default::default(),
         target_union: Some(target),
@@ -24,15 +24,15 @@ fn compare(key: &str, of: Of, is: Is, target: TargetUnion) -> Compare {
 }
 
 #[test]
-fn compares() {
-    let mut log = Log::new();
+fn comparisons_cover_every_target_missing_keys_and_ranges() {
+    let mut log = TestStore::new();
     log.grant(7);
     log.put("k", "b"); // 2
-    log.ok(internal!(put = request::leased_put("k", "b", 7))); // 3
+    log.apply_ok(internal!(put = request::leased_put("k", "b", 7))); // 3
     log.put("l", "b"); // 4
     use {Is::*, TargetUnion::*};
-    let missing = |of, is, target| compare("none", of, is, target);
-    let over = |end: &str, mut compare: Compare| {
+    let missing = |target_kind, operator, target| compare("none", target_kind, operator, target);
+    let with_range_end = |end: &str, mut compare: Compare| {
         compare.range_end = end.to_owned().into();
         compare
     };
@@ -60,38 +60,41 @@ fn compares() {
         (missing(Of::Value, Equal, value("")), false),
         (missing(Of::Value, NotEqual, value("x")), false),
         // All keys of a range must match. An empty range counts as a missing key.
-        (over("m", compare("k", Of::Value, Equal, value("b"))), true),
         (
-            over("\0", compare("k", Of::Version, Equal, Version(1))),
-            false,
-        ),
-        (
-            over("\0", compare("k", Of::Mod, Greater, ModRevision(2))),
+            with_range_end("m", compare("k", Of::Value, Equal, value("b"))),
             true,
         ),
         (
-            over("z", compare("x", Of::Version, Equal, Version(0))),
-            true,
-        ),
-        (
-            over("z", compare("x", Of::Value, NotEqual, value("a"))),
+            with_range_end("\0", compare("k", Of::Version, Equal, Version(1))),
             false,
         ),
         (
-            over("a", compare("k", Of::Version, Equal, Version(0))),
+            with_range_end("\0", compare("k", Of::Mod, Greater, ModRevision(2))),
+            true,
+        ),
+        (
+            with_range_end("z", compare("x", Of::Version, Equal, Version(0))),
+            true,
+        ),
+        (
+            with_range_end("z", compare("x", Of::Value, NotEqual, value("a"))),
+            false,
+        ),
+        (
+            with_range_end("a", compare("k", Of::Version, Equal, Version(0))),
             true,
         ),
     ];
-    for (compare, holds) in cases {
+    for (compare, expected) in cases {
         let request = TxnRequest {
             compare: vec![compare.clone()],
             ..Default::default()
         };
-        let read = log.store.reader().txn_read_only(&request).unwrap();
-        assert_eq!(read.succeeded, holds, "{compare:?}");
-        let logged = run_txn(&mut log, request);
-        assert_eq!(logged.succeeded, holds, "{compare:?}");
-        assert_eq!(logged.header.unwrap().revision, 4);
+        let read_only_response = log.store.reader().txn_read_only(&request).unwrap();
+        assert_eq!(read_only_response.succeeded, expected, "{compare:?}");
+        let applied_response = run_txn(&mut log, request);
+        assert_eq!(applied_response.succeeded, expected, "{compare:?}");
+        assert_eq!(applied_response.header.unwrap().revision, 4);
     }
     let unknown = Compare {
         target: 77,
@@ -110,10 +113,14 @@ fn compares() {
     );
 }
 
-fn shape(response: &TxnResponse) -> String {
-    let one = |op: &kvstore::pb::etcdserverpb::ResponseOp| match &op.response {
+fn summarize(response: &TxnResponse) -> String {
+    let summarize_op = |op: &kvstore::pb::etcdserverpb::ResponseOp| match &op.response {
         Some(response_op::Response::ResponseRange(r)) => {
-            format!("range@{}[{}]", r.header.unwrap().revision, show_kvs(&r.kvs))
+            format!(
+                "range@{}[{}]",
+                r.header.unwrap().revision,
+                format_kvs(&r.kvs)
+            )
         }
         Some(response_op::Response::ResponsePut(r)) => {
             format!("put@{}", r.header.unwrap().revision)
@@ -121,19 +128,19 @@ fn shape(response: &TxnResponse) -> String {
         Some(response_op::Response::ResponseDeleteRange(r)) => {
             format!("del{}@{}", r.deleted, r.header.unwrap().revision)
         }
-        Some(response_op::Response::ResponseTxn(r)) => format!("txn({})", shape(r)),
+        Some(response_op::Response::ResponseTxn(r)) => format!("txn({})", summarize(r)),
         None => "none".into(),
     };
-    let ops: Vec<String> = response.responses.iter().map(one).collect();
+    let ops: Vec<String> = response.responses.iter().map(summarize_op).collect();
     format!("{}:{}", response.succeeded, ops.join(" "))
 }
 
 #[test]
-fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
-    let mut log = Log::new();
+fn a_transaction_compares_against_the_prior_state_and_reads_its_own_writes() {
+    let mut log = TestStore::new();
     log.put("k", "1"); // 2
     log.put("x", "1"); // 3
-    let is = |key: &str, text: &str| {
+    let value_equals = |key: &str, text: &str| {
         compare(
             key,
             Of::Value,
@@ -143,7 +150,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
     };
     let nested = TxnRequest {
         // It is still 1 in the state before the transaction, although the branch writes 2.
-        compare: vec![is("k", "1")],
+        compare: vec![value_equals("k", "1")],
         success: vec![op(put("n", "yes")), op(range("k", ""))],
         failure: vec![op(put("n", "no"))],
     };
@@ -151,7 +158,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
     let response = run_txn(
         &mut log,
         TxnRequest {
-            compare: vec![is("k", "1"), is("x", "1")],
+            compare: vec![value_equals("k", "1"), value_equals("x", "1")],
             success: vec![
                 op(range("k", "")),
                 op(delete("none", "")),
@@ -167,7 +174,7 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
         },
     );
     assert_eq!(
-        shape(&response),
+        summarize(&response),
         "true:range@3[k=1] del0@3 put@4 range@4[k=2] txn(true:put@4 range@4[k=2]) none del1@4 \
          range@4[k=1 x=1] range@4[k=2 n=yes]"
     );
@@ -177,18 +184,21 @@ fn a_transaction_is_decided_on_the_state_before_it_and_reads_its_own_writes() {
     let response = run_txn(
         &mut log,
         TxnRequest {
-            compare: vec![is("k", "1")],
+            compare: vec![value_equals("k", "1")],
             success: vec![op(put("never", "1"))],
             failure: vec![op(txn(nested)), op(put("f", "1"))],
         },
     );
-    assert_eq!(shape(&response), "false:txn(false:put@5) put@5");
-    assert_eq!(log.show(&request::range("\0", "\0")), "f=1 k=2 n=no");
+    assert_eq!(summarize(&response), "false:txn(false:put@5) put@5");
+    assert_eq!(
+        log.format_range(&request::range("\0", "\0")),
+        "f=1 k=2 n=no"
+    );
 }
 
 #[test]
 fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
-    let mut log = Log::new();
+    let mut log = TestStore::new();
     for key in ["c", "a", "b"] {
         log.put(key, "x");
     }
@@ -197,7 +207,7 @@ fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
         delete("a", "c"),
         put("y", "2"),
     ]))));
-    let show = |event: &Event| {
+    let format_event = |event: &Event| {
         let kv = event.key_value();
         let kind = if event.kind() == EventKind::Put {
             "put"
@@ -213,7 +223,7 @@ fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
         )
     };
     let changes = log.events(applied.revision);
-    let events: Vec<String> = changes.iter().map(show).collect();
+    let events: Vec<String> = changes.iter().map(format_event).collect();
     let expected = [
         "5.0 put z v1 @5",
         "5.1 del a v0 @5",
@@ -224,13 +234,13 @@ fn changes_of_a_transaction_are_numbered_in_the_order_of_execution() {
 }
 
 #[test]
-fn a_transaction_that_is_refused_writes_nothing() {
-    let mut log = five();
+fn a_rejected_transaction_writes_nothing() {
+    let mut log = store_with_five_puts();
     log.compact(3).unwrap();
     log.set_cluster_version("3.7.0");
-    let at = |revision| Request::RequestRange(request::get_at("a", revision));
-    let lease = Request::RequestPut(request::leased_put("a", "z", 99));
-    let ignore = Request::RequestPut(PutRequest {
+    let get_at = |revision| Request::RequestRange(request::get_at("a", revision));
+    let unknown_lease = Request::RequestPut(request::leased_put("a", "z", 99));
+    let missing_key = Request::RequestPut(PutRequest {
         ignore_value: true,
         ..request::put("none", "")
     });
@@ -242,11 +252,11 @@ fn a_transaction_that_is_refused_writes_nothing() {
     });
     let cases = [
         (both, ApplyError::KeyNotFound),
-        (at(7), ApplyError::FutureRevision),
-        (at(2), ApplyError::Compacted),
-        (at(-1), ApplyError::Compacted),
-        (lease, ApplyError::LeaseNotFound),
-        (ignore, ApplyError::KeyNotFound),
+        (get_at(7), ApplyError::FutureRevision),
+        (get_at(2), ApplyError::Compacted),
+        (get_at(-1), ApplyError::Compacted),
+        (unknown_lease, ApplyError::LeaseNotFound),
+        (missing_key, ApplyError::KeyNotFound),
     ];
     for (request, error) in cases {
         let nested = request::txn([request.clone()]);
@@ -279,7 +289,7 @@ fn only_transactions_of_ranges_are_read_only() {
         TxnRequest::default()
     ))])));
 
-    let log = five();
+    let log = store_with_five_puts();
     let read = TxnRequest {
         compare: vec![compare(
             "a",
@@ -291,5 +301,5 @@ fn only_transactions_of_ranges_are_read_only() {
         ..Default::default()
     };
     let response = log.store.reader().txn_read_only(&read).unwrap();
-    assert_eq!(shape(&response), "true:range@6[a=4 b=2] range@6[d=0]");
+    assert_eq!(summarize(&response), "true:range@6[a=4 b=2] range@6[d=0]");
 }

@@ -1,9 +1,9 @@
-//! The grouping rule, and the space report against sizes that are computed from the records.
+//! Tests of the key grouping rule, and of the space report against sizes computed from the records.
 
 use std::{cmp::Reverse, collections::BTreeMap, fs, sync::Mutex};
 
 use kvstore::{
-    ApplyError, Pace,
+    ApplyError, Cancellation,
     grouping::{GROUP_BYTES_MAX, first_level, group, group_below},
     pb::{
         mvccpb::KeyValue,
@@ -14,7 +14,7 @@ use kvstore::{
 use proptest::{collection::vec, option, prelude::*};
 use prost::Message;
 
-use crate::common::{Log, get};
+use crate::common::{TestStore, get};
 
 #[test]
 fn keys_are_grouped_by_resource_directory_or_word() {
@@ -49,21 +49,21 @@ fn keys_are_grouped_by_resource_directory_or_word() {
         "/jobs/17<|",
     ] {
         let key = case.replace(['<', '|'], "");
-        let found = group_below(key.as_bytes(), case.find('<').unwrap());
-        assert_eq!(found.len(), case.find('|').unwrap() - 1, "{case}");
+        let actual = group_below(key.as_bytes(), case.find('<').unwrap());
+        assert_eq!(actual.len(), case.find('|').unwrap() - 1, "{case}");
     }
 }
 
 /// A store, and the sizes that its keys should have.
-struct Measured {
-    log: Log,
+struct Fixture {
+    log: TestStore,
     keys: BTreeMap<String, Sizes>,
 }
 
-impl Measured {
-    fn new() -> Measured {
-        Measured {
-            log: Log::new(),
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture {
+            log: TestStore::new(),
             keys: BTreeMap::new(),
         }
     }
@@ -109,7 +109,7 @@ impl Measured {
             keys.insert(key.as_bytes(), *sizes);
         }
         let reader = self.log.store.reader();
-        let report = usage::of_store(&reader, prefix.as_bytes(), limit).unwrap();
+        let report = usage::report_store(&reader, prefix.as_bytes(), limit).unwrap();
         assert_eq!(report.total, Some(total));
         assert_rows(&report.groups, groups, prefix.len(), limit);
         assert_largest(&report.keys, keys, 5);
@@ -122,22 +122,22 @@ impl Measured {
             .write_to(&mut image)
             .unwrap();
         fs::write(&file, &image).unwrap();
-        let mut of_file = usage::of_file(file.path(), prefix.as_bytes(), limit).unwrap();
-        of_file.database_bytes = report.database_bytes;
-        assert_eq!(of_file, report);
+        let mut file_report = usage::report_file(file.path(), prefix.as_bytes(), limit).unwrap();
+        file_report.database_bytes = report.database_bytes;
+        assert_eq!(file_report, report);
         assert!(fs::read(&file).unwrap() == image);
     }
 }
 
 fn assert_rows(
-    found: &[NamedSizes],
+    actual: &[NamedSizes],
     groups: BTreeMap<&[u8], Sizes>,
     prefix_len: usize,
     limit: usize,
 ) {
     let mut rows = BTreeMap::new();
     for (name, sizes) in &groups {
-        let is_listed = found.iter().any(|row| row.name == *name);
+        let is_listed = actual.iter().any(|row| row.name == *name);
         let row = if is_listed {
             *name
         } else {
@@ -145,33 +145,33 @@ fn assert_rows(
         };
         *rows.entry(row).or_default() += *sizes;
     }
-    assert_eq!(found.len(), limit.min(groups.len()));
-    assert_largest(found, rows, limit);
+    assert_eq!(actual.len(), limit.min(groups.len()));
+    assert_largest(actual, rows, limit);
 }
 
 #[test]
-fn small_groups_show_up_through_their_directory_and_live_data_can_be_ranked_alone() {
-    let mut store = Measured::new();
+fn small_groups_are_summed_by_directory_and_can_be_ranked_by_live_bytes() {
+    let mut store = Fixture::new();
     for n in 0..200 {
         store.change(&format!("/nodes/h{n}.example.com/status"), Some(100));
         store.change("/app/v1/hot", Some(1000));
         store.change("/app/v2/warm", Some(1));
     }
     let reader = store.log.store.reader();
-    let rows = usage::of_store(&reader, b"", 2).unwrap().groups;
+    let rows = usage::report_store(&reader, b"", 2).unwrap().groups;
     assert!(
         rows[0].name == "/app/v1/" && rows[1].name == "/nodes/",
         "{rows:?}"
     );
-    let live = usage::of_store_by(&reader, b"", 1, |sizes| sizes.live_bytes).unwrap();
+    let live = usage::report_store_by(&reader, b"", 1, |sizes| sizes.live_bytes).unwrap();
     assert_eq!(live.groups, rows[1..]);
 }
 
-fn assert_largest(found: &[NamedSizes], mut all: BTreeMap<&[u8], Sizes>, limit: usize) {
+fn assert_largest(actual: &[NamedSizes], mut all: BTreeMap<&[u8], Sizes>, limit: usize) {
     let mut largest: Vec<u64> = all.values().map(Sizes::bytes).collect();
     largest.sort_by_key(|bytes| Reverse(*bytes));
-    assert_eq!(found.len(), limit.min(all.len()));
-    for (row, bytes) in found.iter().zip(largest) {
+    assert_eq!(actual.len(), limit.min(all.len()));
+    for (row, bytes) in actual.iter().zip(largest) {
         assert_eq!(row.sizes, all.remove(&row.name[..]));
         assert_eq!(row.sizes.unwrap().bytes(), bytes);
     }
@@ -183,7 +183,7 @@ proptest! {
         let name = group(&key);
         prop_assert!((1..=GROUP_BYTES_MAX).contains(&name.len()));
         prop_assert_eq!(name[1..].ends_with(b"/"), key[1..key.len().min(GROUP_BYTES_MAX)].contains(&b'/'));
-        // A list of the group's keys counts for the same group.
+        // A request that lists the group's keys is attributed to the same group.
         prop_assert_eq!(group(name), name);
     }
 
@@ -194,7 +194,7 @@ proptest! {
         prefix in "[/a]{0,2}",
         limit in 0..20_usize,
     ) {
-        let mut store = Measured::new();
+        let mut store = Fixture::new();
         // A store that has applied nothing has no snapshot.
         store.log.grant(1);
         for (key, length) in changes {
@@ -205,8 +205,8 @@ proptest! {
 }
 
 #[test]
-fn long_histories_and_long_names_are_measured_in_steps_between_which_writes_proceed() {
-    let mut store = Measured::new();
+fn long_histories_and_names_are_measured_in_steps_without_blocking_writes() {
+    let mut store = Fixture::new();
     for n in 0..10_000 {
         store.change("/hot/key", (n % 7 != 0).then_some(n % 50));
         store.change(&format!("/many/{}", n % 700), Some(1));
@@ -218,21 +218,23 @@ fn long_histories_and_long_names_are_measured_in_steps_between_which_writes_proc
     store.check("/many/", 3);
 
     let reader = store.log.store.reader();
-    let before = usage::of_store(&reader, b"/hot/", 10).unwrap();
+    let before = usage::report_store(&reader, b"/hot/", 10).unwrap();
     let revision = reader.revision();
     let log = Mutex::new(store.log);
-    let writing = reader.paced(Pace::new(move |_| {
+    let writing_reader = reader.with_cancellation(Cancellation::new(move |_| {
         log.lock().unwrap().put("/hot/key", "new") > 0
     }));
     assert_eq!(
-        usage::of_store(&writing, b"/hot/", 10).unwrap().groups,
+        usage::report_store(&writing_reader, b"/hot/", 10)
+            .unwrap()
+            .groups,
         before.groups
     );
     assert!(reader.revision() >= revision + 3);
 
-    let cancelled = reader.paced(Pace::new(|_| false));
+    let cancelled = reader.with_cancellation(Cancellation::new(|_| false));
     assert_eq!(
-        usage::of_store(&cancelled, b"", 10),
+        usage::report_store(&cancelled, b"", 10),
         Err(ApplyError::Interrupted)
     );
 }

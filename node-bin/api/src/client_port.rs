@@ -9,8 +9,6 @@
 //! connection limit has been reached and a new client is waiting, a connection is closed if it has no open
 //! request and is not delivering a response. A connection is also closed if its first request does not arrive in time.
 
-mod answer;
-mod arrival;
 mod authority;
 mod coalescing;
 mod delivery;
@@ -20,11 +18,13 @@ mod hpack;
 mod http1;
 mod http2;
 mod keepalive;
-pub(crate) mod opening;
 mod outgoing;
+mod request_state;
+mod respond;
+mod response_sender;
 mod security;
-mod sending;
 mod slot;
+pub(crate) mod sniffing;
 mod socket;
 mod websocket;
 mod windows;
@@ -39,9 +39,9 @@ use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::{Account, InFlight};
 use node_config::Config;
 use node_grpc::{
-    caller::ClientInfo,
+    body_buffer::IncomingBody,
+    client_context::ClientInfo,
     error::ServerError,
-    intake::Received,
     methods::GrpcRequest,
     response::{self, ResponseBody},
     services::Services,
@@ -56,14 +56,14 @@ use tower::Service;
 use transport_http::{ConnectionLimit, ConnectionPermit, HandshakeFailures, net::Accepted};
 
 use self::{
-    answer::{Respond, answer},
-    arrival::Arrival,
     delivery::{Socket, TrackedSocket},
     framing::GrpcStreams,
     http2::Http2,
     keepalive::Keepalive,
+    request_state::RequestState,
+    respond::{Respond, serve_request},
     security::HttpConnection,
-    slot::{ConnectionSlot, EVICTED, EarlyEnd, NO_REQUEST},
+    slot::{CloseReason, ConnectionSlot, EVICTED, NO_REQUEST},
     socket::StallGuard,
     windows::Windows,
 };
@@ -71,9 +71,9 @@ use self::{
 pub use self::security::Security;
 
 /// Timeout for a connection's first request. grpc-go waits this long for the HTTP/2 preface.
-const FIRST_REQUEST_DEADLINE: Duration = Duration::from_secs(120);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long open RPCs have to finish during shutdown.
-const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of an HTTP/2 request's headers, in bytes. It has to leave room for auth tokens in the metadata.
 const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 /// Flood protection: a connection is closed if either of two counts exceeds this limit. The first counts streams that
@@ -82,7 +82,7 @@ const HEADERS_BYTES_MAX: u32 = 64 * 1024;
 ///
 /// h2's defaults of 20 and 1024 are too low: a normal client can cancel more than 20 RPCs at once, and the second count
 /// accumulates over the connection's lifetime.
-const ABORTED_CALLS_MAX: usize = 10_000;
+const MAX_RESET_STREAMS: usize = 10_000;
 /// Interval between TCP keepalive probes on idle connections.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// Limit on the unsent bytes in a socket (`TCP_NOTSENT_LOWAT`). If the whole send buffer could fill up, a slow client
@@ -90,7 +90,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// Initial and maximum backoff after an accept error.
-const ACCEPT_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
+const ACCEPT_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
 /// Settings for a listener.
 #[derive(Clone)]
@@ -125,8 +125,8 @@ impl ServerOptions {
             keepalive: interval.zip(timeout),
             connections,
             failures,
-            first_request_deadline: FIRST_REQUEST_DEADLINE,
-            shutdown_deadline: SHUTDOWN_DEADLINE,
+            first_request_deadline: FIRST_REQUEST_TIMEOUT,
+            shutdown_deadline: SHUTDOWN_TIMEOUT,
         }
     }
 }
@@ -155,12 +155,12 @@ pub async fn serve<B: ServerBackend>(
     let in_flight = endpoint.grpc.as_ref().map(|grpc| grpc.in_flight.clone());
     let in_flight = in_flight.unwrap_or_default();
     let listener = PeerListener::Socket(listener.into());
-    serve_within(in_flight, listener, endpoint, options, stop).await;
+    serve_with_budget(in_flight, listener, endpoint, options, stop).await;
 }
 
 /// Like [`serve`], but with an explicit in-flight budget. Public for tests that supply their own connections.
 #[doc(hidden)]
-pub async fn serve_within<B: ServerBackend>(
+pub async fn serve_with_budget<B: ServerBackend>(
     in_flight: InFlight,
     mut listener: PeerListener,
     endpoint: Endpoint<B>,
@@ -168,10 +168,10 @@ pub async fn serve_within<B: ServerBackend>(
     stop: CancellationToken,
 ) {
     let tasks = TaskTracker::new();
-    let port = Arc::new(Port {
+    let port = Arc::new(ClientPort {
         endpoint,
         options,
-        wide_windows: windows::wide_permits(in_flight.bytes()),
+        wide_window_permits: windows::wide_window_permits(in_flight.bytes()),
         in_flight,
         stop,
         tasks: tasks.clone(),
@@ -183,18 +183,18 @@ pub async fn serve_within<B: ServerBackend>(
 }
 
 /// State shared by the connections of a listener.
-struct Port<B> {
+struct ClientPort<B> {
     endpoint: Endpoint<B>,
     options: ServerOptions,
     in_flight: InFlight,
-    wide_windows: Arc<Semaphore>,
+    wide_window_permits: Arc<Semaphore>,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
 
-impl<B: ServerBackend> Port<B> {
+impl<B: ServerBackend> ClientPort<B> {
     async fn accept(self: &Arc<Self>, listener: &mut PeerListener) {
-        let mut pause = ACCEPT_PAUSES.0;
+        let mut backoff = ACCEPT_BACKOFF.0;
         while let Some(accepted) = self
             .stop
             .run_until_cancelled(self.next_connection(listener))
@@ -202,11 +202,11 @@ impl<B: ServerBackend> Port<B> {
         {
             match accepted {
                 Ok((stream, remote, permit)) => {
-                    pause = ACCEPT_PAUSES.0;
+                    backoff = ACCEPT_BACKOFF.0;
                     let port = Arc::clone(self);
                     self.tasks.spawn(async move {
-                        let ended = port.connection(stream, remote, permit).await;
-                        if let Err(error) = ended {
+                        let result = port.serve_connection(stream, remote, permit).await;
+                        if let Err(error) = result {
                             tracing::debug!(%remote, %error, "client connection ended");
                         }
                     });
@@ -214,11 +214,11 @@ impl<B: ServerBackend> Port<B> {
                 // The client disconnected before it was accepted.
                 Err(error) if is_client_error(&error) => {}
                 Err(error) => {
-                    tracing::warn!(%error, ?pause, "accepting client connections failed");
+                    tracing::warn!(%error, pause = ?backoff, "accepting client connections failed");
                     self.stop
-                        .run_until_cancelled(tokio::time::sleep(pause))
+                        .run_until_cancelled(tokio::time::sleep(backoff))
                         .await;
-                    pause = (pause * 2).min(ACCEPT_PAUSES.1);
+                    backoff = (backoff * 2).min(ACCEPT_BACKOFF.1);
                 }
             }
         }
@@ -240,8 +240,8 @@ impl<B: ServerBackend> Port<B> {
                 let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
                 (Box::new(stream), remote)
             }
-            PeerListener::Given(given) => {
-                let Some(Accepted { remote, handshake }) = given.recv().await else {
+            PeerListener::Given(accepted_rx) => {
+                let Some(Accepted { remote, handshake }) = accepted_rx.recv().await else {
                     return pending().await;
                 };
                 let stream = handshake.await.map_err(io::Error::other)?;
@@ -255,18 +255,18 @@ impl<B: ServerBackend> Port<B> {
         Ok((stream, remote, self.options.connections.admit().await))
     }
 
-    async fn connection(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: Box<dyn Socket>,
         remote: SocketAddr,
         permit: ConnectionPermit,
-    ) -> Result<(), EarlyEnd> {
+    ) -> Result<(), CloseReason> {
         let account = self.in_flight.account(remote);
         let socket = TrackedSocket::new(stream, account.clone());
         let slot = ConnectionSlot::new(socket, permit, &self.options, &self.stop);
-        let opening = self.endpoint.security.open(slot.socket.io(), remote);
+        let opening = self.endpoint.security.handshake(slot.socket.io(), remote);
         let opening = self.options.failures.watch(remote, opening);
-        let opening = timeout_at(slot.due, opening);
+        let opening = timeout_at(slot.first_request_deadline, opening);
         let opened = tokio::select! {
             biased;
             () = self.stop.cancelled() => return Ok(()),
@@ -281,16 +281,23 @@ impl<B: ServerBackend> Port<B> {
         if is_http2 {
             let port = Arc::clone(&self);
             let permit = slot.permit.clone();
-            let of_calls = account.clone();
+            let rpc_account = account.clone();
             let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
-                let open = permit.begin_request();
-                let request = request.map(|body| Received::new(body, &of_calls));
-                let (arrival, mut opened) = port.open(request, client.clone(), &of_calls);
+                let open_request = permit.start_request();
+                let request = request.map(|body| IncomingBody::new(body, &rpc_account));
+                let (arrival, mut routed) = port.route(request, client.clone(), &rpc_account);
                 let port = Arc::clone(&port);
                 let streams = streams.clone();
                 async move {
-                    let answered = answer(arrival, open, &mut opened, reply, &streams, &port.tasks);
-                    if let Err(error) = answered.await {
+                    let responding = serve_request(
+                        arrival,
+                        open_request,
+                        &mut routed,
+                        reply,
+                        &streams,
+                        &port.tasks,
+                    );
+                    if let Err(error) = responding.await {
                         tracing::debug!(%error, "a response was not sent");
                     }
                 }
@@ -298,17 +305,18 @@ impl<B: ServerBackend> Port<B> {
             let keepalive = self.options.keepalive.map(Keepalive::new);
             let io = StallGuard::new(io.with_valid_authorities(), account.clone());
             let tasks = self.tasks.clone();
-            let connection = Http2::new(io, self.http2(), keepalive, tasks, &account, start);
+            let connection =
+                Http2::new(io, self.http2_builder(), keepalive, tasks, &account, start);
             slot.drive(connection, |connection| {
                 connection.get_mut().graceful_shutdown()
             })
             .await
         } else {
-            self.http1(io, (client, account), slot).await
+            self.serve_http1(io, (client, account), slot).await
         }
     }
 
-    fn http2(&self) -> (server::Builder, Windows) {
+    fn http2_builder(&self) -> (server::Builder, Windows) {
         let mut options = server::Builder::new();
         // Like etcd, omit the setting if there is no limit. grpc-java reads it as a signed number.
         if self.options.max_concurrent_streams != u32::MAX {
@@ -318,38 +326,39 @@ impl<B: ServerBackend> Port<B> {
         options
             .max_frame_size(framing::FRAME_BYTES_MAX as u32)
             .max_header_list_size(HEADERS_BYTES_MAX)
-            .max_pending_accept_reset_streams(ABORTED_CALLS_MAX)
-            .max_local_error_reset_streams(Some(ABORTED_CALLS_MAX));
-        let wide = Arc::clone(&self.wide_windows);
+            .max_pending_accept_reset_streams(MAX_RESET_STREAMS)
+            .max_local_error_reset_streams(Some(MAX_RESET_STREAMS));
+        let wide = Arc::clone(&self.wide_window_permits);
         let windows = Windows::new(&mut options, self.in_flight.bytes(), wide);
         (options, windows)
     }
 
-    fn open(
+    fn route(
         self: &Arc<Self>,
-        request: Request<Received>,
+        request: Request<IncomingBody>,
         client: ClientInfo,
         account: &Account,
-    ) -> (Arrival, Opened<B>) {
+    ) -> (RequestState, RoutedRequest<B>) {
         let is_grpc = is_grpc(&request);
         let path = request.uri().path();
         match &self.endpoint.grpc {
             Some(services) if is_grpc => {
-                let arrival = Arrival::new(&request, Traffic::of(path), account);
-                let request = Box::new(services.open_on(request, client, account));
-                (arrival, Opened::Grpc(Arc::clone(services), request))
+                let arrival = RequestState::new(&request, Traffic::for_path(path), account);
+                let request = Box::new(services.open_with_account(request, client, account));
+                (arrival, RoutedRequest::Grpc(Arc::clone(services), request))
             }
             _ => {
-                let arrival = Arrival::new(&request, gateway::traffic(path), account);
+                let arrival = RequestState::new(&request, gateway::traffic_class(path), account);
                 let port = Arc::clone(self);
                 let account = account.clone();
                 let request = request.map(axum::body::Body::new);
-                let response = async move { port.http(request, client, account).await };
+                let response = async move { port.serve_http(request, client, account).await };
                 let services = self.endpoint.grpc.as_ref();
-                let errors = services.map(|services| gateway::Errors::of(services.options.version));
+                let errors = services
+                    .map(|services| gateway::ErrorFormat::for_version(services.options.version));
                 (
                     arrival,
-                    Opened::Http(Box::pin(response), errors.unwrap_or_default()),
+                    RoutedRequest::Http(Box::pin(response), errors.unwrap_or_default()),
                 )
             }
         }
@@ -357,7 +366,7 @@ impl<B: ServerBackend> Port<B> {
 
     /// Passes the request to the router, after adding the [`ClientInfo`] and the connection's memory budget account to
     /// the request's extensions.
-    async fn http(
+    async fn serve_http(
         &self,
         mut request: Request<axum::body::Body>,
         client: ClientInfo,
@@ -373,29 +382,32 @@ impl<B: ServerBackend> Port<B> {
 }
 
 /// An HTTP/2 request that has been routed but not started.
-enum Opened<B> {
+enum RoutedRequest<B> {
     Grpc(Arc<Services<B>>, Box<GrpcRequest>),
-    Http(BoxFuture<'static, Response<ResponseBody>>, gateway::Errors),
+    Http(
+        BoxFuture<'static, Response<ResponseBody>>,
+        gateway::ErrorFormat,
+    ),
 }
 
-impl<B: ServerBackend> Respond for Opened<B> {
+impl<B: ServerBackend> Respond for RoutedRequest<B> {
     async fn respond(&mut self) -> Response<ResponseBody> {
         match self {
-            Opened::Grpc(services, request) => services.grpc(request).await,
-            Opened::Http(response, _) => response.await,
+            RoutedRequest::Grpc(services, request) => services.grpc(request).await,
+            RoutedRequest::Http(response, _) => response.await,
         }
     }
 
-    fn refuse(&self) -> Response<ResponseBody> {
+    fn reject(&self) -> Response<ResponseBody> {
         match self {
-            Opened::Grpc(services, request) => {
+            RoutedRequest::Grpc(services, request) => {
                 if let Some(remote) = request.remote() {
                     services.count_unread(request.path(), remote);
                 }
-                response::grpc(Err(services.refuse(request.path())))
+                response::grpc(Err(services.reject(request.path())))
             }
-            Opened::Http(_, errors) => errors
-                .unary(&ServerError::TooManyRequests)
+            RoutedRequest::Http(_, errors) => errors
+                .unary_response(&ServerError::TooManyRequests)
                 .map(ResponseBody::Http),
         }
     }
@@ -432,7 +444,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keepalive_is_off_if_one_of_its_times_is_zero() {
+    fn keepalive_is_disabled_if_its_interval_or_timeout_is_zero() {
         let options = |flags: &[&str]| {
             let config = Config::from_flags(flags).unwrap();
             let failures = HandshakeFailures::of_clients(SharedRecorder::default());

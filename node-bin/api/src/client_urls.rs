@@ -10,7 +10,7 @@ use axum::{Router, extract::Request, middleware::map_request};
 use futures_util::{FutureExt, future::BoxFuture};
 use node_admission::in_flight::InFlight;
 use node_grpc::{
-    caller::{Caller, ClientInfo},
+    client_context::{ClientContext, ClientInfo},
     services::Services,
 };
 use node_host::{
@@ -26,8 +26,8 @@ use node_member_core::{
     server::RunningMember,
 };
 use node_telemetry::metrics::Metrics;
-use node_upkeep::{founder, partial_restore, tasks};
-use raft_node::Trouble;
+use node_upkeep::{bootstrap_guard, partial_restore, tasks};
+use raft_node::Fault;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -41,7 +41,7 @@ use crate::client_port::{self, Endpoint, Security, ServerOptions};
 pub use crate::compat::serve_router;
 
 /// How often a self-healing member checks whether it has been promoted from learner to voter.
-const PROMOTION_POLL: Duration = Duration::from_millis(50);
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// State shared by the client and metrics listeners.
 pub struct ClientUrls {
@@ -96,15 +96,15 @@ impl ClientUrls {
         };
         let shared = clients
             .iter()
-            .map(|listener| Announcement::of(listener, traffic));
+            .map(|listener| Announcement::new(listener, traffic));
         let separate = http_only
             .iter()
-            .map(|listener| Announcement::of(listener, "http"));
+            .map(|listener| Announcement::new(listener, "http"));
         let announcements: Vec<_> = shared.chain(separate).collect();
         let gate = self.gate();
         self.stop.run_until_cancelled(gate.unblocked()).await;
         if self.founded_alone {
-            let listening = founder::listen(&self.member);
+            let listening = bootstrap_guard::listen(&self.member);
             self.stop.run_until_cancelled(listening).await;
         }
         let mut publishing = pin!(async {
@@ -120,27 +120,27 @@ impl ClientUrls {
             tokio::try_join!(tasks::publish(&self.member, &self.stop), checking).map(drop)
         });
         let isolated = async {
-            tasks::cannot_get_ready(&self.member).await;
+            tasks::wait_until_local_fallback(&self.member).await;
             gate.open_early().await;
         };
         tokio::select! {
             published = &mut publishing => {
                 published?;
-                if gate.obstacle().is_some() {
+                if gate.blocked_reason().is_some() {
                     // The member was stopped before its admission.
                     return Ok(());
                 }
-                self.open(clients, http_only);
+                self.start_listeners(clients, http_only);
             }
             // A member that starts empty has nothing worth serving.
             () = isolated, if !gate.has_bootstrapped() => {
                 tracing::warn!("this member is not ready; serving only status requests, snapshots and serializable reads");
-                self.open(clients, http_only);
+                self.start_listeners(clients, http_only);
                 publishing.await?;
             }
         }
         while gate.awaits_promotion(&self.member) && !self.stop.is_cancelled() {
-            sleep(PROMOTION_POLL).await;
+            sleep(PROMOTION_POLL_INTERVAL).await;
         }
         if !self.stop.is_cancelled() {
             tracing::info!("ready to serve client requests");
@@ -153,7 +153,7 @@ impl ClientUrls {
         Ok(())
     }
 
-    fn open(&self, clients: Vec<ClientListener>, http_only: Vec<ClientListener>) {
+    fn start_listeners(&self, clients: Vec<ClientListener>, http_only: Vec<ClientListener>) {
         let router = self.router();
         let options = self.options(ConnectionLimit::new("client", self.shares.clients));
         let shared_router = if http_only.is_empty() {
@@ -189,26 +189,28 @@ impl ClientUrls {
         // Subtract an election timeout from the grace period, because the member has already been lagging for that long
         // by the time it is reported as behind.
         let config = &self.member.config;
-        let patience = config
+        let grace_period = config
             .request_timeout()
             .saturating_sub(config.election_timeout());
         let mut stalled_since = None;
         loop {
-            let now = *health.borrow_and_update();
-            self.services.set_health(*ready.borrow_and_update(), now);
-            let is_stalled = now.behind() == Some(Trouble::DiskStalled);
+            let current = *health.borrow_and_update();
+            self.services
+                .set_health(*ready.borrow_and_update(), current);
+            let is_stalled = current.behind() == Some(Fault::DiskStalled);
             stalled_since = is_stalled.then(|| stalled_since.unwrap_or_else(Instant::now));
-            // Keep streams open during a disk stall that is shorter than the request timeout. `Trouble::Stuck` gets no
+            // Keep streams open during a disk stall that is shorter than the request timeout. `Fault::Stuck` gets no
             // such grace period, because it is only reported after a full request timeout.
-            let until = stalled_since.map(|since| since + patience);
-            let until = until.filter(|until| Instant::now() < *until);
-            let behind = now.behind().filter(|_| until.is_none());
-            self.services.send_streams_away(behind);
+            let grace_deadline = stalled_since.map(|since| since + grace_period);
+            let grace_deadline =
+                grace_deadline.filter(|grace_deadline| Instant::now() < *grace_deadline);
+            let behind = current.behind().filter(|_| grace_deadline.is_none());
+            self.services.close_streams_while_behind(behind);
             // Neither `changed` can fail, because `self` keeps both senders alive.
             tokio::select! {
                 _ = ready.changed() => {}
                 _ = health.changed() => {}
-                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
+                () = sleep_until(grace_deadline.unwrap_or_else(Instant::now)), if grace_deadline.is_some() => {}
             }
         }
     }
@@ -243,7 +245,7 @@ impl ClientUrls {
         endpoint: Endpoint<RunningMember>,
         options: ServerOptions,
     ) {
-        self.tasks.spawn(client_port::serve_within(
+        self.tasks.spawn(client_port::serve_with_budget(
             self.services.in_flight.clone(),
             listener,
             endpoint,
@@ -273,26 +275,26 @@ impl ClientUrls {
 
     fn router(&self) -> Router {
         let config = &self.member.config;
-        let more = if config.enable_grpc_gateway {
+        let extra_routes = if config.enable_grpc_gateway {
             let gateway = gateway::router(Arc::clone(&self.services));
             let tls = &config.client_tls.settings;
             match tls.client_cert_auth || tls.trusted_ca_file.is_some() {
-                true => self.access().for_certificates(gateway),
+                true => self.access().restrict_origins(gateway),
                 false => gateway,
             }
         } else {
             Router::new()
         };
         #[cfg(feature = "profiler")]
-        let more = more.merge(profiler_routes(config));
-        self.with_console(self.endpoints().client_router(self.access(), more))
+        let extra_routes = extra_routes.merge(profiler_routes(config));
+        self.with_console(self.endpoints().client_router(self.access(), extra_routes))
     }
 
     fn with_console(&self, router: Router) -> Router {
         match self.console.clone() {
             Some(console) => {
                 let console = console.route_layer(map_request(mark_secure));
-                router.merge(self.access().for_listed_hosts(console))
+                router.merge(self.access().restrict_hosts(console))
             }
             None => router,
         }
@@ -318,16 +320,19 @@ fn profiler_routes(config: &node_config::Config) -> Router {
         return Router::new();
     }
     tracing::info!(path = profiles::PATH, "pprof is enabled");
-    let spare = config.member_dir().join("profiler");
+    let fallback_dir = config.member_dir().join("profiler");
     let add_slash = async |uri: Uri| redirect::<Body>(profiles::PATH, &uri);
-    profiles::router_with_folder(&spare).route(profiles::PATH.trim_end_matches('/'), any(add_slash))
+    profiles::router_with_folder(&fallback_dir)
+        .route(profiles::PATH.trim_end_matches('/'), any(add_slash))
 }
 
 /// Tells the console that the request arrived over TLS, and passes on the client certificate's common name.
 async fn mark_secure(mut request: Request) -> Request {
     let client = request.extensions().get::<ClientInfo>();
     let client = client.filter(|client| client.is_secure).cloned();
-    if let Some(Ok(caller)) = client.map(|client| Caller::new(client, request.headers().clone())) {
+    if let Some(Ok(caller)) =
+        client.map(|client| ClientContext::new(client, request.headers().clone()))
+    {
         let common_name = caller.common_name().map(Into::into);
         request
             .extensions_mut()
@@ -339,7 +344,7 @@ async fn mark_secure(mut request: Request) -> Request {
 /// Serves an HTTP router without gRPC until the future is dropped. The future is boxed so that calling crates do not
 /// instantiate the client port's generic code again.
 #[doc(hidden)]
-pub fn serve_router_within(
+pub fn serve_router_with_budget(
     in_flight: InFlight,
     listener: TcpListener,
     http: Router,
@@ -353,7 +358,7 @@ pub fn serve_router_within(
     };
     let socket = PeerListener::Socket(listener.into());
     let stop = CancellationToken::new();
-    client_port::serve_within(in_flight, socket, endpoint, options, stop).boxed()
+    client_port::serve_with_budget(in_flight, socket, endpoint, options, stop).boxed()
 }
 
 /// A client address to announce in the log.
@@ -365,7 +370,7 @@ struct Announcement {
 }
 
 impl Announcement {
-    fn of(listener: &ClientListener, traffic: &'static str) -> Self {
+    fn new(listener: &ClientListener, traffic: &'static str) -> Self {
         Announcement {
             traffic,
             address: listener.socket.address(),

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     client_port::{Security, ServerOptions},
-    client_urls::serve_router_within,
+    client_urls::serve_router_with_budget,
 };
 
 /// Serves an HTTP router without gRPC until the future is dropped.
@@ -17,5 +17,5 @@ pub fn serve_router(
     security: Security,
     options: ServerOptions,
 ) -> BoxFuture<'static, ()> {
-    serve_router_within(InFlight::default(), listener, http, security, options)
+    serve_router_with_budget(InFlight::default(), listener, http, security, options)
 }

@@ -49,7 +49,7 @@ pub fn serve_status(
     let failures = Arc::new(HandshakeFailures::of_clients(metrics.recorder()));
     let options = ServerOptions::new(config, limit, failures);
     let router = Router::new().fallback(move |request: Request| {
-        std::future::ready(answer(&request, &status(), &metrics))
+        std::future::ready(respond(&request, &status(), &metrics))
     });
     let serving = listeners.into_iter().map(|listener| {
         let endpoint = Endpoint::<RunningMember> {
@@ -66,19 +66,20 @@ pub fn serve_status(
     join_all(serving.collect::<Vec<_>>()).map(drop).boxed()
 }
 
-fn answer(request: &Request, status: &str, metrics: &Metrics) -> Response {
+fn respond(request: &Request, status: &str, metrics: &Metrics) -> Response {
     if let Some(redirect) = redirect_to_clean_path(request.uri()) {
         return redirect;
     }
     // Older versions of kubeadm use `/health?serializable=true` as the liveness probe.
-    let is_local = (request.uri().query()).is_some_and(|query| query.contains("serializable=true"));
+    let is_serializable =
+        (request.uri().query()).is_some_and(|query| query.contains("serializable=true"));
     match request.uri().path() {
         "/metrics" => {
             let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
             build_response(StatusCode::OK, content_type, metrics.render())
         }
         "/livez" => build_response(StatusCode::OK, TEXT, "ok\n"),
-        "/health" if is_local => {
+        "/health" if is_serializable => {
             build_response(StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#)
         }
         _ => error(StatusCode::SERVICE_UNAVAILABLE, status),

@@ -18,9 +18,11 @@ pub mod local_client;
 /// The gRPC API of the client port.
 pub mod grpc {
     pub use node_grpc::{
-        auth, call, caller, check, cluster, error, frames, health, kv, lease, long_work,
-        maintenance, methods, metrics, record, request, response, services, stream, watch,
+        auth, check, client_context, cluster, error, frames, health, kv, lease, long_work,
+        maintenance, methods, metrics, record, request, response, rpc, services, stream, watch,
     };
+    #[doc(hidden)]
+    pub use node_grpc::{call, caller};
 }
 
 /// HTTP endpoints for clients and probes.

@@ -25,10 +25,10 @@ use kvstore::pb::etcdserverpb::{
 };
 use node_admission::offload;
 use node_grpc::{
-    call::Reply,
-    caller::Caller,
+    client_context::ClientContext,
     error::ServerError,
     frames::{self, RequestMessages},
+    rpc::Reply,
     services::Services,
     stream::Next,
 };
@@ -39,7 +39,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Maximum number of unread responses per stream. When it is reached, the member waits for the reader.
-const UNREAD_MAX: usize = 16;
+const MAX_UNREAD_RESPONSES: usize = 16;
 
 /// The responses of a streaming RPC. Dropping the stream cancels the RPC.
 pub type ResponseStream<A> = BoxStream<'static, Result<A, ServerError>>;
@@ -209,10 +209,12 @@ impl LocalClient {
         A: Message + Default,
     {
         let requests = RequestMessages::Read(request.encode_to_vec().into());
-        let call = self.tasks.spawn(self.clone().serve(path, requests));
-        match offload::joined(call).await?? {
-            Reply::One(mut response) => decode_first(&mut response).ok_or_else(|| flow(path))?,
-            Reply::Stream(_) => Err(flow(path)),
+        let task = self.tasks.spawn(self.clone().serve(path, requests));
+        match offload::joined(task).await?? {
+            Reply::One(mut response) => {
+                decode_first(&mut response).ok_or_else(|| wrong_rpc_type_error(path))?
+            }
+            Reply::Stream(_) => Err(wrong_rpc_type_error(path)),
         }
     }
 
@@ -224,7 +226,7 @@ impl LocalClient {
     {
         let request = stream::iter([Ok(request.encode_to_vec().into())]);
         let requests = RequestMessages::Messages(request.boxed());
-        let (sender, responses) = mpsc::channel(UNREAD_MAX);
+        let (sender, responses) = mpsc::channel(MAX_UNREAD_RESPONSES);
         let client = self.clone();
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
@@ -256,7 +258,7 @@ impl LocalClient {
             return Err(ServerError::Stopped);
         }
         let services = self.services.upgrade().ok_or(ServerError::Stopped)?;
-        let mut caller = Caller::local(self.token);
+        let mut caller = ClientContext::local(self.token);
         services.call(path, &mut caller, &mut requests).await
     }
 
@@ -265,16 +267,16 @@ impl LocalClient {
         self,
         path: &'static str,
         requests: RequestMessages,
-        reader: &mpsc::Sender<Result<A, ServerError>>,
+        sender: &mpsc::Sender<Result<A, ServerError>>,
     ) -> Result<(), ServerError> {
         let Reply::Stream(mut reply) = self.serve(path, requests).await? else {
-            return Err(flow(path));
+            return Err(wrong_rpc_type_error(path));
         };
         loop {
-            match poll_fn(|context| reply.poll_next(context)).await {
+            match poll_fn(|cx| reply.poll_next(cx)).await {
                 Next::Messages(mut frames) => {
                     while let Some(response) = decode_first(&mut frames) {
-                        if reader.send(response).await.is_err() {
+                        if sender.send(response).await.is_err() {
                             return Ok(());
                         }
                     }
@@ -291,7 +293,7 @@ fn decode_first<A: Message + Default>(frames: &mut Bytes) -> Option<Result<A, Se
 }
 
 /// The error for calling a unary method as a streaming one, or vice versa.
-fn flow(path: &str) -> ServerError {
+fn wrong_rpc_type_error(path: &str) -> ServerError {
     ServerError::Other(format!(
         "{path} has the other kind of response: one, or a stream"
     ))

@@ -29,12 +29,12 @@ use tokio_util::sync::CancellationToken;
 use transport_http::net::Connector;
 
 pub use self::{
-    compare::{Agreement, Comparison},
+    compare::{Comparison, ComparisonResult},
     delta::decode_delta,
-    export::Exported,
+    export::ExportedSnapshot,
     history::{History, Target},
     prune::Removal,
-    verify::{Verdict, Verified},
+    verify::{Verdict, VerifiedHistory},
 };
 use crate::{
     bucket::{self, Bucket, Environment, OBJECTS_MAX},
@@ -53,7 +53,7 @@ pub enum Progress<'a> {
     /// A step is starting. Holds its name and its approximate size in bytes.
     Step(&'a str, u64),
     /// This many additional bytes have been processed.
-    Done(u64),
+    Advanced(u64),
     /// A problem that does not stop the operation.
     Warning(&'a str),
 }
@@ -68,7 +68,7 @@ pub struct Archive {
     /// The keys for decrypting objects.
     pub identities: Identities,
     /// The directory for a temporary copy of the database.
-    pub scratch: PathBuf,
+    pub scratch_dir: PathBuf,
     /// How long a failing request is retried. The backoff delays are derived from this value.
     pub retry_deadline: Duration,
     /// Set just before an export creates `FILE.part`, which it does only if it cannot create a file without a name.
@@ -89,7 +89,7 @@ impl Archive {
             url: url.trim_end_matches('/').into(),
             succeeded: RefCell::default(),
             identities: Identities::default(),
-            scratch: std::env::temp_dir(),
+            scratch_dir: std::env::temp_dir(),
             retry_deadline: requests::RETRY_DEADLINE,
             uses_part_file: Arc::default(),
             progress: Box::new(|_| {}),
@@ -105,7 +105,7 @@ impl Archive {
 
     /// Like [`histories`](Self::histories), but fails if there are none. S3 returns an empty listing for a mistyped
     /// path, so a scheduled job would otherwise never notice the mistake.
-    pub fn some_histories(&self) -> Result<Vec<History>, BackupError> {
+    pub fn non_empty_histories(&self) -> Result<Vec<History>, BackupError> {
         let histories = Some(self.histories()?).filter(|all| !all.is_empty());
         histories.ok_or_else(|| BackupError::Empty(self.url.clone()))
     }
@@ -116,12 +116,12 @@ impl Archive {
         found.ok_or_else(|| BackupError::NoHistory(id.to_string()))
     }
 
-    fn list(&self, only: Option<HistoryId>) -> Result<Vec<History>, BackupError> {
+    fn list(&self, only_history: Option<HistoryId>) -> Result<Vec<History>, BackupError> {
         (self.progress)(Progress::Step(&format!("listing {}", self.url), 0));
         let listing = self.send("list", self.url.clone(), move |bucket| {
             let mut histories = BTreeMap::new();
             let mut objects = 0;
-            bucket.list(only, &mut |name, bytes| {
+            bucket.list(only_history, &mut |name, bytes| {
                 let id = name.history();
                 let history = histories.entry(id).or_insert_with(|| History::new(id));
                 history.add(name, bytes);
@@ -130,7 +130,7 @@ impl Archive {
             })?;
             Ok((objects <= OBJECTS_MAX).then_some(histories))
         });
-        let histories = (self.wait(listing)?).ok_or(BackupError::TooMany(OBJECTS_MAX))?;
+        let histories = (self.wait(listing)?).ok_or(BackupError::TooManyObjects(OBJECTS_MAX))?;
         Ok(histories.into_values().map(History::sorted).collect())
     }
 
@@ -139,14 +139,14 @@ impl Archive {
         let name = Name::Info(history.id);
         let bytes = history.info_bytes;
         let bytes = bytes.ok_or_else(|| {
-            BackupError::damaged(
+            BackupError::corrupt(
                 history.id,
                 "its `info` object is missing, so it cannot be replayed; you can still open its full snapshots with \
                  `age` and `gunzip`",
             )
         })?;
         let mut downloads = self.downloads([(name, bytes)]);
-        Info::parse(name, &downloads.content(name, bytes, INFO_BYTES_MAX)?)
+        Info::parse(name, &downloads.read_content(name, bytes, INFO_BYTES_MAX)?)
     }
 
     /// Runs `work`, and retries if a listed object has disappeared. `work` receives `true` on a retry, which tells it
@@ -158,19 +158,19 @@ impl Archive {
         let mut outcome = work(false);
         for _ in 0..RESTARTS_MAX {
             match &outcome {
-                Err(error) if error.is_gone() => {
+                Err(error) if error.is_not_found() => {
                     self.warn("an object has disappeared, possibly because `prune` is running; listing the backup again")
                 }
                 _ => break,
             }
-            thread::sleep(self.first_pause());
+            thread::sleep(self.initial_backoff());
             outcome = work(true);
         }
         outcome
     }
 
     /// Runs `work` on a history, [tolerating a concurrent `prune`](Self::retry_if_pruned).
-    fn on_current<T>(
+    fn with_current_history<T>(
         &self,
         history: &History,
         work: impl Fn(&History) -> Result<T, BackupError>,
@@ -181,7 +181,7 @@ impl Archive {
         })
     }
 
-    fn url_of(&self, name: Name) -> String {
+    fn object_url(&self, name: Name) -> String {
         format!("{}/{name}", self.url)
     }
 

@@ -1,8 +1,8 @@
 //! Object storage backends: a local directory or S3. All operations block.
 
 mod credentials;
+mod directory;
 mod failure;
-mod folder;
 mod http;
 mod listing;
 mod runtime;
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 use transport_http::net::Connector;
 
-pub(crate) use self::failure::is_refusal;
+pub(crate) use self::failure::is_rejection;
 pub use self::listing::without_invalid_names;
 use crate::{
     error::BackupError,
@@ -80,9 +80,11 @@ pub(crate) fn open(
         value.filter(|value| !value.is_empty())
     };
     match url.split_once("://") {
-        Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(folder::Folder::new(path))),
-        Some(("s3", place)) => {
-            let settings = settings::Settings::read(place, &environment, network)?;
+        Some(("file", path)) if path.starts_with('/') => {
+            Ok(Arc::new(directory::DirBucket::new(path)))
+        }
+        Some(("s3", location)) => {
+            let settings = settings::Settings::read(location, &environment, network)?;
             Ok(Arc::new(s3::S3::open(settings, abort)?))
         }
         _ => Err(BackupError::Url),

@@ -32,9 +32,9 @@ impl Recipients {
         reason = "most installed versions of age-keygen make only X25519 keys"
     )]
     pub(crate) fn parse(keys: &[String]) -> Result<Recipients, BackupError> {
-        let mut all = Recipients::default();
+        let mut recipients = Recipients::default();
         for (key, number) in keys.iter().zip(1..) {
-            all.0.push(
+            recipients.0.push(
                 match (
                     key.parse::<x25519::Recipient>(),
                     key.parse::<pq::Recipient>(),
@@ -45,10 +45,10 @@ impl Recipients {
                 },
             );
         }
-        if !all.0.is_empty() {
-            all.encryptor()?;
+        if !recipients.0.is_empty() {
+            recipients.encryptor()?;
         }
-        Ok(all)
+        Ok(recipients)
     }
 
     fn encryptor(&self) -> Result<Encryptor, BackupError> {
@@ -61,9 +61,9 @@ impl Recipients {
         &self,
         name: Name,
         content: &mut dyn Read,
-        to: &mut dyn Write,
+        writer: &mut dyn Write,
     ) -> io::Result<()> {
-        let mut compress = |to: &mut dyn Write| {
+        let mut compress = |writer: &mut dyn Write| {
             // Use the fastest level, because the member is also serving clients.
             let header = GzBuilder::new().filename(name.to_string());
             let mut gzip = header.write(Vec::new(), Compression::fast());
@@ -75,17 +75,17 @@ impl Recipients {
                 } else {
                     gzip.write_all(&chunk)?;
                 }
-                to.write_all(gzip.get_ref())?;
+                writer.write_all(gzip.get_ref())?;
                 gzip.get_mut().clear();
                 chunk.clear();
             }
-            to.write_all(&gzip.finish()?)
+            writer.write_all(&gzip.finish()?)
         };
         if self.0.is_empty() {
-            return compress(to);
+            return compress(writer);
         }
         let encryptor = self.encryptor().map_err(io::Error::other)?;
-        let mut encrypted = encryptor.wrap_output(to)?;
+        let mut encrypted = encryptor.wrap_output(writer)?;
         compress(&mut encrypted)?;
         encrypted.finish().map(drop)
     }
@@ -97,13 +97,13 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Runs `work` on a low-priority thread. The calling thread must keep its priority, because uploading can spawn threads.
 fn at_low_priority(work: impl FnOnce() -> io::Result<()> + Send) -> io::Result<()> {
     thread::scope(|scope| {
-        let bulk = thread::Builder::new()
+        let worker = thread::Builder::new()
             .name("bulk".into())
             .spawn_scoped(scope, || {
                 node_host::threads::lower_priority();
                 work()
             });
-        bulk?.join().unwrap_or_else(|panic| resume_unwind(panic))
+        worker?.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
 }
 
@@ -117,7 +117,7 @@ impl Identities {
         read_keys(path, |text| {
             let lines = text.lines().map(str::trim);
             let keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-            let keys: Option<Vec<_>> = keys.map(identity).collect();
+            let keys: Option<Vec<_>> = keys.map(parse_identity).collect();
             let keys = keys.filter(|keys| !keys.is_empty()).map(Identities);
             keys.ok_or_else(|| "each line must be a key that begins with AGE-SECRET-KEY-".into())
         })
@@ -125,12 +125,12 @@ impl Identities {
 
     /// Adds further keys.
     #[doc(hidden)]
-    pub fn add(&mut self, more: Identities) {
-        self.0.extend(more.0);
+    pub fn add(&mut self, other: Identities) {
+        self.0.extend(other.0);
     }
 }
 
-fn identity(key: &str) -> Option<Box<dyn Identity>> {
+fn parse_identity(key: &str) -> Option<Box<dyn Identity>> {
     match key.parse::<x25519::Identity>() {
         Ok(key) => Some(Box::new(key)),
         Err(_) => Some(Box::new(key.parse::<pq::Identity>().ok()?)),
@@ -158,25 +158,25 @@ pub(crate) fn read_keys<T>(
     })
 }
 
-/// Streams the content of the object `name` to `take`. The content is verified only once this function returns `Ok`.
+/// Streams the content of the object `name` to `consume`. The content is verified only once this function returns `Ok`.
 pub fn unseal(
     name: Name,
     mut object: impl BufRead,
     identities: &Identities,
-    take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
+    consume: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let damaged = |error| BackupError::damaged(name, error);
-    if object.fill_buf().map_err(damaged)?.starts_with(&GZIP_MAGIC) {
-        return decompress(name, &mut object, take);
+    let corrupt = |error| BackupError::corrupt(name, error);
+    if object.fill_buf().map_err(corrupt)?.starts_with(&GZIP_MAGIC) {
+        return decompress(name, &mut object, consume);
     }
     // Use fixed messages, because formatting the `age` crate's errors would link its translated messages into the
     // binary.
-    let refused = |error| match error {
+    let decrypt_error = |error| match error {
         DecryptError::NoMatchingKeys if identities.0.is_empty() => {
             BackupError::NoIdentity(name.to_string())
         }
         DecryptError::NoMatchingKeys => BackupError::WrongIdentity(name.to_string()),
-        _ => BackupError::damaged(
+        _ => BackupError::corrupt(
             name,
             "the object does not start with a valid gzip or age header",
         ),
@@ -184,39 +184,39 @@ pub fn unseal(
     // The limit prevents an unterminated header from exhausting memory.
     let mut limited = object.take(KEY_FILE_BYTES_MAX);
     let mut header = Vec::new();
-    limited.read_to_end(&mut header).map_err(damaged)?;
-    Decryptor::new_buffered(&header[..]).map_err(refused)?;
-    let decryptor =
-        Decryptor::new_buffered((&header[..]).chain(limited.into_inner())).map_err(refused)?;
+    limited.read_to_end(&mut header).map_err(corrupt)?;
+    Decryptor::new_buffered(&header[..]).map_err(decrypt_error)?;
+    let decryptor = Decryptor::new_buffered((&header[..]).chain(limited.into_inner()))
+        .map_err(decrypt_error)?;
     let keys = identities.0.iter().map(|key| &**key);
-    let decrypted = decryptor.decrypt(keys).map_err(refused)?;
-    decompress(name, &mut BufReader::new(decrypted), take)
+    let decrypted = decryptor.decrypt(keys).map_err(decrypt_error)?;
+    decompress(name, &mut BufReader::new(decrypted), consume)
 }
 
 fn decompress(
     name: Name,
     compressed: &mut dyn BufRead,
-    take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
+    consume: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let damaged = |error| BackupError::damaged(name, error);
+    let corrupt = |error| BackupError::corrupt(name, error);
     let mut gzip = GzDecoder::new(compressed);
     let mut buffer = vec![0; BUFFER_BYTES];
-    let mut bytes = gzip.read(&mut buffer).map_err(damaged)?;
-    let own = gzip.header().and_then(|header| header.filename());
-    if own != Some(name.to_string().as_bytes()) {
-        return Err(BackupError::damaged(
+    let mut bytes = gzip.read(&mut buffer).map_err(corrupt)?;
+    let stored_name = gzip.header().and_then(|header| header.filename());
+    if stored_name != Some(name.to_string().as_bytes()) {
+        return Err(BackupError::corrupt(
             name,
             "the object was renamed after it was uploaded",
         ));
     }
     while bytes > 0 {
-        take(&buffer[..bytes])?;
-        bytes = gzip.read(&mut buffer).map_err(damaged)?;
+        consume(&buffer[..bytes])?;
+        bytes = gzip.read(&mut buffer).map_err(corrupt)?;
     }
     // Reading to the end of the input also makes `age` authenticate its last chunk.
-    match gzip.into_inner().fill_buf().map_err(damaged)? {
+    match gzip.into_inner().fill_buf().map_err(corrupt)? {
         [] => Ok(()),
-        _ => Err(BackupError::damaged(
+        _ => Err(BackupError::corrupt(
             name,
             "the object has unexpected trailing data",
         )),

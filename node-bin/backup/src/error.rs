@@ -23,9 +23,9 @@ pub enum BackupError {
         "no S3 credentials are configured; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (an EC2 instance role is used \
          only with AWS_EC2_METADATA_DISABLED=false)"
     )]
-    NoKeys,
+    NoCredentials,
     #[error("{0} contains characters that are not allowed in an HTTP header")]
-    Unprintable(&'static str),
+    InvalidHeaderValue(&'static str),
     #[error("cannot read keys from {}: {source}", path.display())]
     KeyFile { path: PathBuf, source: io::Error },
     #[error("cannot set up the S3 client: {0}")]
@@ -39,9 +39,9 @@ pub enum BackupError {
         "invalid --backup-recipient: post-quantum keys (age1pq) cannot be combined with other keys"
     )]
     MixedRecipients,
-    #[error("cannot {doing} {object}: {source}{}", advice(.source))]
+    #[error("cannot {operation} {object}: {source}{}", hint(.source))]
     Bucket {
-        doing: &'static str,
+        operation: &'static str,
         object: String,
         source: io::Error,
     },
@@ -49,7 +49,7 @@ pub enum BackupError {
         "cannot list the backup, because it has more than {0} objects; see \"Remove a history manually\" in the manual \
          (backup.md)"
     )]
-    TooMany(usize),
+    TooManyObjects(usize),
     #[error("{0} is encrypted; pass the private key with --identity FILE")]
     NoIdentity(String),
     #[error(
@@ -57,11 +57,11 @@ pub enum BackupError {
     )]
     WrongIdentity(String),
     #[error("{object} is damaged: {reason}")]
-    Damaged { object: String, reason: String },
+    Corrupt { object: String, reason: String },
     #[error(
         "this backup history was written by node-bin {0}; read it with that version or a newer one"
     )]
-    Newer(String),
+    NewerVersion(String),
     #[error("the backup has no history {0}; run `etcdutl backup list` to see its histories")]
     NoHistory(String),
     #[error("no backup found at {0}; check the URL")]
@@ -81,7 +81,7 @@ pub enum BackupError {
         "the requested state is older than the first base snapshot of history {history}, and cannot be rebuilt from an \
          earlier history: {source}"
     )]
-    Unproven {
+    UnverifiedJoin {
         history: String,
         source: Box<BackupError>,
     },
@@ -103,9 +103,9 @@ pub enum BackupError {
         "the snapshot {base} does not match the log entries before it (difference: {part}), so the member's data may be \
          corrupt; check the cluster with `etcdctl doctor --hash`"
     )]
-    Differs { base: String, part: &'static str },
+    BaseMismatch { base: String, part: &'static str },
     #[error("{source}; history {history} is usable up to entry {reached}, which you can export with --before {}", .reached + 1)]
-    Stopped {
+    ReplayStopped {
         history: String,
         reached: u64,
         source: Box<BackupError>,
@@ -139,44 +139,48 @@ pub enum BackupError {
 impl BackupError {
     /// Whether the backup's objects are corrupt or missing. If not, the same command may succeed later or with
     /// different settings.
-    pub(crate) fn is_damage(&self) -> bool {
-        use BackupError::{Damaged, Differs, Diverged, Gap};
+    pub(crate) fn is_corruption(&self) -> bool {
+        use BackupError::{BaseMismatch, Corrupt, Diverged, Gap};
         matches!(
             self,
-            Damaged { .. } | Differs { .. } | Diverged { .. } | Gap(_)
+            Corrupt { .. } | BaseMismatch { .. } | Diverged { .. } | Gap(_)
         )
     }
 
     /// Whether an object disappeared after it was listed.
-    pub fn is_gone(&self) -> bool {
-        matches!(self, BackupError::Bucket { doing: "read", source, .. } if source.kind() == io::ErrorKind::NotFound)
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, BackupError::Bucket { operation: "read", source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
     /// Whether the error affects only one history, so that a command can continue with the others.
-    pub fn concerns_one_history(&self) -> bool {
+    pub fn affects_one_history(&self) -> bool {
         !matches!(
             self,
             BackupError::Bucket { .. } | BackupError::Scratch { .. }
         )
     }
 
-    pub(crate) fn damaged(object: impl ToString, reason: impl ToString) -> BackupError {
-        BackupError::Damaged {
+    pub(crate) fn corrupt(object: impl ToString, reason: impl ToString) -> BackupError {
+        BackupError::Corrupt {
             object: object.to_string(),
             reason: reason.to_string(),
         }
     }
 
-    pub(crate) fn bucket(doing: &'static str, object: impl ToString, source: io::Error) -> Self {
+    pub(crate) fn bucket(
+        operation: &'static str,
+        object: impl ToString,
+        source: io::Error,
+    ) -> Self {
         BackupError::Bucket {
-            doing,
+            operation,
             object: object.to_string(),
             source,
         }
     }
 }
 
-fn advice(error: &io::Error) -> &'static str {
+fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => {
             "; check the credentials, their permissions and the region"

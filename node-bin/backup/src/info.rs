@@ -10,8 +10,8 @@ use transport_core::{ClusterId, MemberId};
 use crate::{error::BackupError, name::Name};
 
 /// The format version. Increment it whenever an older release could misread a history.
-const FORMAT: u32 = 1;
-const PROGRAM: &str = env!("CARGO_PKG_VERSION");
+const FORMAT_VERSION: u32 = 1;
+const BINARY_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A history's metadata.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -41,8 +41,8 @@ impl Info {
     pub fn new(cluster: ClusterId, member: MemberId, name: &str, rules: ApplyRules) -> Info {
         Info {
             writer: Writer {
-                format: FORMAT,
-                program: PROGRAM.into(),
+                format: FORMAT_VERSION,
+                program: BINARY_VERSION.into(),
             },
             cluster_id: cluster.0,
             member_id: member.0,
@@ -54,12 +54,14 @@ impl Info {
 
     /// Parses an `info` object. Rejects a history written by a newer release, which may apply entries differently.
     pub fn parse(name: Name, json: &[u8]) -> Result<Info, BackupError> {
-        let damaged = |error| BackupError::damaged(name, error);
-        let Writer { format, program } = serde_json::from_slice(json).map_err(damaged)?;
+        let corrupt = |error| BackupError::corrupt(name, error);
+        let Writer { format, program } = serde_json::from_slice(json).map_err(corrupt)?;
         let version = program.parse::<Version>().ok();
-        if format > FORMAT || version.is_none() || version > PROGRAM.parse().ok() {
-            return Err(BackupError::Newer(program.escape_debug().to_string()));
+        if format > FORMAT_VERSION || version.is_none() || version > BINARY_VERSION.parse().ok() {
+            return Err(BackupError::NewerVersion(
+                program.escape_debug().to_string(),
+            ));
         }
-        serde_json::from_slice(json).map_err(damaged)
+        serde_json::from_slice(json).map_err(corrupt)
     }
 }

@@ -14,14 +14,14 @@ mod sender;
 #[doc(hidden)]
 pub use self::{
     archive::{
-        Agreement, Archive, Comparison, Exported, History, Progress, Removal, Target, Verdict,
-        Verified, decode_delta,
+        Archive, Comparison, ComparisonResult, ExportedSnapshot, History, Progress, Removal,
+        Target, Verdict, VerifiedHistory, decode_delta,
     },
     bucket::without_invalid_names,
     envelope::{Identities, unseal},
     error::BackupError,
     info::Info,
     name::{BaseName, HistoryId, Name, Parent, SegmentName, unix_ms},
-    segment::{Record, records},
+    segment::{Record, decode_records},
     sender::{Destination, Queue, Sender, SenderOptions},
 };

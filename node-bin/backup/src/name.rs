@@ -58,7 +58,7 @@ pub struct Parent {
 
 impl Parent {
     /// Refers to this base of `history`.
-    pub fn of(history: HistoryId, base: BaseName) -> Parent {
+    pub fn from_base(history: HistoryId, base: BaseName) -> Parent {
         let BaseName { index, time_ms, .. } = base;
         Parent {
             history,

@@ -17,15 +17,15 @@ pub(crate) type Checksum = [u8; SHA256_OUTPUT_LEN];
 
 /// A temporary file. Reads and writes fail once `abort` is cancelled, which interrupts long operations on it.
 #[derive(Clone)]
-pub(crate) struct Scratch {
+pub(crate) struct ScratchFile {
     file: Arc<File>,
     abort: CancellationToken,
 }
 
-impl Scratch {
-    pub(crate) fn create(dir: &Path, abort: CancellationToken) -> io::Result<Scratch> {
+impl ScratchFile {
+    pub(crate) fn create(dir: &Path, abort: CancellationToken) -> io::Result<ScratchFile> {
         let file = Arc::new(tempfile::tempfile_in(dir)?);
-        Ok(Scratch { file, abort })
+        Ok(ScratchFile { file, abort })
     }
 
     fn file(&self) -> io::Result<&File> {
@@ -41,29 +41,32 @@ impl Scratch {
     }
 
     /// Returns a reader from the start of the file. The final read fails unless the content matches `expected`.
-    pub(crate) fn checked(&self, expected: Checksum) -> impl Read + '_ {
+    pub(crate) fn checked_reader(&self, expected: Checksum) -> impl Read + '_ {
         CheckedReader {
             scratch: self,
-            at: 0,
-            sum: Context::new(&SHA256),
+            offset: 0,
+            hasher: Context::new(&SHA256),
             expected,
         }
     }
 }
 
 struct CheckedReader<'a> {
-    scratch: &'a Scratch,
-    at: u64,
-    sum: Context,
+    scratch: &'a ScratchFile,
+    offset: u64,
+    hasher: Context,
     expected: Checksum,
 }
 
 impl Read for CheckedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.scratch.file()?.read_at(buffer, self.at)?;
-        self.at += bytes as u64;
-        self.sum.update(&buffer[..bytes]);
-        if bytes == 0 && !buffer.is_empty() && self.sum.clone().finish().as_ref() != self.expected {
+        let bytes = self.scratch.file()?.read_at(buffer, self.offset)?;
+        self.offset += bytes as u64;
+        self.hasher.update(&buffer[..bytes]);
+        if bytes == 0
+            && !buffer.is_empty()
+            && self.hasher.clone().finish().as_ref() != self.expected
+        {
             let reason = "the copy of the database does not match its checksum";
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
@@ -71,17 +74,17 @@ impl Read for CheckedReader<'_> {
     }
 }
 
-impl Disk for Scratch {
+impl Disk for ScratchFile {
     fn size(&self) -> io::Result<u64> {
         Ok(self.file()?.metadata()?.len())
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.file()?.read_exact_at(buffer, at)
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.file()?.read_exact_at(buffer, offset)
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file()?.write_all_at(bytes, at)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file()?.write_all_at(bytes, offset)
     }
 
     // Syncing is unnecessary, because nothing reads the file after a crash.

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Maximum size of a segment's content, and of the sender's queue.
-pub(crate) const BYTES_MAX: usize = 64 << 20;
+pub(crate) const MAX_SEGMENT_BYTES: usize = 64 << 20;
 
 /// An applied entry.
 #[derive(Clone, PartialEq, Message)]
@@ -26,7 +26,7 @@ pub struct Record {
     #[prost(int64, tag = "3")]
     revision: i64,
     #[prost(bool, tag = "4")]
-    is_refused: bool,
+    is_rejected: bool,
     #[prost(uint32, tag = "5")]
     deleted: u32,
     #[prost(bool, repeated, tag = "6")]
@@ -38,12 +38,12 @@ pub struct Record {
 fn without_token(entry: &Entry) -> Bytes {
     // Protobuf fields are encoded in ascending order, and key-value and lease requests (fields 2 to 11) precede the
     // request header. The first byte is therefore enough to recognise those requests without decoding them.
-    let is_plain = entry
+    let is_kv_or_lease = entry
         .data
         .first()
         .is_some_and(|key| (2..=11).contains(&(key >> 3)));
     if entry.kind() == Some(EntryType::Normal)
-        && !is_plain
+        && !is_kv_or_lease
         && let Ok(mut request) = InternalRaftRequest::decode(entry.data.clone())
         && let Some(login) = &mut request.authenticate
     {
@@ -62,7 +62,7 @@ impl Record {
             },
             time_ms,
             revision: outcome.revision,
-            is_refused: outcome.is_refused,
+            is_rejected: outcome.is_rejected,
             deleted: outcome.deleted,
             branches: outcome.branches.clone(),
         }
@@ -72,7 +72,7 @@ impl Record {
     pub fn outcome(&self) -> EntryOutcome {
         EntryOutcome {
             revision: self.revision,
-            is_refused: self.is_refused,
+            is_rejected: self.is_rejected,
             deleted: self.deleted,
             branches: self.branches.clone(),
         }
@@ -80,19 +80,19 @@ impl Record {
 }
 
 /// Decodes a segment's records. Yields an error if they do not match the segment's name.
-pub fn records(
+pub fn decode_records(
     history: HistoryId,
     name: SegmentName,
     mut content: Bytes,
 ) -> impl Iterator<Item = Result<Record, BackupError>> {
     (name.first..=name.last).map(move |index| {
-        let damaged = |reason| BackupError::damaged(Name::Segment(history, name), reason);
+        let corrupt = |reason| BackupError::corrupt(Name::Segment(history, name), reason);
         let record = Record::decode_length_delimited(&mut content);
         let record = record.ok().filter(|record| record.entry.index == index);
         let record = record
-            .ok_or_else(|| damaged(format!("entry {index} is missing from this backup object")))?;
+            .ok_or_else(|| corrupt(format!("entry {index} is missing from this backup object")))?;
         if index == name.last && (record.revision != name.revision || !content.is_empty()) {
-            return Err(damaged(
+            return Err(corrupt(
                 "the object's last Raft entry does not match its name".into(),
             ));
         }

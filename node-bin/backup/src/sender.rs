@@ -54,7 +54,7 @@ use transport_http::net::Connector;
 
 pub use self::queue::Queue;
 use self::{
-    coverage::{Coverage, Sent},
+    coverage::{Coverage, UploadProgress},
     failures::{Failures, Reason},
     queue::{Next, Run},
 };
@@ -67,18 +67,18 @@ use crate::{
 };
 
 /// Interval between segments, and between attempts to upload one.
-const INTERVAL: Duration = Duration::from_secs(5);
+const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks that the bucket still holds the history.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval during shutdown.
-const LAST_TRIES: Duration = Duration::from_millis(500);
+const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// A segment upload that takes this long is counted as a failure. It keeps running, because file system calls cannot be
 /// cancelled.
-const STALLED: Duration = Duration::from_secs(30);
-const READ_INDEX_DEADLINE: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeouts at shutdown: first for the final uploads, and then for the threads to exit.
-const DRAIN_DEADLINE: Duration = Duration::from_secs(4);
-const JOIN_DEADLINE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A bucket, and the public keys that its objects are encrypted to.
 pub struct Destination {
@@ -91,7 +91,7 @@ pub struct Destination {
     overwrites: AtomicBool,
     /// Number of failed [confirmations](Self::confirm). A failed request may still have recreated a deleted `info`
     /// object, which would hide the deletion from later confirmations.
-    doubts: AtomicU64,
+    failed_confirmations: AtomicU64,
 }
 
 impl Destination {
@@ -110,7 +110,7 @@ impl Destination {
             sink: bucket::open(url, environment, network, abort.clone())?,
             abort,
             overwrites: AtomicBool::new(false),
-            doubts: AtomicU64::new(0),
+            failed_confirmations: AtomicU64::new(0),
         })
     }
 
@@ -119,27 +119,28 @@ impl Destination {
         let name = Name::Info(history);
         let json = serde_json::to_vec(info)?;
         let plain = Recipients::default();
-        (self.sink).create(name, &mut |to| plain.seal(name, &mut &json[..], to))
+        (self.sink).create(name, &mut |writer| plain.seal(name, &mut &json[..], writer))
     }
 
     /// Stores a history's `info` object twice. The second attempt reveals whether the bucket recognises an existing
     /// object, which [confirmation](Self::confirm) depends on.
-    fn begin(&self, history: HistoryId, info: &Info) -> io::Result<()> {
+    fn create_history(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         self.create_info(history, info)?;
         self.overwrites
             .store(self.create_info(history, info)?, Relaxed);
         Ok(())
     }
 
-    /// Fails with [`Lost`] if the bucket no longer holds the history. The sender has no read access, so it checks by
+    /// Fails with [`HistoryLost`] if the bucket no longer holds the history. The sender has no read access, so it checks by
     /// trying to create `info` again. If the object is reported as new, the history was lost, unless the bucket
     /// overwrites existing objects. A failed request never proves a loss, because a proxy may return 404 while the
     /// storage service restarts.
     fn confirm(&self, history: HistoryId, info: &Info) -> io::Result<()> {
         let is_new = self.create_info(history, info);
-        self.doubts.fetch_add(is_new.is_err().into(), Relaxed);
+        self.failed_confirmations
+            .fetch_add(is_new.is_err().into(), Relaxed);
         match is_new? && !self.overwrites.load(Relaxed) {
-            true => Err(io::Error::other(Lost)),
+            true => Err(io::Error::other(HistoryLost)),
             false => Ok(()),
         }
     }
@@ -149,10 +150,12 @@ impl Destination {
 #[error(
     "earlier uploads have disappeared from the bucket; restarting the backup from a new snapshot"
 )]
-struct Lost;
+struct HistoryLost;
 
 fn is_lost(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|error| error.is::<Lost>())
+    error
+        .get_ref()
+        .is_some_and(|error| error.is::<HistoryLost>())
 }
 
 /// The settings of a [`Sender`].
@@ -160,9 +163,9 @@ pub struct SenderOptions {
     /// The metadata stored with each history.
     pub info: Info,
     /// The directory for a temporary copy of the database.
-    pub scratch: PathBuf,
+    pub scratch_dir: PathBuf,
     /// A factor by which all intervals are shortened. Always 1 except in tests.
-    pub speed: u32,
+    pub speedup: u32,
     /// The wall clock.
     pub clock: fn() -> SystemTime,
     /// Where the metrics are registered.
@@ -178,7 +181,7 @@ pub struct Sender {
     /// The first contiguous run of entries after startup, and an image of the database before those entries.
     start: (Run, Option<Image>),
     /// Notified when a history has been created in the bucket.
-    history_began: Notify,
+    history_started: Notify,
     coverage: Mutex<Coverage>,
     failures: Arc<Failures>,
     threads: TaskTracker,
@@ -198,7 +201,7 @@ impl Sender {
             destination: Arc::new(destination),
             reader: store.reader(),
             start: (queue.run(), bases::image_at_start(store)),
-            history_began: Notify::new(),
+            history_started: Notify::new(),
             queue: Arc::new(queue),
             coverage: Mutex::new(Coverage::new(BACKUP_COVERED.gauge(recorder, &[]))),
             failures,
@@ -227,7 +230,7 @@ impl Sender {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
-                () = self.ask(read_index) => {}
+                () = self.poll_read_index(read_index) => {}
                 () = self.confirm_histories() => {}
                 () = &mut segments => {}
                 () = &mut bases => {}
@@ -235,8 +238,8 @@ impl Sender {
             self.queue.close();
             self.draining.cancel();
             let (segments, _) = tokio::join!(
-                timeout(DRAIN_DEADLINE, segments),
-                timeout(DRAIN_DEADLINE, bases)
+                timeout(DRAIN_TIMEOUT, segments),
+                timeout(DRAIN_TIMEOUT, bases)
             );
             if segments.is_err() {
                 tracing::warn!(
@@ -246,31 +249,31 @@ impl Sender {
         }
         self.destination.abort.cancel();
         self.threads.close();
-        if timeout(JOIN_DEADLINE, self.threads.wait()).await.is_err() {
+        if timeout(JOIN_TIMEOUT, self.threads.wait()).await.is_err() {
             tracing::warn!("a backup thread is still blocked on disk I/O at shutdown");
         }
     }
 
     /// Periodically obtains a read index that covers all writes so far, and marks the queued entries as due for upload.
-    async fn ask<F, E>(&self, read_index: impl Fn() -> F)
+    async fn poll_read_index<F, E>(&self, read_index: impl Fn() -> F)
     where
         F: Future<Output = Result<u64, E>>,
         E: Display,
     {
-        let mut ticks = interval(self.scaled(INTERVAL));
+        let mut ticks = interval(self.scaled(UPLOAD_INTERVAL));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let time_ms = self.now_ms();
-            match timeout(READ_INDEX_DEADLINE, read_index()).await {
-                Ok(Ok(index)) => self.coverage.lock().asked(index, time_ms),
+            match timeout(READ_INDEX_TIMEOUT, read_index()).await {
+                Ok(Ok(index)) => self.coverage.lock().record_read_index(index, time_ms),
                 Ok(Err(error)) => self.failures.report(Reason::Quorum, &error),
                 Err(_) => (self.failures).report(
                     Reason::Quorum,
                     &"timed out waiting for the leader to confirm that this member is up to date",
                 ),
             }
-            self.queue.make_due();
+            self.queue.mark_due();
         }
     }
 
@@ -278,47 +281,59 @@ impl Sender {
     async fn confirm_histories(&self) {
         loop {
             sleep(self.scaled(CONFIRM_INTERVAL)).await;
-            let Some(sent) = self.coverage.lock().current() else {
+            let Some(progress) = self.coverage.lock().current() else {
                 continue;
             };
-            let name = Name::Info(sent.history);
-            let info = self.info(sent.began_ms);
-            let confirm = move |to: &Destination| to.confirm(sent.history, &info);
-            if self.store(sent.run, name, confirm).await.is_some() {
-                let doubts = self.destination.doubts.load(Relaxed);
-                self.coverage.lock().confirmed(self.now_ms(), doubts);
+            let name = Name::Info(progress.history);
+            let info = self.info(progress.started_ms);
+            let confirm =
+                move |destination: &Destination| destination.confirm(progress.history, &info);
+            if self
+                .store_with_retry(progress.run, name, confirm)
+                .await
+                .is_some()
+            {
+                let failed_confirmations = self.destination.failed_confirmations.load(Relaxed);
+                self.coverage
+                    .lock()
+                    .record_confirmation(self.now_ms(), failed_confirmations);
             }
         }
     }
 
     /// Uploads one history after another, until the queue is closed and empty.
     async fn send_histories(&self) {
-        let mut sent = self.begin_history(self.start.0).await;
+        let mut progress = self.start_history(self.start.0).await;
         loop {
-            if let Some(sent) = sent
-                && self.send_segments(sent).await.is_some()
+            if let Some(progress) = progress
+                && self.send_segments(progress).await.is_some()
             {
                 return;
             }
-            sent = self.begin_history(self.queue.run()).await;
+            progress = self.start_history(self.queue.run()).await;
         }
     }
 
     /// Creates a new history in the bucket for the entries of `run`. Returns `None` if `run` ends before that succeeds.
-    async fn begin_history(&self, run: Run) -> Option<Sent> {
+    async fn start_history(&self, run: Run) -> Option<UploadProgress> {
         let history = HistoryId(rand::random());
-        let began_ms = self.now_ms();
-        let info = self.info(began_ms);
-        let create = move |to: &Destination| to.begin(history, &info);
-        self.store(run, Name::Info(history), create).await?;
+        let started_ms = self.now_ms();
+        let info = self.info(started_ms);
+        let create = move |destination: &Destination| destination.create_history(history, &info);
+        self.store_with_retry(run, Name::Info(history), create)
+            .await?;
         tracing::info!(%history, url = self.destination.url, "began a backup history");
-        let sent = (self.coverage.lock()).began(history, began_ms, run, self.now_ms());
-        self.history_began.notify_one();
-        Some(sent)
+        let progress =
+            (self.coverage.lock()).record_history_start(history, started_ms, run, self.now_ms());
+        self.history_started.notify_one();
+        Some(progress)
     }
 
     /// Uploads the segments of `run`. Returns `None` when `run` ends, and `Some` when the queue is closed and empty.
-    async fn send_segments(&self, Sent { history, run, .. }: Sent) -> Option<()> {
+    async fn send_segments(
+        &self,
+        UploadProgress { history, run, .. }: UploadProgress,
+    ) -> Option<()> {
         loop {
             match self.queue.next(run).await {
                 Next::Segment(segment, content) => {
@@ -326,18 +341,21 @@ impl Sender {
                     let bytes = content.len() as u64;
                     // A retry sends the same bytes.
                     let mut sealed = Vec::new();
-                    let create = move |to: &Destination| {
+                    let create = move |destination: &Destination| {
                         if sealed.is_empty() {
                             let mut object = Vec::new();
-                            to.recipients.seal(name, &mut &content[..], &mut object)?;
+                            destination
+                                .recipients
+                                .seal(name, &mut &content[..], &mut object)?;
                             sealed = object;
                         }
-                        to.sink
-                            .create(name, &mut |to| to.write_all(&sealed))
+                        destination
+                            .sink
+                            .create(name, &mut |writer| writer.write_all(&sealed))
                             .map(drop)
                     };
-                    self.store(run, name, create).await?;
-                    self.coverage.lock().stored_segment(segment.last, bytes);
+                    self.store_with_retry(run, name, create).await?;
+                    self.coverage.lock().record_segment(segment.last, bytes);
                 }
                 Next::Gap => return None,
                 Next::Closed => return Some(()),
@@ -346,7 +364,7 @@ impl Sender {
     }
 
     /// Retries `create` until it succeeds. Returns `None` if the queue starts a new run of entries first.
-    async fn store(
+    async fn store_with_retry(
         &self,
         run: Run,
         name: Name,
@@ -354,13 +372,13 @@ impl Sender {
     ) -> Option<()> {
         let create = Arc::new(Mutex::new(create));
         while self.queue.run() == run {
-            let to = self.destination.clone();
+            let destination = self.destination.clone();
             let create = create.clone();
-            let mut attempt = pin!(self.blocking(move || create.lock()(&to)));
+            let mut attempt = pin!(self.run_blocking(move || create.lock()(&destination)));
             let outcome = loop {
-                match timeout(STALLED, &mut attempt).await {
+                match timeout(STALL_TIMEOUT, &mut attempt).await {
                     Ok(outcome) => break outcome,
-                    Err(_) => self.upload_failed(
+                    Err(_) => self.on_upload_failure(
                         run,
                         name,
                         io::Error::new(ErrorKind::TimedOut, "the request timed out"),
@@ -370,18 +388,18 @@ impl Sender {
             let Err(error) = outcome else {
                 return Some(());
             };
-            self.upload_failed(run, name, error);
-            let pause = self
+            self.on_upload_failure(run, name, error);
+            let backoff = self
                 .draining
-                .run_until_cancelled(sleep(self.scaled(INTERVAL)));
-            if pause.await.is_none() {
-                sleep(self.scaled(LAST_TRIES)).await;
+                .run_until_cancelled(sleep(self.scaled(UPLOAD_INTERVAL)));
+            if backoff.await.is_none() {
+                sleep(self.scaled(SHUTDOWN_RETRY_INTERVAL)).await;
             }
         }
         None
     }
 
-    fn upload_failed(&self, run: Run, name: Name, error: io::Error) {
+    fn on_upload_failure(&self, run: Run, name: Name, error: io::Error) {
         let reason = match error.kind() {
             ErrorKind::PermissionDenied => Reason::Denied,
             ErrorKind::InvalidData => Reason::Disk,
@@ -389,34 +407,34 @@ impl Sender {
         };
         // The bucket may be empty when it comes back, so do not advance the recovery point until the history has been
         // confirmed again.
-        self.coverage.lock().await_confirmation();
+        self.coverage.lock().invalidate_confirmation();
         if is_lost(&error) {
             // Log this separately, because the report below is rate-limited and would be suppressed just after an
             // outage.
             tracing::warn!(history = %name.history(), "the bucket has lost a backup history");
-            self.coverage.lock().lost(name.history());
-            self.queue.end(run);
+            self.coverage.lock().record_loss(name.history());
+            self.queue.end_run(run);
         }
         let object = format!("{}/{name}", self.destination.url);
         let error = BackupError::bucket("create", object, error);
         self.failures.report(reason, &error);
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         self.threads.spawn_blocking(work).await?
     }
 
-    fn info(&self, began_ms: u64) -> Info {
+    fn info(&self, started_ms: u64) -> Info {
         let mut info = self.options.info.clone();
-        info.began_ms = began_ms;
+        info.began_ms = started_ms;
         info
     }
 
     fn scaled(&self, time: Duration) -> Duration {
-        (time / self.options.speed.max(1)).max(Duration::from_millis(1))
+        (time / self.options.speedup.max(1)).max(Duration::from_millis(1))
     }
 
     fn now_ms(&self) -> u64 {

@@ -1,68 +1,68 @@
 //! The table of all checks, and the functions that run them.
 
 mod certificates;
-mod chores;
+mod features;
+mod latency;
 mod links;
+mod maintenance;
 mod members;
 mod members_file;
 mod quorum;
-mod speed;
 mod storage;
-mod upkeep;
 
 use std::cmp::Reverse;
 
 use crate::{
     cluster::Cluster,
     details::Context,
-    finding::{Finding, Level, NotPossible, Notes, Report},
+    finding::{Collector, Finding, Level, NotPossible, Report},
 };
 
-type Check = fn(&Cluster, &mut Notes);
+type Check = fn(&Cluster, &mut Collector);
 
 /// All checks with their IDs and runbooks. Checks for root causes come before checks for their symptoms, and a report
 /// keeps this order among findings of the same severity.
 #[rustfmt::skip]
 const CHECKS: [(&str, Check, &str); 35] = [
-    ("reach", members::reach, "troubleshooting"),
+    ("reach", members::reachability, "troubleshooting"),
     ("split", members::split, "runbooks/lost-data"),
-    ("unwell", members::unwell, "runbooks/unhealthy-member"),
+    ("unwell", members::unhealthy, "runbooks/unhealthy-member"),
     ("cut-off", links::cut_off, "runbooks/peer-connectivity"),
     ("corrupt", storage::corrupt, "runbooks/corruption"),
     ("space-alarm", storage::space_alarm, "runbooks/nospace"),
-    ("prefix", chores::prefix, "runbooks/prefix-quota"),
-    ("healing", chores::healing, "runbooks/self-healing"),
-    ("members-file", members_file::differs, "members-file"),
-    ("disk-log", speed::disk_log, "runbooks/slow-disk"),
-    ("disk-store", speed::disk_store, "runbooks/slow-disk"),
+    ("prefix", features::prefix, "runbooks/prefix-quota"),
+    ("healing", features::healing, "runbooks/self-healing"),
+    ("members-file", members_file::mismatch, "members-file"),
+    ("disk-log", latency::slow_wal_disk, "runbooks/slow-disk"),
+    ("disk-store", latency::slow_backend_disk, "runbooks/slow-disk"),
     ("network", links::network, "runbooks/peer-connectivity"),
     ("one-way", links::one_way, "runbooks/peer-connectivity"),
-    ("one-slow", speed::one_slow, "runbooks/slow-disk"),
-    ("behind", speed::behind, "runbooks/follower-behind"),
+    ("one-slow", latency::slow_outlier, "runbooks/slow-disk"),
+    ("behind", latency::behind, "runbooks/follower-behind"),
     ("quorum", quorum::quorum, "runbooks/quorum-loss"),
     ("leader", quorum::leader, "runbooks/quorum-loss"),
     ("elections", quorum::elections, "runbooks/leader-elections"),
     ("unstarted", members::unstarted, "runbooks/cannot-join"),
-    ("overload", speed::overload, "runbooks/overload"),
-    ("apply", speed::apply, "runbooks/overload"),
-    ("late", speed::late, "runbooks/leader-elections"),
+    ("overload", latency::overload, "runbooks/overload"),
+    ("apply", latency::slow_apply, "runbooks/overload"),
+    ("late", latency::late_heartbeats, "runbooks/leader-elections"),
     ("drops", links::drops, "runbooks/peer-connectivity"),
     ("quota", storage::quota, "runbooks/nospace"),
-    ("free", storage::free, "space"),
-    ("compact", storage::compact, "space"),
+    ("free", storage::fragmentation, "space"),
+    ("compact", storage::compaction, "space"),
     ("certificate", certificates::certificate, "runbooks/certificate-expired"),
-    ("clock", upkeep::clock, "checklist"),
-    ("files", upkeep::files, "runbooks/file-descriptors"),
-    ("watchers", upkeep::watchers, "runbooks/overload"),
-    ("versions", upkeep::versions, "upgrade"),
-    ("backup", upkeep::backup, "runbooks/stale-backup"),
-    ("open", upkeep::open, "authentication"),
+    ("clock", maintenance::clock_skew, "checklist"),
+    ("files", maintenance::file_descriptors, "runbooks/file-descriptors"),
+    ("watchers", maintenance::slow_watchers, "runbooks/overload"),
+    ("versions", maintenance::versions, "upgrade"),
+    ("backup", maintenance::backup, "runbooks/stale-backup"),
+    ("open", maintenance::open_access, "authentication"),
     ("learner", members::learner, "replace-member"),
-    ("even", members::even, "checklist"),
+    ("even", members::even_voter_count, "checklist"),
 ];
 
 /// Checks that need the full member list, because a subset of the members would give wrong results.
-const NEED_LIST: [&str; 5] = ["split", "quorum", "backup", "learner", "even"];
+const CHECKS_NEEDING_MEMBER_LIST: [&str; 5] = ["split", "quorum", "backup", "learner", "even"];
 
 /// Returns the IDs of all checks. The IDs are stable.
 pub fn check_ids() -> impl Iterator<Item = &'static str> {
@@ -86,31 +86,32 @@ impl Finding {
 
 /// Runs the checks whose ID satisfies `is_wanted`.
 pub fn examine(cluster: &Cluster, is_wanted: impl Fn(&str) -> bool) -> Report {
-    examine_in(cluster, &Context::default(), is_wanted)
+    run_checks_with_context(cluster, &Context::default(), is_wanted)
 }
 
 /// Like [`examine`], but also uses the additional data in `context`.
-pub fn examine_in(
+pub fn run_checks_with_context(
     cluster: &Cluster,
     context: &Context,
     is_wanted: impl Fn(&str) -> bool,
 ) -> Report {
     let mut report = Report::default();
     for (id, check, _) in CHECKS.into_iter().filter(|(id, ..)| is_wanted(id)) {
-        let mut notes = Notes::new(id, context);
-        if cluster.unlisted.is_none() || !NEED_LIST.contains(&id) {
+        let mut notes = Collector::new(id, context);
+        if cluster.unlisted.is_none() || !CHECKS_NEEDING_MEMBER_LIST.contains(&id) {
             check(cluster, &mut notes);
         }
         if cluster.unlisted.is_some() {
-            notes.not_possible =
+            notes.incomplete_reasons =
                 vec!["only the members at the given endpoints were checked".into()];
         }
         report.checks += 1;
-        report.fine += usize::from(notes.findings.is_empty() && notes.not_possible.is_empty());
+        report.fine +=
+            usize::from(notes.findings.is_empty() && notes.incomplete_reasons.is_empty());
         report.findings.append(&mut notes.findings);
-        if !notes.not_possible.is_empty() {
-            let why = notes.why_incomplete();
-            report.not_possible.push(NotPossible { id, why });
+        if !notes.incomplete_reasons.is_empty() {
+            let reason = notes.incomplete_reason();
+            report.not_possible.push(NotPossible { id, why: reason });
         }
     }
     report

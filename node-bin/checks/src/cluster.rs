@@ -7,7 +7,7 @@ use crate::{
 };
 
 /// Seconds without any received bytes after which a member's links count as dead. Link heartbeats are sent every 1.7 s.
-pub(crate) const SILENCE: f64 = 4.0;
+pub(crate) const LINK_IDLE_TIMEOUT: f64 = 4.0;
 
 /// A cluster as seen by an observer.
 #[derive(Clone, Debug, Default)]
@@ -102,14 +102,17 @@ impl Cluster {
 
     /// Returns the leader. If several members claim leadership, the one with the highest applied index wins.
     pub fn leader(&self) -> Option<&Member> {
-        let leaders = self.members.iter().filter(|member| member.leads());
+        let leaders = self.members.iter().filter(|member| member.is_leader());
         let applied = |member: &Member| member.value(|now| now.applied).unwrap_or(0.0);
         leaders.max_by(|a, b| applied(a).total_cmp(&applied(b)))
     }
 
     /// Returns how many entries `member` is behind the highest applied index in the cluster.
     pub fn lag(&self, member: &Member) -> Option<f64> {
-        Some(self.highest(|member| member.now.as_ref())? - member.value(|now| now.applied)?)
+        Some(
+            self.max_applied_index(|member| member.now.as_ref())?
+                - member.value(|now| now.applied)?,
+        )
     }
 
     /// Returns the bytes the leader has left to send, if it is sending a snapshot to `member`. Only node-bin reports
@@ -117,17 +120,21 @@ impl Cluster {
     ///
     /// The leader reports only the total number of snapshots in flight, not their recipients. This method assumes that
     /// they are being sent over the links with the most queued bytes.
-    pub(crate) fn snapshot_left(&self, member: &Member) -> Option<f64> {
+    pub(crate) fn snapshot_bytes_remaining(&self, member: &Member) -> Option<f64> {
         let leader = self.leader()?.now.as_ref()?;
         let link = leader.links.get(&member.id)?;
         let links = leader.links.values();
-        let fuller = links.filter(|other| other.queue_bytes > link.queue_bytes);
-        let is_sending = leader.snapshots_in_flight? > fuller.count() as f64 && link.is_active;
+        let busier_links = links.filter(|other| other.queue_bytes > link.queue_bytes);
+        let is_sending =
+            leader.snapshots_in_flight? > busier_links.count() as f64 && link.is_active;
         link.queue_bytes.filter(|bytes| is_sending && *bytes > 0.0)
     }
 
     /// The highest applied index across all members, in the reading that `reading` selects.
-    pub(crate) fn highest(&self, reading: fn(&Member) -> Option<&Reading>) -> Option<f64> {
+    pub(crate) fn max_applied_index(
+        &self,
+        reading: fn(&Member) -> Option<&Reading>,
+    ) -> Option<f64> {
         let applied = self
             .members
             .iter()
@@ -137,15 +144,15 @@ impl Cluster {
 
     /// The alarms reported by any member.
     pub(crate) fn alarms(&self) -> impl Iterator<Item = &Alarm> {
-        let readings = self.members.iter().filter_map(|any| any.now.as_ref());
+        let readings = self.members.iter().filter_map(|member| member.now.as_ref());
         readings.flat_map(|now| &now.alarms)
     }
 
     pub(crate) fn is_corrupt(&self, member: &Member) -> bool {
         // If no majority agreed on a hash, the alarm has member ID 0 and applies to every member.
-        let is_about = |alarm: &Alarm| [&*member.id, "0"].contains(&&*alarm.member);
+        let applies_to_member = |alarm: &Alarm| [&*member.id, "0"].contains(&&*alarm.member);
         self.alarms()
-            .any(|alarm| alarm.kind == "CORRUPT" && is_about(alarm))
+            .any(|alarm| alarm.kind == "CORRUPT" && applies_to_member(alarm))
     }
 
     pub(crate) fn started(&self) -> impl Iterator<Item = &Member> {
@@ -158,9 +165,9 @@ impl Cluster {
 
     /// Whether any voter has a leader. Learners are ignored, because they never forget their last leader.
     pub(crate) fn has_leader(&self) -> bool {
-        let knows = |voter: &Member| voter.value(|now| now.has_leader) == Some(true);
+        let knows_leader = |voter: &Member| voter.value(|now| now.has_leader) == Some(true);
         self.voters()
-            .any(|voter| self.is_connected(voter) && knows(voter))
+            .any(|voter| self.is_connected(voter) && knows_leader(voter))
     }
 
     pub(crate) fn majority(&self) -> usize {
@@ -168,7 +175,10 @@ impl Cluster {
     }
 
     /// The other members that respond.
-    pub(crate) fn others<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a Member> {
+    pub(crate) fn responding_peers<'a>(
+        &'a self,
+        member: &'a Member,
+    ) -> impl Iterator<Item = &'a Member> {
         let members = self.members.iter();
         members.filter(|other| other.id != member.id && other.answers())
     }
@@ -179,18 +189,22 @@ impl Cluster {
         let is_active =
             |other: &Member| now.links.get(&other.id).is_some_and(|link| link.is_active);
         // etcd takes minutes to detect a dead link, so also check whether the member received any bytes.
-        let window = member.window().filter(|window| window.seconds() >= SILENCE);
-        let hears_nothing =
-            window.and_then(|window| window.growth(|at| at.received_bytes)) == Some(0.0);
+        let window = member
+            .window()
+            .filter(|window| window.seconds() >= LINK_IDLE_TIMEOUT);
+        let received_nothing =
+            window.and_then(|window| window.growth(|reading| reading.received_bytes)) == Some(0.0);
         // The only voter of a cluster does not depend on any other member.
-        let has_others = self.others(member).any(|other| !other.is_learner);
-        Some(has_others && (hears_nothing || !self.others(member).any(is_active)))
+        let has_other_voters = self.responding_peers(member).any(|other| !other.is_learner);
+        Some(
+            has_other_voters && (received_nothing || !self.responding_peers(member).any(is_active)),
+        )
     }
 
     /// Whether the member is connected to the cluster. A disconnected member gets a single finding, and its links are
     /// not checked individually.
     pub(crate) fn is_connected(&self, member: &Member) -> bool {
-        member.answers() && self.is_cut_off(member) != Some(true) && !member.is_alone(self)
+        member.answers() && self.is_cut_off(member) != Some(true) && !member.lists_no_peers(self)
     }
 }
 
@@ -210,21 +224,21 @@ impl Member {
         value(self.now.as_ref()?)
     }
 
-    pub(crate) fn is_ours(&self) -> bool {
+    pub(crate) fn is_node_bin(&self) -> bool {
         self.value(|now| now.kind) == Some(Kind::Ours)
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.value(|now| now.is_leader) == Some(true)
     }
 
     /// Whether this member's own member list contains none of the other members.
-    pub(crate) fn is_alone(&self, cluster: &Cluster) -> bool {
-        let knows_none = |listed: &Vec<String>| {
+    pub(crate) fn lists_no_peers(&self, cluster: &Cluster) -> bool {
+        let has_no_peers = |known_member_ids: &Vec<String>| {
             let mut others = cluster.members.iter().filter(|other| other.id != self.id);
-            !others.any(|other| listed.contains(&other.id))
+            !others.any(|other| known_member_ids.contains(&other.id))
         };
-        cluster.members.len() > 1 && self.listed.as_ref().is_some_and(knows_none)
+        cluster.members.len() > 1 && self.listed.as_ref().is_some_and(has_no_peers)
     }
 
     /// The tail latency of a histogram between the two readings, or `None` if there are too few observations.
@@ -256,7 +270,7 @@ impl<'a> Window<'a> {
 
     /// The increase of a counter over the window.
     pub fn growth(self, counter: impl Fn(&Reading) -> Option<f64>) -> Option<f64> {
-        Some(counter(self.now)? - counter(self.before)?).filter(|growth| *growth >= 0.0)
+        Some(counter(self.now)? - counter(self.before)?).filter(|increase| *increase >= 0.0)
     }
 
     /// The per-second rate of a counter.
@@ -267,7 +281,11 @@ impl<'a> Window<'a> {
     /// The per-second rate of a counter on the link to `peer`. A missing series counts as zero, because etcd only
     /// creates it on the first event.
     pub fn link_rate(self, peer: &str, counter: impl Fn(&Link) -> f64) -> Option<f64> {
-        self.rate(|at| at.kind.map(|_| at.links.get(peer).map_or(0.0, &counter)))
+        self.rate(|reading| {
+            reading
+                .kind
+                .map(|_| reading.links.get(peer).map_or(0.0, &counter))
+        })
     }
 
     /// The observations added to a histogram during the window.

@@ -7,7 +7,7 @@ use kvstore_pb::key_text::escaped;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{Cluster, Member, SILENCE},
+    cluster::{Cluster, LINK_IDLE_TIMEOUT, Member},
     reading::{ENTRIES_MAX, Reading},
     scrape::{Sample, samples, unescape_label},
     text::printable,
@@ -17,10 +17,10 @@ use crate::{
 const NAME_CHARS_MAX: usize = 100;
 
 /// Seconds between two link heartbeats on a stream.
-const LINK_HEARTBEAT: f64 = 5.0 / 3.0;
+const LINK_HEARTBEAT_INTERVAL: f64 = 5.0 / 3.0;
 /// The rate, in bytes per second, above which a peer stream counts as busy. At this rate, the stream carries more than
 /// one Raft heartbeat in each link heartbeat interval.
-const BUSY_BYTES: f64 = 60.0;
+const BUSY_BYTES_PER_SECOND: f64 = 60.0;
 
 /// Additional observations about a cluster.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +28,7 @@ pub struct Context {
     /// Per-member details, keyed by member ID.
     pub members: BTreeMap<String, Details>,
     /// The observer's own certificates, keyed by command-line option.
-    pub certificates: BTreeMap<String, Lifetime>,
+    pub certificates: BTreeMap<String, Validity>,
     /// The observer's Unix time.
     pub at: f64,
 }
@@ -37,20 +37,20 @@ pub struct Context {
 #[derive(Clone, Debug, Default)]
 pub struct Details {
     /// Additional metrics from the same scrape as [`Member::before`].
-    pub before: Extras,
-    /// Additional metrics from the same scrape as [`Member::now`].
-    pub now: Extras,
+    pub before: ExtraMetrics,
+    /// Additional metrics from the same scrape as [`Member::current_state`].
+    pub now: ExtraMetrics,
     /// The certificates that the member presented in TLS handshakes, keyed by the flag that configures them.
-    pub shown: BTreeMap<String, Lifetime>,
+    pub presented_certificates: BTreeMap<String, Validity>,
 }
 
 /// The metrics that a [`Reading`] has no field for.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Extras {
+pub struct ExtraMetrics {
     /// Bytes of Raft messages received, keyed by sender ID. Link heartbeats are counted under ID 0.
     pub(crate) received: BTreeMap<String, f64>,
-    pub(crate) certificates: BTreeMap<String, Lifetime>,
+    pub(crate) certificates: BTreeMap<String, Validity>,
     pub(crate) prefixes: BTreeMap<String, Prefix>,
     /// Whether the member runs with `--self-heal`.
     pub(crate) can_heal: bool,
@@ -77,7 +77,7 @@ pub struct Extras {
 
 /// The validity period of a certificate, in Unix time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Lifetime {
+pub struct Validity {
     /// The certificate's `notBefore` time.
     pub begin: f64,
     /// The certificate's `notAfter` time.
@@ -93,10 +93,10 @@ pub(crate) struct Prefix {
     pub refusals: f64,
 }
 
-impl Extras {
+impl ExtraMetrics {
     /// Parses `/metrics` output. The size of the result is bounded for any input.
-    pub fn from_metrics(text: &str) -> Extras {
-        let mut extras = Extras::default();
+    pub fn from_metrics(text: &str) -> ExtraMetrics {
+        let mut extras = ExtraMetrics::default();
         for sample in samples(text) {
             extras.add(&sample);
         }
@@ -104,12 +104,12 @@ impl Extras {
     }
 
     /// Bounds the size of a value received from another process, and makes its strings [printable].
-    pub fn bounded(mut self) -> Extras {
+    pub fn bounded(mut self) -> ExtraMetrics {
         fn bound<T>(map: &mut BTreeMap<String, T>) {
             let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
             // Avoid escaping twice: the sending member has already escaped its strings.
-            let clean = |key: String| printable(key, NAME_CHARS_MAX).replace(r"\\", r"\");
-            map.extend(entries.map(|(key, value)| (clean(key), value)));
+            let sanitize = |key: String| printable(key, NAME_CHARS_MAX).replace(r"\\", r"\");
+            map.extend(entries.map(|(key, value)| (sanitize(key), value)));
         }
         bound(&mut self.received);
         bound(&mut self.certificates);
@@ -184,40 +184,42 @@ impl Details {
     /// Bytes of Raft messages received from `from` between the two readings. A missing series counts as zero, because
     /// etcd only creates it on the first byte.
     pub(crate) fn received(&self, from: &str) -> Option<f64> {
-        let of = |at: &Extras| at.received.get(from).copied().unwrap_or(0.0);
-        (!self.before.received.is_empty()).then(|| of(&self.now) - of(&self.before))
+        let bytes_in = |metrics: &ExtraMetrics| metrics.received.get(from).copied().unwrap_or(0.0);
+        (!self.before.received.is_empty()).then(|| bytes_in(&self.now) - bytes_in(&self.before))
     }
 }
 
 impl Context {
-    pub(crate) fn of(&self, member: &Member) -> &Details {
+    pub(crate) fn details(&self, member: &Member) -> &Details {
         static NONE: LazyLock<Details> = LazyLock::new(Details::default);
         self.members.get(&member.id).unwrap_or(&NONE)
     }
 
     /// Whether the leader received Raft messages from `member` between its two readings. A follower can receive entries
     /// while its responses are lost, and etcd reports such a link as active for minutes.
-    pub(crate) fn is_heard(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
+    pub(crate) fn leader_receives_from(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
         let leader = cluster.leader()?;
         leader
             .window()
             .filter(|window| window.before.is_leader == Some(true))?;
-        let hears = |any: &Member| Some(self.of(leader).received(&any.id)? > 0.0);
+        let receives_from = |peer: &Member| Some(self.details(leader).received(&peer.id)? > 0.0);
         // If the leader receives nothing from any member, suspect the leader and not the follower. The exception is a
         // leader that forms a quorum by itself.
-        let is_sound =
-            cluster.majority() == 1 || cluster.others(leader).any(|any| hears(any) == Some(true));
+        let is_leader_healthy = cluster.majority() == 1
+            || cluster
+                .responding_peers(leader)
+                .any(|peer| receives_from(peer) == Some(true));
         match leader.id == member.id {
             true => Some(true),
-            false => hears(member).filter(|_| is_sound),
+            false => receives_from(member).filter(|_| is_leader_healthy),
         }
     }
 
     /// Whether the member participates in the cluster, as far as we can tell.
-    pub(crate) fn works(&self, cluster: &Cluster, member: &Member) -> bool {
+    pub(crate) fn is_participating(&self, cluster: &Cluster, member: &Member) -> bool {
         cluster.is_connected(member)
             && member.value(|now| Some(now.is_behind)) != Some(true)
-            && self.is_heard(cluster, member) != Some(false)
+            && self.leader_receives_from(cluster, member) != Some(false)
     }
 
     /// Whether an etcd follower received link heartbeats on all its active links.
@@ -225,51 +227,55 @@ impl Context {
     /// etcd counts the link heartbeats that it receives without recording the sender, so this compares the total with
     /// the expected number. A follower sends only link heartbeats to other followers, so its lowest send rate to any
     /// peer gives the expected rate for one link.
-    pub(crate) fn hears_all(&self, cluster: &Cluster, member: &Member) -> Option<bool> {
+    pub(crate) fn receives_all_heartbeats(
+        &self,
+        cluster: &Cluster,
+        member: &Member,
+    ) -> Option<bool> {
         let window = member
             .window()
-            .filter(|window| window.seconds() >= SILENCE)?;
+            .filter(|window| window.seconds() >= LINK_IDLE_TIMEOUT)?;
         // Give up if the leader changed during the window. This member may have been the leader, and would then have
         // sent more than just link heartbeats.
         window
-            .growth(|at| at.leader_changes)
+            .growth(|reading| reading.leader_changes)
             .filter(|changes| *changes == 0.0)?;
         let leader = cluster.leader()?;
-        let details = self.of(member);
+        let details = self.details(member);
         let active = window.now.links.iter().filter(|(_, link)| link.is_active);
-        let sent = active.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
-        let sent: Vec<f64> = sent.collect();
-        let one = sent
+        let send_rates = active.filter_map(|(id, _)| window.link_rate(id, |link| link.sent_bytes));
+        let send_rates: Vec<f64> = send_rates.collect();
+        let rate_per_link = send_rates
             .iter()
             .copied()
             .filter(|rate| *rate > 0.0)
             .reduce(f64::min)?;
-        let links = sent.len() as f64;
+        let links = send_rates.len() as f64;
         // node-bin sends link heartbeats only on idle streams, and each link has two streams. If a node-bin leader
         // keeps one of them busy, it sends at most half the usual number of link heartbeats.
-        let (least, most_without_one) = match leader.is_ours() {
+        let (min_expected, max_with_dead_link) = match leader.is_node_bin() {
             false => (links, links - 1.0),
-            true if details.received(&leader.id)? >= BUSY_BYTES * window.seconds() => {
+            true if details.received(&leader.id)? >= BUSY_BYTES_PER_SECOND * window.seconds() => {
                 (links - 1.0, links - 1.5)
             }
             true => (links - 1.0, links - 1.0),
         };
-        let heard = details.received("0")? / (one * window.seconds());
+        let measured_links = details.received("0")? / (rate_per_link * window.seconds());
         // Depending on timing, the sample may contain one extra heartbeat per stream. The measured value can equal this
         // bound exactly, so the comparison below allows for rounding errors.
-        let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT).floor();
-        match heard {
-            _ if heard < (least + most_without_one) / 2.0 => Some(false),
-            _ => (heard > most_without_one * jitter + 0.01).then_some(true),
+        let jitter = 1.0 + 1.0 / (window.seconds() / LINK_HEARTBEAT_INTERVAL).floor();
+        match measured_links {
+            _ if measured_links < (min_expected + max_with_dead_link) / 2.0 => Some(false),
+            _ => (measured_links > max_with_dead_link * jitter + 0.01).then_some(true),
         }
     }
 
     /// Decides which unreachable members are really down. A member only counts as down if the other members' metrics
     /// confirm it. Otherwise it is marked as having unreadable metrics, since the observer may be behind a firewall or
     /// a forwarded port.
-    pub fn weigh_silence(&self, cluster: &mut Cluster) {
+    pub fn classify_unreachable(&self, cluster: &mut Cluster) {
         let members = cluster.members.iter();
-        let are_down: Vec<bool> = members.map(|any| self.seems_down(cluster, any)).collect();
+        let are_down: Vec<bool> = members.map(|peer| self.seems_down(cluster, peer)).collect();
         for (member, is_down) in cluster.members.iter_mut().zip(are_down) {
             if !is_down && !member.is_unstarted && member.silent.is_some() {
                 member.unread = member.silent.take();
@@ -278,30 +284,33 @@ impl Context {
     }
 
     fn seems_down(&self, cluster: &Cluster, member: &Member) -> bool {
-        if cluster.snapshot_left(member).is_some() {
+        if cluster.snapshot_bytes_remaining(member).is_some() {
             return true;
         }
         let mut has_link = false;
-        let mut lacks_link = false;
-        let mut is_heard = false;
-        let mut is_missed = false;
-        for witness in cluster.others(member) {
-            let Some(now) = witness.now.as_ref().filter(|now| now.kind.is_some()) else {
+        let mut has_inactive_link = false;
+        let mut has_traffic = false;
+        let mut is_silent_to_leader = false;
+        for observer in cluster.responding_peers(member) {
+            let Some(now) = observer.now.as_ref().filter(|now| now.kind.is_some()) else {
                 continue;
             };
             let is_active = now.links.get(&member.id).is_some_and(|link| link.is_active);
-            let bytes = witness.window().and(self.of(witness).received(&member.id));
-            let leads = |at: &Reading| at.is_leader == Some(true);
-            let has_led = witness.before.as_ref().is_some_and(leads) && leads(now);
+            let bytes = observer
+                .window()
+                .and(self.details(observer).received(&member.id));
+            let is_leader = |reading: &Reading| reading.is_leader == Some(true);
+            let was_leader_throughout =
+                observer.before.as_ref().is_some_and(is_leader) && is_leader(now);
             has_link |= is_active;
-            lacks_link |= !is_active;
-            is_heard |= is_active && bytes > Some(0.0);
+            has_inactive_link |= !is_active;
+            has_traffic |= is_active && bytes > Some(0.0);
             // etcd reports a dead link as active for minutes, but a live follower always responds to the leader's
             // heartbeats.
-            is_missed |= has_led && bytes == Some(0.0);
+            is_silent_to_leader |= was_leader_throughout && bytes == Some(0.0);
         }
         let mut voters = cluster.voters();
         let is_leaderless = !voters.any(|voter| voter.value(|now| now.has_leader) == Some(true));
-        !is_heard && (is_missed || is_leaderless || (lacks_link && !has_link))
+        !has_traffic && (is_silent_to_leader || is_leaderless || (has_inactive_link && !has_link))
     }
 }

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The checks that determine whether a cluster is working. They need no client load and also work on upstream etcd.
-const MAIN: [&str; 6] = ["reach", "cut-off", "quorum", "leader", "behind", "quota"];
+const ESSENTIAL_CHECKS: [&str; 6] = ["reach", "cut-off", "quorum", "leader", "behind", "quota"];
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -92,8 +92,8 @@ impl Report {
     /// checks that ran, such as `quorum` and `leader`, was able to evaluate every member.
     #[doc(hidden)]
     pub fn is_conclusive(&self) -> bool {
-        let mut open = self.not_possible.iter();
-        !self.is_blind() && !open.any(|check| MAIN.contains(&check.id))
+        let mut incomplete = self.not_possible.iter();
+        !self.is_blind() && !incomplete.any(|check| ESSENTIAL_CHECKS.contains(&check.id))
     }
 }
 
@@ -108,12 +108,12 @@ impl Level {
 }
 
 impl Finding {
-    pub(crate) fn because(&mut self, sentences: impl Into<String>) -> &mut Finding {
-        self.because = sentences.into();
+    pub(crate) fn explain(&mut self, explanation: impl Into<String>) -> &mut Finding {
+        self.because = explanation.into();
         self
     }
 
-    pub(crate) fn measured(
+    pub(crate) fn add_evidence(
         &mut self,
         metric: &'static str,
         value: f64,
@@ -127,7 +127,7 @@ impl Finding {
         self
     }
 
-    pub(crate) fn step(&mut self, step: impl Into<String>) -> &mut Finding {
+    pub(crate) fn add_step(&mut self, step: impl Into<String>) -> &mut Finding {
         self.steps.push(step.into());
         self
     }
@@ -136,74 +136,79 @@ impl Finding {
 const TOO_LITTLE_DATA: &str = "too little activity or too few metrics to evaluate ";
 
 /// Collects the results of one check.
-pub(crate) struct Notes<'a> {
+pub(crate) struct Collector<'a> {
     id: &'static str,
     pub context: &'a Context,
     pub findings: Vec<Finding>,
-    pub not_possible: Vec<String>,
+    pub incomplete_reasons: Vec<String>,
 }
 
-impl<'a> Notes<'a> {
-    pub(crate) fn new(id: &'static str, context: &'a Context) -> Notes<'a> {
-        Notes {
+impl<'a> Collector<'a> {
+    pub(crate) fn new(id: &'static str, context: &'a Context) -> Collector<'a> {
+        Collector {
             id,
             context,
             findings: Vec::new(),
-            not_possible: Vec::new(),
+            incomplete_reasons: Vec::new(),
         }
     }
 
     /// Adds a finding about the whole cluster.
-    pub(crate) fn found(&mut self, level: Level, says: impl Into<String>) -> &mut Finding {
-        let at = self.findings.len();
+    pub(crate) fn add_finding(&mut self, level: Level, summary: impl Into<String>) -> &mut Finding {
+        let index = self.findings.len();
         self.findings.push(Finding {
             id: self.id,
             level,
             member: None,
-            says: says.into(),
+            says: summary.into(),
             because: String::new(),
             evidence: Vec::new(),
             steps: Vec::new(),
         });
-        &mut self.findings[at]
+        &mut self.findings[index]
     }
 
-    /// Adds a finding about a member. The summary is the member's name followed by `does`.
-    pub(crate) fn blame(&mut self, level: Level, member: &Member, does: &str) -> &mut Finding {
-        let finding = self.found(level, format!("{} {does}", member.name));
+    /// Adds a finding about a member. The summary is the member's name followed by `predicate`.
+    pub(crate) fn add_member_finding(
+        &mut self,
+        level: Level,
+        member: &Member,
+        predicate: &str,
+    ) -> &mut Finding {
+        let finding = self.add_finding(level, format!("{} {predicate}", member.name));
         finding.member = Some(member.name.clone());
         finding
     }
 
     /// Adds a hint if the tail latency since startup reached `limit`. It is only a hint, because a cumulative histogram
     /// does not show whether the member is still slow.
-    pub(crate) fn recall(
+    pub(crate) fn add_historical_hint(
         &mut self,
         member: &Member,
-        had: &str,
-        events: &str,
+        symptom: &str,
+        event_name: &str,
         tail: Option<Tail>,
         limit: f64,
     ) {
         if let Some(Tail { slow, count, above }) = tail.filter(|tail| tail.above >= limit) {
-            self.blame(Level::Hint, member, &format!("{had} at some point"))
-                .because(format!(
-                    "{slow} of {count} {events} since startup took more than {}. There are too few recent ones to \
+            self.add_member_finding(Level::Hint, member, &format!("{symptom} at some point"))
+                .explain(format!(
+                    "{slow} of {count} {event_name} since startup took more than {}. There are too few recent ones to \
                      tell whether this is still happening.",
                     time(above)
                 ))
-                .step("Check again under write load, with a longer sample: `doctor --sample=1m`.");
+                .add_step("Check again under write load, with a longer sample: `doctor --sample=1m`.");
         }
     }
 
-    pub(crate) fn cannot(&mut self, why: impl Into<String>) {
-        self.not_possible.push(why.into());
+    pub(crate) fn mark_incomplete(&mut self, reason: impl Into<String>) {
+        self.incomplete_reasons.push(reason.into());
     }
 
     /// Records that a member could not be evaluated.
-    pub(crate) fn lacks(&mut self, member: &Member) {
+    pub(crate) fn mark_missing_data(&mut self, member: &Member) {
         let name = &member.name;
-        self.cannot(match (&member.silent, &member.unread) {
+        self.mark_incomplete(match (&member.silent, &member.unread) {
             (Some(_), _) => format!("{name} does not respond"),
             (_, Some(_)) if member.now.is_none() => format!("{name} cannot be reached from here"),
             (_, Some(_)) => format!("the metrics of {name} cannot be read"),
@@ -212,27 +217,31 @@ impl<'a> Notes<'a> {
     }
 
     /// Explains why the check is incomplete. Members that lack data are named together.
-    pub(crate) fn why_incomplete(mut self) -> String {
-        self.not_possible.sort();
-        self.not_possible.dedup();
-        let (quiet, mut reasons): (Vec<_>, Vec<_>) =
-            (self.not_possible.into_iter()).partition(|reason| reason.starts_with(TOO_LITTLE_DATA));
-        if !quiet.is_empty() {
-            let names = list(quiet.iter().map(|reason| &reason[TOO_LITTLE_DATA.len()..]));
+    pub(crate) fn incomplete_reason(mut self) -> String {
+        self.incomplete_reasons.sort();
+        self.incomplete_reasons.dedup();
+        let (no_data, mut reasons): (Vec<_>, Vec<_>) = (self.incomplete_reasons.into_iter())
+            .partition(|reason| reason.starts_with(TOO_LITTLE_DATA));
+        if !no_data.is_empty() {
+            let names = list(
+                no_data
+                    .iter()
+                    .map(|reason| &reason[TOO_LITTLE_DATA.len()..]),
+            );
             reasons.push(format!("{TOO_LITTLE_DATA}{names}"));
         }
         reasons.join("; ")
     }
 
-    /// Evaluates each started member. `judge` returns `None` if it does not have enough data.
-    pub(crate) fn each(
+    /// Evaluates each started member. `evaluate` returns `None` if it does not have enough data.
+    pub(crate) fn for_each_member(
         &mut self,
         cluster: &Cluster,
-        mut judge: impl FnMut(&mut Notes<'a>, &Member) -> Option<()>,
+        mut evaluate: impl FnMut(&mut Collector<'a>, &Member) -> Option<()>,
     ) {
         for member in cluster.started() {
-            if judge(self, member).is_none() {
-                self.lacks(member);
+            if evaluate(self, member).is_none() {
+                self.mark_missing_data(member);
             }
         }
     }

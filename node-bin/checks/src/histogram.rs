@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of buckets in a histogram. Additional buckets are ignored.
 const BUCKETS_MAX: usize = 32;
 /// Minimum number of observations for evaluating the 99th percentile.
-const MANY: f64 = 100.0;
+const MIN_COUNT_FOR_P99: f64 = 100.0;
 /// Minimum number of observations needed to evaluate a histogram. It is also the minimum number of slow observations
 /// needed to rule out chance.
-const FEW: f64 = 2.0;
+const MIN_COUNT: f64 = 2.0;
 
 /// A histogram of durations in seconds, summed over all series of a metric.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -41,12 +41,15 @@ impl Histogram {
 
     /// Returns the observations made since `earlier`, or `None` if the counters were reset.
     pub fn since(&self, earlier: &Histogram) -> Option<Histogram> {
-        let less = |&(bound, count): &(f64, f64)| {
-            let before = earlier.buckets.iter().find(|(known, _)| *known == bound);
+        let subtract_earlier = |&(bound, count): &(f64, f64)| {
+            let before = earlier
+                .buckets
+                .iter()
+                .find(|(other_bound, _)| *other_bound == bound);
             (bound, count - before.map_or(0.0, |(_, count)| *count))
         };
         (self.count >= earlier.count).then(|| Histogram {
-            buckets: self.buckets.iter().map(less).collect(),
+            buckets: self.buckets.iter().map(subtract_earlier).collect(),
             count: self.count - earlier.count,
             sum: self.sum - earlier.sum,
         })
@@ -56,14 +59,18 @@ impl Histogram {
     /// so with fewer than 100 observations the median is used instead. Returns `None` if there are too few
     /// observations.
     pub(crate) fn tail(&self) -> Option<Tail> {
-        let count = Some(self.count).filter(|count| *count >= FEW)?;
-        let share = if count >= MANY { 0.01 } else { 0.5 };
+        let count = Some(self.count).filter(|count| *count >= MIN_COUNT)?;
+        let fraction = if count >= MIN_COUNT_FOR_P99 {
+            0.01
+        } else {
+            0.5
+        };
         let tails = self.buckets.iter().map(|&(above, within)| Tail {
             slow: count - within,
             count,
             above,
         });
-        let tails = tails.filter(|tail| tail.slow >= FEW && tail.slow > share * count);
+        let tails = tails.filter(|tail| tail.slow >= MIN_COUNT && tail.slow > fraction * count);
         let highest = tails.max_by(|a, b| a.above.total_cmp(&b.above));
         Some(highest.unwrap_or(Tail {
             slow: count,
@@ -72,14 +79,18 @@ impl Histogram {
         }))
     }
 
-    /// Adds one scraped sample. `part` is the suffix of the metric name.
-    pub(crate) fn add(&mut self, part: &str, bound: Option<f64>, value: f64) {
-        match (part, bound) {
+    /// Adds one scraped sample. `suffix` is the suffix of the metric name.
+    pub(crate) fn add(&mut self, suffix: &str, bound: Option<f64>, value: f64) {
+        match (suffix, bound) {
             ("_count", _) => self.count += value,
             ("_sum", _) => self.sum += value,
             ("_bucket", Some(bound)) => {
-                match self.buckets.iter().position(|(known, _)| *known == bound) {
-                    Some(at) => self.buckets[at].1 += value,
+                match self
+                    .buckets
+                    .iter()
+                    .position(|(other_bound, _)| *other_bound == bound)
+                {
+                    Some(index) => self.buckets[index].1 += value,
                     None if self.buckets.len() < BUCKETS_MAX => self.buckets.push((bound, value)),
                     None => {}
                 }
@@ -88,7 +99,7 @@ impl Histogram {
         }
     }
 
-    pub(crate) fn bound(&mut self) {
+    pub(crate) fn truncate(&mut self) {
         self.buckets.truncate(BUCKETS_MAX);
         self.buckets.shrink_to_fit();
     }

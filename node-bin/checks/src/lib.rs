@@ -34,7 +34,7 @@ pub use self::{
 // For `doctor` and the console only.
 #[doc(hidden)]
 pub use self::{
-    checks::examine_in,
-    details::{Context, Details, Extras, Lifetime},
+    checks::run_checks_with_context,
+    details::{Context, Details, ExtraMetrics, Validity},
     restart::may_restart_in,
 };

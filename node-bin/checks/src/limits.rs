@@ -48,10 +48,10 @@ pub const HISTORY_REVISIONS: f64 = 1e6;
 pub const HISTORY_TIME: f64 = 3600.0;
 /// A certificate gets a warning when its remaining validity is less than this fraction of its lifetime, and also less
 /// than a year. For a one-year certificate, that is about a month. Automatic renewal normally happens before then.
-pub(crate) const LIFE_SHARE: f64 = 0.08;
+pub(crate) const CERTIFICATE_FRACTION: f64 = 0.08;
 /// The certificate warning becomes a problem when less than this fraction of the lifetime is left. For a one-year
 /// certificate, that is about a week.
-pub(crate) const LIFE_SHARE_PROBLEM: f64 = 0.02;
+pub(crate) const CERTIFICATE_FRACTION_PROBLEM: f64 = 0.02;
 /// A certificate with more than this much time left is never a problem, regardless of its lifetime.
 pub const CERTIFICATE: f64 = 30.0 * 86_400.0;
 /// The approximate remaining time at which a one-year certificate becomes a problem.
@@ -63,6 +63,6 @@ pub const FILES: f64 = 0.8;
 /// Maximum time without a backup: one day, plus some slack.
 pub const BACKUP: f64 = 26.0 * 3600.0;
 /// Maximum age of the latest write in a continuous backup. It is normally a few seconds.
-pub(crate) const BACKUP_COVERED: f64 = 900.0;
+pub(crate) const BACKUP_LAG: f64 = 900.0;
 /// Minimum uptime of the other members before a member may be stopped.
 pub const SETTLED: f64 = 60.0;

@@ -11,7 +11,7 @@ use crate::{histogram::Histogram, text::printable};
 /// Maximum number of entries in each list or map of a reading. Additional entries are ignored.
 pub(crate) const ENTRIES_MAX: usize = 32;
 /// Maximum length of a string in a reading, in characters. Longer strings are truncated.
-const WORD_CHARS_MAX: usize = 32;
+const STRING_CHARS_MAX: usize = 32;
 
 /// The server implementation that a member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,13 +132,13 @@ impl Reading {
 
     /// Bounds the size of a reading received from another process, and makes its strings [printable].
     pub fn bounded(mut self) -> Reading {
-        let word = |text: &mut String| *text = printable(&*text, WORD_CHARS_MAX);
+        let sanitize = |text: &mut String| *text = printable(&*text, STRING_CHARS_MAX);
         let texts = [&mut self.id, &mut self.version, &mut self.trouble];
-        texts.into_iter().flatten().for_each(word);
+        texts.into_iter().flatten().for_each(sanitize);
         self.alarms.truncate(ENTRIES_MAX);
         for alarm in &mut self.alarms {
-            word(&mut alarm.member);
-            word(&mut alarm.kind);
+            sanitize(&mut alarm.member);
+            sanitize(&mut alarm.kind);
         }
         let histograms = [
             &mut self.fsync,
@@ -146,10 +146,10 @@ impl Reading {
             &mut self.work,
             &mut self.request_time,
         ];
-        histograms.into_iter().for_each(Histogram::bound);
+        histograms.into_iter().for_each(Histogram::truncate);
         bound(&mut self.links);
         for link in self.links.values_mut() {
-            link.round_trip.bound();
+            link.round_trip.truncate();
             let counts = [
                 &mut link.drops,
                 &mut link.reconnects,
@@ -163,5 +163,5 @@ impl Reading {
 
 fn bound<T>(map: &mut BTreeMap<String, T>) {
     let entries = std::mem::take(map).into_iter().take(ENTRIES_MAX);
-    map.extend(entries.map(|(key, value)| (printable(key, WORD_CHARS_MAX), value)));
+    map.extend(entries.map(|(key, value)| (printable(key, STRING_CHARS_MAX), value)));
 }

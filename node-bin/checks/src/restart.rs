@@ -38,31 +38,38 @@ pub fn may_restart(cluster: &Cluster, member: &Member) -> Restart {
 
 /// Like [`may_restart`], but also uses the additional data in `context`.
 pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> Restart {
-    let restart = |answer, why| Restart { answer, why };
+    let restart = |verdict, reason| Restart {
+        answer: verdict,
+        why: reason,
+    };
     let mut members = cluster.members.iter();
-    if let Some(busy) = members.find(|any| any.value(|now| now.snapshots_in_flight) > Some(0.0)) {
+    if let Some(busy) = members.find(|peer| peer.value(|now| now.snapshots_in_flight) > Some(0.0)) {
         return restart(
             Answer::No,
             format!("{} is sending or receiving a snapshot.", busy.name),
         );
     }
-    let has_ended = |any: &&Member| {
-        let details = context.of(any);
-        let mut all = details.now.certificates.iter().chain(&details.shown);
-        all.any(|(flag, lifetime)| flag.starts_with("peer-") && lifetime.end < context.at)
+    let has_expired_certificate = |peer: &&Member| {
+        let details = context.details(peer);
+        let mut certificates = details
+            .now
+            .certificates
+            .iter()
+            .chain(&details.presented_certificates);
+        certificates.any(|(flag, lifetime)| flag.starts_with("peer-") && lifetime.end < context.at)
     };
-    let ended = list(
+    let expired = list(
         cluster
             .members
             .iter()
-            .filter(has_ended)
-            .map(|any| &any.name),
+            .filter(has_expired_certificate)
+            .map(|peer| &peer.name),
     );
-    if !ended.is_empty() {
-        let why = format!(
-            "A peer certificate of {ended} has expired, so new connections would fail. Renew it first."
+    if !expired.is_empty() {
+        let reason = format!(
+            "A peer certificate of {expired} has expired, so new connections would fail. Renew it first."
         );
-        return restart(Answer::No, why);
+        return restart(Answer::No, reason);
     }
     if member.is_learner {
         return restart(
@@ -72,12 +79,12 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
     }
     let mut ready = Vec::new();
     let mut unknown = Vec::new();
-    let mut obstacles = Vec::new();
+    let mut blockers = Vec::new();
     for voter in cluster.voters().filter(|voter| voter.id != member.id) {
-        match obstacle(cluster, context, voter) {
+        match blocker(cluster, context, voter) {
             None => unknown.push(&voter.name),
             Some(None) => ready.push(voter),
-            Some(Some(obstacle)) => obstacles.push(format!(" {} {obstacle}.", voter.name)),
+            Some(Some(blocker)) => blockers.push(format!(" {} {blocker}.", voter.name)),
         }
     }
     let majority = cluster.majority();
@@ -87,17 +94,17 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
         let leader_stays = cluster
             .leader()
             .is_some_and(|leader| leader.id != member.id);
-        if !leader_stays && let Some(doubt) = election(cluster, context, &ready, majority) {
-            return doubt;
+        if !leader_stays && let Some(failure) = check_election(cluster, context, &ready, majority) {
+            return failure;
         }
         let ready = ready.iter().map(|voter| &voter.name);
-        let hands_over = match member.leads() {
+        let transfer_note = match member.is_leader() {
             true => " It is the leader, and transfers leadership on a graceful shutdown.",
             false => "",
         };
         restart(
             Answer::Yes,
-            format!("{} still form a quorum.{hands_over}", list(ready)),
+            format!("{} still form a quorum.{transfer_note}", list(ready)),
         )
     } else if ready.len() + unknown.len() >= majority {
         restart(
@@ -108,12 +115,12 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
             ),
         )
     } else {
-        let left = ready.len() + unknown.len();
-        let obstacles = obstacles.concat();
+        let remaining = ready.len() + unknown.len();
+        let blockers = blockers.concat();
         restart(
             Answer::No,
             format!(
-                "A quorum needs {majority} of the voting members, but {left} would be ready.{obstacles}"
+                "A quorum needs {majority} of the voting members, but {remaining} would be ready.{blockers}"
             ),
         )
     }
@@ -121,7 +128,7 @@ pub fn may_restart_in(cluster: &Cluster, context: &Context, member: &Member) -> 
 
 /// Returns why the `ready` voters might fail to elect a leader, if there is any doubt. A candidate needs working links
 /// to a quorum.
-fn election(
+fn check_election(
     cluster: &Cluster,
     context: &Context,
     ready: &[&Member],
@@ -133,37 +140,41 @@ fn election(
             .flat_map(|a| ready.iter().map(move |b| (*a, *b)));
         pairs.filter(|(a, b)| a.id < b.id)
     };
-    let can_elect = |counts: fn(Option<bool>) -> bool| {
+    let can_elect = |is_usable: fn(Option<bool>) -> bool| {
         ready.iter().any(|candidate| {
-            let own = pairs().filter(|(a, b)| candidate.id == a.id || candidate.id == b.id);
-            1 + own
-                .filter(|(a, b)| counts(is_linked(cluster, context, a, b)))
+            let candidate_links =
+                pairs().filter(|(a, b)| candidate.id == a.id || candidate.id == b.id);
+            1 + candidate_links
+                .filter(|(a, b)| is_usable(is_linked(cluster, context, a, b)))
                 .count()
                 >= majority
         })
     };
-    let named = |state: Option<bool>| {
+    let pair_names = |state: Option<bool>| {
         let pairs = pairs().filter(|(a, b)| is_linked(cluster, context, a, b) == state);
         let pairs = pairs.map(|(a, b)| format!("{} and {}", a.name, b.name));
         pairs.collect::<Vec<_>>().join("; ")
     };
-    let (answer, why) = if can_elect(|link| link == Some(true)) {
+    let (verdict, reason) = if can_elect(|link| link == Some(true)) {
         return None;
     } else if can_elect(|link| link != Some(false)) {
-        let why = format!(
+        let reason = format!(
             "etcd reports a dead link as active for minutes, and the link heartbeats do not confirm the link between \
              {}. Try `doctor --sample=20s --restart`, and test each member's peer URL from the other's machine.",
-            named(None)
+            pair_names(None)
         );
-        (Answer::Unknown, why)
+        (Answer::Unknown, reason)
     } else {
-        let why = format!(
+        let reason = format!(
             "The remaining members could not elect a leader, because there is no link between {}.",
-            named(Some(false))
+            pair_names(Some(false))
         );
-        (Answer::No, why)
+        (Answer::No, reason)
     };
-    Some(Restart { answer, why })
+    Some(Restart {
+        answer: verdict,
+        why: reason,
+    })
 }
 
 /// Whether two followers can reach each other, or `None` if this cannot be confirmed.
@@ -176,16 +187,16 @@ fn is_linked(cluster: &Cluster, context: &Context, a: &Member, b: &Member) -> Op
     }
     // node-bin closes a dead link within seconds, so its link status can be trusted. Between two etcd members, the link
     // heartbeats must confirm it.
-    let is_proved = a.is_ours()
-        || b.is_ours()
-        || (context.hears_all(cluster, a) == Some(true)
-            && context.hears_all(cluster, b) == Some(true));
-    is_proved.then_some(true)
+    let is_confirmed = a.is_node_bin()
+        || b.is_node_bin()
+        || (context.receives_all_heartbeats(cluster, a) == Some(true)
+            && context.receives_all_heartbeats(cluster, b) == Some(true));
+    is_confirmed.then_some(true)
 }
 
 /// Checks whether `voter` can be counted toward the remaining quorum. Returns `Some(None)` if it can,
 /// `Some(Some(reason))` if it cannot, and `None` if there is not enough data.
-fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Option<String>> {
+fn blocker(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Option<String>> {
     if !voter.answers() {
         return Some(Some("does not respond".into()));
     }
@@ -197,30 +208,33 @@ fn obstacle(cluster: &Cluster, context: &Context, voter: &Member) -> Option<Opti
     let uptime = now.uptime()?;
     // On a slow link, even a few entries can take minutes. Check that the voter has applied everything that any member
     // had applied at the earlier reading.
-    let is_late = cluster.highest(|any| any.before.as_ref()) > now.applied;
-    let is_heard = || {
+    let is_lagging = cluster.max_applied_index(|peer| peer.before.as_ref()) > now.applied;
+    let reaches_leader = || {
         // If there is no known leader, skip this test. The caller then checks that the voters can elect one.
         let Some(leader) = cluster.leader() else {
             return Some(true);
         };
-        let own = leader.now.as_ref().filter(|now| now.kind.is_some())?;
-        let is_active =
-            leader.id == voter.id || own.links.get(&voter.id).is_some_and(|link| link.is_active);
+        let leader_reading = leader.now.as_ref().filter(|now| now.kind.is_some())?;
+        let is_active = leader.id == voter.id
+            || leader_reading
+                .links
+                .get(&voter.id)
+                .is_some_and(|link| link.is_active);
         // node-bin closes a dead link within seconds, so its link status can be trusted. An etcd leader's status is
         // trusted only if it shows the link as inactive.
-        let by_link = (leader.is_ours() || !is_active).then_some(is_active);
+        let link_status = (leader.is_node_bin() || !is_active).then_some(is_active);
         context
-            .is_heard(cluster, voter)
-            .map(|is_heard| is_heard && is_active)
-            .or(by_link)
+            .leader_receives_from(cluster, voter)
+            .map(|reaches_leader| reaches_leader && is_active)
+            .or(link_status)
     };
     Some(if !cluster.is_connected(voter) || !now.has_leader? {
         Some("has no contact with the leader".into())
-    } else if !is_heard()? {
+    } else if !reaches_leader()? {
         Some("is not getting through to the leader".into())
     } else if now.trouble.is_some() {
         Some("is unhealthy".into())
-    } else if is_late || lag >= limits::LAG {
+    } else if is_lagging || lag >= limits::LAG {
         Some(format!("is {lag} entries behind"))
     } else if uptime < limits::SETTLED {
         Some(format!("has been running for only {}", time(uptime)))

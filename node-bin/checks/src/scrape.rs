@@ -27,7 +27,7 @@ impl<'a> Sample<'a> {
             Some(rest) => rest.rsplit_once('}')?,
             None => ("", rest),
         };
-        let value = number(rest.split_whitespace().next()?)?;
+        let value = parse_finite(rest.split_whitespace().next()?)?;
         Some(Sample {
             name,
             labels,
@@ -61,7 +61,7 @@ pub(crate) fn unescape_label(value: &str) -> String {
 }
 
 /// Parses a finite number. JSON cannot represent NaN or infinity.
-fn number(text: &str) -> Option<f64> {
+fn parse_finite(text: &str) -> Option<f64> {
     text.parse().ok().filter(|number: &f64| number.is_finite())
 }
 
@@ -142,7 +142,7 @@ impl Reading {
     }
 
     fn add_duration(&mut self, sample: &Sample) -> Option<()> {
-        let (name, part) = sample.name.split_at(sample.name.rfind('_')?);
+        let (name, suffix) = sample.name.split_at(sample.name.rfind('_')?);
         let histogram = match name {
             "etcd_disk_wal_fsync_duration_seconds" => &mut self.fsync,
             "etcd_disk_backend_commit_duration_seconds" => &mut self.commit,
@@ -153,7 +153,11 @@ impl Reading {
             "etcd_network_peer_round_trip_time_seconds" => &mut self.link(sample)?.round_trip,
             _ => return None,
         };
-        histogram.add(part, sample.label("le").and_then(number), sample.value);
+        histogram.add(
+            suffix,
+            sample.label("le").and_then(parse_finite),
+            sample.value,
+        );
         Some(())
     }
 
@@ -204,7 +208,7 @@ impl Reading {
 
     fn link(&mut self, sample: &Sample) -> Option<&mut Link> {
         let id = sample.label("Remote").or_else(|| sample.label("To"))?;
-        let has_room = self.links.len() < ENTRIES_MAX || self.links.contains_key(id);
-        has_room.then(|| self.links.entry(id.into()).or_default())
+        let has_capacity = self.links.len() < ENTRIES_MAX || self.links.contains_key(id);
+        has_capacity.then(|| self.links.entry(id.into()).or_default())
     }
 }

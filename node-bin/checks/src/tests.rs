@@ -1,4 +1,5 @@
-//! Each check on a cluster that is healthy but for one thing. `cargo xtask monitoring doctor` has the real faults.
+//! Tests each check on a cluster that is healthy except for one fault. `cargo xtask monitoring doctor` tests with real
+//! faults.
 
 mod details;
 
@@ -7,8 +8,8 @@ use crate::{Level::*, *};
 const START: f64 = 1e9;
 const IDS: [&str; 3] = ["a", "b", "c"];
 
-/// `count` events of this duration, in buckets that double from 0.1 ms.
-fn events(histogram: &mut Histogram, count: f64, seconds: f64) {
+/// Records `count` observations of the given duration, in buckets that double from 0.1 ms.
+fn observe(histogram: &mut Histogram, count: f64, seconds: f64) {
     for bound in (0..16).map(|n| 0.0001 * f64::from(1 << n)) {
         let within = if seconds <= bound { count } else { 0.0 };
         histogram.add("_bucket", Some(bound), within);
@@ -17,7 +18,7 @@ fn events(histogram: &mut Histogram, count: f64, seconds: f64) {
     histogram.add("_sum", None, count * seconds);
 }
 
-/// A member that has run for `age` seconds, with 100 writes in each. The first one leads.
+/// A reading of a member that has run for `age` seconds at 100 writes per second. The first member is the leader.
 fn reading(id: &str, age: f64) -> Reading {
     let mut reading = Reading {
         at: START + age,
@@ -45,18 +46,18 @@ fn reading(id: &str, age: f64) -> Reading {
         ..Reading::default()
     };
     for histogram in [&mut reading.fsync, &mut reading.commit, &mut reading.work] {
-        events(histogram, 100.0 * age, 0.001);
+        observe(histogram, 100.0 * age, 0.001);
     }
     for peer in IDS.into_iter().filter(|peer| *peer != id) {
         let link = reading.links.entry(peer.into()).or_default();
         link.is_active = true;
         link.is_attached = Some(true);
-        events(&mut link.round_trip, age / 2.0, 0.0005);
+        observe(&mut link.round_trip, age / 2.0, 0.0005);
     }
     reading
 }
 
-fn healthy() -> Cluster {
+fn healthy_cluster() -> Cluster {
     let member = |id: &str| Member {
         id: id.into(),
         name: format!("n{id}"),
@@ -71,49 +72,53 @@ fn healthy() -> Cluster {
     Cluster::new(IDS.map(member).into())
 }
 
-fn now(cluster: &mut Cluster, at: usize) -> &mut Reading {
-    cluster.members[at].now.as_mut().unwrap()
+fn latest_reading(cluster: &mut Cluster, index: usize) -> &mut Reading {
+    cluster.members[index].now.as_mut().unwrap()
 }
 
-fn both(cluster: &mut Cluster, at: usize, change: impl Fn(&mut Reading)) {
-    let Member { before, now, .. } = &mut cluster.members[at];
+fn update_member(cluster: &mut Cluster, index: usize, change: impl Fn(&mut Reading)) {
+    let Member { before, now, .. } = &mut cluster.members[index];
     before.iter_mut().chain(now).for_each(change);
 }
 
-fn all(cluster: &mut Cluster, change: impl Fn(&mut Reading)) {
-    (0..IDS.len()).for_each(|at| both(cluster, at, &change));
+fn update_all(cluster: &mut Cluster, change: impl Fn(&mut Reading)) {
+    (0..IDS.len()).for_each(|index| update_member(cluster, index, &change));
 }
 
 fn link<'a>(reading: &'a mut Reading, to: &str) -> &'a mut Link {
     reading.links.get_mut(to).unwrap()
 }
 
-fn silence(cluster: &mut Cluster, at: usize) {
-    let member = &mut cluster.members[at];
+fn make_unreachable(cluster: &mut Cluster, index: usize) {
+    let member = &mut cluster.members[index];
     member.silent = Some("refused".into());
     member.before = None;
     member.now = None;
 }
 
-/// Gives the links of the last member this round trip.
-fn far(cluster: &mut Cluster, seconds: f64) {
+/// Sets the round-trip time on all links to and from the last member.
+fn set_round_trip(cluster: &mut Cluster, seconds: f64) {
     for (from, to) in [(0, "c"), (1, "c"), (2, "a"), (2, "b")] {
-        events(&mut link(now(cluster, from), to).round_trip, 50.0, seconds);
+        observe(
+            &mut link(latest_reading(cluster, from), to).round_trip,
+            50.0,
+            seconds,
+        );
     }
 }
 
-fn alarm(cluster: &mut Cluster, kind: &str) {
+fn raise_alarm(cluster: &mut Cluster, kind: &str) {
     let member = "b".to_string();
     let kind = kind.to_string();
-    all(cluster, |at| {
-        at.alarms.push(Alarm {
+    update_all(cluster, |r| {
+        r.alarms.push(Alarm {
             member: member.clone(),
             kind: kind.clone(),
         })
     });
 }
 
-fn hashes(cluster: &mut Cluster, values: [u32; 3]) {
+fn set_hashes(cluster: &mut Cluster, values: [u32; 3]) {
     for (member, value) in cluster.members.iter_mut().zip(values) {
         member.hash = Some(Ok(Hash {
             value,
@@ -127,94 +132,98 @@ type Expected = &'static [(&'static str, Level, &'static str)];
 
 #[rustfmt::skip]
 const CASES: &[(Fault, Expected)] = &[
-    (|c| silence(c, 2), &[("reach", Problem, "nc"), ("quorum", Warning, "")]),
-    (|c| { silence(c, 0); silence(c, 1); both(c, 2, |at| at.has_leader = Some(false)) },
+    (|c| make_unreachable(c, 2), &[("reach", Problem, "nc"), ("quorum", Warning, "")]),
+    (|c| { make_unreachable(c, 0); make_unreachable(c, 1); update_member(c, 2, |r| r.has_leader = Some(false)) },
         &[("reach", Problem, "na"), ("reach", Problem, "nb"), ("quorum", Problem, ""), ("leader", Problem, "")]),
     (|c| c.members[2].listed = Some(vec!["c".into()]), &[("split", Problem, "nc"), ("quorum", Warning, "")]),
     (|c| c.strangers.push("http://other:2379".into()), &[("split", Problem, "")]),
-    (|c| now(c, 1).trouble = Some("disk_full".into()), &[("unwell", Problem, "nb")]),
-    (|c| both(c, 2, |at| at.received_bytes = Some(5.0)), &[("cut-off", Problem, "nc"), ("quorum", Warning, "")]),
-    (|c| alarm(c, "CORRUPT"), &[("corrupt", Problem, "nb")]),
-    (|c| hashes(c, [1, 2, 1]), &[("corrupt", Problem, "nb")]),
-    (|c| hashes(c, [1, 2, 3]), &[("corrupt", Problem, "")]),
-    (|c| hashes(c, [1, 1, 1]), &[]),
-    (|c| alarm(c, "NOSPACE"), &[("space-alarm", Problem, "nb")]),
-    (|c| events(&mut now(c, 2).fsync, 20.0, 0.04), &[("disk-log", Warning, "nc")]),
-    (|c| events(&mut now(c, 2).fsync, 5.0, 0.04), &[]),
-    // Few syncs in the window, after many fast ones.
-    (|c| { now(c, 2).fsync = reading("c", 7200.0).fsync; events(&mut now(c, 2).fsync, 8.0, 0.25) }, &[("disk-log", Problem, "nc")]),
-    (|c| now(c, 1).store_wait = Some(2.0), &[("disk-store", Warning, "nb")]),
-    (|c| { both(c, 1, |at| at.kind = Some(Kind::Go)); events(&mut now(c, 1).commit, 50.0, 0.1) }, &[("disk-store", Warning, "nb")]),
-    (|c| events(&mut now(c, 1).commit, 50.0, 0.1), &[]),
-    (|c| far(c, 0.2), &[("network", Problem, "nc")]),
-    (|c| far(c, 0.04), &[("one-slow", Warning, "nc")]),
-    (|c| { far(c, 0.2); all(c, |at| at.started = Some(START + 7150.0)) }, &[]),
-    // One hiccup on each link.
-    (|c| for from in [0, 1] { events(&mut link(now(c, from), "c").round_trip, 1.0, 1.0) }, &[]),
-    (|c| both(c, 1, |at| link(at, "c").is_attached = Some(false)), &[("one-way", Warning, "nb")]),
-    (|c| link(now(c, 1), "c").is_attached = Some(false), &[]),
-    (|c| events(&mut now(c, 1).fsync, 5000.0, 0.009), &[("one-slow", Warning, "nb")]),
-    (|c| events(&mut now(c, 1).work, 5000.0, 0.09), &[("one-slow", Warning, "nb")]),
-    (|c| both(c, 2, |at| at.applied = Some(719_990.0)), &[("behind", Problem, "nc")]),
-    (|c| both(c, 2, |at| at.applied = at.applied.map(|index| index - 2000.0)), &[("behind", Warning, "nc")]),
-    (|c| all(c, |at| at.applied = Some(7.0)), &[]),
-    (|c| both(c, 2, |at| { at.is_leader = Some(true); at.applied = at.applied.map(|index| index - 1.0) }), &[("leader", Problem, "nc")]),
-    (|c| both(c, 2, |at| at.has_leader = Some(false)), &[("leader", Problem, "nc")]),
-    (|c| now(c, 2).has_leader = Some(false), &[]),
-    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(3.0)), &[("elections", Warning, "")]),
-    (|c| (0..3).for_each(|at| now(c, at).leader_changes = Some(2.0)), &[]),
-    (|c| { all(c, |at| at.started = Some(START - 3e6)); now(c, 1).leader_changes = Some(7.0); all(c, |at| (at.backups, at.compacted) = (None, Some(START))) },
+    (|c| latest_reading(c, 1).trouble = Some("disk_full".into()), &[("unwell", Problem, "nb")]),
+    (|c| update_member(c, 2, |r| r.received_bytes = Some(5.0)), &[("cut-off", Problem, "nc"), ("quorum", Warning, "")]),
+    (|c| raise_alarm(c, "CORRUPT"), &[("corrupt", Problem, "nb")]),
+    (|c| set_hashes(c, [1, 2, 1]), &[("corrupt", Problem, "nb")]),
+    (|c| set_hashes(c, [1, 2, 3]), &[("corrupt", Problem, "")]),
+    (|c| set_hashes(c, [1, 1, 1]), &[]),
+    (|c| raise_alarm(c, "NOSPACE"), &[("space-alarm", Problem, "nb")]),
+    (|c| observe(&mut latest_reading(c, 2).fsync, 20.0, 0.04), &[("disk-log", Warning, "nc")]),
+    (|c| observe(&mut latest_reading(c, 2).fsync, 5.0, 0.04), &[]),
+    // Only a few slow fsyncs fall in the window, after many fast ones.
+    (|c| { latest_reading(c, 2).fsync = reading("c", 7200.0).fsync; observe(&mut latest_reading(c, 2).fsync, 8.0, 0.25) }, &[("disk-log", Problem, "nc")]),
+    (|c| latest_reading(c, 1).store_wait = Some(2.0), &[("disk-store", Warning, "nb")]),
+    (|c| { update_member(c, 1, |r| r.kind = Some(Kind::Go)); observe(&mut latest_reading(c, 1).commit, 50.0, 0.1) }, &[("disk-store", Warning, "nb")]),
+    (|c| observe(&mut latest_reading(c, 1).commit, 50.0, 0.1), &[]),
+    (|c| set_round_trip(c, 0.2), &[("network", Problem, "nc")]),
+    (|c| set_round_trip(c, 0.04), &[("one-slow", Warning, "nc")]),
+    (|c| { set_round_trip(c, 0.2); update_all(c, |r| r.started = Some(START + 7150.0)) }, &[]),
+    // A single slow round trip on each link.
+    (|c| for from in [0, 1] { observe(&mut link(latest_reading(c, from), "c").round_trip, 1.0, 1.0) }, &[]),
+    (|c| update_member(c, 1, |r| link(r, "c").is_attached = Some(false)), &[("one-way", Warning, "nb")]),
+    (|c| link(latest_reading(c, 1), "c").is_attached = Some(false), &[]),
+    (|c| observe(&mut latest_reading(c, 1).fsync, 5000.0, 0.009), &[("one-slow", Warning, "nb")]),
+    (|c| observe(&mut latest_reading(c, 1).work, 5000.0, 0.09), &[("one-slow", Warning, "nb")]),
+    (|c| update_member(c, 2, |r| r.applied = Some(719_990.0)), &[("behind", Problem, "nc")]),
+    (|c| update_member(c, 2, |r| r.applied = r.applied.map(|index| index - 2000.0)), &[("behind", Warning, "nc")]),
+    (|c| update_all(c, |r| r.applied = Some(7.0)), &[]),
+    (|c| update_member(c, 2, |r| { r.is_leader = Some(true); r.applied = r.applied.map(|index| index - 1.0) }), &[("leader", Problem, "nc")]),
+    (|c| update_member(c, 2, |r| r.has_leader = Some(false)), &[("leader", Problem, "nc")]),
+    (|c| latest_reading(c, 2).has_leader = Some(false), &[]),
+    (|c| (0..3).for_each(|i| latest_reading(c, i).leader_changes = Some(3.0)), &[("elections", Warning, "")]),
+    (|c| (0..3).for_each(|i| latest_reading(c, i).leader_changes = Some(2.0)), &[]),
+    (|c| { update_all(c, |r| r.started = Some(START - 3e6)); latest_reading(c, 1).leader_changes = Some(7.0); update_all(c, |r| (r.backups, r.compacted) = (None, Some(START))) },
         &[("elections", Problem, "")]),
     (|c| c.members.push(Member { name: "d".into(), is_unstarted: true, ..Member::default() }),
         &[("quorum", Warning, ""), ("unstarted", Warning, "d"), ("even", Hint, "")]),
-    (|c| now(c, 0).slow_applies = Some(30.0), &[("apply", Warning, "na")]),
-    (|c| both(c, 0, |at| at.pending = Some(500.0)), &[("apply", Warning, "na")]),
-    (|c| now(c, 0).late_heartbeats = Some(20.0), &[("late", Warning, "na")]),
-    (|c| now(c, 0).late_heartbeats = Some(2.0), &[]),
-    (|c| link(now(c, 0), "b").send_failures = 3.0, &[("drops", Warning, "nb")]),
-    (|c| now(c, 0).quota = Some(1.2e8), &[("quota", Warning, "na")]),
-    (|c| now(c, 0).quota = Some(1e8), &[("quota", Problem, "na")]),
-    (|c| now(c, 0).quota = Some(-1.0), &[]),
-    (|c| now(c, 0).size = Some(3e8), &[("free", Warning, "na")]),
-    (|c| all(c, |at| at.revision = Some(2e6)), &[("compact", Warning, "")]),
-    (|c| all(c, |at| (at.revision, at.compacted) = (Some(2e6), Some(START + 7000.0))), &[]),
+    (|c| latest_reading(c, 0).slow_applies = Some(30.0), &[("apply", Warning, "na")]),
+    (|c| update_member(c, 0, |r| r.pending = Some(500.0)), &[("apply", Warning, "na")]),
+    (|c| latest_reading(c, 0).late_heartbeats = Some(20.0), &[("late", Warning, "na")]),
+    (|c| latest_reading(c, 0).late_heartbeats = Some(2.0), &[]),
+    (|c| link(latest_reading(c, 0), "b").send_failures = 3.0, &[("drops", Warning, "nb")]),
+    (|c| latest_reading(c, 0).quota = Some(1.2e8), &[("quota", Warning, "na")]),
+    (|c| latest_reading(c, 0).quota = Some(1e8), &[("quota", Problem, "na")]),
+    (|c| latest_reading(c, 0).quota = Some(-1.0), &[]),
+    (|c| latest_reading(c, 0).size = Some(3e8), &[("free", Warning, "na")]),
+    (|c| update_all(c, |r| r.revision = Some(2e6)), &[("compact", Warning, "")]),
+    (|c| update_all(c, |r| (r.revision, r.compacted) = (Some(2e6), Some(START + 7000.0))), &[]),
     (|c| c.members[1].certificate_left = Some(1e6), &[("certificate", Warning, "nb")]),
     (|c| c.members[1].clock_ahead = Some(-40.0), &[("clock", Warning, "nb")]),
-    (|c| now(c, 1).files = Some(900.0), &[("files", Warning, "nb")]),
-    (|c| both(c, 1, |at| at.slow_watchers = Some(2.0)), &[("watchers", Warning, "nb")]),
-    (|c| now(c, 1).version = Some("3.5.9".into()), &[("versions", Warning, "")]),
-    (|c| now(c, 1).version = Some("3.6.9".into()), &[]),
-    (|c| now(c, 1).is_downgrading = true, &[("versions", Warning, "")]),
-    (|c| all(c, |at| (at.backups, at.started) = (Some(0.0), Some(START - 1e5))), &[("backup", Warning, "")]),
+    (|c| latest_reading(c, 1).files = Some(900.0), &[("files", Warning, "nb")]),
+    (|c| update_member(c, 1, |r| r.slow_watchers = Some(2.0)), &[("watchers", Warning, "nb")]),
+    (|c| latest_reading(c, 1).version = Some("3.5.9".into()), &[("versions", Warning, "")]),
+    (|c| latest_reading(c, 1).version = Some("3.6.9".into()), &[]),
+    (|c| latest_reading(c, 1).is_downgrading = true, &[("versions", Warning, "")]),
+    (|c| update_all(c, |r| (r.backups, r.started) = (Some(0.0), Some(START - 1e5))), &[("backup", Warning, "")]),
     (|c| c.members[0].is_open = Some(true), &[("open", Warning, "na")]),
     (|c| c.members[2].is_learner = true, &[("learner", Hint, "nc")]),
-    (|c| { c.members[2].is_learner = true; both(c, 2, |at| at.applied = Some(0.0)) }, &[("learner", Warning, "nc")]),
+    (|c| { c.members[2].is_learner = true; update_member(c, 2, |r| r.applied = Some(0.0)) }, &[("learner", Warning, "nc")]),
 ];
 
 #[test]
 fn a_healthy_cluster_passes_every_check() {
-    let report = examine(&healthy(), |_| true);
+    let report = examine(&healthy_cluster(), |_| true);
     assert_eq!(report.fine, check_ids().count(), "{report:#?}");
 }
 
 #[test]
-fn each_fault_is_named_with_its_member() {
-    for (at, (fault, expected)) in CASES.iter().enumerate() {
-        let mut cluster = healthy();
+fn each_fault_is_reported_for_the_right_member() {
+    for (index, (fault, expected)) in CASES.iter().enumerate() {
+        let mut cluster = healthy_cluster();
         fault(&mut cluster);
         let findings = examine(&cluster, |_| true).findings;
-        let found = findings
-            .iter()
-            .map(|found| (found.id, found.level, found.member.as_deref().unwrap_or("")));
+        let found = findings.iter().map(|finding| {
+            (
+                finding.id,
+                finding.level,
+                finding.member.as_deref().unwrap_or(""),
+            )
+        });
         assert_eq!(
             found.collect::<Vec<_>>(),
             *expected,
-            "case {at}: {findings:#?}"
+            "case {index}: {findings:#?}"
         );
         assert!(
             findings
                 .iter()
-                .all(|found| !found.because.is_empty() && !found.steps.is_empty())
+                .all(|finding| !finding.because.is_empty() && !finding.steps.is_empty())
         );
     }
     for id in check_ids() {
@@ -223,57 +232,60 @@ fn each_fault_is_named_with_its_member() {
             .iter()
             .flat_map(|(_, expected)| *expected)
             .chain(detailed);
-        assert!(expected.any(|(found, ..)| *found == id), "no case for {id}");
+        assert!(
+            expected.any(|(expected_id, ..)| *expected_id == id),
+            "no case for {id}"
+        );
     }
 }
 
 #[test]
-fn a_fault_that_may_have_ended_is_a_hint_and_its_check_not_possible() {
-    fn earlier(histogram: &mut Histogram) {
+fn a_past_fault_is_a_hint_and_leaves_the_check_incomplete() {
+    fn set_slow_history(histogram: &mut Histogram) {
         *histogram = Histogram::default();
-        events(histogram, 30.0, 0.3);
+        observe(histogram, 30.0, 0.3);
     }
     #[rustfmt::skip]
     let cases: [(Fault, &str, &str); 4] = [
-        (|c| both(c, 2, |at| earlier(&mut at.fsync)), "disk-log", "nc had a slow disk"),
-        (|c| both(c, 2, |at| { at.kind = Some(Kind::Go); earlier(&mut at.commit) }), "disk-store", "nc had a slow database"),
-        (|c| for from in [0, 1] { both(c, from, |at| earlier(&mut link(at, "c").round_trip)) }, "network", "nc responded slowly"),
-        (|c| all(c, |at| at.leader_changes = Some(40.0)), "elections", "the leader changed frequently"),
+        (|c| update_member(c, 2, |r| set_slow_history(&mut r.fsync)), "disk-log", "nc had a slow disk"),
+        (|c| update_member(c, 2, |r| { r.kind = Some(Kind::Go); set_slow_history(&mut r.commit) }), "disk-store", "nc had a slow database"),
+        (|c| for from in [0, 1] { update_member(c, from, |r| set_slow_history(&mut link(r, "c").round_trip)) }, "network", "nc responded slowly"),
+        (|c| update_all(c, |r| r.leader_changes = Some(40.0)), "elections", "the leader changed frequently"),
     ];
-    for (fault, id, says) in cases {
-        let mut cluster = healthy();
+    for (fault, id, summary) in cases {
+        let mut cluster = healthy_cluster();
         fault(&mut cluster);
         let report = examine(&cluster, |_| true);
         assert_eq!(report.level(), Some(Hint), "{report:#?}");
-        assert_eq!(report.findings[0].says, format!("{says} at some point"));
+        assert_eq!(report.findings[0].says, format!("{summary} at some point"));
         assert!(report.not_possible.iter().any(|check| check.id == id));
     }
 }
 
 #[test]
-fn a_snapshot_of_unknown_age_is_not_fine() {
-    let mut cluster = healthy();
-    all(&mut cluster, |at| at.started = Some(START - 3e7));
+fn a_backup_of_unknown_age_leaves_the_check_incomplete() {
+    let mut cluster = healthy_cluster();
+    update_all(&mut cluster, |r| r.started = Some(START - 3e7));
     let report = examine(&cluster, |id| id == "backup");
     assert!(report.is_blind() && report.not_possible[0].why.contains("1 from na in 347 days"));
-    now(&mut cluster, 0).backups = Some(2.0);
+    latest_reading(&mut cluster, 0).backups = Some(2.0);
     assert_eq!(examine(&cluster, |id| id == "backup").fine, 1);
 }
 
 #[test]
-fn a_part_of_the_members_shows_faults_but_no_health() {
-    let mut cluster = healthy();
+fn a_partial_member_list_reports_faults_but_passes_no_check() {
+    let mut cluster = healthy_cluster();
     cluster.members.truncate(2);
     cluster.unlisted = Some("refused".into());
-    now(&mut cluster, 1).trouble = Some("disk_full".into());
+    latest_reading(&mut cluster, 1).trouble = Some("disk_full".into());
     let report = examine(&cluster, |_| true);
-    let found: Vec<_> = report.findings.iter().map(|found| found.id).collect();
-    assert!(report.is_blind() && found == ["unwell"], "{report:#?}");
+    let ids: Vec<_> = report.findings.iter().map(|ids| ids.id).collect();
+    assert!(report.is_blind() && ids == ["unwell"], "{report:#?}");
 }
 
 #[test]
-fn what_cannot_be_read_is_not_fine() {
-    let mut cluster = healthy();
+fn unreadable_metrics_make_the_report_inconclusive() {
+    let mut cluster = healthy_cluster();
     for member in &mut cluster.members {
         member.before = None;
         member.now = None;
@@ -281,43 +293,43 @@ fn what_cannot_be_read_is_not_fine() {
     }
     let report = examine(&cluster, |_| true);
     assert!(!report.is_conclusive() && report.level() == Some(Warning));
-    let is_judged = |id: &&str| report.not_possible.iter().all(|check| check.id != *id);
-    let judged: Vec<_> = check_ids().filter(is_judged).collect();
+    let is_evaluated = |id: &&str| report.not_possible.iter().all(|check| check.id != *id);
+    let evaluated: Vec<_> = check_ids().filter(is_evaluated).collect();
     assert_eq!(
-        judged.join(" "),
+        evaluated.join(" "),
         "split healing members-file unstarted certificate clock open learner even"
     );
 }
 
 #[test]
-fn a_member_may_stop_if_the_others_can_stand_in() {
+fn a_member_may_restart_if_the_others_form_a_quorum() {
     #[rustfmt::skip]
     let cases: [(Fault, Answer, &str); 11] = [
         (|_| {}, Answer::Yes, "nb and nc still form a quorum. It is the leader"),
-        (|c| silence(c, 0), Answer::Yes, "nb and nc still form"),
-        (|c| silence(c, 1), Answer::No, "nb does not respond"),
-        (|c| now(c, 1).applied = Some(720_000.0), Answer::No, "nb is 1000 entries behind"),
-        (|c| now(c, 1).started = Some(START + 7200.0), Answer::No, "nb has been running for only 10 s"),
-        (|c| now(c, 1).trouble = Some("stuck".into()), Answer::No, "nb is unhealthy"),
-        (|c| alarm(c, "CORRUPT"), Answer::No, "nb has a CORRUPT alarm"),
-        (|c| alarm(c, "NOSPACE"), Answer::Yes, "nb and nc still form"),
-        (|c| now(c, 2).snapshots_in_flight = Some(1.0), Answer::No, "snapshot"),
+        (|c| make_unreachable(c, 0), Answer::Yes, "nb and nc still form"),
+        (|c| make_unreachable(c, 1), Answer::No, "nb does not respond"),
+        (|c| latest_reading(c, 1).applied = Some(720_000.0), Answer::No, "nb is 1000 entries behind"),
+        (|c| latest_reading(c, 1).started = Some(START + 7200.0), Answer::No, "nb has been running for only 10 s"),
+        (|c| latest_reading(c, 1).trouble = Some("stuck".into()), Answer::No, "nb is unhealthy"),
+        (|c| raise_alarm(c, "CORRUPT"), Answer::No, "nb has a CORRUPT alarm"),
+        (|c| raise_alarm(c, "NOSPACE"), Answer::Yes, "nb and nc still form"),
+        (|c| latest_reading(c, 2).snapshots_in_flight = Some(1.0), Answer::No, "snapshot"),
         (|c| c.members[1].now = None, Answer::Unknown, "metrics of nb"),
         (|c| c.members.truncate(1), Answer::No, "0 would be ready"),
     ];
-    for (fault, answer, why) in cases {
-        let mut cluster = healthy();
+    for (fault, verdict, reason) in cases {
+        let mut cluster = healthy_cluster();
         fault(&mut cluster);
         let restart = may_restart(&cluster, &cluster.members[0]);
         assert!(
-            restart.answer == answer && restart.why.contains(why),
-            "{why}: {restart:?}"
+            restart.answer == verdict && restart.why.contains(reason),
+            "{reason}: {restart:?}"
         );
     }
 }
 
 #[test]
-fn one_name_cannot_pose_as_another() {
+fn member_names_are_escaped_and_disambiguated() {
     let member = |(id, name): (&str, &str)| Member {
         id: id.into(),
         name: name.into(),
@@ -374,25 +386,25 @@ fn a_huge_scrape_gives_a_small_reading() {
 }
 
 #[test]
-fn a_member_that_gets_a_snapshot_is_not_taken_for_broken() {
-    for is_silent in [true, false] {
-        let mut cluster = healthy();
-        let leader = now(&mut cluster, 0);
+fn a_member_receiving_a_snapshot_is_not_reported_as_broken() {
+    for is_unreachable in [true, false] {
+        let mut cluster = healthy_cluster();
+        let leader = latest_reading(&mut cluster, 0);
         leader.snapshots_in_flight = Some(1.0);
         link(leader, "c").queue_bytes = Some(75e5);
-        both(&mut cluster, 2, |at| {
-            at.applied = Some(1.0);
-            at.snapshots_in_flight = Some(1.0);
-            at.trouble = Some("stuck".into());
+        update_member(&mut cluster, 2, |r| {
+            r.applied = Some(1.0);
+            r.snapshots_in_flight = Some(1.0);
+            r.trouble = Some("stuck".into());
         });
-        if is_silent {
-            silence(&mut cluster, 2);
+        if is_unreachable {
+            make_unreachable(&mut cluster, 2);
         }
-        let found = format!("{:?}", examine(&cluster, |_| true));
-        assert!(found.contains("7.5 MB left to send"), "{found}");
+        let report = format!("{:?}", examine(&cluster, |_| true));
+        assert!(report.contains("7.5 MB left to send"), "{report}");
         assert!(
-            !found.contains("its disk may be full") && !found.contains("is not applying"),
-            "{found}"
+            !report.contains("its disk may be full") && !report.contains("is not applying"),
+            "{report}"
         );
     }
 }

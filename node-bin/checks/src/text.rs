@@ -8,15 +8,15 @@ pub const NAME_CHARS_MAX: usize = 48;
 /// characters.
 pub fn printable(bytes: impl AsRef<[u8]>, chars_max: usize) -> String {
     let chunks = bytes.as_ref().utf8_chunks();
-    let mut pieces = chunks.flat_map(|chunk| {
+    let mut escaped_chars = chunks.flat_map(|chunk| {
         let valid = chunk.valid().chars().map(|char| match char {
             '"' | '\'' => char.to_string(),
             _ => char.escape_debug().to_string(),
         });
         valid.chain(chunk.invalid().iter().map(|byte| format!("\\x{byte:02x}")))
     });
-    let mut text: String = pieces.by_ref().take(chars_max).collect();
-    text.extend(pieces.next().map(|_| '…'));
+    let mut text: String = escaped_chars.by_ref().take(chars_max).collect();
+    text.extend(escaped_chars.next().map(|_| '…'));
     text
 }
 
@@ -42,8 +42,8 @@ pub fn size(bytes: f64) -> String {
 }
 
 /// Formats a fraction as a percentage, such as `26 %`.
-pub fn percent(share: f64) -> String {
-    format!("{:.0} %", share * 100.0)
+pub fn percent(fraction: f64) -> String {
+    format!("{:.0} %", fraction * 100.0)
 }
 
 /// Formats a list of names, such as `n1, n2 and n3`.
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn foreign_text_cannot_steer_a_terminal_or_a_reader() {
+    fn printable_escapes_and_truncates_untrusted_text() {
         let hostile = ["a\u{202e}\x1b[2J\n<é>\\".as_bytes(), b"\xff"].concat();
         let expected = r"a\u{202e}\u{1b}[2J\n<é>\\\xff";
         assert_eq!(printable(hostile, 99), expected);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_a_fitting_unit() {
+    fn numbers_are_formatted_with_a_suitable_unit() {
         let times = [0.000_42, 0.032, 1.5, 600.0, 93_600.0, 1e6].map(time);
         assert_eq!(times.join("|"), "0.4 ms|32 ms|1.5 s|10 min|26 h|12 days");
         assert_eq!([12.0, 4.2e8].map(size), ["12 B", "420 MB"]);

@@ -14,7 +14,7 @@ async fn main() -> Result<(), Error> {
 
     let candidate = client.contend("example", name.clone(), 5).await?;
     println!("{name} waits for its turn");
-    candidate.turn().await?;
+    candidate.acquire().await?;
     println!("{name} leads");
     tokio::select! {
         () = tokio::time::sleep(Duration::from_secs(10)) => candidate.leave().await,

@@ -18,12 +18,12 @@ use tokio::{
 };
 
 use crate::{
-    Call, Config, Error, Responses, Result,
-    call::decode,
+    Config, Error, Responses, Result, Rpc,
     connection::Connection,
     members::Members,
     namespace::Namespace,
-    retry::{self, Backoff, OLD_REVISION, OLD_TOKEN, RetryPolicy, may_stay_silent},
+    retry::{self, AUTH_OLD_REVISION, Backoff, RetryPolicy, STALE_TOKEN_ERRORS, may_stay_silent},
+    rpc::decode,
 };
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -34,12 +34,12 @@ pub(crate) const HAS_LEADER: (HeaderName, HeaderValue) = (
     HeaderValue::from_static("true"),
 );
 /// If a request is cancelled after the member has been silent for this long, the client fails over to another member.
-const SILENCE_MIN: Duration = Duration::from_secs(1);
-/// How long [`Client::wait_out`] keeps retrying. This is long enough for several elections.
-const LEADER_CHANGE_MAX: Duration = Duration::from_secs(30);
+const FAILOVER_IDLE_TIME: Duration = Duration::from_secs(1);
+/// How long [`Client::retry_transient`] keeps retrying. This is long enough for several elections.
+const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a possible rejection on a stream that may legitimately stay idle.
-const REFUSAL_WAIT: Duration = Duration::from_millis(500);
-const NO_AUTH: &str = "etcdserver: authentication is not enabled";
+const REJECTION_WAIT: Duration = Duration::from_millis(500);
+const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
 /// A client for one etcd cluster. Clones share the connection and the auth token.
 ///
@@ -70,8 +70,8 @@ pub struct Client {
 
 /// Omits the password, the token and the headers.
 impl fmt::Debug for Client {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Client")
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
             .field("endpoints", &self.shared.members.endpoints())
             .field("user", &self.shared.config.user)
             .field("namespace", &self.namespace.0)
@@ -92,15 +92,15 @@ struct Shared {
 struct PendingAttempt<'a> {
     members: &'a Members,
     connection: &'a Arc<Connection>,
-    /// The attempt's start time and the value of [`Connection::heard`] at that time. `None` once it has completed.
-    since: Option<(Instant, u64)>,
+    /// The attempt's start time and the value of [`Connection::receive_count`] at that time. `None` once it has completed.
+    start_state: Option<(Instant, u64)>,
 }
 
 impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
-        if let Some((begun, heard)) = self.since
-            && begun.elapsed() >= SILENCE_MIN
-            && heard == self.connection.heard()
+        if let Some((started, receive_count)) = self.start_state
+            && started.elapsed() >= FAILOVER_IDLE_TIME
+            && receive_count == self.connection.receive_count()
         {
             self.members.abandon(self.connection);
         }
@@ -109,7 +109,7 @@ impl Drop for PendingAttempt<'_> {
 
 /// The type of RPC, which determines what an attempt sends and waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Flow {
+pub(crate) enum RpcKind {
     /// Sends one request and waits for the complete response.
     Unary,
     /// Sends one request and waits for the first bytes of the response stream.
@@ -165,8 +165,7 @@ impl Client {
     /// Returns a clone that stops retrying once `retry_timeout` has elapsed. With a short `retry_timeout` and a long
     /// request timeout, the client waits for a member that is working on the request, but gives up quickly on one that
     /// is down.
-    #[doc(alias = "retry_timeout")]
-    pub fn with_patience(&self, retry_timeout: Duration) -> Client {
+    pub fn with_retry_timeout(&self, retry_timeout: Duration) -> Client {
         Client {
             retry_timeout,
             ..self.clone()
@@ -216,7 +215,7 @@ impl Client {
     /// # Errors
     /// Same as [`call`](Self::call).
     pub async fn call_encoded(&self, path: &str, request: Bytes) -> Result<Bytes> {
-        Ok(self.exchange(path, request, Flow::Unary).await?.1)
+        Ok(self.send_rpc(path, request, RpcKind::Unary).await?.1)
     }
 
     /// Starts a server-streaming RPC, such as a snapshot download. The timeout applies only until a member accepts the
@@ -227,7 +226,7 @@ impl Client {
     /// Same as [`call`](Self::call).
     pub async fn stream(&self, path: &str, request: Bytes) -> Result<Responses> {
         Ok(self
-            .exchange(path, request, Flow::Stream)
+            .send_rpc(path, request, RpcKind::Stream)
             .await?
             .0
             .responses)
@@ -236,31 +235,36 @@ impl Client {
     /// Like [`stream`](Self::stream), but starts a bidirectional streaming RPC.
     ///
     /// # Errors
-    /// Same as [`call`](Self::call).
-    pub async fn duplex(&self, path: &str, first: Bytes) -> Result<Call> {
-        Ok(self.exchange(path, first, Flow::Duplex).await?.0)
+    /// Same as [`operation`](Self::call).
+    pub async fn duplex(&self, path: &str, first: Bytes) -> Result<Rpc> {
+        Ok(self.send_rpc(path, first, RpcKind::Duplex).await?.0)
     }
 
     /// Retries an idempotent operation on transient errors, because its proposal can be lost in a leader change.
     /// Retrying stops if no member is reachable, so that a wrong endpoint or certificate is reported as quickly as for
     /// any other request.
-    pub(crate) async fn wait_out<T, F>(&self, call: impl Fn() -> F) -> Result<T>
+    pub(crate) async fn retry_transient<T, F>(&self, operation: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut backoff = Backoff::new();
         loop {
-            let error = match call().await {
+            let error = match operation().await {
                 Err(error) if error.is_transient() => error,
                 outcome => return outcome,
             };
-            if begun.elapsed() >= self.retry_timeout.min(LEADER_CHANGE_MAX)
-                || (self.shared.members.slot(&self.shared.config).await).is_err()
+            if started.elapsed() >= self.retry_timeout.min(LEADER_CHANGE_TIMEOUT)
+                || (self
+                    .shared
+                    .members
+                    .reserve_stream(&self.shared.config)
+                    .await)
+                    .is_err()
             {
                 return Err(error);
             }
-            backoff.pause().await;
+            backoff.wait().await;
         }
     }
 
@@ -270,96 +274,98 @@ impl Client {
     }
 
     /// Fails over, so that further requests go to another member.
-    pub(crate) fn leave(&self, connection: &Arc<Connection>) {
-        self.shared.members.leave(connection);
+    pub(crate) fn fail_over(&self, connection: &Arc<Connection>) {
+        self.shared.members.fail_over(connection);
     }
 
     /// Fails over if the error was caused by this connection's member rather than by the request.
-    pub(crate) fn blame(&self, connection: &Arc<Connection>, error: &Error) {
-        let has_answered = matches!(error, Error::Status { .. });
-        if retry::is_of_member(error) && (self.has_other_members() || !has_answered) {
-            self.leave(connection);
+    pub(crate) fn fail_over_on_error(&self, connection: &Arc<Connection>, error: &Error) {
+        let has_responded = matches!(error, Error::Status { .. });
+        if retry::is_member_error(error) && (self.has_other_members() || !has_responded) {
+            self.fail_over(connection);
         }
     }
 
     /// If the error calls for re-authentication and a user is configured, discards the token and returns true. The next
     /// request then authenticates again.
-    pub(crate) async fn forget_old_token(&self, text: &str) -> bool {
-        let is_old =
-            self.shared.config.user.is_some() && OLD_TOKEN.iter().any(|old| text.ends_with(old));
-        if is_old {
+    pub(crate) async fn discard_stale_token(&self, text: &str) -> bool {
+        let is_stale = self.shared.config.user.is_some()
+            && STALE_TOKEN_ERRORS
+                .iter()
+                .any(|stale_error| text.ends_with(stale_error));
+        if is_stale {
             *self.shared.token.lock().await = None;
         }
-        is_old
+        is_stale
     }
 
-    pub(crate) async fn exchange(
+    pub(crate) async fn send_rpc(
         &self,
         path: &str,
         request: Bytes,
-        flow: Flow,
-    ) -> Result<(Call, Bytes)> {
+        kind: RpcKind,
+    ) -> Result<(Rpc, Bytes)> {
         let request = self.namespace.request(path, request)?;
-        let mut last = None;
+        let mut last_error = None;
         // Boxed to keep this large future from inflating every caller's future.
-        let attempts = Box::pin(self.attempts(path, request, flow, &mut last));
-        match timeout(self.timeout, attempts).await {
+        let retry_loop = Box::pin(self.retry_loop(path, request, kind, &mut last_error));
+        match timeout(self.timeout, retry_loop).await {
             Ok(Some(outcome)) => outcome,
-            Ok(None) | Err(_) => Err(Error::Timeout(last.map(Box::new))),
+            Ok(None) | Err(_) => Err(Error::Timeout(last_error.map(Box::new))),
         }
     }
 
     /// Runs the retry loop. Returns `None` if the retry timeout elapses.
-    async fn attempts(
+    async fn retry_loop(
         &self,
         path: &str,
         request: Bytes,
-        flow: Flow,
-        last: &mut Option<Error>,
-    ) -> Option<Result<(Call, Bytes)>> {
-        let begun = Instant::now();
+        kind: RpcKind,
+        last_error: &mut Option<Error>,
+    ) -> Option<Result<(Rpc, Bytes)>> {
+        let started = Instant::now();
         let mut backoff = Backoff::new();
-        let mut policy = RetryPolicy::of(path, &request);
+        let mut policy = RetryPolicy::for_request(path, &request);
         let mut has_new_token = false;
         loop {
-            let (error, of_failed) = match self.token().await {
-                Ok(token) => match self.attempt((path, &request), policy, flow, token).await {
+            let (error, failed_policy) = match self.token().await {
+                Ok(token) => match self.attempt((path, &request), policy, kind, token).await {
                     Ok(done) => return Some(Ok(done)),
                     Err(error) => (error, policy),
                 },
                 Err(error) => (
                     error,
-                    RetryPolicy::of(AuthenticateRequest::PATH, &Bytes::new()),
+                    RetryPolicy::for_request(AuthenticateRequest::PATH, &Bytes::new()),
                 ),
             };
             let config = &self.shared.config;
-            let repeats = match &error {
+            let should_retry = match &error {
                 Error::Status { message, .. }
-                    if !has_new_token && self.forget_old_token(message).await =>
+                    if !has_new_token && self.discard_stale_token(message).await =>
                 {
                     has_new_token = true;
                     true
                 }
                 // Without a token, the user is identified by the client certificate, and a retry picks up the new auth
                 // revision.
-                _ if error.says(OLD_REVISION) => {
-                    let has = |name| self.metadata.contains_key(name);
-                    config.token.is_none() && !has(TOKEN) && !has(AUTHORIZATION)
+                _ if error.has_message(AUTH_OLD_REVISION) => {
+                    let has_header = |name| self.metadata.contains_key(name);
+                    config.token.is_none() && !has_header(TOKEN) && !has_header(AUTHORIZATION)
                 }
-                _ => of_failed.repeats_after(&error, self.has_other_members()),
+                _ => failed_policy.should_retry(&error, self.has_other_members()),
             };
-            if !repeats {
+            if !should_retry {
                 return Some(Err(error));
             }
             let is_leaderless = error.is_leaderless();
-            *last = Some(error);
+            *last_error = Some(error);
             // If no member has a leader, make one final attempt that waits for one.
-            if begun.elapsed() >= self.retry_timeout
+            if started.elapsed() >= self.retry_timeout
                 && !(is_leaderless && mem::take(&mut policy.needs_leader))
             {
                 return None;
             }
-            backoff.pause().await;
+            backoff.wait().await;
         }
     }
 
@@ -367,9 +373,9 @@ impl Client {
         &self,
         (path, request): (&str, &Bytes),
         policy: RetryPolicy,
-        flow: Flow,
+        kind: RpcKind,
         token: Option<HeaderValue>,
-    ) -> Result<(Call, Bytes)> {
+    ) -> Result<(Rpc, Bytes)> {
         let Shared {
             config, members, ..
         } = &*self.shared;
@@ -377,59 +383,59 @@ impl Client {
         headers.extend(token.map(|token| (TOKEN, token)));
         // Don't require a leader if there is no other member to try. Don't require one on a bidirectional stream
         // either, because every long election would then close the stream.
-        if policy.needs_leader && flow != Flow::Duplex && self.has_other_members() {
+        if policy.needs_leader && kind != RpcKind::Duplex && self.has_other_members() {
             headers.extend([HAS_LEADER]);
         }
-        let slot = members.slot(config).await?;
+        let slot = members.reserve_stream(config).await?;
         let connection = Arc::clone(&slot.connection);
-        let mut waiting = PendingAttempt {
+        let mut pending = PendingAttempt {
             members,
             connection: &connection,
-            since: Some((Instant::now(), connection.heard())),
+            start_state: Some((Instant::now(), connection.receive_count())),
         };
-        let exchange = async {
+        let round_trip = async {
             // etcd's gRPC proxy cancels a keep-alive stream as soon as the client half-closes it.
             let is_renewal = path == LeaseKeepAliveRequest::PATH;
-            let first = (&request[..], flow != Flow::Duplex && !is_renewal);
-            let mut call = Call::begin(slot, config, (path, headers), first).await?;
-            call.set_namespace(&self.namespace, path);
-            if matches!(flow, Flow::Stream | Flow::Duplex) {
+            let first = (&request[..], kind != RpcKind::Duplex && !is_renewal);
+            let mut rpc = Rpc::start(slot, config, (path, headers), first).await?;
+            rpc.set_namespace(&self.namespace, path);
+            if matches!(kind, RpcKind::Stream | RpcKind::Duplex) {
                 let may_stay_silent = may_stay_silent(path, request);
                 if !may_stay_silent {
-                    call.responses.headers().await?;
+                    rpc.responses.headers().await?;
                 }
-                let begun = call.responses.begun();
-                if flow == Flow::Duplex || may_stay_silent {
-                    let wait = REFUSAL_WAIT.min(self.timeout / 2);
-                    timeout(wait, begun).await.unwrap_or(Ok(()))?;
+                let first_bytes = rpc.responses.wait_for_body();
+                if kind == RpcKind::Duplex || may_stay_silent {
+                    let wait = REJECTION_WAIT.min(self.timeout / 2);
+                    timeout(wait, first_bytes).await.unwrap_or(Ok(()))?;
                 } else {
-                    begun.await?;
+                    first_bytes.await?;
                 }
-                return Ok((call, Bytes::new()));
+                return Ok((rpc, Bytes::new()));
             }
-            let response = call.responses.next_encoded().await?;
-            if let (Flow::KeepAlive, Some(response)) = (flow, &response) {
-                return Ok((call, response.clone()));
+            let response = rpc.responses.next_encoded().await?;
+            if let (RpcKind::KeepAlive, Some(response)) = (kind, &response) {
+                return Ok((rpc, response.clone()));
             }
             if is_renewal {
-                call.requests.finish();
+                rpc.requests.finish();
             }
-            match (response, call.responses.next_encoded().await) {
+            match (response, rpc.responses.next_encoded().await) {
                 // The end of the stream is awaited above because etcd counts a cancelled stream as a failure.
-                (Some(response), _) if is_renewal => Ok((call, response)),
+                (Some(response), _) if is_renewal => Ok((rpc, response)),
                 (_, Err(error)) => Err(error),
-                (Some(response), Ok(None)) => Ok((call, response)),
+                (Some(response), Ok(None)) => Ok((rpc, response)),
                 _ => Err(Error::malformed("it is not one message")),
             }
         };
         let limit = self.attempt_timeout;
-        let outcome = timeout(limit, exchange).await;
-        waiting.since = None;
+        let outcome = timeout(limit, round_trip).await;
+        pending.start_state = None;
         let outcome = outcome.unwrap_or_else(|_| {
             members.abandon(&connection);
             Err(Error::Broken(format!("no answer within {limit:?}")))
         });
-        outcome.inspect_err(|error| self.blame(&connection, error))
+        outcome.inspect_err(|error| self.fail_over_on_error(&connection, error))
     }
 
     /// Returns the token for the next attempt, authenticating first if necessary.
@@ -438,8 +444,8 @@ impl Client {
         let Some(user) = config.user.as_ref().filter(|_| config.token.is_none()) else {
             return Ok(config.token.clone());
         };
-        let mut known = self.shared.token.lock().await;
-        if let Some(token) = &*known {
+        let mut cached = self.shared.token.lock().await;
+        if let Some(token) = &*cached {
             return Ok(token.clone());
         }
         let request = AuthenticateRequest {
@@ -448,19 +454,24 @@ impl Client {
         };
         let login = (AuthenticateRequest::PATH, &request.encode_to_vec().into());
         let token = match self
-            .attempt(login, RetryPolicy::of(login.0, login.1), Flow::Unary, None)
+            .attempt(
+                login,
+                RetryPolicy::for_request(login.0, login.1),
+                RpcKind::Unary,
+                None,
+            )
             .await
         {
             Ok((_, response)) => {
                 let token = decode::<AuthenticateResponse>(response)?.token;
                 Some(HeaderValue::from_maybe_shared(token).map_err(Error::malformed)?)
             }
-            Err(error) if error.says(NO_AUTH) => None,
-            Err(error @ Error::Status { .. }) if !retry::is_of_member(&error) => {
+            Err(error) if error.has_message(AUTH_NOT_ENABLED) => None,
+            Err(error @ Error::Status { .. }) if !retry::is_member_error(&error) => {
                 return Err(Error::Login(error.to_string()));
             }
             Err(error) => return Err(error),
         };
-        Ok(known.insert(token).clone())
+        Ok(cached.insert(token).clone())
     }
 }

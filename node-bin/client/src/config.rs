@@ -70,26 +70,26 @@ impl Config {
     /// Applies the values of `--cacert`, `--cert`, `--key` and `--insecure-skip-tls-verify`. An empty path, as produced
     /// by an unset shell variable, is treated as absent.
     pub fn set_tls_flags(&mut self, files: [&Option<String>; 3], skips_verify: bool) {
-        let given = |file: &Option<String>| file.clone().filter(|path| !path.is_empty());
+        let non_empty = |file: &Option<String>| file.clone().filter(|path| !path.is_empty());
         [
             self.tls.trusted_ca_file,
             self.tls.cert_file,
             self.tls.key_file,
-        ] = files.map(|file| given(file).map(Into::into));
+        ] = files.map(|file| non_empty(file).map(Into::into));
         self.tls.self_signed = skips_verify;
     }
 
     /// Sets the dial timeout, the keepalive interval and the keepalive timeout, in that order. As with etcd's flags, 0
     /// means "not set", and the keepalive interval is raised to at least 10 s.
-    pub fn set_time_flags(&mut self, given: [Duration; 3]) {
-        let times = [
+    pub fn set_time_flags(&mut self, values: [Duration; 3]) {
+        let fields = [
             &mut self.dial_timeout,
             &mut self.keepalive_time,
             &mut self.keepalive_timeout,
         ];
-        for (time, given) in times.into_iter().zip(given) {
-            if !given.is_zero() {
-                *time = given;
+        for (field, value) in fields.into_iter().zip(values) {
+            if !value.is_zero() {
+                *field = value;
             }
         }
         self.keepalive_time = self.keepalive_time.max(PING_INTERVAL);
@@ -137,8 +137,8 @@ impl User {
 }
 
 impl fmt::Debug for User {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut user = out.debug_struct("User");
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut user = f.debug_struct("User");
         user.field("name", &self.name).finish_non_exhaustive()
     }
 }

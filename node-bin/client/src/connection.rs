@@ -41,9 +41,9 @@ const STREAMS_MAX: usize = 1000;
 /// control already bounds those frames.
 const SMALL_FRAMES_BYTES: usize = 1 << 30;
 /// How many times per keepalive interval the connection is checked for activity.
-const SILENCE_STEPS: u32 = 10;
+const IDLE_CHECK_STEPS: u32 = 10;
 /// How long sent data may remain unacknowledged before the kernel closes the connection.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Connection {
     pub(crate) url: PeerUrl,
@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     pub(crate) abandoned: CancellationToken,
     /// Set when this member is found to have no leader while another member has one. A panic during that check leaves
     /// the cell unset, so [`Call`](crate::Call) stays unwind safe.
-    pub(crate) cut_off: AssertUnwindSafe<OnceCell<()>>,
+    pub(crate) partitioned: AssertUnwindSafe<OnceCell<()>>,
     requests: SendRequest<Bytes>,
     state: Arc<State>,
     _driver: AbortOnDropHandle<()>,
@@ -61,22 +61,22 @@ pub(crate) struct Connection {
 /// A reservation for one stream on a connection, released on drop.
 pub(crate) struct StreamSlot {
     pub(crate) connection: Arc<Connection>,
-    _counted: Arc<()>,
+    _rpc_ref: Arc<()>,
 }
 
 #[derive(Default)]
 struct State {
     /// Number of times that any RPC on this connection has received data.
-    heard: AtomicU64,
+    receive_count: AtomicU64,
     /// Each open RPC holds a clone of this `Arc`, so its reference count tracks the number of open RPCs.
-    calls: Arc<()>,
+    open_rpcs: Arc<()>,
     /// The reason the connection was closed.
-    ended: OnceLock<String>,
+    close_reason: OnceLock<String>,
 }
 
 impl State {
-    fn calls(&self) -> usize {
-        Arc::strong_count(&self.calls) - 1
+    fn open_rpcs(&self) -> usize {
+        Arc::strong_count(&self.open_rpcs) - 1
     }
 }
 
@@ -87,21 +87,21 @@ impl Connection {
         config: &Config,
     ) -> Result<Connection> {
         let limit = config.dial_timeout;
-        let dialled = timeout(limit, Connection::greet(connector, url, config)).await;
-        let dialled = dialled.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
-        dialled.map_err(|reason| Error::Connect {
+        let result = timeout(limit, Connection::handshake(connector, url, config)).await;
+        let result = result.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
+        result.map_err(|reason| Error::Connect {
             endpoint: url.as_str().into(),
             reason,
         })
     }
 
-    async fn greet(
+    async fn handshake(
         connector: &dyn Connector,
         url: &PeerUrl,
         config: &Config,
     ) -> Result<Connection, String> {
         let certificate_hint = certificate_hint(config);
-        let io = connector.connect(url, UNACKNOWLEDGED_MAX).await;
+        let io = connector.connect(url, TCP_USER_TIMEOUT).await;
         let io = io.map_err(|error| match error.kind() {
             // Use Go's wording, which scripts and etcd's tests match on.
             ErrorKind::ConnectionRefused => "connection refused".into(),
@@ -146,29 +146,29 @@ impl Connection {
             Ok(_) = pings.ping(Ping::opaque()) => {}
         }
         let state = Arc::new(State::default());
-        let of_driver = Arc::clone(&state);
-        let times = (config.keepalive_time, config.keepalive_timeout);
+        let driver_state = Arc::clone(&state);
+        let keepalive = (config.keepalive_time, config.keepalive_timeout);
         let driver = tokio::spawn(async move {
             let reason = tokio::select! {
                 (reason, _) = &mut closed => reason,
-                () = silence(pings, &of_driver, times) => {
-                    format!("no answer to a ping within {:?}", times.1)
+                () = run_keepalive(pings, &driver_state, keepalive) => {
+                    format!("no answer to a ping within {:?}", keepalive.1)
                 }
             };
-            of_driver.ended.get_or_init(|| reason);
+            driver_state.close_reason.get_or_init(|| reason);
         });
         Ok(Connection {
             url: url.clone(),
             abandoned: CancellationToken::new(),
-            cut_off: AssertUnwindSafe(OnceCell::new()),
+            partitioned: AssertUnwindSafe(OnceCell::new()),
             requests,
             state,
             _driver: AbortOnDropHandle::new(driver),
         })
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
-        self.state.ended.get().is_some()
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.close_reason.get().is_some()
     }
 
     /// Whether the member has sent a GOAWAY.
@@ -178,7 +178,7 @@ impl Connection {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.state.calls()
+        self.state.open_rpcs()
             >= self
                 .requests
                 .current_max_send_streams()
@@ -186,20 +186,20 @@ impl Connection {
     }
 
     /// Reserves a stream for one more RPC.
-    pub(crate) fn slot(self: &Arc<Self>) -> StreamSlot {
+    pub(crate) fn reserve_stream(self: &Arc<Self>) -> StreamSlot {
         StreamSlot {
             connection: Arc::clone(self),
-            _counted: Arc::clone(&self.state.calls),
+            _rpc_ref: Arc::clone(&self.state.open_rpcs),
         }
     }
 
-    pub(crate) fn hear(&self) {
-        self.state.heard.fetch_add(1, Relaxed);
+    pub(crate) fn record_receive(&self) {
+        self.state.receive_count.fetch_add(1, Relaxed);
     }
 
     /// Returns a counter that changes whenever data is received from the member.
-    pub(crate) fn heard(&self) -> u64 {
-        self.state.heard.load(Relaxed)
+    pub(crate) fn receive_count(&self) -> u64 {
+        self.state.receive_count.load(Relaxed)
     }
 
     /// Opens a stream and sends the request headers.
@@ -222,27 +222,27 @@ impl Connection {
         *request.headers_mut() = headers;
         let ready = self.requests.clone().ready().await;
         let opened = ready.and_then(|mut requests| requests.send_request(request, false));
-        opened.map_err(|error| self.unsent(&error))
+        opened.map_err(|error| self.unsent_error(&error))
     }
 
     /// Converts the h2 error of an open RPC to a client error. A GOAWAY or `REFUSED_STREAM` error means that the member
     /// has not processed the request (RFC 9113, section 8.7), so the request counts as never sent. h2 reports a GOAWAY
     /// only to the streams that the member has not processed.
-    pub(crate) fn failure(&self, error: &h2::Error) -> Error {
-        let is_refused = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
-        if error.is_remote() && is_refused {
-            return self.unsent(error);
+    pub(crate) fn rpc_error(&self, error: &h2::Error) -> Error {
+        let is_unprocessed = error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM);
+        if error.is_remote() && is_unprocessed {
+            return self.unsent_error(error);
         }
-        self.broken(error)
+        self.broken_error(error)
     }
 
     /// Builds the error for an RPC that the member may have started to process.
-    pub(crate) fn broken(&self, error: &h2::Error) -> Error {
-        let reason = self.state.ended.get().cloned();
+    pub(crate) fn broken_error(&self, error: &h2::Error) -> Error {
+        let reason = self.state.close_reason.get().cloned();
         Error::Broken(reason.unwrap_or_else(|| error.to_string()))
     }
 
-    fn unsent(&self, error: &h2::Error) -> Error {
+    fn unsent_error(&self, error: &h2::Error) -> Error {
         Error::Connect {
             endpoint: self.url.as_str().into(),
             reason: error.to_string(),
@@ -268,31 +268,31 @@ fn certificate_hint(config: &Config) -> &'static str {
 
 /// Sends keepalive pings, and resolves when one times out. Pings are sent only while an RPC is open, because etcd
 /// closes idle connections that ping.
-async fn silence(
+async fn run_keepalive(
     mut pings: PingPong,
     state: &State,
     (interval, pong_timeout): (Duration, Duration),
 ) {
-    let mut heard = 0;
-    let mut has_heard = || {
-        let now = state.heard.load(Relaxed);
-        mem::replace(&mut heard, now) != now
+    let mut receive_count = 0;
+    let mut has_received = || {
+        let now = state.receive_count.load(Relaxed);
+        mem::replace(&mut receive_count, now) != now
     };
     loop {
         // Check in small steps, so that the ping is sent one interval after the last data arrived.
-        let mut silent_steps = 0;
-        while silent_steps < SILENCE_STEPS || state.calls() == 0 {
-            sleep(interval / SILENCE_STEPS).await;
-            silent_steps = if has_heard() {
+        let mut idle_steps = 0;
+        while idle_steps < IDLE_CHECK_STEPS || state.open_rpcs() == 0 {
+            sleep(interval / IDLE_CHECK_STEPS).await;
+            idle_steps = if has_received() {
                 0
             } else {
-                SILENCE_STEPS.min(silent_steps + 1)
+                IDLE_CHECK_STEPS.min(idle_steps + 1)
             };
         }
         let mut pong = pin!(pings.ping(Ping::opaque()));
         while timeout(pong_timeout, &mut pong).await.is_err() {
             // On a slow link, the ping response may be queued behind data.
-            if !has_heard() {
+            if !has_received() {
                 return;
             }
         }

@@ -1,4 +1,4 @@
-//! Distributed locks and leader election, with fencing. They follow etcd's protocol (see [`contest`]), so they
+//! Distributed locks and leader election, with fencing. They follow etcd's protocol (see [`concurrency`]), so they
 //! interoperate with other etcd clients.
 //!
 //! Invariant: a contender holds the lock only after a read has shown that its key exists and is the oldest, and only
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::{
     Client, Error, Lease, Result, Watch,
-    contest::{self, Entry, Place},
+    concurrency::{self, Entry, QueuePosition},
     operations::{created_at, range},
     retry::Backoff,
 };
@@ -30,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A participant in a lock or an election, either waiting in the queue or holding the lock.
 ///
-/// If it is dropped before [`turn`](Contender::turn) returns, it leaves the queue in the background. If it is dropped
+/// If it is dropped before [`acquire`](Contender::acquire) returns, it leaves the queue in the background. If it is dropped
 /// after that, the lock stays held until the lease expires, because work under the lock may still be in progress. Call
 /// [`leave`](Contender::leave) to release the lock promptly.
 #[derive(Debug)]
@@ -38,8 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Contender {
     client: Client,
     lease: Lease,
-    own: LeaderKey,
-    has_had_turn: AtomicBool,
+    leader_key: LeaderKey,
+    has_acquired: AtomicBool,
 }
 
 impl Client {
@@ -50,10 +50,10 @@ impl Client {
     /// example, `lock("jobs")` waits as long as an ordinary key `jobs/1` exists or the lock `jobs/a` is held.
     ///
     /// # Errors
-    /// Same as [`contend`](Self::contend) and [`Contender::turn`].
+    /// Same as [`contend`](Self::contend) and [`Contender::acquire`].
     pub async fn lock(&self, name: impl Into<Bytes>, ttl: i64) -> Result<Contender> {
         let contender = self.contend(name, Bytes::new(), ttl).await?;
-        contender.turn().await?;
+        contender.acquire().await?;
         Ok(contender)
     }
 
@@ -65,16 +65,16 @@ impl Client {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: i64) -> Result<Option<Contender>> {
         let name = Bytes::copy_from_slice(name.as_ref());
         let lease = self.contender_lease(ttl).await?;
-        let enter = || self.call(Entry::request_if_free(&name, lease.id()));
-        let entered = self.wait_out(enter).await?;
-        let was_free = entered.succeeded;
-        let entry = Entry::read(name, lease.id(), entered);
+        let enqueue = || self.call(Entry::request_if_free(&name, lease.id()));
+        let response = self.retry_transient(enqueue).await?;
+        let was_free = response.succeeded;
+        let entry = Entry::read(name, lease.id(), response);
         // An earlier attempt whose response was lost may have created the key.
         if !was_free && entry.found.is_none() {
             return lease.revoke().await.map(|()| None);
         }
         let contender = self.contender(lease, entry);
-        contender.begin_turn().map(|()| Some(contender))
+        contender.mark_acquired().map(|()| Some(contender))
     }
 
     /// Joins the queue for a lock or an election. Observers see `value` once this contender becomes the leader. Like
@@ -92,8 +92,8 @@ impl Client {
         let name = name.into();
         let lease = self.contender_lease(ttl).await?;
         let request = Entry::request(&name, lease.id(), value.into());
-        let entered = self.wait_out(|| self.call(request.clone())).await?;
-        let entry = Entry::read(name, lease.id(), entered);
+        let response = self.retry_transient(|| self.call(request.clone())).await?;
+        let entry = Entry::read(name, lease.id(), response);
         Ok(self.contender(lease, entry))
     }
 
@@ -101,7 +101,7 @@ impl Client {
     /// either the put is rejected or the revocation deletes the key.
     async fn contender_lease(&self, ttl: i64) -> Result<Lease> {
         // Retrying is harmless: a lease whose grant response was lost has no keys and simply expires.
-        let lease = self.wait_out(|| self.lease(ttl)).await?;
+        let lease = self.retry_transient(|| self.lease(ttl)).await?;
         lease.set_revokes_on_drop(true);
         Ok(lease)
     }
@@ -109,8 +109,8 @@ impl Client {
     fn contender(&self, lease: Lease, entry: Entry) -> Contender {
         Contender {
             client: self.clone(),
-            own: entry.own,
-            has_had_turn: AtomicBool::new(false),
+            leader_key: entry.own,
+            has_acquired: AtomicBool::new(false),
             lease,
         }
     }
@@ -121,27 +121,28 @@ impl Client {
             client: self.clone(),
             name: name.into(),
             term: None,
-            winner: None,
+            last_leader: None,
         }
     }
 }
 
 impl Contender {
-    /// Returns the contender's key, which exists even while the contender is waiting. Once [`turn`](Self::turn) has
+    /// Returns the contender's key, which exists even while the contender is waiting. Once [`acquire`](Self::acquire) has
     /// returned, you can fence a write by comparing the key's create revision with `rev`: the write is then applied
     /// only while the lock is held. [`Txn::if_held`](crate::Txn::if_held) is safe to use even before that.
     pub fn key(&self) -> &LeaderKey {
-        &self.own
+        &self.leader_key
     }
 
     /// Returns the comparisons that are true only while this contender holds the lock.
     pub(crate) fn fence(&self) -> impl Iterator<Item = Compare> {
         // This comparison reads the whole queue. It can be skipped once the lock is acquired, because later keys always
         // have a higher create revision.
-        let is_first = (!self.has_had_turn.load(Relaxed)).then(|| contest::none_older(&self.own));
+        let is_first = (!self.has_acquired.load(Relaxed))
+            .then(|| concurrency::no_older_contender(&self.leader_key));
         is_first
             .into_iter()
-            .chain([created_at(&self.own.key, self.own.rev)])
+            .chain([created_at(&self.leader_key.key, self.leader_key.rev)])
     }
 
     /// Waits until this contender acquires the lock or wins the election, that is, until no older contender remains.
@@ -150,50 +151,54 @@ impl Contender {
     /// # Errors
     /// Returns `Expired` if the lease ends or the key is deleted, or the cluster's error if it rejects a request.
     /// Transient errors are retried for as long as the lease is alive.
-    pub async fn turn(&self) -> Result<i64> {
+    pub async fn acquire(&self) -> Result<i64> {
         let waiting = async {
             let mut backoff = Backoff::new();
             loop {
-                match self.look().await {
+                match self.check_position().await {
                     Ok(Some(revision)) => return Ok(revision),
                     Ok(None) => {}
-                    Err(error) if error.is_transient() => backoff.pause().await,
+                    Err(error) if error.is_transient() => backoff.wait().await,
                     Err(error) => return Err(error),
                 }
             }
         };
         let revision = tokio::select! {
             revision = waiting => revision?,
-            () = self.lease.ended() => return Err(Error::Expired),
+            () = self.lease.expired() => return Err(Error::Expired),
         };
-        self.begin_turn().map(|()| revision)
+        self.mark_acquired().map(|()| revision)
     }
 
-    fn begin_turn(&self) -> Result<()> {
+    fn mark_acquired(&self) -> Result<()> {
         // If this process was paused, the lease may have expired since the response was sent.
-        if self.lease.has_ended() {
+        if self.lease.is_expired() {
             return Err(Error::Expired);
         }
         self.lease.set_revokes_on_drop(false);
-        self.has_had_turn.store(true, Relaxed);
+        self.has_acquired.store(true, Relaxed);
         Ok(())
     }
 
     /// Returns the revision if this contender is first in the queue. Otherwise waits until the queue may have changed.
-    async fn look(&self) -> Result<Option<i64>> {
-        match Place::read(self.client.call(Place::request(&self.own)).await?) {
-            Place::First(header) => Ok(Some(header.unwrap_or_default().revision)),
-            Place::Behind(older) => {
-                let own = WatchCreateRequest {
-                    key: self.own.key.clone(),
-                    ..older.clone()
+    async fn check_position(&self) -> Result<Option<i64>> {
+        match QueuePosition::read(
+            self.client
+                .call(QueuePosition::request(&self.leader_key))
+                .await?,
+        ) {
+            QueuePosition::First(header) => Ok(Some(header.unwrap_or_default().revision)),
+            QueuePosition::Behind(predecessor) => {
+                let own_key_watch = WatchCreateRequest {
+                    key: self.leader_key.key.clone(),
+                    ..predecessor.clone()
                 };
                 tokio::select! {
-                    gone = deleted(&self.client, older) => gone.map(|()| None),
-                    gone = deleted(&self.client, own) => gone.map(|()| None),
+                    result = wait_for_delete(&self.client, predecessor) => result.map(|()| None),
+                    result = wait_for_delete(&self.client, own_key_watch) => result.map(|()| None),
                 }
             }
-            Place::Lost => Err(Error::Expired),
+            QueuePosition::Lost => Err(Error::Expired),
         }
     }
 
@@ -207,41 +212,41 @@ impl Contender {
     /// takes 5 s plus the client's timeout. If no member responds, it takes the rest of the lease's TTL. Use
     /// [`Txn::if_held`](crate::Txn::if_held) to fence writes.
     pub async fn lost(&self) {
-        let gone = async {
+        let key_deleted = async {
             let mut backoff = Backoff::new();
             while self.watch_own_key().await.unwrap_or(true) {
-                backoff.pause().await;
+                backoff.wait().await;
             }
         };
         tokio::select! {
-            () = self.lease.ended() => {}
-            () = gone => {}
+            () = self.lease.expired() => {}
+            () = key_deleted => {}
         }
     }
 
     /// Returns false if the contender's key is gone. Otherwise waits until the key should be checked again, and returns
     /// true.
     async fn watch_own_key(&self) -> Result<bool> {
-        let key = self.own.key.clone();
-        let found = match self.client.call(range(key.clone())).await {
+        let key = self.leader_key.key.clone();
+        let response = match self.client.call(range(key.clone())).await {
             Err(error) if !error.is_transient() => return self.find_key_in_lease().await,
-            found => found?,
+            response => response?,
         };
-        if found
+        if response
             .kvs
             .first()
-            .is_none_or(|own| own.create_revision != self.own.rev)
+            .is_none_or(|kv| kv.create_revision != self.leader_key.rev)
         {
             return Ok(false);
         }
-        let start_revision = found.header.unwrap_or_default().revision + 1;
+        let start_revision = response.header.unwrap_or_default().revision + 1;
         let request = WatchCreateRequest {
             key,
             start_revision,
             ..Default::default()
         };
-        let watched = timeout(CHECK_INTERVAL, deleted(&self.client, request)).await;
-        watched.unwrap_or(Ok(())).map(|()| true)
+        let result = timeout(CHECK_INTERVAL, wait_for_delete(&self.client, request)).await;
+        result.unwrap_or(Ok(())).map(|()| true)
     }
 
     /// Checks whether the contender's key is still attached to the lease. Unlike a read, this can detect that the key
@@ -256,7 +261,7 @@ impl Contender {
             .call(request)
             .await?
             .keys
-            .contains(&self.own.key))
+            .contains(&self.leader_key.key))
     }
 
     /// Changes the value that observers see.
@@ -264,10 +269,11 @@ impl Contender {
     /// # Errors
     /// Returns `Expired` or any error of [`Client::call`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<()> {
-        let done = self
-            .client
-            .call(contest::proclamation(&self.own, value.into()));
-        done.await?.succeeded.then_some(()).ok_or(Error::Expired)
+        let txn = self.client.call(concurrency::proclaim_request(
+            &self.leader_key,
+            value.into(),
+        ));
+        txn.await?.succeeded.then_some(()).ok_or(Error::Expired)
     }
 
     /// Releases the lock, resigns leadership, or leaves the queue. If this fails or is cancelled after it has started,
@@ -281,9 +287,9 @@ impl Contender {
 }
 
 /// Waits until a watched key is deleted or the watch has missed events.
-async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
-    let mut watch = Watch::failing(client, request);
-    while let Some((_, events)) = changes(&mut watch).await? {
+async fn wait_for_delete(client: &Client, request: WatchCreateRequest) -> Result<()> {
+    let mut watch = Watch::fail_on_cancel(client, request);
+    while let Some((_, events)) = next_events(&mut watch).await? {
         if events
             .iter()
             .any(|event| event.r#type() == EventType::Delete)
@@ -296,7 +302,7 @@ async fn deleted(client: &Client, request: WatchCreateRequest) -> Result<()> {
 
 /// Returns the next events, or `None` if they have been compacted or the cluster has diverged. A rejected watch is an
 /// error, because a retry would be rejected too.
-async fn changes(watch: &mut Watch) -> Result<Option<(ResponseHeader, Vec<Event>)>> {
+async fn next_events(watch: &mut Watch) -> Result<Option<(ResponseHeader, Vec<Event>)>> {
     match watch.next().await {
         Ok(response) => Ok(Some((response.header.unwrap_or_default(), response.events))),
         Err(Error::Diverged(_)) => Ok(None),
@@ -313,15 +319,15 @@ pub struct Observer {
     name: Bytes,
     term: Option<Term>,
     /// The leader that `next` last returned.
-    winner: Option<KeyValue>,
+    last_leader: Option<KeyValue>,
 }
 
 /// The period during which one candidate leads, or during which there is no candidate.
 #[derive(Debug)]
 struct Term {
     watch: Watch,
-    is_led: bool,
-    unread: VecDeque<(ResponseHeader, Event)>,
+    has_leader: bool,
+    pending_events: VecDeque<(ResponseHeader, Event)>,
 }
 
 impl Observer {
@@ -333,10 +339,10 @@ impl Observer {
     /// failing.
     pub async fn next(&mut self) -> Result<(ResponseHeader, KeyValue)> {
         loop {
-            let (header, winner) = self.read().await?;
-            if self.winner.as_ref() != Some(&winner) {
-                self.winner = Some(winner.clone());
-                return Ok((header, winner));
+            let (header, leader) = self.read().await?;
+            if self.last_leader.as_ref() != Some(&leader) {
+                self.last_leader = Some(leader.clone());
+                return Ok((header, leader));
             }
         }
     }
@@ -345,30 +351,32 @@ impl Observer {
     async fn read(&mut self) -> Result<(ResponseHeader, KeyValue)> {
         loop {
             let Some(term) = &mut self.term else {
-                let found = self.client.call(contest::owner(&self.name)).await?;
-                let leader = found.kvs.into_iter().next();
-                let request = contest::observation(&self.name, leader.as_ref(), found.header);
-                let mut watch = Watch::failing(&self.client, request);
-                watch.see(found.header);
+                let response = self.client.call(concurrency::owner(&self.name)).await?;
+                let leader = response.kvs.into_iter().next();
+                let request =
+                    concurrency::observe_request(&self.name, leader.as_ref(), response.header);
+                let mut watch = Watch::fail_on_cancel(&self.client, request);
+                watch.observe_header(response.header);
                 self.term = Some(Term {
                     watch,
-                    is_led: leader.is_some(),
-                    unread: VecDeque::new(),
+                    has_leader: leader.is_some(),
+                    pending_events: VecDeque::new(),
                 });
                 match leader {
-                    Some(leader) => return Ok((found.header.unwrap_or_default(), leader)),
+                    Some(leader) => return Ok((response.header.unwrap_or_default(), leader)),
                     None => continue,
                 }
             };
-            match term.unread.pop_front() {
-                Some((header, event)) if term.is_led && event.r#type() == EventType::Put => {
+            match term.pending_events.pop_front() {
+                Some((header, event)) if term.has_leader && event.r#type() == EventType::Put => {
                     return Ok((header, event.kv.unwrap_or_default()));
                 }
                 // Either the first candidate has arrived or the leader is gone.
                 Some(_) => self.term = None,
-                None => match changes(&mut term.watch).await? {
+                None => match next_events(&mut term.watch).await? {
                     Some((header, events)) => {
-                        term.unread = events.into_iter().map(|event| (header, event)).collect();
+                        term.pending_events =
+                            events.into_iter().map(|event| (header, event)).collect();
                     }
                     None => self.term = None,
                 },

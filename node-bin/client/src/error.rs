@@ -71,12 +71,12 @@ impl Error {
 
     /// Whether the last member that was tried had no leader.
     pub fn is_leaderless(&self) -> bool {
-        self.cause().says(NO_LEADER)
+        self.cause().has_message(NO_LEADER)
     }
 
     /// Whether a read or watch needs a revision that has been compacted. To recover, list the keys again.
     pub fn is_compacted(&self) -> bool {
-        self.says(COMPACTED)
+        self.has_message(COMPACTED)
     }
 
     /// Whether the error was caused by a member or the network, so that a later attempt may succeed.
@@ -88,7 +88,7 @@ impl Error {
         }
     }
 
-    pub(crate) fn says(&self, text: &str) -> bool {
+    pub(crate) fn has_message(&self, text: &str) -> bool {
         matches!(self, Error::Status { message, .. } if message == text)
     }
 

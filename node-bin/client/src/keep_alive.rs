@@ -18,22 +18,22 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{Call, Client, Result, call::decode, client::Flow};
+use crate::{Client, Result, Rpc, client::RpcKind, rpc::decode};
 
 /// How long to wait for the member to close a stream after it is dropped.
-const CLOSE_MAX: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long etcd keeps serving open streams after SIGTERM, with the default election timeout.
-const DRAIN: Duration = Duration::from_secs(7);
+const DRAIN_TIME: Duration = Duration::from_secs(7);
 
 /// How long a renewal waits for an unresponsive member before failing over.
-fn silence_max(ttl: i64) -> Duration {
+fn renewal_timeout(ttl: i64) -> Duration {
     time_to_live(ttl) / 4
 }
 
 pub(crate) fn for_renewal(client: &Client, ttl: i64) -> Client {
     let mut client = client.clone();
     if ttl > 0 && client.has_other_members() {
-        client.attempt_timeout = silence_max(ttl);
+        client.attempt_timeout = renewal_timeout(ttl);
     }
     client
 }
@@ -46,13 +46,13 @@ pub(crate) fn time_to_live(ttl: i64) -> Duration {
 #[derive(Default)]
 pub struct KeepAliveStream {
     /// The open stream, and how many renewals from the front of the queue have been sent on it.
-    open: Option<(Call, usize)>,
+    open: Option<(Rpc, usize)>,
     queue: VecDeque<i64>,
 }
 
 impl KeepAliveStream {
     /// Replaces the queue with renewals for these leases.
-    pub fn begin(&mut self, ids: impl Into<VecDeque<i64>>) {
+    pub fn start(&mut self, ids: impl Into<VecDeque<i64>>) {
         self.open.take_if(|(_, sent)| *sent > 0);
         self.queue = ids.into();
     }
@@ -72,27 +72,27 @@ impl KeepAliveStream {
         let reopen = || async {
             let client = for_renewal(client, ttl);
             let first = request(&self.queue[0]).into();
-            let opening = client.exchange(LeaseKeepAliveRequest::PATH, first, Flow::KeepAlive);
-            opening.await.map(|(call, response)| (call, 1, response))
+            let opening = client.send_rpc(LeaseKeepAliveRequest::PATH, first, RpcKind::KeepAlive);
+            opening.await.map(|(rpc, response)| (rpc, 1, response))
         };
         let mut renewed = None;
-        if let Some((mut call, sent)) = self.open.take() {
-            let connection = call.responses.slot.connection.clone();
+        if let Some((mut rpc, sent)) = self.open.take() {
+            let connection = rpc.responses.slot.connection.clone();
             // Errors are ignored here, because a persistent one will recur on the new stream.
             let renewal = async {
                 for id in self.queue.range(sent..) {
-                    call.requests.send(&request(id)).await.ok()?;
+                    rpc.requests.send(&request(id)).await.ok()?;
                 }
-                let response = call.responses.next_encoded().await.ok()??;
-                Some((call, self.queue.len(), response))
+                let response = rpc.responses.next_encoded().await.ok()??;
+                Some((rpc, self.queue.len(), response))
             };
             let hedge = async {
-                sleep(silence_max(ttl).min(client.timeout)).await;
-                client.leave(&connection);
+                sleep(renewal_timeout(ttl).min(client.timeout)).await;
+                client.fail_over(&connection);
                 let opened = reopen().await;
                 // After a GOAWAY, only the stream that is already open can still renew the lease.
                 if opened.is_err() && connection.is_draining() {
-                    sleep(DRAIN).await;
+                    sleep(DRAIN_TIME).await;
                 }
                 opened
             };
@@ -102,15 +102,15 @@ impl KeepAliveStream {
                 opened = hedge => Some(opened?),
             };
         }
-        let (call, sent, response) = match renewed {
+        let (rpc, sent, response) = match renewed {
             Some(renewed) => renewed,
             None => reopen().await?,
         };
         let response: LeaseKeepAliveResponse = decode(response)?;
         // etcd's gRPC proxy may respond out of order.
-        let answered = self.queue.range(..sent).position(|id| *id == response.id);
-        self.queue.remove(answered.unwrap_or(0));
-        self.open = Some((call, sent - 1));
+        let index = self.queue.range(..sent).position(|id| *id == response.id);
+        self.queue.remove(index.unwrap_or(0));
+        self.open = Some((rpc, sent - 1));
         Ok(response)
     }
 }
@@ -118,9 +118,9 @@ impl KeepAliveStream {
 /// Closes the stream gracefully in a background task, because etcd counts a cancelled stream as a failure.
 impl Drop for KeepAliveStream {
     fn drop(&mut self) {
-        if let (Some((mut call, _)), Ok(runtime)) = (self.open.take(), Handle::try_current()) {
-            call.requests.finish();
-            runtime.spawn(async move { timeout(CLOSE_MAX, call.responses.next_bytes()).await });
+        if let (Some((mut rpc, _)), Ok(runtime)) = (self.open.take(), Handle::try_current()) {
+            rpc.requests.finish();
+            runtime.spawn(async move { timeout(CLOSE_TIMEOUT, rpc.responses.next_bytes()).await });
         }
     }
 }

@@ -29,8 +29,8 @@ impl Client {
     }
 
     /// Reads all keys with a prefix, sorted by key.
-    pub async fn get_prefix(&self, begin: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
-        let (key, range_end) = prefix(begin.as_ref());
+    pub async fn get_prefix(&self, key_prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
+        let (key, range_end) = prefix(key_prefix.as_ref());
         let request = RangeRequest {
             key,
             range_end,
@@ -65,8 +65,8 @@ impl Client {
 
     /// Watches all keys with a prefix. The watch sees every change that starts after this method returns. If the member
     /// rejects the watch, this fails with the member's reason.
-    pub async fn watch_prefix(&self, begin: impl AsRef<[u8]>) -> Result<Watch> {
-        let (key, range_end) = prefix(begin.as_ref());
+    pub async fn watch_prefix(&self, key_prefix: impl AsRef<[u8]>) -> Result<Watch> {
+        let (key, range_end) = prefix(key_prefix.as_ref());
         let request = WatchCreateRequest {
             key,
             range_end,

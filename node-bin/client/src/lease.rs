@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// Number of renewals per TTL. Each one is a chance to fail over from an unresponsive member.
-const RENEWALS: u32 = 3;
+const RENEWALS_PER_TTL: u32 = 3;
 /// Maximum time that a background revocation waits for any one member.
-const REVOKE_ATTEMPT_MAX: Duration = Duration::from_secs(5);
+const REVOKE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 const NOT_FOUND: &str = "etcdserver: requested lease not found";
 
 /// A lease that is kept alive until it is dropped. After that, its keys remain until the TTL runs out. To delete them
@@ -39,7 +39,7 @@ pub struct Lease {
     id: i64,
     ttl: i64,
     /// The earliest time at which the lease could expire.
-    end: watch::Receiver<Instant>,
+    expiry: watch::Receiver<Instant>,
     _renewals: AbortOnDropHandle<()>,
     revokes_on_drop: AtomicBool,
     /// The runtime for the background revocation. It is stored because the lease may be dropped on a thread outside the
@@ -54,22 +54,22 @@ impl Client {
     /// # Errors
     /// Returns any error of [`call`](Self::call), or `Expired` if the response took longer than the lease's TTL.
     pub async fn lease(&self, ttl: i64) -> Result<Lease> {
-        let mut asked = Instant::now();
+        let mut sent_at = Instant::now();
         let granted = self.call(LeaseGrantRequest { ttl, id: 0 }).await?;
         // The client cannot tell when the lease was granted, and retries may have used up its TTL, so renew it now.
-        if asked.elapsed() > Lease::interval(granted.ttl) {
-            asked = Instant::now();
+        if sent_at.elapsed() > Lease::interval(granted.ttl) {
+            sent_at = Instant::now();
             if self.renew(granted.id, granted.ttl).await?.ttl <= 0 {
                 return Err(Error::Expired);
             }
         }
-        let (ends, end) = watch::channel(asked + time_to_live(granted.ttl));
-        let renewals = keep_alive(self.clone(), granted.id, granted.ttl, ends);
+        let (expiry_tx, expiry) = watch::channel(sent_at + time_to_live(granted.ttl));
+        let renewals = keep_alive(self.clone(), granted.id, granted.ttl, expiry_tx);
         Ok(Lease {
             client: self.clone(),
             id: granted.id,
             ttl: granted.ttl,
-            end,
+            expiry,
             _renewals: AbortOnDropHandle::new(tokio::spawn(renewals)),
             revokes_on_drop: AtomicBool::new(false),
             runtime: Handle::current(),
@@ -100,7 +100,7 @@ impl Client {
             *stream = KeepAliveStream::default();
             return self.renew(id, ttl).await;
         }
-        stream.begin([id]);
+        stream.start([id]);
         stream.next(self, ttl).await
     }
 }
@@ -108,7 +108,7 @@ impl Client {
 impl Lease {
     /// Returns the interval between renewals for a lease with a TTL of `ttl` seconds.
     pub fn interval(ttl: i64) -> Duration {
-        time_to_live(ttl) / RENEWALS
+        time_to_live(ttl) / RENEWALS_PER_TTL
     }
 
     /// Returns the lease ID, for use in the `lease` field of a put.
@@ -122,18 +122,18 @@ impl Lease {
     /// If renewals fail, this becomes true before the lease expires in the cluster. If another client revokes the
     /// lease, this client only notices at the next renewal. That takes up to a third of the TTL, or the full TTL if no
     /// member responds.
-    pub fn has_ended(&self) -> bool {
-        *self.end.borrow() <= Instant::now()
+    pub fn is_expired(&self) -> bool {
+        *self.expiry.borrow() <= Instant::now()
     }
 
-    /// Resolves when the lease [has ended](Self::has_ended). This method is cancel-safe.
-    pub async fn ended(&self) {
-        let mut end = self.end.clone();
-        while !self.has_ended() {
-            let until = *end.borrow_and_update();
+    /// Resolves when the lease [has ended](Self::is_expired). This method is cancel-safe.
+    pub async fn expired(&self) {
+        let mut expiry = self.expiry.clone();
+        while !self.is_expired() {
+            let deadline = *expiry.borrow_and_update();
             tokio::select! {
-                () = sleep_until(until) => {}
-                Ok(()) = end.changed() => {}
+                () = sleep_until(deadline) => {}
+                Ok(()) = expiry.changed() => {}
             }
         }
     }
@@ -160,8 +160,8 @@ impl Drop for Lease {
         if *self.revokes_on_drop.get_mut() {
             // Stop retrying after this limit. By then the lease will have expired anyway, unless a new leader has
             // extended it.
-            let limit = time_to_live(self.ttl).max(self.client.timeout.min(REVOKE_ATTEMPT_MAX));
-            let revocation = keep_revoking(self.client.clone(), self.id, self.ttl);
+            let limit = time_to_live(self.ttl).max(self.client.timeout.min(REVOKE_ATTEMPT_TIMEOUT));
+            let revocation = revoke_with_retries(self.client.clone(), self.id, self.ttl);
             self.runtime
                 .spawn(async move { timeout(limit, revocation).await });
         }
@@ -169,8 +169,8 @@ impl Drop for Lease {
 }
 
 /// Retries until the lease is gone, or until authentication fails or permission is denied.
-async fn keep_revoking(mut client: Client, id: i64, ttl: i64) {
-    client.attempt_timeout = Lease::interval(ttl).min(REVOKE_ATTEMPT_MAX);
+async fn revoke_with_retries(mut client: Client, id: i64, ttl: i64) {
+    client.attempt_timeout = Lease::interval(ttl).min(REVOKE_ATTEMPT_TIMEOUT);
     let mut backoff = Backoff::new();
     loop {
         match revoke(&client, id).await {
@@ -182,7 +182,7 @@ async fn keep_revoking(mut client: Client, id: i64, ttl: i64) {
                     ..
                 },
             ) => return,
-            Err(_) => backoff.pause().await,
+            Err(_) => backoff.wait().await,
         }
     }
 }
@@ -196,38 +196,38 @@ async fn revoke(client: &Client, id: i64) -> Result<()> {
         outcome = revoke().await;
     }
     match outcome {
-        Err(error) if !error.says(NOT_FOUND) => Err(error),
+        Err(error) if !error.has_message(NOT_FOUND) => Err(error),
         _ => Ok(()),
     }
 }
 
-async fn keep_alive(client: Client, id: i64, mut ttl: i64, end: watch::Sender<Instant>) {
+async fn keep_alive(client: Client, id: i64, mut ttl: i64, expiry: watch::Sender<Instant>) {
     let mut stream = KeepAliveStream::default();
     // With a single endpoint, send the first renewal early, to open the keep-alive stream. Still wait a little, so that
     // a briefly held lock never has to open one.
-    let mut pause = Lease::interval(ttl) / if client.has_other_members() { 1 } else { 8 };
+    let mut interval = Lease::interval(ttl) / if client.has_other_members() { 1 } else { 8 };
     loop {
-        let until = *end.borrow();
+        let deadline = *expiry.borrow();
         let mut backoff = Backoff::new();
-        sleep_until(until - (time_to_live(ttl) - pause)).await;
+        sleep_until(deadline - (time_to_live(ttl) - interval)).await;
         let renewal = async {
             loop {
-                let asked = Instant::now();
+                let sent_at = Instant::now();
                 match client.renew_on(&mut stream, id, ttl).await {
-                    Ok(renewed) => return (asked, renewed.ttl),
-                    Err(_) => backoff.pause().await,
+                    Ok(renewed) => return (sent_at, renewed.ttl),
+                    Err(_) => backoff.wait().await,
                 }
             }
         };
-        match timeout_at(until, renewal).await {
+        match timeout_at(deadline, renewal).await {
             // If this process was paused, the response may arrive after the deadline.
-            Ok((asked, renewed)) if renewed > 0 && Instant::now() < until => {
+            Ok((sent_at, renewed)) if renewed > 0 && Instant::now() < deadline => {
                 ttl = renewed;
-                pause = Lease::interval(renewed);
-                end.send_replace(asked + time_to_live(ttl));
+                interval = Lease::interval(renewed);
+                expiry.send_replace(sent_at + time_to_live(ttl));
             }
             _ => {
-                end.send_replace(Instant::now());
+                expiry.send_replace(Instant::now());
                 return;
             }
         }

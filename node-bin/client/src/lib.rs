@@ -1,14 +1,12 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod call;
 mod client;
+mod compat;
+pub mod concurrency;
 mod config;
 mod connection;
 mod contender;
-#[doc(alias = "concurrency")]
-pub mod contest;
-mod cut_off;
 pub mod endpoint;
 mod error;
 #[doc(hidden)]
@@ -16,6 +14,8 @@ pub mod keep_alive;
 pub mod keys;
 mod lease;
 mod members;
+mod partition;
+mod rpc;
 // Public for the gRPC proxy. Other programs should use `Client::with_namespace`.
 #[doc(hidden)]
 pub mod namespace;
@@ -35,13 +35,15 @@ pub use tonic::Code;
 pub use transport_http_tls_core::TlsSettings;
 
 pub use self::{
-    call::{Call, Requests, Responses},
     client::Client,
     config::{Config, User},
     contender::{Contender, Observer},
     error::{Error, Result},
     lease::Lease,
     pages::Pages,
+    rpc::{Requests, Responses, Rpc},
     txn::{Txn, TxnOutcome},
     watch::Watch,
 };
+#[doc(hidden)]
+pub use crate::compat::{Call, contest};

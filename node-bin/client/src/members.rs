@@ -16,26 +16,26 @@ use crate::{
 };
 
 /// If a member has not responded within this time, the next one is dialed in parallel.
-const HEAD_START: Duration = Duration::from_millis(250);
+const DIAL_STAGGER: Duration = Duration::from_millis(250);
 /// Minimum time between two rounds of dialing, no matter how many requests fail.
-const DIAL_PAUSE: Duration = Duration::from_millis(50);
+const DIAL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Members {
     state: Mutex<State>,
     /// Locked while dialing, so that concurrent requests wait for the same connection.
-    dialler: tokio::sync::Mutex<Dialler>,
+    dialer: tokio::sync::Mutex<Dialer>,
 }
 
-struct Dialler {
+struct Dialer {
     /// Created on first use, because loading certificates takes about as long as a request.
     connector: Option<Arc<dyn Connector>>,
-    last: Option<Instant>,
+    last_dial: Option<Instant>,
 }
 
 struct State {
     /// The endpoints in dialing order. Never empty.
     urls: Vec<PeerUrl>,
-    open: Option<Arc<Connection>>,
+    current: Option<Arc<Connection>>,
 }
 
 impl Members {
@@ -43,11 +43,11 @@ impl Members {
         Ok(Members {
             state: Mutex::new(State {
                 urls: urls(&config.endpoints, config)?,
-                open: None,
+                current: None,
             }),
-            dialler: tokio::sync::Mutex::new(Dialler {
+            dialer: tokio::sync::Mutex::new(Dialer {
                 connector: config.connector.clone(),
-                last: None,
+                last_dial: None,
             }),
         })
     }
@@ -72,42 +72,53 @@ impl Members {
         if urls.len() == state.urls.len() && urls.iter().all(|url| state.urls.contains(url)) {
             return Ok(false);
         }
-        state.open.take_if(|open| !urls.contains(&open.url));
+        state
+            .current
+            .take_if(|connection| !urls.contains(&connection.url));
         state.urls = urls;
         Ok(true)
     }
 
     /// Fails over from `connection` to the next member, unless that has already happened.
-    pub(crate) fn leave(&self, connection: &Arc<Connection>) {
+    pub(crate) fn fail_over(&self, connection: &Arc<Connection>) {
         let state = &mut *self.state.lock();
-        let left = state.open.take_if(|open| Arc::ptr_eq(open, connection));
-        let is_left = |url: &PeerUrl| left.as_ref().is_some_and(|left| left.url == *url);
-        if let Some(at) = state.urls.iter().position(is_left) {
-            state.urls.rotate_left(at + 1);
+        let previous = state
+            .current
+            .take_if(|current| Arc::ptr_eq(current, connection));
+        let is_previous = |url: &PeerUrl| {
+            previous
+                .as_ref()
+                .is_some_and(|previous| previous.url == *url)
+        };
+        if let Some(index) = state.urls.iter().position(is_previous) {
+            state.urls.rotate_left(index + 1);
         }
     }
 
-    /// [Fails over](Self::leave) from an unresponsive member. If there is another member, the connection's watches also
+    /// [Fails over](Self::fail_over) from an unresponsive member. If there is another member, the connection's watches also
     /// move to it.
     pub(crate) fn abandon(&self, connection: &Arc<Connection>) {
-        self.leave(connection);
+        self.fail_over(connection);
         if self.count() > 1 {
             connection.abandoned.cancel();
         }
     }
 
     /// Reserves a stream on the current connection, or on a new connection to the first member that responds.
-    pub(crate) async fn slot(&self, config: &Config) -> Result<StreamSlot> {
-        if let Some(slot) = self.free_slot() {
+    pub(crate) async fn reserve_stream(&self, config: &Config) -> Result<StreamSlot> {
+        if let Some(slot) = self.try_reserve_stream() {
             return Ok(slot);
         }
-        let Dialler { connector, last } = &mut *self.dialler.lock().await;
-        if let Some(slot) = self.free_slot() {
+        let Dialer {
+            connector,
+            last_dial: last,
+        } = &mut *self.dialer.lock().await;
+        if let Some(slot) = self.try_reserve_stream() {
             return Ok(slot);
         }
-        let has_failed = self.state.lock().open.is_none();
-        if let Some(last) = last.filter(|_| has_failed) {
-            sleep_until(last + DIAL_PAUSE).await;
+        let has_failed = self.state.lock().current.is_none();
+        if let Some(last_dial) = last.filter(|_| has_failed) {
+            sleep_until(last_dial + DIAL_INTERVAL).await;
         }
         *last = Some(Instant::now());
         let urls = self.state.lock().urls.clone();
@@ -115,29 +126,34 @@ impl Members {
             *connector = Some(Arc::new(config.tls_connector("h2")?));
         }
         let plain = TcpConnector::default();
-        let open = dial_first(connector.as_deref().unwrap_or(&plain), &urls, config).await?;
-        Ok(self.state.lock().open.insert(Arc::new(open)).slot())
+        let connection = dial_first(connector.as_deref().unwrap_or(&plain), &urls, config).await?;
+        Ok(self
+            .state
+            .lock()
+            .current
+            .insert(Arc::new(connection))
+            .reserve_stream())
     }
 
-    fn free_slot(&self) -> Option<StreamSlot> {
+    fn try_reserve_stream(&self) -> Option<StreamSlot> {
         let state = self.state.lock();
-        let open = state.open.clone()?;
-        if open.has_ended() {
+        let connection = state.current.clone()?;
+        if connection.is_closed() {
             drop(state);
-            self.leave(&open);
+            self.fail_over(&connection);
             return None;
         }
-        (!open.is_full()).then(|| open.slot())
+        (!connection.is_full()).then(|| connection.reserve_stream())
     }
 }
 
 fn urls(endpoints: &[String], config: &Config) -> Result<Vec<PeerUrl>, UrlError> {
-    let given = endpoint::split(endpoints);
-    if given.is_empty() {
+    let endpoints = endpoint::split(endpoints);
+    if endpoints.is_empty() {
         return Err(UrlError::None);
     }
-    let url = |given: &String| endpoint::parse(given, config.prefers_tls());
-    given.iter().map(url).collect()
+    let url = |endpoint: &String| endpoint::parse(endpoint, config.prefers_tls());
+    endpoints.iter().map(url).collect()
 }
 
 /// Dials the members in order, with staggered starts, until one responds. If none does, returns the last error.
@@ -154,11 +170,11 @@ async fn dial_first(
             dials.push(Connection::dial(connector, url, config));
         }
         tokio::select! {
-            dialled = dials.next() => match dialled {
-                Some(dialled) => outcome = dialled,
+            result = dials.next() => match result {
+                Some(result) => outcome = result,
                 None => break,
             },
-            () = sleep(HEAD_START), if rest.len() > 0 => {}
+            () = sleep(DIAL_STAGGER), if rest.len() > 0 => {}
         }
     }
     outcome

@@ -221,13 +221,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_namespace_refuses_an_unknown_method() {
-        let call =
+    fn only_a_namespace_rejects_an_unknown_method() {
+        let rewrite_request =
             |prefix: &'static str, path| Namespace(prefix.into()).request(path, Bytes::new());
-        assert!(call("", "/etcdserverpb.KV/Scan").is_ok());
-        assert!(call("n/", "/etcdserverpb.KV/Compact").is_ok());
+        assert!(rewrite_request("", "/etcdserverpb.KV/Scan").is_ok());
+        assert!(rewrite_request("n/", "/etcdserverpb.KV/Compact").is_ok());
         assert!(matches!(
-            call("n/", "/etcdserverpb.KV/Scan"),
+            rewrite_request("n/", "/etcdserverpb.KV/Scan"),
             Err(Error::Status {
                 code: Code::Unimplemented,
                 ..

@@ -7,8 +7,8 @@ pub const OPEN_END: &[u8] = b"\0";
 
 /// Returns the start and end of the range that contains all keys with this prefix.
 pub fn prefix(prefix: &[u8]) -> (Bytes, Bytes) {
-    let begin = if prefix.is_empty() { OPEN_END } else { prefix };
-    (Bytes::copy_from_slice(begin), prefix_end(prefix))
+    let start = if prefix.is_empty() { OPEN_END } else { prefix };
+    (Bytes::copy_from_slice(start), prefix_end(prefix))
 }
 
 /// Returns the exclusive end of the range that contains all keys with this prefix.
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_at_the_next_key_that_lacks_it() {
+    fn prefix_end_is_the_first_key_without_the_prefix() {
         assert_eq!(prefix(b"a/"), ("a/".into(), "a0".into()));
         assert_eq!(prefix(b""), ("\0".into(), "\0".into()));
         assert_eq!(prefix_end(b"a\xff"), "b");

@@ -20,19 +20,19 @@ use tokio::time::sleep;
 use crate::{Error, error::NO_LEADER};
 
 /// Initial and maximum backoff between attempts.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
 /// A transaction larger than this is treated as a write without being inspected, because decoding it could take 150
 /// times its size in memory.
 const DECODED_BYTES_MAX: usize = 64 << 10;
 
-const FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
+const NOT_SUPPORTED_FOR_LEARNER: &str = "etcdserver: rpc not supported for learner";
 /// The error for a request that was in flight while users or roles were modified.
-pub(crate) const OLD_REVISION: &str = "etcdserver: revision of auth store is old";
+pub(crate) const AUTH_OLD_REVISION: &str = "etcdserver: revision of auth store is old";
 /// Errors that require the client to authenticate again.
-pub(crate) const OLD_TOKEN: [&str; 3] = [
+pub(crate) const STALE_TOKEN_ERRORS: [&str; 3] = [
     "etcdserver: invalid auth token",
-    OLD_REVISION,
+    AUTH_OLD_REVISION,
     "etcdserver: user name is empty",
 ];
 
@@ -58,8 +58,8 @@ impl RetryPolicy {
         }
     }
 
-    pub(crate) fn of(path: &str, request: &Bytes) -> RetryPolicy {
-        fn read<Q: Message + Default>(request: &Bytes) -> Q {
+    pub(crate) fn for_request(path: &str, request: &Bytes) -> RetryPolicy {
+        fn decode_or_default<Q: Message + Default>(request: &Bytes) -> Q {
             // The member will reject a malformed request anyway.
             Q::decode(request.clone()).unwrap_or_default()
         }
@@ -72,20 +72,22 @@ impl RetryPolicy {
             },
             Effect::Read => RetryPolicy::read(true),
             Effect::LocalRead => RetryPolicy::read(false),
-            Effect::OfRange => RetryPolicy::read(!read::<RangeRequest>(request).serializable),
-            Effect::OfTxn if request.len() > DECODED_BYTES_MAX => RetryPolicy::WRITE,
-            Effect::OfTxn => RetryPolicy::of_txn(&read(request)),
-            Effect::OfMemberList => {
-                RetryPolicy::read(read::<MemberListRequest>(request).linearizable)
+            Effect::OfRange => {
+                RetryPolicy::read(!decode_or_default::<RangeRequest>(request).serializable)
             }
-            Effect::OfAlarm => match read::<AlarmRequest>(request).action() {
+            Effect::OfTxn if request.len() > DECODED_BYTES_MAX => RetryPolicy::WRITE,
+            Effect::OfTxn => RetryPolicy::for_txn(&decode_or_default(request)),
+            Effect::OfMemberList => {
+                RetryPolicy::read(decode_or_default::<MemberListRequest>(request).linearizable)
+            }
+            Effect::OfAlarm => match decode_or_default::<AlarmRequest>(request).action() {
                 AlarmAction::Get => RetryPolicy::read(true),
                 _ => RetryPolicy::WRITE,
             },
         }
     }
 
-    fn of_txn(txn: &TxnRequest) -> RetryPolicy {
+    fn for_txn(txn: &TxnRequest) -> RetryPolicy {
         let mut needs_leader = false;
         for operation in txn.success.iter().chain(&txn.failure) {
             match &operation.request {
@@ -96,21 +98,21 @@ impl RetryPolicy {
         RetryPolicy::read(needs_leader)
     }
 
-    /// Whether to retry the request after this error. `has_others` is true if there is another member to try.
-    pub(crate) fn repeats_after(self, error: &Error, has_others: bool) -> bool {
+    /// Whether to retry the request after this error. `has_other_members` is true if there is another member to try.
+    pub(crate) fn should_retry(self, error: &Error, has_other_members: bool) -> bool {
         match error {
             Error::Connect { .. } => true,
             // A member returns these two errors before it processes the request, so even a write can be retried.
-            _ if error.says(FOR_LEARNER) => has_others,
-            _ if error.says(NO_LEADER) => true,
+            _ if error.has_message(NOT_SUPPORTED_FOR_LEARNER) => has_other_members,
+            _ if error.has_message(NO_LEADER) => true,
             _ => self.is_idempotent && error.is_transient(),
         }
     }
 }
 
 /// Whether this error is specific to the member, so that the client should fail over.
-pub(crate) fn is_of_member(error: &Error) -> bool {
-    error.is_transient() || error.says(FOR_LEARNER)
+pub(crate) fn is_member_error(error: &Error) -> bool {
+    error.is_transient() || error.has_message(NOT_SUPPORTED_FOR_LEARNER)
 }
 
 /// Whether a healthy member may send nothing in response to the first request of a stream, not even the headers.
@@ -127,17 +129,17 @@ pub(crate) struct Backoff(Duration);
 
 impl Backoff {
     pub(crate) fn new() -> Backoff {
-        Backoff(PAUSES.0)
+        Backoff(BACKOFF_RANGE.0)
     }
 
-    pub(crate) async fn pause(&mut self) {
-        sleep(self.next_pause()).await;
+    pub(crate) async fn wait(&mut self) {
+        sleep(self.next_delay()).await;
     }
 
-    pub(crate) fn next_pause(&mut self) -> Duration {
-        let pause = self.0;
-        self.0 = PAUSES.1.min(2 * pause);
-        pause
+    pub(crate) fn next_delay(&mut self) -> Duration {
+        let delay = self.0;
+        self.0 = BACKOFF_RANGE.1.min(2 * delay);
+        delay
     }
 }
 
@@ -149,7 +151,7 @@ mod tests {
     use super::*;
 
     fn policy<R: Method>(request: R) -> RetryPolicy {
-        RetryPolicy::of(R::PATH, &request.encode_to_vec().into())
+        RetryPolicy::for_request(R::PATH, &request.encode_to_vec().into())
     }
 
     #[test]
@@ -178,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_repeated_only_if_no_member_has_begun_it() {
+    fn a_write_is_retried_only_if_no_member_has_processed_it() {
         let unavailable = |text| Error::status(Code::Unavailable, text);
         let unsent = Error::Connect {
             endpoint: String::new(),
@@ -188,7 +190,7 @@ mod tests {
             (unsent, true, true),
             (unavailable(NO_LEADER), true, true),
             (
-                Error::status(Code::FailedPrecondition, FOR_LEARNER),
+                Error::status(Code::FailedPrecondition, NOT_SUPPORTED_FOR_LEARNER),
                 true,
                 true,
             ),
@@ -196,10 +198,12 @@ mod tests {
             (Error::Broken(String::new()), false, true),
             (Error::status(Code::PermissionDenied, ""), false, false),
         ] {
-            let repeats = [RetryPolicy::WRITE, RetryPolicy::read(true)]
-                .map(|one| one.repeats_after(&error, true));
-            assert_eq!(repeats, [write, read], "{error:?}");
+            let retries = [RetryPolicy::WRITE, RetryPolicy::read(true)]
+                .map(|retry_policy| retry_policy.should_retry(&error, true));
+            assert_eq!(retries, [write, read], "{error:?}");
         }
-        assert!(!RetryPolicy::read(true).repeats_after(&unavailable(FOR_LEARNER), false));
+        assert!(
+            !RetryPolicy::read(true).should_retry(&unavailable(NOT_SUPPORTED_FOR_LEARNER), false)
+        );
     }
 }

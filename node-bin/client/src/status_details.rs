@@ -12,8 +12,8 @@ tokio::task_local! {
 }
 
 /// Runs an RPC, and also returns the encoded `google.rpc.Status` of its last failure, if the server sent one.
-pub async fn capture<T>(call: impl Future<Output = T>) -> (T, Option<Bytes>) {
-    let capturing = async { (call.await, DETAILS.with(Cell::take)) };
+pub async fn capture<T>(rpc: impl Future<Output = T>) -> (T, Option<Bytes>) {
+    let capturing = async { (rpc.await, DETAILS.with(Cell::take)) };
     DETAILS.scope(Cell::default(), capturing).await
 }
 

@@ -62,19 +62,19 @@ impl Client {
 impl Txn {
     /// Requires that the key does not exist.
     pub fn if_absent(self, key: impl AsRef<[u8]>) -> Txn {
-        self.require(created_at(&copied(key), 0))
+        self.require(created_at(&to_bytes(key), 0))
     }
 
     /// Requires that the key exists and has this value.
     pub fn if_value(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
-        let value = TargetUnion::Value(copied(value));
-        self.require(equal(copied(key), CompareTarget::Value, value))
+        let value = TargetUnion::Value(to_bytes(value));
+        self.require(equal(to_bytes(key), CompareTarget::Value, value))
     }
 
     /// Requires that the key has not been modified or deleted since the read that returned this key-value pair.
-    pub fn if_unchanged(self, read: &KeyValue) -> Txn {
-        let revision = TargetUnion::ModRevision(read.mod_revision);
-        self.require(equal(read.key.clone(), CompareTarget::Mod, revision))
+    pub fn if_unchanged(self, kv: &KeyValue) -> Txn {
+        let revision = TargetUnion::ModRevision(kv.mod_revision);
+        self.require(equal(kv.key.clone(), CompareTarget::Mod, revision))
     }
 
     /// Requires that a contender holds its lock (fencing). The condition is false while the contender is waiting and
@@ -86,12 +86,12 @@ impl Txn {
 
     /// Reads a key into [`TxnOutcome::found`].
     pub fn get(self, key: impl AsRef<[u8]>) -> Txn {
-        self.run(operations::get(operations::range(copied(key))))
+        self.push_operation(operations::get(operations::range(to_bytes(key))))
     }
 
     /// Sets a key.
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Txn {
-        self.run(operations::put(&copied(key), 0, copied(value)))
+        self.push_operation(operations::put(&to_bytes(key), 0, to_bytes(value)))
     }
 
     /// Sets a key that is deleted when the lease ends.
@@ -101,12 +101,12 @@ impl Txn {
         value: impl AsRef<[u8]>,
         lease: &Lease,
     ) -> Txn {
-        self.run(operations::put(&copied(key), lease.id(), copied(value)))
+        self.push_operation(operations::put(&to_bytes(key), lease.id(), to_bytes(value)))
     }
 
     /// Deletes a key.
     pub fn delete(self, key: impl AsRef<[u8]>) -> Txn {
-        self.run(operations::delete(copied(key)))
+        self.push_operation(operations::delete(to_bytes(key)))
     }
 
     /// Switches to the else branch: operations added after this run only if a condition fails.
@@ -138,7 +138,7 @@ impl Txn {
         self
     }
 
-    fn run(mut self, operation: RequestOp) -> Txn {
+    fn push_operation(mut self, operation: RequestOp) -> Txn {
         match self.is_after_otherwise {
             false => self.request.success.push(operation),
             true => self.request.failure.push(operation),
@@ -147,6 +147,6 @@ impl Txn {
     }
 }
 
-fn copied(bytes: impl AsRef<[u8]>) -> Bytes {
+fn to_bytes(bytes: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(bytes.as_ref())
 }

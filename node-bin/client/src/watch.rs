@@ -28,12 +28,12 @@ use tokio_util::{sync::WaitForCancellationFutureOwned, task::AbortOnDropHandle};
 use tonic::Code;
 
 use crate::{
-    Call, Client, Error, Result, client::HAS_LEADER, cut_off, error::COMPACTED, range::OPEN_END,
+    Client, Error, Result, Rpc, client::HAS_LEADER, error::COMPACTED, partition, range::OPEN_END,
     retry::Backoff,
 };
 
 /// A stream that closes sooner than this counts as a failed attempt, so the backoff keeps growing.
-const STEADY: Duration = Duration::from_secs(1);
+const MIN_STABLE_TIME: Duration = Duration::from_secs(1);
 
 /// A watch on a key or a range of keys. Dropping it cancels the watch.
 ///
@@ -53,7 +53,7 @@ pub struct Watch {
     /// The attempt to open a stream, if one is in progress. It runs as a separate task because it holds the client's
     /// locks, and would otherwise block other requests if the caller stopped polling the watch.
     opening: Option<AbortOnDropHandle<Result<(OpenWatch, WatchResponse)>>>,
-    open: Option<OpenWatch>,
+    stream: Option<OpenWatch>,
     /// The member's response to the most recent create request, or its `canceled` response.
     created: WatchResponse,
     /// Whether `next` has yet to return the `canceled` response before it starts failing.
@@ -63,23 +63,23 @@ pub struct Watch {
     /// The backoff between attempts to open a stream. `None` before the first attempt.
     backoff: Option<Backoff>,
     /// The header with the highest revision so far.
-    seen: Option<ResponseHeader>,
+    latest_header: Option<ResponseHeader>,
     /// The message for `Error::Diverged`. It is stored because the divergence can no longer be detected once the
     /// cluster's revision catches up.
     divergence: Option<String>,
-    resumes_as_go: bool,
+    resumes_like_etcd: bool,
 }
 
 /// An open watch stream to one member.
 struct OpenWatch {
-    call: Call,
-    begun: Instant,
+    rpc: Rpc,
+    opened_at: Instant,
     abandoned: Pin<Box<WaitForCancellationFutureOwned>>,
     /// The fragments received so far of a fragmented response.
     fragments: Option<WatchResponse>,
     /// A task that finishes when the member is found to be partitioned. `None` if the watch requires a leader, because
     /// the member then closes the stream itself.
-    cut_off: Option<AbortOnDropHandle<()>>,
+    partition_check: Option<AbortOnDropHandle<()>>,
 }
 
 impl Watch {
@@ -91,7 +91,7 @@ impl Watch {
     pub fn new(client: &Client, request: WatchCreateRequest) -> Watch {
         Watch {
             returns_canceled: true,
-            ..Watch::failing(client, request)
+            ..Watch::fail_on_cancel(client, request)
         }
     }
 
@@ -99,8 +99,8 @@ impl Watch {
     /// The watch never fails with [`Diverged`](Error::Diverged), and does not move when the client's other requests
     /// fail over.
     #[doc(hidden)]
-    pub fn resume_as_go(mut self) -> Watch {
-        self.resumes_as_go = true;
+    pub fn resume_like_etcd(mut self) -> Watch {
+        self.resumes_like_etcd = true;
         self
     }
 
@@ -115,7 +115,7 @@ impl Watch {
     }
 
     /// Creates a watch that fails immediately when cancelled, instead of returning the `canceled` response first.
-    pub(crate) fn failing(client: &Client, request: WatchCreateRequest) -> Watch {
+    pub(crate) fn fail_on_cancel(client: &Client, request: WatchCreateRequest) -> Watch {
         let mut client = client.clone();
         // Require a leader, or a partitioned member would keep the watch open without ever sending events.
         client.metadata.extend([HAS_LEADER]);
@@ -123,22 +123,22 @@ impl Watch {
             client,
             request,
             opening: None,
-            open: None,
+            stream: None,
             created: WatchResponse::default(),
             returns_canceled: false,
             has_failed: false,
             backoff: None,
-            seen: None,
+            latest_header: None,
             divergence: None,
-            resumes_as_go: false,
+            resumes_like_etcd: false,
         }
     }
 
-    /// Creates a [failing](Self::failing) watch and waits until a member has accepted it.
+    /// Creates a [failing](Self::fail_on_cancel) watch and waits until a member has accepted it.
     pub(crate) async fn start(client: &Client, request: WatchCreateRequest) -> Result<Watch> {
-        let mut watch = Watch::failing(client, request);
+        let mut watch = Watch::fail_on_cancel(client, request);
         match watch.created().await? {
-            refusal if refusal.canceled => Err(cause(refusal)),
+            response if response.canceled => Err(cancel_error(response)),
             _ => Ok(watch),
         }
     }
@@ -170,18 +170,18 @@ impl Watch {
     pub async fn next(&mut self) -> Result<WatchResponse> {
         let response = poll_fn(|cx| self.poll_response(cx)).await?;
         match response.canceled && !std::mem::take(&mut self.returns_canceled) {
-            true => Err(cause(&response)),
+            true => Err(cancel_error(&response)),
             false => Ok(response),
         }
     }
 
     /// Requests a progress notification, which is a response without events. The member does not send one if it is
     /// still catching up.
-    pub fn report_progress(&mut self) {
-        if let Some(open) = &mut self.open {
-            let request = encoded(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    pub fn request_progress(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            let request = encode_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
             // If sending would block, the member already has progress requests pending.
-            let _ = open.call.requests.send(&request).now_or_never();
+            let _ = stream.rpc.requests.send(&request).now_or_never();
         }
     }
 
@@ -189,29 +189,31 @@ impl Watch {
     /// is next polled.
     pub fn pause(&mut self) {
         self.opening = None;
-        self.open = None;
+        self.stream = None;
     }
 
     fn poll_created(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        if self.open.is_some() {
+        if self.stream.is_some() {
             return Poll::Ready(Ok(()));
         }
         if let Some(divergence) = &self.divergence {
             return Poll::Ready(Err(Error::Diverged(divergence.clone())));
         }
         let opening = self.opening.get_or_insert_with(|| {
-            let pause = self.backoff.as_mut().map(Backoff::next_pause);
+            let delay = self.backoff.as_mut().map(Backoff::next_delay);
             self.backoff.get_or_insert_with(Backoff::new);
             let client = self.client.clone();
             let request = self.request.clone();
-            let seen = self.seen.filter(|_| !self.resumes_as_go);
+            let previous = self.latest_header.filter(|_| !self.resumes_like_etcd);
             AbortOnDropHandle::new(tokio::spawn(async move {
                 let key = request.key.clone();
-                let (open, created) = OpenWatch::open(&client, request, pause).await?;
-                if let Some((seen, now)) = seen.zip(created.header).filter(|_| !created.canceled) {
-                    check_history(&client, key, seen, now).await?;
+                let (stream, created) = OpenWatch::open(&client, request, delay).await?;
+                if let Some((previous, current)) =
+                    previous.zip(created.header).filter(|_| !created.canceled)
+                {
+                    check_history(&client, key, previous, current).await?;
                 }
-                Ok((open, created))
+                Ok((stream, created))
             }))
         });
         let opened = ready!(opening.poll_unpin(cx));
@@ -219,12 +221,12 @@ impl Watch {
         if let Ok(Err(Error::Diverged(divergence))) = &opened {
             self.divergence = Some(divergence.clone());
         }
-        let (open, created) = opened.map_err(|error| Error::Broken(error.to_string()))??;
+        let (stream, created) = opened.map_err(|error| Error::Broken(error.to_string()))??;
         if self.request.start_revision == 0 && !created.canceled {
             self.request.start_revision = revision(&created) + 1;
         }
-        self.see(created.header);
-        self.open = Some(open);
+        self.observe_header(created.header);
+        self.stream = Some(stream);
         self.created = created;
         Poll::Ready(Ok(()))
     }
@@ -236,32 +238,32 @@ impl Watch {
             if self.created.canceled {
                 return Poll::Ready(Ok(self.created.clone()));
             }
-            let Some(open) = &mut self.open else {
+            let Some(stream) = &mut self.stream else {
                 continue;
             };
             // It is safe to recreate this future on each poll. It holds no state, and the waker stays registered with
             // h2 and with the `cut_off` task.
-            let next = pin!(open.next()).poll(cx);
+            let next = pin!(stream.next()).poll(cx);
             let Poll::Ready(next) = next else {
-                if self.resumes_as_go || open.abandoned.poll_unpin(cx).is_pending() {
+                if self.resumes_like_etcd || stream.abandoned.poll_unpin(cx).is_pending() {
                     return Poll::Pending;
                 }
-                self.open = None;
+                self.stream = None;
                 continue;
             };
             let error = match next {
                 Ok(response) => {
-                    self.note(&response);
+                    self.record_response(&response);
                     return Poll::Ready(Ok(response));
                 }
                 Err(error) => error,
             };
             self.client
-                .blame(&open.call.responses.slot.connection, &error);
-            if open.begun.elapsed() >= STEADY {
+                .fail_over_on_error(&stream.rpc.responses.slot.connection, &error);
+            if stream.opened_at.elapsed() >= MIN_STABLE_TIME {
                 self.backoff = Some(Backoff::new());
             }
-            self.open = None;
+            self.stream = None;
             if !error.is_transient() {
                 return Poll::Ready(Err(error));
             }
@@ -269,23 +271,23 @@ impl Watch {
     }
 
     /// Records a revision that the cluster is known to have reached.
-    pub(crate) fn see(&mut self, header: Option<ResponseHeader>) {
+    pub(crate) fn observe_header(&mut self, header: Option<ResponseHeader>) {
         // etcd's gRPC proxy synthesizes headers that have no cluster ID and may carry a future revision.
         let real = header.filter(|header| header.cluster_id != 0);
-        let both = self.seen.into_iter().chain(real);
-        self.seen = both.max_by_key(|header| header.revision);
+        let headers = self.latest_header.into_iter().chain(real);
+        self.latest_header = headers.max_by_key(|header| header.revision);
     }
 
-    fn note(&mut self, response: &WatchResponse) {
-        self.see(response.header);
+    fn record_response(&mut self, response: &WatchResponse) {
+        self.observe_header(response.header);
         if response.canceled {
             self.created = response.clone();
             return;
         }
         let last = response.events.last().and_then(|event| event.kv.as_ref());
-        let reached = last.map_or(revision(response), |last| last.mod_revision);
+        let last_revision = last.map_or(revision(response), |last| last.mod_revision);
         let next = &mut self.request.start_revision;
-        *next = (reached + 1).max(*next);
+        *next = (last_revision + 1).max(*next);
     }
 }
 
@@ -297,7 +299,7 @@ impl Stream for Watch {
             return Poll::Ready(None);
         }
         let next = match ready!(self.poll_response(cx)) {
-            Ok(response) if response.canceled => Err(cause(&response)),
+            Ok(response) if response.canceled => Err(cancel_error(&response)),
             next => next,
         };
         self.has_failed = next.as_ref().is_err_and(|error| !error.is_transient());
@@ -306,8 +308,8 @@ impl Stream for Watch {
 }
 
 impl fmt::Debug for Watch {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut watch = out.debug_struct("Watch");
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut watch = f.debug_struct("Watch");
         watch
             .field("request", &self.request)
             .finish_non_exhaustive()
@@ -315,45 +317,45 @@ impl fmt::Debug for Watch {
 }
 
 impl OpenWatch {
-    /// Waits for `pause`, then creates the watch. Returns the open watch and the member's response.
+    /// Waits for `delay`, then creates the watch. Returns the open watch and the member's response.
     async fn open(
         client: &Client,
         request: WatchCreateRequest,
-        pause: Option<Duration>,
+        delay: Option<Duration>,
     ) -> Result<(OpenWatch, WatchResponse)> {
-        if let Some(pause) = pause {
-            sleep(pause).await;
+        if let Some(delay) = delay {
+            sleep(delay).await;
         }
-        let create = encoded(RequestUnion::CreateRequest(request));
+        let create = encode_request(RequestUnion::CreateRequest(request));
         let mut has_new_token = false;
         loop {
-            let mut call = client
+            let mut rpc = client
                 .duplex(WatchRequest::PATH, create.clone().into())
                 .await?;
-            let first = timeout(client.timeout, call.responses.next()).await;
+            let first = timeout(client.timeout, rpc.responses.next()).await;
             let created: WatchResponse = match first.unwrap_or(Err(Error::Timeout(None))) {
                 Ok(Some(created)) => created,
                 Ok(None) => {
                     return Err(Error::Broken("the watch has ended at once".into()));
                 }
                 Err(error) => {
-                    client.blame(&call.responses.slot.connection, &error);
+                    client.fail_over_on_error(&rpc.responses.slot.connection, &error);
                     return Err(error);
                 }
             };
-            if has_new_token || !client.forget_old_token(&created.cancel_reason).await {
-                let abandoned = call.responses.slot.connection.abandoned.clone();
-                let connection = Arc::clone(&call.responses.slot.connection);
+            if has_new_token || !client.discard_stale_token(&created.cancel_reason).await {
+                let abandoned = rpc.responses.slot.connection.abandoned.clone();
+                let connection = Arc::clone(&rpc.responses.slot.connection);
                 let requires_leader = client.metadata.get(HAS_LEADER.0) == Some(&HAS_LEADER.1);
-                let detect = || tokio::spawn(cut_off::detect(client.clone(), connection));
-                let open = OpenWatch {
+                let detect = || tokio::spawn(partition::detect(client.clone(), connection));
+                let stream = OpenWatch {
                     abandoned: Box::pin(abandoned.cancelled_owned()),
-                    call,
-                    cut_off: (!requires_leader).then(detect).map(AbortOnDropHandle::new),
-                    begun: Instant::now(),
+                    rpc,
+                    partition_check: (!requires_leader).then(detect).map(AbortOnDropHandle::new),
+                    opened_at: Instant::now(),
                     fragments: None,
                 };
-                return Ok((open, created));
+                return Ok((stream, created));
             }
             has_new_token = true;
         }
@@ -364,8 +366,8 @@ impl OpenWatch {
         loop {
             let response: Option<WatchResponse> = tokio::select! {
                 biased;
-                response = self.call.responses.next() => response?,
-                Some(_) = OptionFuture::from(self.cut_off.as_mut()) => {
+                response = self.rpc.responses.next() => response?,
+                Some(_) = OptionFuture::from(self.partition_check.as_mut()) => {
                     return Err(Error::Broken("the member is cut off from its cluster".into()));
                 }
             };
@@ -383,53 +385,53 @@ impl OpenWatch {
     }
 }
 
-/// Fails if the cluster that returned the header `now` cannot be a continuation of the cluster that returned `seen`. If
+/// Fails if the cluster that returned the header `current` cannot be a continuation of the cluster that returned `previous`. If
 /// the check needs a read, it reads the watched `key`, because the user is known to have permission for that key.
 async fn check_history(
     client: &Client,
     key: Bytes,
-    seen: ResponseHeader,
-    mut now: ResponseHeader,
+    previous: ResponseHeader,
+    mut current: ResponseHeader,
 ) -> Result<()> {
     // The member may just be lagging. A linearizable read returns the cluster's current revision.
-    if now.revision < seen.revision {
-        let read = RangeRequest {
+    if current.revision < previous.revision {
+        let request = RangeRequest {
             key: if key.is_empty() { OPEN_END.into() } else { key },
             count_only: true,
             ..Default::default()
         };
-        now = client.call(read).await?.header.unwrap_or(seen);
+        current = client.call(request).await?.header.unwrap_or(previous);
     }
-    if now.cluster_id != 0 && now.cluster_id != seen.cluster_id {
+    if current.cluster_id != 0 && current.cluster_id != previous.cluster_id {
         return Err(Error::Diverged(format!(
             "the cluster ID has changed from {:x} to {:x}",
-            seen.cluster_id, now.cluster_id
+            previous.cluster_id, current.cluster_id
         )));
     }
-    if now.revision < seen.revision {
+    if current.revision < previous.revision {
         return Err(Error::Diverged(format!(
             "the cluster's revision went back from {} to {}, as after a restore",
-            seen.revision, now.revision
+            previous.revision, current.revision
         )));
     }
     Ok(())
 }
 
 /// Converts a `canceled` response to an error.
-fn cause(canceled: &WatchResponse) -> Error {
+fn cancel_error(canceled: &WatchResponse) -> Error {
     match (canceled.compact_revision, &*canceled.cancel_reason) {
         (0, "") => Error::status(Code::Aborted, "the member has canceled the watch"),
         (0, reason) => {
             // The response has no field for the status code, but members format the reason the way grpc-go prints a
             // status.
-            let is_named =
+            let matches_reason =
                 |code: &Code| reason.starts_with(&format!("rpc error: code = {code:?} "));
-            let refusals = [
+            let rejection_codes = [
                 Code::PermissionDenied,
                 Code::Unauthenticated,
                 Code::InvalidArgument,
             ];
-            let code = refusals.into_iter().find(is_named);
+            let code = rejection_codes.into_iter().find(matches_reason);
             Error::status(code.unwrap_or(Code::Aborted), reason)
         }
         _ => Error::status(Code::OutOfRange, COMPACTED),
@@ -440,7 +442,7 @@ fn revision(response: &WatchResponse) -> i64 {
     response.header.unwrap_or_default().revision
 }
 
-fn encoded(request: RequestUnion) -> Vec<u8> {
+fn encode_request(request: RequestUnion) -> Vec<u8> {
     let request_union = Some(request);
     WatchRequest { request_union }.encode_to_vec()
 }

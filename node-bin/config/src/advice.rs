@@ -7,7 +7,7 @@ use std::fmt::Display;
 use super::{
     features::parse_bool,
     flags::{Effect, Flag},
-    human,
+    lenient,
     table::{find, flags},
     value::Kind,
 };
@@ -26,12 +26,12 @@ const REMOVED: [(&str, &str); 9] = [
 ];
 
 /// Minimum similarity for a flag name to be suggested.
-const ALIKE_MIN: f64 = 0.85;
+const MIN_SIMILARITY: f64 = 0.85;
 
 /// Formats `reason`, which explains why a value was rejected, and appends a hint about valid values.
 pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String {
     match correction(flag, text) {
-        Some(right) => format!("{reason}; did you mean {right:?}?"),
+        Some(suggestion) => format!("{reason}; did you mean {suggestion:?}?"),
         None => match expected(flag) {
             "" => reason.to_string(),
             expected => format!("{reason}; it must be {expected}"),
@@ -42,7 +42,7 @@ pub(crate) fn explain(flag: &Flag, text: &str, reason: &impl Display) -> String 
 /// Describes the values that a setting accepts. Returns an empty string if the parse error already describes them.
 pub(crate) fn expected(flag: &Flag) -> &'static str {
     match flag.kind {
-        Kind::Uint if flag.takes_human_forms() => human::SIZE,
+        Kind::Uint if flag.is_lenient() => lenient::SIZE_SYNTAX,
         Kind::Bool => "true or false",
         Kind::Uint | Kind::Uint32 => "a whole number, 0 or more",
         Kind::Int => "a whole number",
@@ -56,16 +56,16 @@ pub(crate) fn expected(flag: &Flag) -> &'static str {
 
 /// Guesses the value that the user intended. Returns it only if it is valid for the setting.
 fn correction(flag: &Flag, text: &str) -> Option<String> {
-    let is_around = |c: char| c.is_whitespace() || "\"'“”‘’`,;".contains(c);
-    let bare = text.trim_matches(is_around);
-    let is_right = |right: &String| right != text && flag.parse(right).is_ok();
-    let mut candidates = vec![bare.to_owned(), bare.to_ascii_lowercase()];
+    let is_trimmable = |c: char| c.is_whitespace() || "\"'“”‘’`,;".contains(c);
+    let trimmed = text.trim_matches(is_trimmable);
+    let is_valid = |suggestion: &String| suggestion != text && flag.parse(suggestion).is_ok();
+    let mut candidates = vec![trimmed.to_owned(), trimmed.to_ascii_lowercase()];
     match flag.kind {
-        Kind::Bool => candidates.extend(switch(bare)),
-        Kind::Uint | Kind::Uint32 | Kind::Int => candidates.extend(number(flag, bare)),
-        Kind::Duration => candidates.extend([format!("{bare}s"), bare.replace(' ', "")]),
+        Kind::Bool => candidates.extend(correct_bool(trimmed)),
+        Kind::Uint | Kind::Uint32 | Kind::Int => candidates.extend(correct_number(flag, trimmed)),
+        Kind::Duration => candidates.extend([format!("{trimmed}s"), trimmed.replace(' ', "")]),
         Kind::Urls | Kind::Origins => {
-            let urls = bare.split(|c: char| c.is_whitespace() || ",;".contains(c));
+            let urls = trimmed.split(|c: char| c.is_whitespace() || ",;".contains(c));
             let urls = urls.filter(|url| !url.is_empty());
             candidates.push(
                 urls.map(|url| with_port(flag, url))
@@ -75,7 +75,7 @@ fn correction(flag: &Flag, text: &str) -> Option<String> {
         }
         _ => {}
     }
-    if let (Kind::Duration, Some(days)) = (flag.kind, bare.strip_suffix('d')) {
+    if let (Kind::Duration, Some(days)) = (flag.kind, trimmed.strip_suffix('d')) {
         let hours = days
             .trim()
             .parse()
@@ -85,25 +85,25 @@ fn correction(flag: &Flag, text: &str) -> Option<String> {
     }
     candidates
         .into_iter()
-        .filter(|right| !right.is_empty())
-        .find(is_right)
+        .filter(|suggestion| !suggestion.is_empty())
+        .find(is_valid)
 }
 
-fn switch(text: &str) -> Option<String> {
-    let on = match text.to_ascii_lowercase().as_str() {
+fn correct_bool(text: &str) -> Option<String> {
+    let enabled = match text.to_ascii_lowercase().as_str() {
         "yes" | "y" | "on" | "enabled" => true,
         "no" | "n" | "off" | "disabled" => false,
         other => parse_bool(other)?,
     };
-    Some(on.to_string())
+    Some(enabled.to_string())
 }
 
 /// Removes separators from a number, or converts it to the flag's unit.
-fn number(flag: &Flag, text: &str) -> Option<String> {
+fn correct_number(flag: &Flag, text: &str) -> Option<String> {
     let text = text.replace([',', ' ', '\''], "");
     if flag.help.contains("in bytes") {
         // etcd's documentation writes 8GB to mean 8 GiB.
-        return human::size_with_kilo(&text, 1024).map(|bytes| bytes.to_string());
+        return lenient::size_with_kilo(&text, 1024).map(|bytes| bytes.to_string());
     }
     let end = text
         .find(|c: char| !c.is_ascii_digit())
@@ -140,37 +140,37 @@ fn with_port(flag: &Flag, url: &str) -> String {
 }
 
 /// Suggests a replacement for an unknown flag. Empty if there is no suggestion.
-pub(crate) fn instead_of(name: &str) -> String {
-    if let Some((_, instead)) = REMOVED.iter().find(|(removed, _)| *removed == name) {
-        return format!("; {instead}");
+pub(crate) fn suggest_flag(name: &str) -> String {
+    if let Some((_, advice)) = REMOVED.iter().find(|(removed, _)| *removed == name) {
+        return format!("; {advice}");
     }
     if name.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
         return "; it contains a non-breaking space, which must be replaced with a regular space"
             .into();
     }
-    let plain = name.to_ascii_lowercase().replace('_', "-");
+    let normalized = name.to_ascii_lowercase().replace('_', "-");
     let known = flags().filter(|flag| !matches!(flag.effect, Effect::Alias(_) | Effect::Gate(_)));
-    let alike = known.map(|flag| (strsim::jaro_winkler(&plain, flag.name), flag.name));
-    let best = alike.max_by(|a, b| a.0.total_cmp(&b.0));
-    match best.filter(|(alike, _)| *alike >= ALIKE_MIN) {
+    let scored = known.map(|flag| (strsim::jaro_winkler(&normalized, flag.name), flag.name));
+    let best = scored.max_by(|a, b| a.0.total_cmp(&b.0));
+    match best.filter(|(similarity, _)| *similarity >= MIN_SIMILARITY) {
         Some((_, name)) => format!("; did you mean --{name}?"),
         None => String::new(),
     }
 }
 
-/// Returns a hint about `word`, an unexpected non-flag argument. `before` is the argument that precedes it. Returns an
+/// Returns a hint about `arg`, an unexpected non-flag argument. `previous` is the argument that precedes it. Returns an
 /// empty string if there is no hint.
-pub(crate) fn about_stray(word: &str, before: Option<&str>) -> String {
-    let before = before.unwrap_or_default();
-    let flag = find(before.trim_start_matches('-'));
-    if word.starts_with(['–', '—', '−']) {
+pub(crate) fn stray_arg_hint(arg: &str, previous: Option<&str>) -> String {
+    let previous = previous.unwrap_or_default();
+    let flag = find(previous.trim_start_matches('-'));
+    if arg.starts_with(['–', '—', '−']) {
         "; a flag begins with two hyphens: --".into()
-    } else if before.ends_with([',', '=']) || word.starts_with(',') {
+    } else if previous.ends_with([',', '=']) || arg.starts_with(',') {
         "; remove the space before it, or put quotes around the whole value".into()
-    } else if flag.is_some_and(|flag| flag.kind == Kind::Bool) && switch(word).is_some() {
-        format!("; write {before}={word}")
-    } else if matches!(word, "help" | "version") {
-        format!("; did you mean --{word}?")
+    } else if flag.is_some_and(|flag| flag.kind == Kind::Bool) && correct_bool(arg).is_some() {
+        format!("; write {previous}={arg}")
+    } else if matches!(arg, "help" | "version") {
+        format!("; did you mean --{arg}?")
     } else {
         "; only flags are allowed here, and each begins with --".into()
     }
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn the_right_value_is_suggested() {
-        for (flag, text, right) in [
+        for (flag, text, suggestion) in [
             ("quota-backend-bytes", "8GB", "8589934592"),
             ("quota-backend-bytes", "8,589,934,592", "8589934592"),
             ("snapshot-count", "\"10000\"", "10000"),
@@ -215,7 +215,11 @@ mod tests {
             ),
         ] {
             let flag = find(flag).unwrap();
-            assert_eq!(correction(flag, text).as_deref(), Some(right), "{text}");
+            assert_eq!(
+                correction(flag, text).as_deref(),
+                Some(suggestion),
+                "{text}"
+            );
         }
         for (flag, text) in [
             ("snapshot-count", "5m"),
@@ -228,20 +232,20 @@ mod tests {
 
     #[test]
     fn similar_flags_are_suggested() {
-        for (name, instead) in [
+        for (name, advice) in [
             ("election-timout", "; did you mean --election-timeout?"),
             ("data_dir", "; did you mean --data-dir?"),
             ("listen-client-url", "; did you mean --listen-client-urls?"),
             ("debug", "; use --log-level=debug"),
             ("nonsense", ""),
         ] {
-            assert_eq!(instead_of(name), instead, "{name}");
+            assert_eq!(suggest_flag(name), advice, "{name}");
         }
     }
 
     #[test]
-    fn a_stray_word_is_explained() {
-        for (word, before, advice) in [
+    fn a_stray_argument_is_explained() {
+        for (arg, previous, advice) in [
             (
                 "n2=http://b:1",
                 Some("--initial-cluster=n1=http://a:1,"),
@@ -252,7 +256,7 @@ mod tests {
             ("—name", None, "two hyphens"),
             ("start", None, "only flags"),
         ] {
-            assert!(about_stray(word, before).contains(advice), "{word}");
+            assert!(stray_arg_hint(arg, previous).contains(advice), "{arg}");
         }
     }
 }

@@ -26,7 +26,7 @@ impl AuthToken {
                 .split_once('=')
                 .filter(|(_, value)| !value.contains('='))
                 .ok_or_else(|| format!("{part:?} does not have the form name=value"))?;
-            if options.iter().any(|(given, _)| given == name) {
+            if options.iter().any(|(existing, _)| existing == name) {
                 return Err(format!("{name} is set twice"));
             }
             options.push((name.into(), value.into()));
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_type_and_its_options() {
+    fn parses_the_token_type_and_its_options() {
         let parse = AuthToken::parse;
         assert_eq!(parse("simple"), Ok(AuthToken::Simple));
         assert_eq!(parse("simple,x=y"), Ok(AuthToken::Simple));

@@ -26,7 +26,7 @@ pub(super) fn read(settings: &Settings) -> Result<Option<BackupConfig>, LoadErro
             );
         }
         (_, [only]) if only == "none" => recipients.clear(),
-        (_, several) if several.iter().any(|one| one == "none") => {
+        (_, keys) if keys.iter().any(|key| key == "none") => {
             return invalid("--backup-recipient cannot combine `none` with public keys");
         }
         _ => {}
@@ -40,7 +40,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn plain_text_must_be_asked_for_and_recipients_add_up() {
+    fn unencrypted_backup_is_opt_in_and_recipients_accumulate() {
         let read = |flags: &str| {
             let config = Config::from_flags(&flags.split(' ').collect::<Vec<_>>());
             Some(config.ok()?.backup?.recipients.join(" "))

@@ -148,12 +148,12 @@ impl InitialCluster {
         let mut members: Vec<Member> = members.collect();
         members.sort_by_key(|member| member.id);
         // 0 is not a valid member ID.
-        let mut before = MemberId(0);
+        let mut previous_id = MemberId(0);
         for member in &members {
-            if member.id == before {
-                return Err(ClusterError::DuplicateId(before));
+            if member.id == previous_id {
+                return Err(ClusterError::DuplicateId(previous_id));
             }
-            before = member.id;
+            previous_id = member.id;
         }
         Ok(members)
     }
@@ -187,7 +187,7 @@ impl InitialCluster {
         if existing.len() != self.members.len() {
             return Err(ClusterError::MemberCount(describe()));
         }
-        let mut found = Vec::new();
+        let mut members_with_ids = Vec::new();
         for (id, urls) in existing {
             let mut reason = String::from("<nil>");
             let name = self.members.iter().find(|(_, listed)| {
@@ -201,7 +201,7 @@ impl InitialCluster {
             });
             match name {
                 Some((name, listed)) => {
-                    found.push(Member {
+                    members_with_ids.push(Member {
                         id: *id,
                         name: name.clone(),
                         peer_urls: url::strings(listed),
@@ -219,8 +219,8 @@ impl InitialCluster {
                 }
             }
         }
-        found.sort_by_key(|member| member.id);
-        Ok(found)
+        members_with_ids.sort_by_key(|member| member.id);
+        Ok(members_with_ids)
     }
 }
 
@@ -248,7 +248,7 @@ fn advertised_is_listed(
     let Err(reason) = same_urls(&advertised, &listed, resolver) else {
         return Ok(());
     };
-    let named = |urls: &[String]| {
+    let format_named = |urls: &[String]| {
         let urls = urls.iter().map(|url| format!("{name}={url}"));
         urls.collect::<Vec<_>>().join(",")
     };
@@ -256,12 +256,12 @@ fn advertised_is_listed(
     missing.retain(|url| !advertised.contains(url));
     if !missing.is_empty() {
         return Err(ClusterError::NotAdvertised {
-            missing: named(&missing),
+            missing: format_named(&missing),
             advertised: advertised.join(","),
             reason,
         });
     }
-    let listed_names = named(&advertised);
+    let listed_names = format_named(&advertised);
     advertised.retain(|url| !listed.contains(url));
     Err(ClusterError::NotListed {
         missing: advertised.join(","),
@@ -276,9 +276,9 @@ mod tests {
     use super::*;
 
     /// Resolves `a` and `b` to 10.0.0.1 and never retries.
-    struct Hosts;
+    struct FakeResolver;
 
-    impl Resolver for Hosts {
+    impl Resolver for FakeResolver {
         fn resolve(&self, host_port: &str) -> io::Result<BTreeSet<SocketAddr>> {
             if let Ok(address) = host_port.parse() {
                 return Ok(BTreeSet::from([address]));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_those_of_a_real_cluster() {
+    fn ids_match_a_real_etcd_cluster() {
         let text = "n2=http://127.0.0.1:41321,n0=http://127.0.0.1:41301,n1=http://127.0.0.1:41311";
         let members = cluster(text).members("tok-x").unwrap();
         let names: Vec<_> = members
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_initial_cluster_gets_etcd_s_errors() {
+    fn invalid_initial_cluster_errors_match_etcd() {
         let local = "http://127.0.0.1:30001";
         let cases = [
             (
@@ -374,7 +374,7 @@ mod tests {
             ),
         ];
         for (list, advertised, message) in cases {
-            let result = cluster(&list).verify_bootstrap("foo", &urls(advertised), &Hosts);
+            let result = cluster(&list).verify_bootstrap("foo", &urls(advertised), &FakeResolver);
             let error = result.unwrap_err().to_string();
             assert!(error.starts_with(&message), "{list}: {error}");
         }
@@ -385,11 +385,11 @@ mod tests {
     }
 
     #[test]
-    fn names_and_addresses_of_one_host_are_the_same() {
+    fn urls_that_resolve_to_the_same_address_are_equal() {
         let cluster = cluster("foo=http://a:1");
         for advertised in ["http://a:1", "http://b:1", "http://10.0.0.1:1"] {
             assert_eq!(
-                cluster.verify_bootstrap("foo", &urls(advertised), &Hosts),
+                cluster.verify_bootstrap("foo", &urls(advertised), &FakeResolver),
                 Ok(()),
                 "{advertised}"
             );
@@ -397,7 +397,7 @@ mod tests {
         for advertised in ["http://a:2", "https://a:1", "http://unknown:1"] {
             assert!(
                 cluster
-                    .verify_bootstrap("foo", &urls(advertised), &Hosts)
+                    .verify_bootstrap("foo", &urls(advertised), &FakeResolver)
                     .is_err(),
                 "{advertised}"
             );
@@ -411,7 +411,7 @@ mod tests {
             (MemberId(9), vec!["http://10.0.0.1:2".into()]),
             (MemberId(3), vec!["http://b:1".to_string()]),
         ];
-        let members = cluster.join(&existing, &Hosts).unwrap();
+        let members = cluster.join(&existing, &FakeResolver).unwrap();
         let ids: Vec<_> = members
             .iter()
             .map(|member| (member.id.0, member.name.as_str()))
@@ -419,7 +419,7 @@ mod tests {
         assert_eq!(ids, [(3, "old"), (9, "new")]);
 
         let error = cluster
-            .join(&existing[..1], &Hosts)
+            .join(&existing[..1], &FakeResolver)
             .unwrap_err()
             .to_string();
         assert_eq!(
@@ -430,7 +430,7 @@ mod tests {
             existing[0].clone(),
             (MemberId(3), vec!["http://b:7".to_string()]),
         ];
-        let error = cluster.join(&other, &Hosts).unwrap_err().to_string();
+        let error = cluster.join(&other, &FakeResolver).unwrap_err().to_string();
         assert!(
             error.contains("no match found for existing member (3, [http://b:7])"),
             "{error}"

@@ -27,12 +27,12 @@ pub(crate) struct CommandLine {
 /// Parses the arguments, without the program name.
 pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
     let mut line = CommandLine::default();
-    let mut before: Option<&String> = None;
+    let mut previous: Option<&String> = None;
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else {
             line.stray = Some(arg.clone());
-            line.before_stray = before.cloned();
+            line.before_stray = previous.cloned();
             break;
         };
         let body = body.strip_prefix('-').unwrap_or(body);
@@ -51,13 +51,13 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
                 line.help = true;
                 break;
             }
-            let instead = advice::instead_of(name);
+            let suggestion = advice::suggest_flag(name);
             return Err(Usage(format!(
-                "flag provided but not defined: -{name}{instead}"
+                "flag provided but not defined: -{name}{suggestion}"
             )));
         };
-        let switch = matches!(flag.kind, Kind::Bool | Kind::Anything);
-        let text = match (text, switch) {
+        let is_bool = matches!(flag.kind, Kind::Bool | Kind::Anything);
+        let text = match (text, is_bool) {
             (Some(text), _) => text,
             (None, true) => "true",
             (None, false) => match args.next() {
@@ -66,18 +66,20 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
             },
         };
         let value = flag.parse(text).map_err(|reason| {
-            let what = if switch { "boolean value" } else { "value" };
-            let of = if switch { "for" } else { "for flag" };
+            let value_kind = if is_bool { "boolean value" } else { "value" };
+            let preposition = if is_bool { "for" } else { "for flag" };
             let next = args.as_slice().first();
             let reason = if text.ends_with(',') && next.is_some_and(|next| !next.starts_with('-')) {
                 format!("{reason}; remove the space after the comma")
             } else {
                 advice::explain(flag, text, &reason)
             };
-            Usage(format!("invalid {what} {text:?} {of} -{name}: {reason}"))
+            Usage(format!(
+                "invalid {value_kind} {text:?} {preposition} -{name}: {reason}"
+            ))
         })?;
         line.settings.insert(flag, value);
-        before = Some(arg);
+        previous = Some(arg);
     }
     Ok(line)
 }
@@ -86,9 +88,9 @@ pub(crate) fn parse(args: &[String]) -> Result<CommandLine, LoadError> {
 mod tests {
     use super::*;
 
-    fn line(words: &str) -> Result<CommandLine, LoadError> {
+    fn parse_line(args: &str) -> Result<CommandLine, LoadError> {
         parse(
-            &words
+            &args
                 .split_whitespace()
                 .map(str::to_string)
                 .collect::<Vec<_>>(),
@@ -97,49 +99,56 @@ mod tests {
 
     #[test]
     fn flags_take_either_form() {
-        for words in [
+        for args in [
             "-name x",
             "--name x",
             "-name=x",
             "--name=x",
             "--name y --name=x",
         ] {
-            assert_eq!(line(words).unwrap().settings.text("name"), "x", "{words}");
+            assert_eq!(
+                parse_line(args).unwrap().settings.text("name"),
+                "x",
+                "{args}"
+            );
         }
         assert!(
-            !line("--pre-vote=false")
+            !parse_line("--pre-vote=false")
                 .unwrap()
                 .settings
                 .get::<bool>("pre-vote")
         );
         assert!(
-            line("--force-new-cluster")
+            parse_line("--force-new-cluster")
                 .unwrap()
                 .settings
                 .get::<bool>("force-new-cluster")
         );
-        assert_eq!(line("--name=a=b").unwrap().settings.text("name"), "a=b");
+        assert_eq!(
+            parse_line("--name=a=b").unwrap().settings.text("name"),
+            "a=b"
+        );
     }
 
     #[test]
     fn the_first_positional_argument_ends_the_flags() {
-        for (words, stray) in [
+        for (args, stray) in [
             ("foo --nosuch", "foo"),
             ("--pre-vote false", "false"),
             ("-- --foo", "--foo"),
             ("-", "-"),
         ] {
             assert_eq!(
-                line(words).unwrap().stray.as_deref(),
+                parse_line(args).unwrap().stray.as_deref(),
                 Some(stray),
-                "{words}"
+                "{args}"
             );
         }
-        assert_eq!(line("--").unwrap().stray, None);
+        assert_eq!(parse_line("--").unwrap().stray, None);
     }
 
     #[test]
-    fn errors_begin_as_go_s() {
+    fn error_prefixes_match_etcd() {
         let cases = [
             ("--nosuch", "flag provided but not defined: -nosuch"),
             ("--name", "flag needs an argument: -name"),
@@ -188,21 +197,26 @@ mod tests {
                 "invalid value \"foo\" for flag -cors: URL scheme must be http, https, unix, or unixs: foo",
             ),
         ];
-        for (words, message) in cases {
-            let error = line(words).unwrap_err().to_string();
-            assert!(error.starts_with(message), "{words}: {error}");
+        for (args, message) in cases {
+            let error = parse_line(args).unwrap_err().to_string();
+            assert!(error.starts_with(message), "{args}: {error}");
         }
     }
 
     #[test]
     fn help_ends_parsing() {
-        for words in ["-h", "--help", "--name x -help --nosuch"] {
-            assert!(line(words).unwrap().help, "{words}");
+        for args in ["-h", "--help", "--name x -help --nosuch"] {
+            assert!(parse_line(args).unwrap().help, "{args}");
         }
     }
 
     #[test]
     fn go_test_flags_are_accepted() {
-        assert!(line("--v --snapshot=3 --config x").unwrap().stray.is_some());
+        assert!(
+            parse_line("--v --snapshot=3 --config x")
+                .unwrap()
+                .stray
+                .is_some()
+        );
     }
 }

@@ -59,10 +59,10 @@ pub struct DnsDiscovery {
 }
 
 /// The flags that select a discovery mechanism.
-const SERVICES: [&str; 3] = ["discovery", "discovery-srv", "discovery-endpoints"];
+const DISCOVERY_FLAGS: [&str; 3] = ["discovery", "discovery-srv", "discovery-endpoints"];
 
 /// The v3 discovery flags that conflict with v2 discovery.
-const V3: [&str; 7] = [
+const V3_FLAGS: [&str; 7] = [
     "discovery-endpoints",
     "discovery-token",
     "discovery-cert",
@@ -75,7 +75,7 @@ const V3: [&str; 7] = [
 /// Validates the discovery flags and returns the mechanism that replaces `--initial-cluster`, if any.
 pub(super) fn read(settings: &Settings) -> Result<Option<Discovery>, LoadError> {
     let is_set = |name: &&'static str| match *name {
-        "discovery-endpoints" => settings.is_given(name),
+        "discovery-endpoints" => settings.is_specified(name),
         name => !settings.text_or_default(name).is_empty(),
     };
     if settings.text_or_default("discovery-fallback") == "proxy" {
@@ -83,15 +83,15 @@ pub(super) fn read(settings: &Settings) -> Result<Option<Discovery>, LoadError> 
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"",
         );
     }
-    let has_list = !settings.text("initial-cluster").is_empty();
-    let services = SERVICES.iter().copied().filter(|name| is_set(name));
-    if services.clone().count() + usize::from(has_list) > 1 {
+    let has_initial_cluster = !settings.text("initial-cluster").is_empty();
+    let services = DISCOVERY_FLAGS.iter().copied().filter(|name| is_set(name));
+    if services.clone().count() + usize::from(has_initial_cluster) > 1 {
         return invalid(
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \"discovery\", \
              \"discovery-endpoints\" or \"discovery-srv\"",
         );
     }
-    if is_set(&"discovery-proxy") && V3.iter().any(is_set) {
+    if is_set(&"discovery-proxy") && V3_FLAGS.iter().any(is_set) {
         return invalid(
             "both v2 discovery settings (discovery, discovery-proxy) and v3 discovery settings (discovery-token, \
              discovery-endpoints, discovery-cert, discovery-key, discovery-cacert, discovery-user, \
@@ -108,7 +108,7 @@ pub(super) fn read(settings: &Settings) -> Result<Option<Discovery>, LoadError> 
     }
     let name = Some("discovery-srv-name").filter(is_set);
     let first = services.chain(name).next();
-    let first = first.filter(|_| !settings.is_given("initial-cluster"));
+    let first = first.filter(|_| !settings.is_specified("initial-cluster"));
     first.map(|flag| discovery(settings, flag)).transpose()
 }
 

@@ -32,13 +32,13 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
         return Ok(());
     };
     // A configuration file overrides every other flag. It may also be a pipe, which can be read only once.
-    if setting.name != "config-file" && names_file(rest, variables) {
+    if setting.name != "config-file" && has_config_file(rest, variables) {
         return Ok(());
     }
     // Ignore the environment variable for this flag. Setting both is now an error, but reporting that first would lead
     // the operator to unset the variable, which may be the only record of where the data is.
     let mut other_variables = variables.to_vec();
-    other_variables.retain(|(name, _)| *name != setting.variable());
+    other_variables.retain(|(name, _)| *name != setting.env_var());
     let (Some(earlier), Some(current)) = (config(rest, variables), config(args, &other_variables))
     else {
         return Ok(());
@@ -46,21 +46,21 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
 
     // Earlier releases honor both the environment variable and the two-argument form of the flag. Suggest the variable
     // if it is already set, because a flag and its variable must not both be given.
-    let mut switch = if other_variables.len() < variables.len() {
-        format!("remove the argument and set {}={value}", setting.variable())
+    let mut advice = if other_variables.len() < variables.len() {
+        format!("remove the argument and set {}={value}", setting.env_var())
     } else {
         format!("pass the flag as two arguments: {flag} {value}")
     };
-    let (what, stray, configured) = if has_moved(&earlier.member_dir(), &current.member_dir()) {
+    let (contents, stray, configured) = if has_moved(&earlier.member_dir(), &current.member_dir()) {
         if earlier.wal_dir() == current.wal_dir() {
             // Both configurations use the same WAL, which matches only the database in the earlier location.
-            switch =
+            advice =
                 "first move the stray `member` directory there, replacing any older one".into();
         }
         ("data", earlier.data_dir, current.data_dir)
     } else if has_moved(&earlier.wal_dir(), &current.wal_dir()) {
         // The database has advanced together with the WAL in the earlier location, so no other WAL matches it.
-        switch = format!("first move the WAL files there, and then {switch}");
+        advice = format!("first move the WAL files there, and then {advice}");
         ("write-ahead log", earlier.wal_dir(), current.wal_dir())
     } else {
         return Ok(());
@@ -69,14 +69,14 @@ pub fn check(args: &[String], variables: &[(String, String)]) -> Result<(), Load
     let stray = stray.display();
     let configured = configured.display();
     invalid(format!(
-        "found a member's {what} in {stray}, but the flags now select {configured}. node-bin 0.1.1 and earlier ignored \
+        "found a member's {contents} in {stray}, but the flags now select {configured}. node-bin 0.1.1 and earlier ignored \
          the first argument, {first}, so the newest data may be in {stray}. To continue with {stray}, remove that \
          argument; if this runs in a container, make sure that the directory is on a volume. To use {configured} \
-         instead, {switch}"
+         instead, {advice}"
     ))
 }
 
-fn names_file(args: &[String], variables: &[(String, String)]) -> bool {
+fn has_config_file(args: &[String], variables: &[(String, String)]) -> bool {
     let is_file = |(name, path): &(String, String)| name == "ETCD_CONFIG_FILE" && !path.is_empty();
     variables.iter().any(is_file)
         || command_line::parse(args).is_ok_and(|line| !line.settings.text("config-file").is_empty())
@@ -105,8 +105,8 @@ mod tests {
 
     use super::*;
 
-    /// A directory in which `old` is the data directory of a member.
-    fn host() -> TempDir {
+    /// Creates a temporary directory whose `old` subdirectory is a member's data directory.
+    fn root_with_old_data() -> TempDir {
         let root = tempfile::tempdir().unwrap();
         let wal = root.path().join("old/member/wal");
         fs::create_dir_all(&wal).unwrap();
@@ -114,8 +114,8 @@ mod tests {
         root
     }
 
-    /// Runs the check with `@` standing for the directory. Returns the error in the same notation.
-    fn error(root: &TempDir, line: &str, variables: &[(&str, &str)]) -> Option<String> {
+    /// Runs the check with `@` as a placeholder for the root directory. Returns the error with the same placeholder.
+    fn check_error(root: &TempDir, line: &str, variables: &[(&str, &str)]) -> Option<String> {
         let root = root.path().to_str().unwrap();
         let expand = |text: &str| text.replace('@', root);
         let args: Vec<_> = line.split(' ').map(expand).collect();
@@ -127,11 +127,11 @@ mod tests {
 
     #[test]
     fn every_flag_that_moves_data_is_reported_with_both_directories() {
-        let root = host();
+        let root = root_with_old_data();
         fs::create_dir_all(root.path().join("n.etcd/member/snap")).unwrap();
         let file = format!("data-dir: {}/new\n", root.path().display());
         fs::write(root.path().join("etcd"), file).unwrap();
-        let in_old = &[("ETCD_DATA_DIR", "@/old")][..];
+        let old_dir_env = &[("ETCD_DATA_DIR", "@/old")][..];
         for (line, variables, stray, configured) in [
             (
                 "--data-dir=@/a/etcd --name=@/n",
@@ -139,49 +139,55 @@ mod tests {
                 "@/n.etcd",
                 "@/a/etcd",
             ),
-            ("-data-dir=@/a/etcd/", in_old, "@/old", "@/a/etcd/"),
-            ("--wal-dir=@/a/etcd", in_old, "@/old/member/wal", "@/a/etcd"),
-            ("--config-file=@/etcd", in_old, "@/old", "@/new"),
+            ("-data-dir=@/a/etcd/", old_dir_env, "@/old", "@/a/etcd/"),
+            (
+                "--wal-dir=@/a/etcd",
+                old_dir_env,
+                "@/old/member/wal",
+                "@/a/etcd",
+            ),
+            ("--config-file=@/etcd", old_dir_env, "@/old", "@/new"),
         ] {
-            let error = error(&root, line, variables).expect(line);
+            let error = check_error(&root, line, variables).expect(line);
             let expected = format!("in {stray}, but the flags now select {configured}.");
             assert!(error.contains(&expected), "{line}: {error}");
         }
     }
 
     #[test]
-    fn the_advice_avoids_a_conflict_with_the_variable_and_a_missing_log() {
-        let root = host();
-        let in_old = [("ETCD_DATA_DIR", "@/old")];
-        let data = error(&root, "--data-dir=@/a/etcd", &in_old).unwrap();
+    fn the_advice_avoids_an_env_conflict_and_a_missing_wal() {
+        let root = root_with_old_data();
+        let old_dir_env = [("ETCD_DATA_DIR", "@/old")];
+        let data = check_error(&root, "--data-dir=@/a/etcd", &old_dir_env).unwrap();
         assert!(data.ends_with("set ETCD_DATA_DIR=@/a/etcd"), "{data}");
-        let shared = error(&root, "--data-dir=@/a/etcd --wal-dir=@/wal", &in_old).unwrap();
+        let shared =
+            check_error(&root, "--data-dir=@/a/etcd --wal-dir=@/wal", &old_dir_env).unwrap();
         assert!(shared.contains("first move the stray `member`"), "{shared}");
-        let wal = error(&root, "--wal-dir=@/a/etcd", &in_old).unwrap();
+        let wal = check_error(&root, "--wal-dir=@/a/etcd", &old_dir_env).unwrap();
         assert!(wal.contains("first move the WAL files"), "{wal}");
     }
 
     #[test]
     fn other_command_lines_pass() {
-        let root = host();
+        let root = root_with_old_data();
         symlink("old", root.path().join("etcd")).unwrap();
-        let in_old = &[("ETCD_DATA_DIR", "@/old")][..];
+        let old_dir_env = &[("ETCD_DATA_DIR", "@/old")][..];
         for (line, variables) in [
             // The argument was never dropped.
-            ("--data-dir @/a/etcd", in_old),
-            ("--name=n --data-dir=@/a/etcd", in_old),
-            ("--data-dir=@/a/data", in_old),
-            ("etcd --data-dir=@/a/etcd", in_old),
-            // Dropping it moved nothing.
+            ("--data-dir @/a/etcd", old_dir_env),
+            ("--name=n --data-dir=@/a/etcd", old_dir_env),
+            ("--data-dir=@/a/data", old_dir_env),
+            ("etcd --data-dir=@/a/etcd", old_dir_env),
+            // Dropping the argument did not change where the data is stored.
             ("--data-dir=@/a/etcd --data-dir=@/old", &[]),
-            ("--log-outputs=@/a/etcd", in_old),
-            ("--data-dir=@/etcd", in_old),
+            ("--log-outputs=@/a/etcd", old_dir_env),
+            ("--data-dir=@/etcd", old_dir_env),
             // The earlier location is empty.
             ("--data-dir=@/a/etcd --name=@/n", &[]),
             // No member starts.
-            ("--data-dir=@/a/etcd --version", in_old),
+            ("--data-dir=@/a/etcd --version", old_dir_env),
         ] {
-            assert_eq!(error(&root, line, variables), None, "{line}");
+            assert_eq!(check_error(&root, line, variables), None, "{line}");
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::version;
 impl Config {
     /// Returns the fields of the log line. `is_initialized` says whether the data directory already holds a member.
     pub fn logged(&self, is_initialized: bool) -> Map<String, Value> {
-        let settings = &self.given;
+        let settings = &self.explicit_settings;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let initial = InitialCluster::parse(&self.initial_cluster).unwrap_or_default();
         let retention = duration::format(match self.auto_compaction {

@@ -11,10 +11,10 @@ use super::{
 };
 
 /// A variable that container images set. It does not correspond to a setting.
-const RESERVED: &str = "ETCD_VERSION";
+const RESERVED_VARIABLE: &str = "ETCD_VERSION";
 /// `DEFAULT_ETCD_FOO_BAR` applies only if `ETCD_FOO_BAR` is unset and no flags are passed. Container images use this
 /// for their defaults, because flags built into an image would conflict with the user's environment variables.
-const DEFAULT: &str = "DEFAULT_";
+const DEFAULT_PREFIX: &str = "DEFAULT_";
 
 /// Adds the settings from `variables` to those of the command line.
 pub(crate) fn apply(
@@ -24,21 +24,21 @@ pub(crate) fn apply(
     let mut notes = Vec::new();
     let mut invalid = None;
     let find = |name: &str| variables.iter().find(|(variable, _)| variable == name);
-    if let Some((_, value)) = find(RESERVED).filter(|(_, value)| !value.is_empty()) {
+    if let Some((_, value)) = find(RESERVED_VARIABLE).filter(|(_, value)| !value.is_empty()) {
         notes.push(Note::VariableReserved {
-            name: RESERVED,
+            name: RESERVED_VARIABLE,
             value: value.clone(),
         });
     }
-    let has_flags = flags().any(|flag| settings.is_given(flag.name));
+    let has_flags = flags().any(|flag| settings.is_specified(flag.name));
     for flag in flags() {
-        let name = flag.variable();
-        let default = || find(&format!("{DEFAULT}{name}")).filter(|_| !has_flags);
-        let given = find(&name).filter(|_| name != RESERVED);
-        let Some((name, text)) = given.or_else(default) else {
+        let name = flag.env_var();
+        let default = || find(&format!("{DEFAULT_PREFIX}{name}")).filter(|_| !has_flags);
+        let explicit = find(&name).filter(|_| name != RESERVED_VARIABLE);
+        let Some((name, text)) = explicit.or_else(default) else {
             continue;
         };
-        if settings.is_given(flag.name) {
+        if settings.is_specified(flag.name) {
             return Err(LoadError::Conflict {
                 variable: name.clone(),
             });
@@ -63,7 +63,7 @@ pub(crate) fn apply(
         return Err(LoadError::Invalid(message));
     }
     for (name, value) in variables {
-        let is_setting = || flags().any(|flag| flag.variable() == *name);
+        let is_setting = || flags().any(|flag| flag.env_var() == *name);
         if name.starts_with(ENV_PREFIX) && (value.is_empty() || !is_setting()) {
             notes.push(Note::VariableUnknown(format!("{name}={value}")));
         }
@@ -98,7 +98,7 @@ mod tests {
         );
         assert_eq!(settings.text("name"), "x");
         assert!(!settings.get::<bool>("pre-vote"));
-        assert!(!settings.is_given("data-dir"));
+        assert!(!settings.is_specified("data-dir"));
         let unknown = |text: &str| Note::VariableUnknown(text.into());
         let notes = notes.unwrap();
         assert!(
@@ -124,12 +124,16 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_of_an_image_count_without_flags_and_variables() {
-        let name = |args: &[&str], more: &[(&str, &str)]| {
+    fn image_defaults_apply_only_without_flags_and_variables() {
+        let name = |args: &[&str], extra_variables: &[(&str, &str)]| {
             let args: Vec<String> = args.iter().map(ToString::to_string).collect();
             let mut settings = command_line::parse(&args).unwrap().settings;
             let image = [("DEFAULT_ETCD_NAME", "image")];
-            apply(&mut settings, &variables(&[&image[..], more].concat())).unwrap();
+            apply(
+                &mut settings,
+                &variables(&[&image[..], extra_variables].concat()),
+            )
+            .unwrap();
             settings.text("name").to_string()
         };
         assert_eq!(name(&[], &[("ETCD_DATA_DIR", "x")]), "image");

@@ -64,7 +64,7 @@ pub const GATES: [Gate; 9] = [
 
 /// Gates added in etcd 3.7, which have no effect in node-bin. etcd 3.6 does not have them, so `AllAlpha` and `AllBeta`
 /// do not affect them.
-const LATER: [&str; 2] = ["FastLeaseKeepAlive", "PriorityRequest"];
+const ETCD_3_7_GATES: [&str; 2] = ["FastLeaseKeepAlive", "PriorityRequest"];
 
 /// The explicitly configured feature gates, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,16 +80,16 @@ impl FeatureGates {
             };
             let name = name.trim();
             let value = value.trim();
-            let Some(on) = parse_bool(value) else {
+            let Some(enabled) = parse_bool(value) else {
                 let reason = format!("strconv.ParseBool: parsing {value:?}: invalid syntax");
                 return Err(format!("invalid value of {name}={value}, err: {reason}"));
             };
-            let mut later = LATER.into_iter();
+            let mut newer_gates = ETCD_3_7_GATES.into_iter();
             let known = find(name).map(|gate| gate.name);
-            let Some(known) = known.or_else(|| later.find(|later| *later == name)) else {
+            let Some(known) = known.or_else(|| newer_gates.find(|newer| *newer == name)) else {
                 return Err(format!("unrecognized feature gate: {name}"));
             };
-            gates.0.insert(known, on);
+            gates.0.insert(known, enabled);
         }
         Ok(gates)
     }
@@ -128,8 +128,10 @@ impl FeatureGates {
         let changed = GATES
             .iter()
             .filter(|gate| self.is_set(gate) != self.in_effect(gate));
-        let later = LATER.into_iter().filter(|name| self.0.contains_key(name));
-        changed.map(|gate| gate.name).chain(later)
+        let newer_gates = ETCD_3_7_GATES
+            .into_iter()
+            .filter(|name| self.0.contains_key(name));
+        changed.map(|gate| gate.name).chain(newer_gates)
     }
 }
 
@@ -187,8 +189,8 @@ mod tests {
             assert_eq!(gates.in_effect(gate), gate.default, "{}", gate.name);
         }
         assert_eq!(FeatureGates::default().without_effect().count(), 0);
-        let of_3_7 = FeatureGates::parse("FastLeaseKeepAlive=false").unwrap();
-        assert!(of_3_7.without_effect().eq(["FastLeaseKeepAlive"]));
+        let etcd_3_7_gates = FeatureGates::parse("FastLeaseKeepAlive=false").unwrap();
+        assert!(etcd_3_7_gates.without_effect().eq(["FastLeaseKeepAlive"]));
         assert_eq!(
             gates.to_string(),
             "AllBeta=false,StopGRPCServiceOnDefrag=true,TxnModeWriteWithSharedBuffer=false"
@@ -196,11 +198,11 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_those_of_etcd() {
-        let refused = |text| FeatureGates::parse(text).unwrap_err();
-        assert_eq!(refused("Foo=true"), "unrecognized feature gate: Foo");
-        assert_eq!(refused("AllAlpha"), "missing bool value for AllAlpha");
+    fn errors_match_etcd() {
+        let parse_error = |text| FeatureGates::parse(text).unwrap_err();
+        assert_eq!(parse_error("Foo=true"), "unrecognized feature gate: Foo");
+        assert_eq!(parse_error("AllAlpha"), "missing bool value for AllAlpha");
         let message = "invalid value of SetMemberLocalAddr=x, err: strconv.ParseBool: parsing \"x\": invalid syntax";
-        assert_eq!(refused("SetMemberLocalAddr=x"), message);
+        assert_eq!(parse_error("SetMemberLocalAddr=x"), message);
     }
 }

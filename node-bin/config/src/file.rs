@@ -18,7 +18,7 @@ use serde_json::{Map, Value as Json};
 use super::{
     LoadError, advice,
     flags::Flag,
-    human, invalid,
+    invalid, lenient,
     settings::{Note, Settings},
     table::find,
     value::{self, Kind},
@@ -29,7 +29,7 @@ use super::{
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Prefix of the v3 discovery flags. In a file, these settings have their own section, with further sections inside it.
-const DISCOVERY: &str = "discovery-";
+const DISCOVERY_PREFIX: &str = "discovery-";
 
 /// Flags that have no effect in a file. The v3 discovery flags take effect only inside their section.
 const FLAGS_ONLY: [&str; 3] = ["config-file", "discovery-fallback", "version"];
@@ -45,7 +45,7 @@ const SOCKET_SECTION: &str = "socket-options";
 /// Sections, and the prefix that turns their keys into flag names.
 const SECTIONS: [(&str, &str); 4] = [
     (CLIENT_SECTION, ""),
-    (DISCOVERY_SECTION, DISCOVERY),
+    (DISCOVERY_SECTION, DISCOVERY_PREFIX),
     (PEER_SECTION, "peer-"),
     (SOCKET_SECTION, "socket-"),
 ];
@@ -79,7 +79,7 @@ pub(crate) struct ConfigFile {
 
 /// Reads and parses a file.
 pub(crate) fn read(path: &Path) -> Result<ConfigFile, LoadError> {
-    let unreadable = |error: io::Error| {
+    let open_error = |error: io::Error| {
         let reason = match error.kind() {
             io::ErrorKind::NotFound => "no such file or directory".into(),
             io::ErrorKind::PermissionDenied => "permission denied".into(),
@@ -89,10 +89,10 @@ pub(crate) fn read(path: &Path) -> Result<ConfigFile, LoadError> {
     };
     let mut bytes = Vec::new();
     fs::File::open(path)
-        .map_err(unreadable)?
+        .map_err(open_error)?
         .take(BYTES_MAX + 1)
         .read_to_end(&mut bytes)
-        .map_err(unreadable)?;
+        .map_err(open_error)?;
     if bytes.len() as u64 > BYTES_MAX {
         return invalid(format!(
             "{} is larger than {BYTES_MAX} bytes",
@@ -104,12 +104,13 @@ pub(crate) fn read(path: &Path) -> Result<ConfigFile, LoadError> {
 
 /// Parses the contents of a file. `name` is for error messages.
 pub(crate) fn parse(name: &str, bytes: &[u8]) -> Result<ConfigFile, LoadError> {
-    let mut doubts = Vec::new();
-    let document = yaml::parse(bytes, &mut doubts);
+    let mut warnings = Vec::new();
+    let document = yaml::parse(bytes, &mut warnings);
     let mut file = ConfigFile::default();
-    let located = |(line, doubt)| format!("{name}, line {line}: {doubt}");
-    file.warnings.extend(doubts.into_iter().map(located));
-    let read = match &document {
+    let with_location = |(line, warning)| format!("{name}, line {line}: {warning}");
+    file.warnings
+        .extend(warnings.into_iter().map(with_location));
+    let result = match &document {
         Ok(document) => Reader {
             name,
             document,
@@ -119,7 +120,7 @@ pub(crate) fn parse(name: &str, bytes: &[u8]) -> Result<ConfigFile, LoadError> {
         .read(),
         Err(error) => invalid(format!("{name}: {error}")),
     };
-    match read {
+    match result {
         Ok(()) => Ok(file),
         Err(error) => Err(with_warnings(error, &file.warnings)),
     }
@@ -151,23 +152,27 @@ impl<'a> Reader<'a> {
                 return invalid(format!("{name} must have lines of the form `name: value`"));
             }
         }
-        let placed = self.file.settings.clone();
+        let well_placed = self.file.settings.clone();
         let is_ca =
             |(_, flag, json): &(_, &Flag, &Json)| flag.name == "trusted-ca-file" && *json != "";
-        let has_ca = placed.path("trusted-ca-file").is_some() || self.misplaced.iter().any(is_ca);
+        let has_ca =
+            well_placed.path("trusted-ca-file").is_some() || self.misplaced.iter().any(is_ca);
         for (key, flag, json) in std::mem::take(&mut self.misplaced) {
-            let home = match placement::home(flag.name) {
+            let expected_location = match placement::expected_location(flag.name) {
                 ("", key) => format!("at the top level, as {key} without indentation"),
                 (section, key) => format!("in {section}, as {key}"),
             };
-            let objection = placement::objection(&placed, has_ca, flag, json);
-            let effect = match objection {
+            let ignore_reason = placement::reason_to_ignore(&well_placed, has_ca, flag, json);
+            let effect = match ignore_reason {
                 Some(reason) => format!("it has no effect here, because {reason}"),
                 None => "it takes effect, but upstream etcd ignores it here".into(),
             };
-            let warning = format!("{}: {key} belongs {home}; {effect}", self.place(&key));
+            let warning = format!(
+                "{}: {key} belongs {expected_location}; {effect}",
+                self.location(&key)
+            );
             self.file.warnings.push(warning);
-            if objection.is_none() {
+            if ignore_reason.is_none() {
                 self.set(flag, &key, json)?;
             }
         }
@@ -182,30 +187,32 @@ impl<'a> Reader<'a> {
         map: &'a Map<String, Json>,
     ) -> Result<(), LoadError> {
         for (key, json) in map {
-            let inner = yaml::key_path(path, key);
+            let key_path = yaml::key_path(path, key);
             let key = key.to_ascii_lowercase();
             let section = SECTIONS
                 .iter()
                 .find(|(name, _)| path.is_empty() && *name == key);
             match (section, json) {
-                (Some((_, prefix)), Json::Object(map)) => self.section(prefix, &inner, map)?,
+                (Some((_, prefix)), Json::Object(map)) => self.section(prefix, &key_path, map)?,
                 (Some(_), Json::Null) => {}
                 (Some(_), _) => {
-                    let place = self.place(&inner);
+                    let location = self.location(&key_path);
                     return invalid(format!(
-                        "{place}: invalid {key}; expected a section with nested keys"
+                        "{location}: invalid {key}; expected a section with nested keys"
                     ));
                 }
-                (None, Json::Object(map)) if prefix == DISCOVERY => {
-                    self.section(prefix, &inner, map)?;
+                (None, Json::Object(map)) if prefix == DISCOVERY_PREFIX => {
+                    self.section(prefix, &key_path, map)?;
                 }
-                (None, _) => self.insert(&format!("{prefix}{}", renamed(&key)), &inner, json)?,
+                (None, _) => {
+                    self.insert(&format!("{prefix}{}", canonical_key(&key)), &key_path, json)?
+                }
             }
         }
         Ok(())
     }
 
-    fn place(&self, key: &str) -> String {
+    fn location(&self, key: &str) -> String {
         let line = self.document.lines.get(key).copied().unwrap_or_default();
         format!("{}, line {line}", self.name)
     }
@@ -217,16 +224,18 @@ impl<'a> Reader<'a> {
             "cert-allowed-hostname" => "client-cert-allowed-hostname",
             name => name,
         };
-        let is_outside = key == name && is_of_v3_discovery(name);
+        let is_outside_section = key == name && is_v3_discovery_flag(name);
         let flag = find(name).filter(|flag| !matches!(flag.kind, Kind::Anything));
-        let Some(flag) = flag.filter(|flag| !is_outside && !FLAGS_ONLY.contains(&flag.name)) else {
+        let Some(flag) =
+            flag.filter(|flag| !is_outside_section && !FLAGS_ONLY.contains(&flag.name))
+        else {
             self.file.notes.push(Note::KeyUnknown(key.into()));
             return Ok(());
         };
         if json.is_null() {
             return Ok(());
         }
-        if is_in_place(flag, &key.to_ascii_lowercase()) {
+        if is_well_placed(flag, &key.to_ascii_lowercase()) {
             return self.set(flag, key, json);
         }
         self.misplaced.push((key.into(), flag, json));
@@ -234,7 +243,7 @@ impl<'a> Reader<'a> {
     }
 
     fn set(&mut self, flag: &'static Flag, key: &str, json: &Json) -> Result<(), LoadError> {
-        let place = self.place(key);
+        let location = self.location(key);
         let name = flag.name;
         let unquoted = self.document.unquoted.get(key);
         let is_text = |text: &&String| {
@@ -246,13 +255,13 @@ impl<'a> Reader<'a> {
         };
         match value {
             Ok(value) => {
-                self.file.settings.insert_from(place, flag, value);
+                self.file.settings.insert_from(location, flag, value);
                 Ok(())
             }
             Err(reason) if flag.kind == Kind::Urls => Err(LoadError::Terminal(format!(
-                "unexpected error setting up {name}: {reason} ({place})"
+                "unexpected error setting up {name}: {reason} ({location})"
             ))),
-            Err(reason) => invalid(format!("{place}: {key}: {reason}")),
+            Err(reason) => invalid(format!("{location}: {key}: {reason}")),
         }
     }
 }
@@ -264,20 +273,23 @@ fn is_plain_number(text: &str, json: &Json) -> bool {
         .is_some_and(|number| number.to_string() == text)
 }
 
-fn is_of_v3_discovery(flag: &str) -> bool {
-    flag.starts_with(DISCOVERY) && !DISCOVERY_KEYS.contains(&flag)
+fn is_v3_discovery_flag(flag: &str) -> bool {
+    flag.starts_with(DISCOVERY_PREFIX) && !DISCOVERY_KEYS.contains(&flag)
 }
 
 /// Whether `path`, a key qualified by its sections, is the correct location for the flag.
-fn is_in_place(flag: &Flag, path: &str) -> bool {
-    match (placement::home(flag.name), path.split_once('.')) {
+fn is_well_placed(flag: &Flag, path: &str) -> bool {
+    match (
+        placement::expected_location(flag.name),
+        path.split_once('.'),
+    ) {
         (("", _), inner) => inner.is_none(),
         ((DISCOVERY_SECTION, _), Some((section, _))) => section == DISCOVERY_SECTION,
-        (home, inner) => inner == Some(home),
+        (expected_location, inner) => inner == Some(expected_location),
     }
 }
 
-fn renamed(key: &str) -> &str {
+fn canonical_key(key: &str) -> &str {
     RENAMED
         .iter()
         .find(|(from, _)| *from == key)
@@ -286,19 +298,19 @@ fn renamed(key: &str) -> &str {
 
 /// Converts the value of one key. The error describes the expected value.
 fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
-    let is_right = match (flag.kind, json) {
+    let has_valid_type = match (flag.kind, json) {
         (Kind::Bool, json) => json.is_boolean(),
         // A numeric duration is in nanoseconds.
         (Kind::Duration, Json::Number(number)) => number.is_u64(),
-        (Kind::Uint, json) if !(json.is_string() && flag.takes_human_forms()) => json.is_u64(),
+        (Kind::Uint, json) if !(json.is_string() && flag.is_lenient()) => json.is_u64(),
         (Kind::Uint32, json) => json.as_u64().is_some_and(|n| n <= u64::from(u32::MAX)),
         (Kind::Int, json) => json.is_i64(),
-        (Kind::List | Kind::Set, Json::Array(words)) => words.iter().all(Json::is_string),
+        (Kind::List | Kind::Set, Json::Array(items)) => items.iter().all(Json::is_string),
         // etcd accepts a string only for `host-whitelist`. For other keys, this is a node-bin extension.
         (Kind::List | Kind::Set, Json::String(text))
-            if flag.name != "host-whitelist" && human::list(text).next().is_some() =>
+            if flag.name != "host-whitelist" && lenient::list(text).next().is_some() =>
         {
-            return convert(flag, &human::list(text).collect());
+            return convert(flag, &lenient::list(text).collect());
         }
         // Only the type is checked here. The value is validated later, so that the error message matches etcd's.
         (Kind::OneOf(_) | Kind::SomeOf(_), json) => json.is_string(),
@@ -310,9 +322,9 @@ fn convert(flag: &Flag, json: &Json) -> Result<Json, String> {
         _ => false,
     };
     match json {
-        _ if !is_right => Err(wrong_type(flag, json)),
-        Json::Array(words) if flag.kind == Kind::Set => {
-            Ok(value::set(words.iter().filter_map(Json::as_str)))
+        _ if !has_valid_type => Err(wrong_type(flag, json)),
+        Json::Array(items) if flag.kind == Kind::Set => {
+            Ok(value::set(items.iter().filter_map(Json::as_str)))
         }
         json => Ok(json.clone()),
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     features::Gate,
-    human,
+    lenient,
     value::{Kind, ValueError, parse},
 };
 
@@ -48,7 +48,7 @@ pub struct Flag {
 }
 
 /// Size and list settings that are specific to node-bin. They also accept units, and spaces after commas.
-const HUMAN: [&str; 7] = [
+const LENIENT_FLAGS: [&str; 7] = [
     "backup-recipient",
     "client-cert-allowed-cn",
     "max-in-flight-bytes",
@@ -59,16 +59,16 @@ const HUMAN: [&str; 7] = [
 ];
 
 impl Flag {
-    pub(crate) fn takes_human_forms(&self) -> bool {
-        HUMAN.contains(&self.name)
+    pub(crate) fn is_lenient(&self) -> bool {
+        LENIENT_FLAGS.contains(&self.name)
     }
 
-    /// Parses a value for this setting. Like [`parse`], but also accepts the lenient forms of the settings in `HUMAN`.
+    /// Parses a value for this setting. Like [`parse`], but also accepts the lenient forms of the settings in `LENIENT_FLAGS`.
     pub(crate) fn parse(&self, text: &str) -> Result<Value, ValueError> {
-        match (self.kind, self.takes_human_forms()) {
-            (Kind::List, true) => Ok(human::list(text).collect()),
+        match (self.kind, self.is_lenient()) {
+            (Kind::List, true) => Ok(lenient::list(text).collect()),
             (Kind::Uint, true) => parse(self.kind, text)
-                .or_else(|reason| human::size(text).map(Value::from).ok_or(reason)),
+                .or_else(|reason| lenient::size(text).map(Value::from).ok_or(reason)),
             _ => parse(self.kind, text),
         }
     }
@@ -93,7 +93,11 @@ pub(crate) const fn flag(
 }
 
 /// Defines the `experimental-` alias that a setting had in etcd 3.5.
-pub(crate) const fn old(name: &'static str, kind: Kind, default: &'static str) -> Flag {
+pub(crate) const fn experimental_alias(
+    name: &'static str,
+    kind: Kind,
+    default: &'static str,
+) -> Flag {
     let (_, target) = name.split_at("experimental-".len());
     flag(name, kind, default, Effect::Alias(target), "")
 }
@@ -123,13 +127,13 @@ impl Flag {
     }
 
     /// Sets the actual default, where the help text does not show it.
-    pub const fn otherwise(mut self, default: &'static str) -> Flag {
+    pub const fn with_actual_default(mut self, default: &'static str) -> Flag {
         self.unshown = Some(default);
         self
     }
 
     /// Returns the name of the corresponding environment variable.
-    pub fn variable(&self) -> String {
+    pub fn env_var(&self) -> String {
         let name = self.name.to_ascii_uppercase().replace('-', "_");
         format!("{ENV_PREFIX}{name}")
     }

@@ -15,9 +15,9 @@ use super::{
 use crate::version;
 
 /// Headings for rarely needed flags, which are listed after the regular sections.
-const OLD: &str = "Deprecated aliases";
+const DEPRECATED: &str = "Deprecated aliases";
 const IGNORED: &str = "Accepted but ignored";
-const REFUSED: &str = "Not supported";
+const UNSUPPORTED: &str = "Not supported";
 
 /// Returns the usage summary, which is also printed after a command-line error.
 pub fn usage() -> &'static str {
@@ -55,8 +55,12 @@ pub(super) fn help() -> String {
     for (heading, flags) in groups() {
         text += &format!("\n{heading}:\n");
         for flag in flags {
-            let meaning = meaning(flag).replace('\n', "\n    ");
-            text += &format!("  --{}{}\n    {meaning}\n", flag.name, default(flag));
+            let description = description(flag).replace('\n', "\n    ");
+            text += &format!(
+                "  --{}{}\n    {description}\n",
+                flag.name,
+                format_default(flag)
+            );
         }
     }
     text
@@ -66,18 +70,20 @@ pub(super) fn help() -> String {
 pub fn groups() -> impl Iterator<Item = (&'static str, Vec<&'static Flag>)> {
     let sections = SECTIONS.iter().filter(|(heading, _)| *heading != HIDDEN);
     let headings = sections.clone().map(|(heading, _)| *heading);
-    let groups = headings.chain([OLD, IGNORED, REFUSED]).map(move |wanted| {
-        let flags = sections.clone().flat_map(|(section, flags)| {
-            let heading = |flag: &Flag| match flag.effect {
-                Effect::Used => section,
-                Effect::Alias(_) | Effect::Gate(_) => OLD,
-                Effect::Ignored(_) => IGNORED,
-                Effect::Refused(_) => REFUSED,
-            };
-            flags.iter().filter(move |flag| heading(flag) == wanted)
+    let groups = headings
+        .chain([DEPRECATED, IGNORED, UNSUPPORTED])
+        .map(move |wanted| {
+            let flags = sections.clone().flat_map(|(section, flags)| {
+                let heading = |flag: &Flag| match flag.effect {
+                    Effect::Used => section,
+                    Effect::Alias(_) | Effect::Gate(_) => DEPRECATED,
+                    Effect::Ignored(_) => IGNORED,
+                    Effect::Refused(_) => UNSUPPORTED,
+                };
+                flags.iter().filter(move |flag| heading(flag) == wanted)
+            });
+            (wanted, flags.collect::<Vec<_>>())
         });
-        (wanted, flags.collect::<Vec<_>>())
-    });
     groups.filter(|(_, flags)| !flags.is_empty())
 }
 
@@ -88,7 +94,7 @@ pub fn used_flags() -> impl Iterator<Item = &'static Flag> {
 }
 
 /// Formats a flag's default as in etcd's help, with a leading space. Empty if there is no default.
-fn default(flag: &Flag) -> String {
+fn format_default(flag: &Flag) -> String {
     let is_number = matches!(flag.kind, Kind::Bool | Kind::Uint | Kind::Duration);
     if flag.default.is_empty() && is_number {
         String::new()
@@ -98,7 +104,7 @@ fn default(flag: &Flag) -> String {
 }
 
 /// Describes a flag, including the reason if it is ignored or rejected.
-fn meaning(flag: &Flag) -> String {
+fn description(flag: &Flag) -> String {
     match flag.effect {
         Effect::Used => flag.help.to_owned(),
         Effect::Alias(setting) => format!("Deprecated alias for --{setting}."),
@@ -110,7 +116,7 @@ fn meaning(flag: &Flag) -> String {
 
 /// Converts a flag to a clap argument, for generating completions and the manual page.
 pub fn argument(flag: &'static Flag) -> Arg {
-    let argument = Arg::new(flag.name).long(flag.name).help(meaning(flag));
+    let argument = Arg::new(flag.name).long(flag.name).help(description(flag));
     match (flag.kind, flag.default) {
         (Kind::Bool, "true") => {
             let help = format!(
@@ -120,9 +126,9 @@ pub fn argument(flag: &'static Flag) -> Arg {
             argument.action(ArgAction::SetTrue).long_help(help)
         }
         (Kind::Bool, _) => argument.action(ArgAction::SetTrue),
-        (Kind::OneOf(words) | Kind::SomeOf(words), default) => {
-            argument.value_parser(words.to_vec()).default_value(default)
-        }
+        (Kind::OneOf(choices) | Kind::SomeOf(choices), default) => argument
+            .value_parser(choices.to_vec())
+            .default_value(default),
         (_, "") => argument,
         (_, default) => argument.default_value(default),
     }
@@ -147,7 +153,7 @@ mod tests {
     use crate::table::flags;
 
     #[test]
-    fn the_version_begins_as_etcd_s() {
+    fn version_output_starts_like_etcd() {
         let text = version("");
         let first = text.lines().next().unwrap();
         let number = first.strip_prefix("etcd Version: ").unwrap();

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use crate::{command_line, file, human};
+use crate::{command_line, file, lenient};
 
 /// Parses the contents of a configuration file. Unlike `load`, this performs no file I/O or name resolution.
 pub fn parse_file(bytes: &[u8]) -> Result<impl Debug + PartialEq + use<>, String> {
@@ -16,5 +16,5 @@ pub fn accepts_flags(args: &[String]) -> bool {
 
 /// Parses a size such as `1.5GiB` into bytes.
 pub fn parse_size(text: &str) -> Option<u64> {
-    human::size(text)
+    lenient::size(text)
 }

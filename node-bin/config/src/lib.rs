@@ -26,9 +26,9 @@ mod flags;
 pub mod healing;
 pub mod help;
 #[doc(hidden)]
-pub mod human;
-#[doc(hidden)]
 pub mod internal;
+#[doc(hidden)]
+pub mod lenient;
 mod load;
 mod log_settings;
 #[doc(hidden)]
@@ -278,18 +278,18 @@ pub struct Config {
     /// Size of a WAL segment. `None` selects the default.
     pub wal_segment_bytes: Option<u64>,
     /// The settings as the user specified them, for logging.
-    pub(crate) given: Settings,
+    pub(crate) explicit_settings: Settings,
 }
 
 /// The part of the request timeout that covers queueing, computation and disk I/O. Two election timeouts are added to
 /// it (etcd: server/config/config.go).
-const REQUEST_TIME: Duration = Duration::from_secs(5);
+const BASE_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Config {
     /// Returns the highest version that this member may report: `--announced-server-version` if set, otherwise the
     /// newest supported version.
     pub fn highest_version(&self) -> Version {
-        match self.given.text("announced-server-version") {
+        match self.explicit_settings.text("announced-server-version") {
             "" => version::NEWEST.max(self.server_version),
             _ => self.server_version,
         }
@@ -312,7 +312,7 @@ impl Config {
 
     /// How long a request may take before it times out.
     pub fn request_timeout(&self) -> Duration {
-        REQUEST_TIME + 2 * self.election_timeout()
+        BASE_REQUEST_TIMEOUT + 2 * self.election_timeout()
     }
 
     /// Timeout for connecting to another member.
@@ -335,8 +335,8 @@ impl Config {
 
     /// Whether `--enable-pprof` is set. Unlike `enable_pprof`, this does not include the debug log level.
     #[doc(hidden)]
-    pub fn requests_profiler(&self) -> bool {
-        self.given.get("enable-pprof")
+    pub fn has_pprof_flag(&self) -> bool {
+        self.explicit_settings.get("enable-pprof")
     }
 
     /// The `member` directory in the data directory.

@@ -27,7 +27,7 @@ pub fn load(
         return Ok(Outcome::Print(help::help()));
     }
     if let Some(stray) = &line.stray {
-        let advice = advice::about_stray(stray, line.before_stray.as_deref());
+        let advice = advice::stray_arg_hint(stray, line.before_stray.as_deref());
         return Err(LoadError::Invalid(format!(
             "{stray:?} is not a valid flag{advice}"
         )));
@@ -50,25 +50,29 @@ pub fn load(
     let mut warnings = Vec::new();
     let advertise_unset = if path.is_empty() {
         notes.extend(environment::apply(&mut settings, variables)?);
-        settings.is_given("listen-client-urls") && !settings.is_given("advertise-client-urls")
+        settings.is_specified("listen-client-urls")
+            && !settings.is_specified("advertise-client-urls")
     } else {
-        let read = file::read(path.as_ref())?;
+        let config_file = file::read(path.as_ref())?;
         notes.push(Note::FileUsed(path.into()));
-        notes.extend(read.notes);
+        notes.extend(config_file.notes);
         // The Debian package sets this variable, and cannot edit the file.
-        let is_kept = |(name, _): &(String, String)| {
+        let is_retained = |(name, _): &(String, String)| {
             name == "ETCD_ANNOUNCED_SERVER_VERSION"
-                && !read.settings.is_given("announced-server-version")
+                && !config_file
+                    .settings
+                    .is_specified("announced-server-version")
         };
-        let (kept, ignored): (Vec<_>, Vec<_>) = variables.iter().cloned().partition(is_kept);
+        let (retained, ignored): (Vec<_>, Vec<_>) =
+            variables.iter().cloned().partition(is_retained);
         notes.extend(replaced_by_file(&settings, &ignored));
-        settings = read.settings;
-        warnings = read.warnings;
-        notes.extend(environment::apply(&mut settings, &kept)?);
+        settings = config_file.settings;
+        warnings = config_file.warnings;
+        notes.extend(environment::apply(&mut settings, &retained)?);
         false
     };
-    let config = settings.resolve().and_then(|more| {
-        notes.extend(more);
+    let config = settings.resolve().and_then(|extra_notes| {
+        notes.extend(extra_notes);
         validate::build(&settings, advertise_unset, notes)
     });
     match config {
@@ -77,7 +81,7 @@ pub fn load(
             Ok(Outcome::Run(Box::new(config)))
         }
         Err(LoadError::Invalid(message)) => {
-            let error = LoadError::Invalid(settings.locate(message));
+            let error = LoadError::Invalid(settings.with_sources(message));
             Err(file::with_warnings(error, &warnings))
         }
         Err(other) => Err(other),
@@ -90,8 +94,9 @@ fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Ite
         (variables.iter()).any(|(name, text)| *name == variable && !text.is_empty())
     };
     let settings = flags().filter(|flag| !["config-file", "version"].contains(&flag.name));
-    let given = settings.filter(move |flag| line.is_given(flag.name) || is_set(flag.variable()));
-    given.map(|flag| Note::Ignored {
+    let overridden =
+        settings.filter(move |flag| line.is_specified(flag.name) || is_set(flag.env_var()));
+    overridden.map(|flag| Note::Ignored {
         name: flag.name,
         reason: "flags and environment variables are ignored when --config-file is set",
     })
@@ -99,7 +104,7 @@ fn replaced_by_file(line: &Settings, variables: &[(String, String)]) -> impl Ite
 
 /// Builds the configuration of an embedded member. Unlike the server, it has no URLs by default.
 pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadError> {
-    let given = command_line::parse(flags)?.settings;
+    let explicit = command_line::parse(flags)?.settings;
     let mut config = match load(flags, &[], notes)? {
         Outcome::Run(config) => *config,
         Outcome::Print(text) => return Err(LoadError::Usage(text)),
@@ -109,7 +114,7 @@ pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadE
         ("listen-client-urls", &mut config.listen_client_urls),
         ("advertise-client-urls", &mut config.advertise_client_urls),
     ] {
-        if !given.is_given(flag) && !given.is_given("config-file") {
+        if !explicit.is_specified(flag) && !explicit.is_specified("config-file") {
             urls.clear();
         }
     }
@@ -117,8 +122,8 @@ pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadE
         notes.retain(|note| *note != Note::SharedPort);
     }
     // etcd derives the initial cluster from the advertised URLs only for a member that does not have the default name.
-    if !config.given.is_given("initial-cluster") && config.discovery.is_none() {
-        config.initial_cluster = validate::sole_member(&config);
+    if !config.explicit_settings.is_specified("initial-cluster") && config.discovery.is_none() {
+        config.initial_cluster = validate::single_member_cluster(&config);
     }
     check_peer_port_zero(&config)?;
     Ok(config)
@@ -133,9 +138,9 @@ fn check_peer_port_zero(config: &Config) -> Result<(), LoadError> {
     let is_port_zero = |url: &str| url.parse().is_ok_and(|url: Url| url.has_port_zero());
     let has_port_zero = config.advertise_peer_urls.iter().any(Url::has_port_zero)
         || members.iter().any(|(_, url)| is_port_zero(url));
-    let is_alone = config.initial_cluster_state == ClusterState::New
+    let is_single_member = config.initial_cluster_state == ClusterState::New
         && members.iter().all(|(name, _)| *name == config.name);
-    if has_port_zero && !is_alone {
+    if has_port_zero && !is_single_member {
         return invalid(
             "a peer URL can have port 0 only if the member bootstraps a cluster alone; the members of a larger cluster \
              need fixed peer ports, because they must know each other's URLs before they start",

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// The flag that configures log rotation.
-const ROTATION: &str = "log-rotation-config-json";
+const ROTATION_FLAG: &str = "log-rotation-config-json";
 
 /// Reads and validates the logging settings.
 pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConfig, LoadError> {
@@ -26,17 +26,17 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
             ));
         }
     }
-    let mut given: BTreeSet<String> = settings.get("log-outputs");
-    if given.is_empty() {
-        given.insert("default".into());
+    let mut output_names: BTreeSet<String> = settings.get("log-outputs");
+    if output_names.is_empty() {
+        output_names.insert("default".into());
     }
-    if given.len() > 1 && given.contains("default") {
+    if output_names.len() > 1 && output_names.contains("default") {
         return invalid(
             "multi logoutput for \"default\" is not supported yet; write \"stderr\" in --log-outputs",
         );
     }
     let mut outputs = Vec::new();
-    for output in &given {
+    for output in &output_names {
         outputs.push(match output.as_str() {
             "default" | "stderr" => LogOutput::Stderr,
             "stdout" => LogOutput::Stdout,
@@ -56,7 +56,7 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
         .then(|| rotation(settings, &outputs, notes))
         .transpose()?;
     // `/dev/null` disables logging, regardless of the other outputs.
-    if given.contains("/dev/null") {
+    if output_names.contains("/dev/null") {
         outputs.clear();
     }
     let format = match settings.text_or_default("log-format") {
@@ -82,7 +82,7 @@ pub(super) fn read(settings: &Settings, notes: &mut Vec<Note>) -> Result<LogConf
             let message = format!(
                 "unrecognized level: {other:?}; --log-level must be debug, info, warn, error, panic or fatal"
             );
-            return Err(LoadError::Usage(settings.locate(message)));
+            return Err(LoadError::Usage(settings.with_sources(message)));
         }
     };
     Ok(LogConfig {
@@ -116,7 +116,7 @@ fn rotation(
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
         );
     }
-    let text = settings.text_or_default(ROTATION);
+    let text = settings.text_or_default(ROTATION_FLAG);
     let limits = serde_json::from_str(text).and_then(|keys: Map<String, Value>| {
         // Keys are case-insensitive, as in etcd.
         let keys = keys.into_iter();
@@ -125,10 +125,10 @@ fn rotation(
     });
     let limits = limits.or_else(|error| {
         invalid(format!(
-            "improperly formatted log rotation config: {error}; --{ROTATION} has the form {{\"maxsize\": 100}}"
+            "improperly formatted log rotation config: {error}; --{ROTATION_FLAG} has the form {{\"maxsize\": 100}}"
         ))
     })?;
-    let name = ROTATION;
+    let name = ROTATION_FLAG;
     if limits.compress {
         let reason = "old log files are not compressed";
         notes.push(Note::Ignored { name, reason });
@@ -141,7 +141,7 @@ fn rotation(
     let limit = |number: i64| u64::try_from(number).unwrap_or(0);
     let megabytes = match limit(limits.maxsize) {
         0 => 100,
-        given => given,
+        size => size,
     };
     Ok(LogRotation {
         size_max: megabytes.saturating_mul(1024 * 1024),

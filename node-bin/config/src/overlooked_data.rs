@@ -23,15 +23,17 @@ pub fn find(config: &Config) -> Vec<PathBuf> {
 }
 
 fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
-    let default_of = |name: &str| working_dir.join(format!("{name}.etcd"));
-    let own = working_dir.join(&config.data_dir);
-    if !config.given.text("data-dir").is_empty() || own != default_of(&config.name) {
+    let default_dir = |name: &str| working_dir.join(format!("{name}.etcd"));
+    let data_dir = working_dir.join(&config.data_dir);
+    if !config.explicit_settings.text("data-dir").is_empty()
+        || data_dir != default_dir(&config.name)
+    {
         return Vec::new();
     }
     // The members of a local test cluster often share one working directory.
     let members = config.initial_cluster.split(',');
-    let of_peers: Vec<PathBuf> = members
-        .filter_map(|member| Some(default_of(member.split_once('=')?.0.trim())))
+    let peer_dirs: Vec<PathBuf> = members
+        .filter_map(|member| Some(default_dir(member.split_once('=')?.0.trim())))
         .collect();
     let entries = fs::read_dir(working_dir).into_iter().flatten().flatten();
     let mut found: Vec<PathBuf> = entries
@@ -39,7 +41,7 @@ fn find_in(working_dir: &Path, config: &Config) -> Vec<PathBuf> {
         .filter(|entry| may_hold_data(&entry.file_name().to_string_lossy()))
         .map(|entry| entry.path())
         .chain([working_dir.to_owned()])
-        .filter(|dir| *dir != own && !of_peers.contains(dir))
+        .filter(|dir| *dir != data_dir && !peer_dirs.contains(dir))
         .filter(|dir| dir.join("member/snap/db").is_file() || dir.join("member/wal").is_dir())
         .collect();
     found.sort();
@@ -56,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_data_is_found_unless_it_is_a_peers_or_the_directory_was_chosen() {
+    fn other_data_dirs_are_found_except_for_peers_or_an_explicit_data_dir() {
         let root = tempfile::tempdir().unwrap();
         for dir in [".", "data", "default.etcd", "n1.etcd", "n2.etcd"] {
             fs::create_dir_all(root.path().join(dir).join("member/wal")).unwrap();

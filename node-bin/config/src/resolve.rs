@@ -15,10 +15,10 @@ use transport_http_net::internal::lookup;
 use super::url::Url;
 
 /// Timeout for name resolution when comparing URLs.
-const RESOLVE_TIME: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay between attempts to resolve a name.
-const RESOLVE_RETRY: Duration = Duration::from_secs(1);
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resolves `host:port` to addresses. Blocking.
 pub trait Resolver {
@@ -38,7 +38,7 @@ impl SystemResolver {
     /// Creates a resolver whose 30-second timeout starts now.
     pub fn start() -> SystemResolver {
         SystemResolver {
-            deadline: Instant::now() + RESOLVE_TIME,
+            deadline: Instant::now() + RESOLVE_TIMEOUT,
         }
     }
 
@@ -56,9 +56,9 @@ impl Resolver for SystemResolver {
     }
 
     fn pause(&self) -> bool {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        thread::sleep(RESOLVE_RETRY.min(left));
-        !left.is_zero()
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        thread::sleep(RESOLVE_RETRY_INTERVAL.min(remaining));
+        !remaining.is_zero()
     }
 }
 
@@ -77,41 +77,44 @@ pub fn same_urls(a: &[String], b: &[String], resolver: &impl Resolver) -> Result
         return Ok(());
     }
     let resolved = |urls: &[String]| {
-        let places = urls.iter().map(|url| places(url, resolver));
-        places.collect::<Result<Vec<_>, _>>()
+        let addresses = urls.iter().map(|url| resolve_url(url, resolver));
+        addresses.collect::<Result<Vec<_>, _>>()
     };
     let a = resolved(a)?;
     let mut b = resolved(b)?;
-    for (url, places) in &a {
-        let Some(at) = b.iter().position(|(_, other)| !places.is_disjoint(other)) else {
+    for (url, addresses) in &a {
+        let Some(index) = b
+            .iter()
+            .position(|(_, other)| !addresses.is_disjoint(other))
+        else {
             let other = b.first().map(|(url, _)| url.as_str()).unwrap_or_default();
             return Err(format!("resolved urls: {url:?} != {other:?}"));
         };
-        b.swap_remove(at);
+        b.swap_remove(index);
     }
     Ok(())
 }
 
 /// Resolves a URL to its addresses, each with the scheme. `localhost` and Unix sockets are not resolved.
-fn places(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<String>), String> {
+fn resolve_url(text: &str, resolver: &impl Resolver) -> Result<(String, BTreeSet<String>), String> {
     let url: Url = text
         .parse()
         .map_err(|_| format!("failed to parse string to URL: {text:?}"))?;
-    let is_fixed = url.host_port().is_none_or(|(host, _)| host == "localhost");
-    if is_fixed {
+    let skips_lookup = url.host_port().is_none_or(|(host, _)| host == "localhost");
+    if skips_lookup {
         return Ok((url.to_string(), BTreeSet::from([url.to_string()])));
     }
     loop {
         let reason = match resolver.resolve(&node_go::url::unescape_zone(url.address())) {
             Ok(addresses) if !addresses.is_empty() => {
-                let place = |address| format!("{}://{address}", url.scheme());
-                return Ok((url.to_string(), addresses.iter().map(place).collect()));
+                let with_scheme = |address| format!("{}://{address}", url.scheme());
+                return Ok((url.to_string(), addresses.iter().map(with_scheme).collect()));
             }
             Ok(_) => "no addresses".to_string(),
             Err(error) => error.to_string(),
         };
         let host = url.address();
-        let retry_interval = node_go::duration::format(RESOLVE_RETRY);
+        let retry_interval = node_go::duration::format(RESOLVE_RETRY_INTERVAL);
         // etcd's message spells "Host" with a capital H. Earlier releases of node-bin used lower case, and programs may
         // search the log for either spelling.
         tracing::warn!(

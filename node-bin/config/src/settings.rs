@@ -20,7 +20,7 @@ use super::{
 
 /// Flags that are removed in a later etcd release, each with the warning that etcd logs for it. Despite the warning,
 /// the value `write-only-skip-check` still has an effect.
-const LEAVING: [(&str, &str); 2] = [
+const PENDING_REMOVAL: [(&str, &str); 2] = [
     (
         "max-snapshots",
         "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
@@ -35,9 +35,9 @@ const LEAVING: [(&str, &str); 2] = [
 /// The settings that the user specified. All others take their defaults from the flag table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Settings {
-    given: BTreeMap<&'static str, Value>,
+    values: BTreeMap<&'static str, Value>,
     /// The variable or file line that each value came from. Command-line values have no entry.
-    places: BTreeMap<&'static str, String>,
+    sources: BTreeMap<&'static str, String>,
 }
 
 /// A message about the configuration, held back until logging is initialized.
@@ -116,49 +116,52 @@ impl Settings {
     /// Sets a value, replacing any earlier one. As in etcd, an empty URL list keeps the earlier value, and feature
     /// gates accumulate. Prefix quotas, metrics prefixes and backup recipients also accumulate.
     pub(crate) fn insert(&mut self, flag: &'static Flag, value: Value) {
-        match (self.given.get_mut(flag.name), value) {
+        match (self.values.get_mut(flag.name), value) {
             (Some(_), Value::Null) => {}
-            (Some(Value::String(gates)), Value::String(more)) if flag.kind == Kind::Gates => {
-                *gates += &format!(",{more}");
+            (Some(Value::String(gates)), Value::String(added)) if flag.kind == Kind::Gates => {
+                *gates += &format!(",{added}");
             }
-            (Some(Value::Array(list)), Value::Array(more))
+            (Some(Value::Array(list)), Value::Array(added))
                 if matches!(
                     flag.name,
                     "quota-prefix" | "metrics-prefix" | "backup-recipient"
                 ) =>
             {
-                list.extend(more);
+                list.extend(added);
             }
             (_, value) => {
-                self.given.insert(flag.name, value);
+                self.values.insert(flag.name, value);
             }
         }
     }
 
-    /// Sets a value from an environment variable or a file. `place` identifies the source in error messages.
-    pub(crate) fn insert_from(&mut self, place: String, flag: &'static Flag, value: Value) {
+    /// Sets a value from an environment variable or a file. `source` identifies the source in error messages.
+    pub(crate) fn insert_from(&mut self, source: String, flag: &'static Flag, value: Value) {
         self.insert(flag, value);
-        self.places.insert(flag.name, place);
+        self.sources.insert(flag.name, source);
     }
 
     /// Extends an error message with the source (environment variable or file line) of each setting that it mentions.
-    pub(crate) fn locate(&self, message: String) -> String {
-        let is_end = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
-        let is_named = |name: &str| {
-            let mut places = message.match_indices(name);
-            places.any(|(at, _)| {
-                message[..at].ends_with("--")
-                    && message[at + name.len()..].chars().next().is_none_or(is_end)
+    pub(crate) fn with_sources(&self, message: String) -> String {
+        let is_boundary = |c: char| !(c.is_ascii_alphanumeric() || c == '-');
+        let is_mentioned = |name: &str| {
+            let mut matches = message.match_indices(name);
+            matches.any(|(index, _)| {
+                message[..index].ends_with("--")
+                    && message[index + name.len()..]
+                        .chars()
+                        .next()
+                        .is_none_or(is_boundary)
             })
         };
-        let named = self.places.iter().filter(|(name, _)| is_named(name));
-        let places: Vec<String> = named
-            .map(|(name, place)| format!("--{name} was set in {place}"))
+        let mentioned = self.sources.iter().filter(|(name, _)| is_mentioned(name));
+        let sources: Vec<String> = mentioned
+            .map(|(name, source)| format!("--{name} was set in {source}"))
             .collect();
-        if places.is_empty() {
+        if sources.is_empty() {
             return message;
         }
-        format!("{message} ({})", places.join(", "))
+        format!("{message} ({})", sources.join(", "))
     }
 
     /// Maps deprecated aliases to their current names, merges deprecated boolean flags into the feature gates, and
@@ -167,40 +170,43 @@ impl Settings {
         let mut notes = Vec::new();
         let gates = self.text("feature-gates").to_owned();
         for flag in flags() {
-            let Some(value) = self.given.get(flag.name).cloned() else {
+            let Some(value) = self.values.get(flag.name).cloned() else {
                 continue;
             };
-            let (target, value, instead) = match flag.effect {
-                Effect::Alias(target) if self.is_given(target) => {
-                    return invalid(both_spellings(flag.name, target));
+            let (target, value, replacement) = match flag.effect {
+                Effect::Alias(target) if self.is_specified(target) => {
+                    return invalid(alias_conflict_message(flag.name, target));
                 }
                 Effect::Alias(target) => {
-                    if let Some(place) = self.places.remove(flag.name) {
-                        self.places.insert(target, place);
+                    if let Some(source) = self.sources.remove(flag.name) {
+                        self.sources.insert(target, source);
                     }
                     (target, value, format!("--{target}"))
                 }
                 Effect::Gate(gate) if gates.contains(gate) => {
                     let enabled =
                         features::find(gate).is_some_and(|gate| self.gates().is_set(gate));
-                    return invalid(switch_and_gate(flag.name, &value, gate, enabled));
+                    return invalid(gate_conflict_message(flag.name, &value, gate, enabled));
                 }
                 Effect::Gate(gate) => {
                     let gate = format!("{gate}={value}");
-                    let instead = format!("--feature-gates={gate}");
-                    ("feature-gates", gate.into(), instead)
+                    let replacement = format!("--feature-gates={gate}");
+                    ("feature-gates", gate.into(), replacement)
                 }
                 Effect::Used | Effect::Ignored(_) | Effect::Refused(_) => continue,
             };
-            self.given.remove(flag.name);
+            self.values.remove(flag.name);
             if let Some(target) = find(target) {
                 self.insert(target, value);
             }
             let name = flag.name;
-            notes.push(Note::Deprecated { name, instead });
+            notes.push(Note::Deprecated {
+                name,
+                instead: replacement,
+            });
         }
-        for (name, message) in LEAVING {
-            if self.is_given(name) && self.value(name) != "write-only-skip-check" {
+        for (name, message) in PENDING_REMOVAL {
+            if self.is_specified(name) && self.value(name) != "write-only-skip-check" {
                 notes.push(Note::Leaving(message));
             }
         }
@@ -217,28 +223,28 @@ impl Settings {
     }
 
     /// Whether the user specified a setting.
-    pub(crate) fn is_given(&self, name: &str) -> bool {
+    pub(crate) fn is_specified(&self, name: &str) -> bool {
         check_read(name, |_| true);
-        self.given.contains_key(name)
+        self.values.contains_key(name)
     }
 
     /// Whether the user specified a non-empty value that differs from the default.
     pub(crate) fn is_changed(&self, flag: &Flag) -> bool {
-        match self.given.get(flag.name) {
+        match self.values.get(flag.name) {
             None => false,
             Some(Value::Null) => flag.kind == Kind::Anything,
-            Some(Value::Array(words)) if words.is_empty() => false,
-            Some(value) => *value != "" && *value != default_of(flag),
+            Some(Value::Array(items)) if items.is_empty() => false,
+            Some(value) => *value != "" && *value != default_value(flag),
         }
     }
 
     /// Returns the specified value, or the default from the flag table.
     pub(crate) fn value(&self, name: &str) -> Value {
         check_read(name, |_| true);
-        let given = self.given.get(name).filter(|value| !value.is_null());
-        given
+        let specified = self.values.get(name).filter(|value| !value.is_null());
+        specified
             .cloned()
-            .or_else(|| find(name).map(default_of))
+            .or_else(|| find(name).map(default_value))
             .unwrap_or_default()
     }
 
@@ -254,8 +260,8 @@ impl Settings {
 
     /// Like [`get`](Settings::get), but returns the default if the value is 0 or negative.
     pub(crate) fn positive<T: SettingType + PartialEq>(&self, name: &str) -> T {
-        let given = Some(self.get(name)).filter(|value| *value != T::default());
-        given.unwrap_or_else(|| Settings::default().get(name))
+        let specified = Some(self.get(name)).filter(|value| *value != T::default());
+        specified.unwrap_or_else(|| Settings::default().get(name))
     }
 
     /// Returns a duration setting.
@@ -266,22 +272,22 @@ impl Settings {
 
     /// Like [`duration`](Settings::duration), but returns the default if the value is 0.
     pub(crate) fn positive_duration(&self, name: &str) -> Duration {
-        let given = Some(self.duration(name)).filter(|duration| !duration.is_zero());
-        given.unwrap_or_else(|| Settings::default().duration(name))
+        let specified = Some(self.duration(name)).filter(|duration| !duration.is_zero());
+        specified.unwrap_or_else(|| Settings::default().duration(name))
     }
 
     /// Returns a string setting, or an empty string if it is not set.
     pub(crate) fn text(&self, name: &str) -> &str {
         check_read(name, Kind::is_text);
-        let given = self.given.get(name).and_then(Value::as_str);
-        given.unwrap_or_default()
+        let specified = self.values.get(name).and_then(Value::as_str);
+        specified.unwrap_or_default()
     }
 
     /// Returns a string setting, or its default.
     pub(crate) fn text_or_default(&self, name: &str) -> &str {
         let text = self.text(name);
         match find(name) {
-            Some(flag) if !self.is_given(name) => flag.default,
+            Some(flag) if !self.is_specified(name) => flag.default,
             _ => text,
         }
     }
@@ -294,7 +300,7 @@ impl Settings {
     /// Returns a list setting, without empty items.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let mut list: Vec<String> = self.get(name);
-        list.retain(|word| !word.is_empty());
+        list.retain(|item| !item.is_empty());
         list
     }
 
@@ -322,7 +328,7 @@ fn check_read(name: &str, can_read: impl Fn(Kind) -> bool) {
     );
 }
 
-fn default_of(flag: &Flag) -> Value {
+fn default_value(flag: &Flag) -> Value {
     let text = match (flag.kind, flag.unshown.unwrap_or(flag.default)) {
         (Kind::Bool, "") => "false",
         (Kind::Uint | Kind::Duration, "") => "0",
@@ -331,17 +337,17 @@ fn default_of(flag: &Flag) -> Value {
     flag.parse(text).unwrap_or_default()
 }
 
-fn both_spellings(old: &str, new: &str) -> String {
+fn alias_conflict_message(old: &str, new: &str) -> String {
     if new == "warning-unary-request-duration" {
         return format!("both --{old} and --{new} flags are set. Use only --{new}");
     }
     format!("cannot set --{old} and --{new} at the same time, please use --{new} only")
 }
 
-fn switch_and_gate(switch: &str, on: &Value, gate: &str, enabled: bool) -> String {
-    let instead = format!("--feature-gates={gate}={enabled}");
+fn gate_conflict_message(flag_name: &str, value: &Value, gate: &str, enabled: bool) -> String {
+    let replacement = format!("--feature-gates={gate}={enabled}");
     format!(
-        "cannot specify both flags: --{switch}={on} and {instead} at the same time, please just use {instead}"
+        "cannot specify both flags: --{flag_name}={value} and {replacement} at the same time, please just use {replacement}"
     )
 }
 
@@ -350,9 +356,9 @@ mod tests {
     use super::*;
     use crate::command_line;
 
-    fn resolved(words: &[impl ToString]) -> Result<(Settings, Vec<Note>), LoadError> {
-        let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
-        let mut settings = command_line::parse(&words)?.settings;
+    fn resolved(args: &[impl ToString]) -> Result<(Settings, Vec<Note>), LoadError> {
+        let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
+        let mut settings = command_line::parse(&args)?.settings;
         let notes = settings.resolve()?;
         Ok((settings, notes))
     }
@@ -361,7 +367,7 @@ mod tests {
     #[cfg(debug_assertions)]
     fn reading_a_misspelt_name_or_the_wrong_type_panics() {
         let mistakes: [fn(&Settings); 8] = [
-            |settings| _ = settings.is_given("datadir"),
+            |settings| _ = settings.is_specified("datadir"),
             |settings| _ = settings.text("datadir"),
             |settings| _ = settings.text_or_default("pre-vote"),
             |settings| _ = settings.get::<bool>("name"),
@@ -371,8 +377,8 @@ mod tests {
             |settings| _ = settings.urls("cors"),
         ];
         for (index, mistake) in mistakes.into_iter().enumerate() {
-            let read = std::panic::catch_unwind(|| mistake(&Settings::default()));
-            assert!(read.is_err(), "mistake {index}");
+            let result = std::panic::catch_unwind(|| mistake(&Settings::default()));
+            assert!(result.is_err(), "mistake {index}");
         }
     }
 
@@ -386,16 +392,16 @@ mod tests {
         let interval = settings.duration("watch-progress-notify-interval");
         assert_eq!(interval, Duration::from_secs(5));
         assert!(settings.gates().in_effect(&features::INITIAL_CORRUPT_CHECK));
-        let old = notes
+        let deprecations = notes
             .iter()
             .filter(|note| matches!(note, Note::Deprecated { .. }));
-        assert_eq!(old.count(), 2);
+        assert_eq!(deprecations.count(), 2);
     }
 
     #[test]
     fn flags_that_a_later_release_removes_are_reported() {
-        let count = |word: &str| {
-            let (_, notes) = resolved(&[word]).unwrap();
+        let count = |arg: &str| {
+            let (_, notes) = resolved(&[arg]).unwrap();
             notes
                 .iter()
                 .filter(|note| matches!(note, Note::Leaving(_)))
@@ -407,10 +413,10 @@ mod tests {
     }
 
     #[test]
-    fn old_and_new_name_together_are_refused() {
-        let refused = |words: &[&str]| resolved(words).unwrap_err().to_string();
+    fn old_and_new_names_together_are_rejected() {
+        let error_message = |args: &[&str]| resolved(args).unwrap_err().to_string();
         assert_eq!(
-            refused(&[
+            error_message(&[
                 "--experimental-corrupt-check-time=1s",
                 "--corrupt-check-time=1s"
             ]),
@@ -418,7 +424,7 @@ mod tests {
              please use --corrupt-check-time only"
         );
         assert_eq!(
-            refused(&[
+            error_message(&[
                 "--experimental-initial-corrupt-check=false",
                 "--feature-gates=InitialCorruptCheck=true"
             ]),
@@ -429,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_without_effect_are_reported_except_their_default() {
+    fn ignored_flags_are_reported_unless_set_to_their_default() {
         let (_, notes) = resolved(&["--memory-mlock"]).unwrap();
         assert!(
             notes
@@ -441,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_gates_of_several_flags_add_up() {
+    fn repeated_feature_gate_flags_accumulate() {
         let gates = [
             "InitialCorruptCheck=true,CompactHashCheck=true",
             "CompactHashCheck=false",
@@ -453,17 +459,17 @@ mod tests {
     }
 
     #[test]
-    fn an_error_says_where_a_setting_comes_from() {
+    fn an_error_includes_the_source_of_a_setting() {
         let mut settings = Settings::default();
         let flag = find("heartbeat-interval").unwrap();
         settings.insert_from("ETCD_HEARTBEAT_INTERVAL".into(), flag, 0.into());
-        let located = settings.locate("--heartbeat-interval must be >0".into());
+        let message = settings.with_sources("--heartbeat-interval must be >0".into());
         assert_eq!(
-            located,
+            message,
             "--heartbeat-interval must be >0 (--heartbeat-interval was set in ETCD_HEARTBEAT_INTERVAL)"
         );
         for other in ["--heartbeat-interval-x", "heartbeat-interval", "--name"] {
-            assert_eq!(settings.locate(other.into()), other);
+            assert_eq!(settings.with_sources(other.into()), other);
         }
     }
 

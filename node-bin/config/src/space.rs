@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{LoadError, duration, human, invalid, settings::Settings};
+use super::{LoadError, duration, invalid, lenient, settings::Settings};
 
 /// Maximum number of prefixes in `--metrics-prefix`. Each one adds four series and a periodic scan.
 const METRICS_PREFIXES_MAX: usize = 64;
@@ -35,24 +35,24 @@ pub enum CompactionAtQuota {
 }
 
 pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
-    let given = settings.text_or_default("auto-compaction-at-quota");
-    let compaction = match &*given.trim().to_ascii_lowercase() {
+    let value = settings.text_or_default("auto-compaction-at-quota");
+    let compaction = match &*value.trim().to_ascii_lowercase() {
         "auto" => CompactionAtQuota::Auto,
         "off" => CompactionAtQuota::Off,
-        text => match duration::parse(text).filter(|kept| !kept.is_zero()) {
-            Some(kept) => CompactionAtQuota::After(kept),
+        text => match duration::parse(text).filter(|retention| !retention.is_zero()) {
+            Some(retention) => CompactionAtQuota::After(retention),
             None => {
                 return invalid(format!(
-                    "--auto-compaction-at-quota must be auto, off, or a duration such as 10m, not {given:?}"
+                    "--auto-compaction-at-quota must be auto, off, or a duration such as 10m, not {value:?}"
                 ));
             }
         },
     };
     let mut prefixes: Vec<(String, u64)> = Vec::new();
-    for given in settings.list("quota-prefix") {
-        let Some((prefix, bytes)) = limit(&given) else {
+    for entry in settings.list("quota-prefix") {
+        let Some((prefix, bytes)) = parse_limit(&entry) else {
             return invalid(format!(
-                "invalid --quota-prefix {given:?}: expected a comma-separated list of PREFIX=SIZE, such as \
+                "invalid --quota-prefix {entry:?}: expected a comma-separated list of PREFIX=SIZE, such as \
                  /registry/events/=500MB"
             ));
         };
@@ -79,24 +79,24 @@ pub(super) fn read(settings: &Settings) -> Result<SpaceConfig, LoadError> {
 }
 
 /// Splits `PREFIX=SIZE`. The prefix may itself contain `=`.
-fn limit(given: &str) -> Option<(&str, u64)> {
-    let (prefix, size) = given.rsplit_once('=')?;
+fn parse_limit(entry: &str) -> Option<(&str, u64)> {
+    let (prefix, size) = entry.rsplit_once('=')?;
     // Reject `/a/=1GB /b/=2GB`: a comma is missing, and `/a/=1GB /b/` is not the intended prefix.
     let is_limit = |rest: &str| {
         let parts = rest.trim_start().split_once([' ', '\t', ';', ',']);
-        parts.is_some_and(|(size, _)| human::size(size).is_some())
+        parts.is_some_and(|(size, _)| lenient::size(size).is_some())
     };
     if prefix.split('=').skip(1).any(is_limit) {
         return None;
     }
-    Some((prefix.trim(), human::size(size)?))
+    Some((prefix.trim(), lenient::size(size)?))
 }
 
 #[cfg(test)]
 mod tests {
     use crate::{Config, LoadError, Outcome, file, load, validate};
 
-    /// The same settings from a flag, a variable and a file.
+    /// Loads the same setting from a flag, an environment variable and a file.
     fn configs(name: &str, text: &str) -> [Result<Config, LoadError>; 3] {
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
         let from_variable = load(&[], &[(variable, text.into())], &mut Vec::new());
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_prefixes_are_read_as_people_type_them() {
+    fn prefix_quotas_accept_units_and_spaces() {
         let expected = [("/a/".into(), 500_000_000), ("/b=1/".into(), 3 << 29)];
         let listed = from_file("quota-prefix:\n- /a/ = 500 MB\n- ' /b=1/=1.5Gi'");
         for text in ["/a/=500MB, /b=1/=1.5GiB", " /a/ = 500 mb ,/b=1/=1536Mi,"] {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn only_settings_of_our_own_have_units_and_spaces() {
+    fn only_node_bin_settings_accept_units_and_spaces() {
         for text in ["16Mi", "16 MiB", "16777216", "0x1000000"] {
             for config in configs("max-in-flight-bytes", text) {
                 assert_eq!(

@@ -100,19 +100,21 @@ pub fn initial_cluster(
             BTreeSet::new()
         })
     };
-    let own = advertised.iter().filter(|url| !url.is_unix());
-    let own: Vec<_> = own.map(|url| (url, addresses(url))).collect();
+    let local = advertised.iter().filter(|url| !url.is_unix());
+    let local: Vec<_> = local.map(|url| (url, addresses(url))).collect();
     let found = found.iter().map(|url| (url, addresses(url)));
     let found: Vec<_> = found.collect();
 
     let mut numbers = (0..).map(|number: u64| number.to_string());
     let mut list = Vec::new();
-    for (url, places) in &found {
-        let is_here = |(_, own): &&(&Url, BTreeSet<SocketAddr>)| !own.is_disjoint(places);
-        let member = match own.iter().find(is_here) {
-            Some((own, _)) if own.scheme() != url.scheme() => {
+    for (url, record_addresses) in &found {
+        let is_local = |(_, local_addresses): &&(&Url, BTreeSet<SocketAddr>)| {
+            !local_addresses.is_disjoint(record_addresses)
+        };
+        let member = match local.iter().find(is_local) {
+            Some((local_url, _)) if local_url.scheme() != url.scheme() => {
                 reason += &format!(
-                    "; bootstrap at {url} from DNS has scheme mismatch with expected peer {own}"
+                    "; bootstrap at {url} from DNS has scheme mismatch with expected peer {local_url}"
                 );
                 continue;
             }
@@ -146,10 +148,10 @@ mod tests {
 
     use super::*;
 
-    /// Host `aN` has the address 10.0.0.N, and `name` that of `a1`.
-    struct Hosts;
+    /// Resolves host `aN` to 10.0.0.N, and `name` to the same address as `a1`.
+    struct FakeResolver;
 
-    impl Resolver for Hosts {
+    impl Resolver for FakeResolver {
         fn resolve(&self, host_port: &str) -> io::Result<BTreeSet<SocketAddr>> {
             let address = host_port.replace("name", "a1").replace('a', "10.0.0.");
             let address = address.parse().map_err(|_| io::Error::other("unknown"))?;
@@ -161,27 +163,27 @@ mod tests {
         }
     }
 
-    fn list(advertised: &str, found: &str) -> Result<String, String> {
+    fn discover(advertised: &str, found: &str) -> Result<String, String> {
         let parsed = |text| Url::parse_list(text).unwrap();
-        let cluster = initial_cluster("0", &parsed(advertised), &parsed(found), &Hosts);
+        let cluster = initial_cluster("0", &parsed(advertised), &parsed(found), &FakeResolver);
         cluster
             .map(|cluster| cluster.to_string())
             .map_err(|error| error.to_string())
     }
 
     #[test]
-    fn the_record_with_an_own_address_gets_the_name_of_this_member() {
+    fn the_record_with_a_local_address_gets_the_local_member_name() {
         let found = "http://a1:1,http://a2:1,https://a3:1,http://a1:2";
         for advertised in ["http://name:1", "http://10.0.0.1:1"] {
             assert_eq!(
-                list(advertised, found).unwrap(),
+                discover(advertised, found).unwrap(),
                 "0=http://a1:1,1=http://a1:2,2=http://a2:1,3=https://a3:1"
             );
         }
     }
 
     #[test]
-    fn a_member_that_is_not_found_is_told_why() {
+    fn the_error_explains_why_the_local_member_was_not_found() {
         for (advertised, found, reason) in [
             (
                 "http://name:1",
@@ -199,7 +201,7 @@ mod tests {
                 "has scheme mismatch with expected peer http://name:1",
             ),
         ] {
-            let error = list(advertised, found).unwrap_err();
+            let error = discover(advertised, found).unwrap_err();
             assert!(error.contains(reason), "{error}");
         }
     }

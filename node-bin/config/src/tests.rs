@@ -1,4 +1,4 @@
-//! Tests of whole command lines: the values and the notes that they lead to.
+//! Tests that load complete command lines and check the resulting values and notes.
 
 use super::*;
 
@@ -7,12 +7,12 @@ mod flag_table;
 mod page;
 mod tls;
 
-fn load_words(
-    words: &str,
+fn load_args(
+    command_line: &str,
     variables: &[(&str, &str)],
     notes: &mut Vec<Note>,
 ) -> Result<Outcome, LoadError> {
-    let args: Vec<String> = words.split_whitespace().map(Into::into).collect();
+    let args: Vec<String> = command_line.split_whitespace().map(Into::into).collect();
     let variables = variables
         .iter()
         .map(|(name, value)| (name.to_string(), value.to_string()));
@@ -24,25 +24,25 @@ struct Loaded {
     notes: Vec<Note>,
 }
 
-fn loaded(words: &str) -> Loaded {
+fn load_ok(command_line: &str) -> Loaded {
     let mut notes = Vec::new();
-    match load_words(words, &[], &mut notes) {
+    match load_args(command_line, &[], &mut notes) {
         Ok(Outcome::Run(config)) => Loaded {
             config: *config,
             notes,
         },
-        other => panic!("{words}: {other:?}"),
+        other => panic!("{command_line}: {other:?}"),
     }
 }
 
-fn refused(words: &str) -> (String, u8) {
-    let error = load_words(words, &[], &mut Vec::new()).unwrap_err();
+fn load_error(command_line: &str) -> (String, u8) {
+    let error = load_args(command_line, &[], &mut Vec::new()).unwrap_err();
     (error.to_string(), error.exit_code())
 }
 
 #[test]
-fn the_defaults_are_etcd_s() {
-    let Loaded { config, notes } = loaded("");
+fn defaults_match_etcd() {
+    let Loaded { config, notes } = load_ok("");
     assert_eq!(
         (config.name.as_str(), config.data_dir.to_str()),
         ("default", Some("default.etcd"))
@@ -87,8 +87,8 @@ fn the_defaults_are_etcd_s() {
 }
 
 #[test]
-fn the_command_line_of_a_member_is_understood() {
-    let Loaded { config, .. } = loaded(
+fn a_full_member_command_line_is_parsed() {
+    let Loaded { config, .. } = load_ok(
         "--name m1 --data-dir /d --wal-dir /w --listen-client-urls http://127.0.0.1:1 --advertise-client-urls \
          http://h:1 --listen-peer-urls http://[::1]:2 --initial-advertise-peer-urls http://h:2 --initial-cluster \
          m1=http://h:2,m2=http://i:2 --initial-cluster-state existing --initial-cluster-token t \
@@ -118,33 +118,33 @@ fn the_command_line_of_a_member_is_understood() {
 #[test]
 fn the_default_initial_cluster_uses_the_name() {
     let Loaded { config, .. } =
-        loaded("--name foo --initial-advertise-peer-urls http://127.0.0.1:30001");
+        load_ok("--name foo --initial-advertise-peer-urls http://127.0.0.1:30001");
     assert_eq!(config.initial_cluster, "foo=http://127.0.0.1:30001");
     assert_eq!(config.data_dir.to_str(), Some("foo.etcd"));
 }
 
 #[test]
 fn settings_without_effect_are_accepted() {
-    for words in [
+    for command_line in [
         "--discovery-proxy=http://x",
         "--log-outputs=f --enable-log-rotation --log-rotation-config-json={\"Compress\":true}",
         "--log-outputs=systemd/journal",
         "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_256_CBC_SHA",
         "--cipher-suites=TLS_RSA_WITH_AES_256_CBC_SHA",
     ] {
-        let notes = loaded(words).notes;
+        let notes = load_ok(command_line).notes;
         let is_reported =
             |note: &Note| matches!(note, Note::Ignored { .. } | Note::SuiteIgnored(_));
-        assert!(notes.iter().any(is_reported), "{words}: {notes:?}");
+        assert!(notes.iter().any(is_reported), "{command_line}: {notes:?}");
     }
     let tls = "--peer-cert-file=c --peer-key-file=k --cipher-suites=TLS_RSA_WITH_AES_256_CBC_SHA";
-    assert!(refused(tls).0.contains("is not supported; choose among"));
+    assert!(load_error(tls).0.contains("is not supported; choose among"));
 }
 
 #[test]
 fn a_discovery_service_replaces_the_initial_cluster() {
     let default = "default=http://localhost:2380";
-    for (words, discovery, initial_cluster) in [
+    for (command_line, discovery, initial_cluster) in [
         ("--discovery=http://x/t", "Some(Unusable(\"discovery\"", ""),
         (
             "--discovery-srv=example.com --discovery-srv-name=x",
@@ -173,14 +173,18 @@ fn a_discovery_service_replaces_the_initial_cluster() {
         ),
         ("--discovery= --discovery-srv=", "None", default),
     ] {
-        let config = loaded(words).config;
-        let found = format!("{:?}", config.discovery);
-        assert!(found.starts_with(discovery), "{words}: {found}");
-        assert_eq!(config.initial_cluster, initial_cluster, "{words}");
-        let is_service = found.starts_with("Some(Service(");
-        assert_eq!(config.initial_cluster_token == "t", is_service, "{words}");
+        let config = load_ok(command_line).config;
+        let actual = format!("{:?}", config.discovery);
+        assert!(actual.starts_with(discovery), "{command_line}: {actual}");
+        assert_eq!(config.initial_cluster, initial_cluster, "{command_line}");
+        let is_service = actual.starts_with("Some(Service(");
+        assert_eq!(
+            config.initial_cluster_token == "t",
+            is_service,
+            "{command_line}"
+        );
     }
-    for (words, reason) in [
+    for (command_line, reason) in [
         (
             "--discovery=http://x --initial-cluster=a=http://b:1",
             "multiple discovery or bootstrap flags",
@@ -204,15 +208,16 @@ fn a_discovery_service_replaces_the_initial_cluster() {
         ("--discovery-fallback=proxy", "v2 proxy is deprecated"),
     ] {
         assert!(
-            refused(words).0.starts_with(reason) || refused(words).0.contains(reason),
-            "{words}"
+            load_error(command_line).0.starts_with(reason)
+                || load_error(command_line).0.contains(reason),
+            "{command_line}"
         );
     }
 }
 
 #[test]
 fn revisions_can_be_written_as_a_duration() {
-    for (words, expected) in [
+    for (command_line, expected) in [
         (
             "--auto-compaction-mode=revision --auto-compaction-retention=1000",
             AutoCompaction::Revisions(1000),
@@ -223,13 +228,17 @@ fn revisions_can_be_written_as_a_duration() {
         ),
         ("--auto-compaction-retention=-1h", AutoCompaction::Off),
     ] {
-        assert_eq!(loaded(words).config.auto_compaction, expected, "{words}");
+        assert_eq!(
+            load_ok(command_line).config.auto_compaction,
+            expected,
+            "{command_line}"
+        );
     }
 }
 
 #[test]
 fn the_logged_settings_are_the_effective_ones() {
-    let config = loaded(
+    let config = load_ok(
         "--name=n1 --quota-backend-bytes=0 --auto-compaction-retention=1 --listen-peer-urls=http://127.0.0.1:7 \
          --initial-advertise-peer-urls=http://h:7 --discovery-password=secret",
     )
@@ -267,7 +276,7 @@ fn a_file_replaces_flags_and_environment() {
     )
     .unwrap();
     let path = path.to_str().unwrap();
-    for (words, variables) in [
+    for (command_line, variables) in [
         (
             format!("--name=y --config-file={path}"),
             vec![("ETCD_NAME", "x")],
@@ -275,8 +284,8 @@ fn a_file_replaces_flags_and_environment() {
         (String::new(), vec![("ETCD_CONFIG_FILE", path)]),
     ] {
         let mut notes = Vec::new();
-        let Ok(Outcome::Run(config)) = load_words(&words, &variables, &mut notes) else {
-            panic!("{words}")
+        let Ok(Outcome::Run(config)) = load_args(&command_line, &variables, &mut notes) else {
+            panic!("{command_line}")
         };
         assert_eq!((config.name.as_str(), config.heartbeat_ms), ("filed", 200));
         assert_eq!(
@@ -289,23 +298,23 @@ fn a_file_replaces_flags_and_environment() {
 
 #[test]
 fn version_and_help_are_printed() {
-    for words in ["--version", "--help", "-h"] {
+    for command_line in ["--version", "--help", "-h"] {
         assert!(
             matches!(
-                load_words(words, &[("ETCD_NAME", "x")], &mut Vec::new()),
+                load_args(command_line, &[("ETCD_NAME", "x")], &mut Vec::new()),
                 Ok(Outcome::Print(_))
             ),
-            "{words}"
+            "{command_line}"
         );
     }
-    assert_eq!(refused("--version stray").1, 1);
+    assert_eq!(load_error("--version stray").1, 1);
 }
 
 #[test]
 fn the_printed_version_is_the_announced_one() {
     let variable = ("ETCD_ANNOUNCED_SERVER_VERSION", "3.7.3");
-    let printed = |words, variables: &[_]| {
-        let outcome = load_words(words, variables, &mut Vec::new());
+    let printed = |command_line, variables: &[_]| {
+        let outcome = load_args(command_line, variables, &mut Vec::new());
         let Ok(Outcome::Print(text)) = outcome else {
             panic!("{outcome:?}")
         };
@@ -321,8 +330,8 @@ fn the_printed_version_is_the_announced_one() {
 }
 
 #[test]
-fn log_outputs_and_rotation() {
-    let log = loaded("--log-outputs=stdout,/var/log/etcd.log --enable-log-rotation")
+fn log_outputs_and_rotation_are_parsed() {
+    let log = load_ok("--log-outputs=stdout,/var/log/etcd.log --enable-log-rotation")
         .config
         .log;
     assert_eq!(
@@ -341,22 +350,22 @@ fn log_outputs_and_rotation() {
         })
     );
     assert_eq!(
-        loaded("--log-outputs=/dev/null,stderr").config.log.outputs,
+        load_ok("--log-outputs=/dev/null,stderr").config.log.outputs,
         []
     );
     for (json, size_max) in [
         ("{\"MaxSize\":7}", 7 << 20),
         ("{\"maxsize\":-1}", 100 << 20),
     ] {
-        let words =
+        let command_line =
             format!("--log-outputs=f --enable-log-rotation --log-rotation-config-json={json}");
         assert_eq!(
-            loaded(&words).config.log.rotation.unwrap().size_max,
+            load_ok(&command_line).config.log.rotation.unwrap().size_max,
             size_max
         );
     }
     assert_eq!(
-        loaded("--log-level=Debug").config.log.level,
+        load_ok("--log-level=Debug").config.log.level,
         LogLevel::Debug
     );
 }
@@ -364,13 +373,13 @@ fn log_outputs_and_rotation() {
 #[test]
 fn settings_without_effect_and_risky_ones_are_logged() {
     let Loaded { notes, .. } =
-        loaded("--feature-gates=StopGRPCServiceOnDefrag=true --quota-backend-bytes=8589934593");
+        load_ok("--feature-gates=StopGRPCServiceOnDefrag=true --quota-backend-bytes=8589934593");
     assert!(notes.contains(&Note::GateWithoutEffect("StopGRPCServiceOnDefrag")));
     assert!(notes.contains(&Note::LargeQuota {
         bytes: 8_589_934_593,
         recommended: 8 << 30
     }));
-    let Loaded { notes, .. } = loaded("--quota-backend-bytes=8589934592");
+    let Loaded { notes, .. } = load_ok("--quota-backend-bytes=8589934592");
     assert!(
         !notes
             .iter()
@@ -404,9 +413,9 @@ fn the_announced_version_variable_applies_unless_the_file_has_the_key() {
         ("announced-server-version: 3.5.35", "3.5.35"),
     ] {
         std::fs::write(&path, text).unwrap();
-        let words = format!("--config-file={}", path.display());
+        let command_line = format!("--config-file={}", path.display());
         let variables = [("ETCD_ANNOUNCED_SERVER_VERSION", "3.4.23")];
-        let Ok(Outcome::Run(config)) = load_words(&words, &variables, &mut Vec::new()) else {
+        let Ok(Outcome::Run(config)) = load_args(&command_line, &variables, &mut Vec::new()) else {
             panic!("{text}")
         };
         assert_eq!(config.server_version.to_string(), expected);

@@ -35,7 +35,7 @@ impl TlsConfig {
     }
 
     /// Whether the flags require client certificates.
-    pub(crate) fn demands_certificates(&self) -> bool {
+    pub(crate) fn requires_client_certificates(&self) -> bool {
         self.settings.client_cert_auth || self.settings.trusted_ca_file.is_some()
     }
 
@@ -58,8 +58,8 @@ pub(super) fn read_peers(
         ..read(settings, ["peer-", "peer-"], uses_tls, notes)?
     };
     let auto = settings.get("peer-auto-tls");
-    let tls = checked(settings, tls, auto, Audience::Peers, notes)?;
-    if let Some(url) = without_certificate(&tls, listen) {
+    let tls = build_config(settings, tls, auto, Audience::Peers, notes)?;
+    if let Some(url) = url_missing_certificate(&tls, listen) {
         return invalid(format!(
             "cannot listen on TLS for {}: KeyFile and CertFile are not presented",
             url.address()
@@ -68,7 +68,7 @@ pub(super) fn read_peers(
     if is_any_secure([listen]) {
         check_restrictions(&tls, ["peer-", "peer-"])?;
     }
-    warn_of_plain(&tls, listen, Audience::Peers, notes);
+    warn_about_plaintext(&tls, listen, Audience::Peers, notes);
     Ok(tls)
 }
 
@@ -98,20 +98,20 @@ pub(super) fn read_clients(
             ..TlsConfig::default()
         };
         for listen in &urls[..2] {
-            warn_of_plain(&tls, listen, Audience::Clients, notes);
+            warn_about_plaintext(&tls, listen, Audience::Clients, notes);
         }
         return Ok(TlsConfig::default());
     }
-    let tls = checked(settings, tls, auto, Audience::Clients, notes)?;
+    let tls = build_config(settings, tls, auto, Audience::Clients, notes)?;
     for listen in &urls[..2] {
-        if let Some(url) = without_certificate(&tls, listen) {
+        if let Some(url) = url_missing_certificate(&tls, listen) {
             return invalid(format!(
                 "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme"
             ));
         }
-        warn_of_plain(&tls, listen, Audience::Clients, notes);
+        warn_about_plaintext(&tls, listen, Audience::Clients, notes);
     }
-    if without_certificate(&tls, &config.listen_metrics_urls).is_some() {
+    if url_missing_certificate(&tls, &config.listen_metrics_urls).is_some() {
         return invalid(
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         );
@@ -121,29 +121,32 @@ pub(super) fn read_clients(
 }
 
 /// Rejects a flag that restricts access to a TLS port if the restriction would not be enforced. Upstream etcd, by
-/// contrast, starts and accepts every client. See [`read`] for the meaning of `own` and `clients`.
-fn check_restrictions(tls: &TlsConfig, [own, clients]: [&str; 2]) -> Result<(), LoadError> {
-    let given = &tls.settings;
-    let flag = if given.client_cert_auth {
-        format!("--{own}client-cert-auth")
-    } else if given.trusted_ca_file.is_some() {
-        format!("--{own}trusted-ca-file")
-    } else if !given.allowed_cns.is_empty() {
-        format!("--{clients}cert-allowed-cn")
-    } else if !given.allowed_hostnames.is_empty() {
-        format!("--{clients}cert-allowed-hostname")
+/// contrast, starts and accepts every client. See [`read`] for the meaning of `prefix` and `client_prefix`.
+fn check_restrictions(
+    tls: &TlsConfig,
+    [prefix, client_prefix]: [&str; 2],
+) -> Result<(), LoadError> {
+    let settings = &tls.settings;
+    let flag = if settings.client_cert_auth {
+        format!("--{prefix}client-cert-auth")
+    } else if settings.trusted_ca_file.is_some() {
+        format!("--{prefix}trusted-ca-file")
+    } else if !settings.allowed_cns.is_empty() {
+        format!("--{client_prefix}cert-allowed-cn")
+    } else if !settings.allowed_hostnames.is_empty() {
+        format!("--{client_prefix}cert-allowed-hostname")
     } else {
         return Ok(());
     };
     if tls.auto {
         return invalid(format!(
-            "{flag} cannot be enforced, because --{own}auto-tls does not verify certificates; use --{own}cert-file \
-             and --{own}key-file instead"
+            "{flag} cannot be enforced, because --{prefix}auto-tls does not verify certificates; use --{prefix}cert-file \
+             and --{prefix}key-file instead"
         ));
     }
-    if !tls.demands_certificates() {
+    if !tls.requires_client_certificates() {
         return invalid(format!(
-            "{flag} cannot be enforced, because client certificates are not required; add --{own}trusted-ca-file"
+            "{flag} cannot be enforced, because client certificates are not required; add --{prefix}trusted-ca-file"
         ));
     }
     Ok(())
@@ -153,15 +156,16 @@ fn is_any_secure<const N: usize>(urls: [&Vec<Url>; N]) -> bool {
     urls.into_iter().flatten().any(|url| url.is_secure())
 }
 
-/// Reads the TLS flags of one port, and the flags shared by both ports. `own` is the name prefix of the port's flags.
-/// `clients` is the prefix of the flags that restrict client certificates, except for `{own}client-cert-auth`.
+/// Reads the TLS flags of one port, and the flags shared by both ports. `prefix` is the name prefix of the port's
+/// flags. `client_prefix` is the prefix of the flags that restrict client certificates, except for
+/// `{prefix}client-cert-auth`.
 fn read(
     settings: &Settings,
-    [own, clients]: [&str; 2],
+    [prefix, client_prefix]: [&str; 2],
     uses_tls: bool,
     notes: &mut Vec<Note>,
 ) -> Result<TlsSettings, LoadError> {
-    let file = |name: &str| settings.path(&format!("{own}{name}"));
+    let file = |name: &str| settings.path(&format!("{prefix}{name}"));
     let version = |name| {
         TlsVersion::parse(settings.text_or_default(name))
             .map_err(|error| LoadError::Invalid(error.to_string()))
@@ -172,16 +176,16 @@ fn read(
         client_cert_file: file("client-cert-file"),
         client_key_file: file("client-key-file"),
         trusted_ca_file: file("trusted-ca-file"),
-        crl_file: settings.path(&format!("{clients}crl-file")),
-        client_cert_auth: settings.get(&format!("{own}client-cert-auth")),
-        allowed_cns: settings.list(&format!("{clients}cert-allowed-cn")),
-        allowed_hostnames: settings.list(&format!("{clients}cert-allowed-hostname")),
+        crl_file: settings.path(&format!("{client_prefix}crl-file")),
+        client_cert_auth: settings.get(&format!("{prefix}client-cert-auth")),
+        allowed_cns: settings.list(&format!("{client_prefix}cert-allowed-cn")),
+        allowed_hostnames: settings.list(&format!("{client_prefix}cert-allowed-hostname")),
         min_version: version("tls-min-version")?,
         max_version: version("tls-max-version")?,
         cipher_suites: settings.list("cipher-suites"),
         ..TlsSettings::default()
     };
-    let (cipher_suites, unsupported) = supported(&tls.cipher_suites);
+    let (cipher_suites, unsupported) = split_supported_suites(&tls.cipher_suites);
     if cipher_suites.is_empty() && uses_tls {
         // No supported cipher suite remains. Keep any unsupported ones in the list, so that validation rejects them.
         return Ok(tls);
@@ -195,34 +199,34 @@ fn read(
 
 /// Splits off the cipher suites that etcd accepts but node-bin does not support. Deployment templates often list them
 /// alongside supported ones.
-fn supported(names: &[String]) -> (Vec<String>, Vec<String>) {
+fn split_supported_suites(names: &[String]) -> (Vec<String>, Vec<String>) {
     names.iter().cloned().partition(|name| {
-        let alone = TlsSettings {
+        let single_suite = TlsSettings {
             cipher_suites: vec![name.clone()],
             ..TlsSettings::default()
         };
-        !matches!(alone.check(), Err(TlsError::SuiteUnsupported { .. }))
+        !matches!(single_suite.check(), Err(TlsError::SuiteUnsupported { .. }))
     })
 }
 
-fn checked(
+fn build_config(
     settings: &Settings,
     tls: TlsSettings,
     auto: bool,
-    audience: Audience,
+    port_kind: Audience,
     notes: &mut Vec<Note>,
 ) -> Result<TlsConfig, LoadError> {
     tls.check().map_err(|error| {
-        let names = match &error {
+        let hint = match &error {
             TlsError::Suite(_) => {
                 "; --cipher-suites takes names such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, without spaces"
             }
             _ => "",
         };
-        LoadError::Invalid(format!("{error}{names}"))
+        LoadError::Invalid(format!("{error}{hint}"))
     })?;
     if auto && !tls.is_empty() {
-        notes.push(Note::AutoTlsIgnored(audience));
+        notes.push(Note::AutoTlsIgnored(port_kind));
     }
     Ok(TlsConfig {
         auto: auto && tls.is_empty(),
@@ -232,18 +236,23 @@ fn checked(
 }
 
 /// Returns the first HTTPS URL if no certificate is configured.
-fn without_certificate<'a>(tls: &TlsConfig, listen: &'a [Url]) -> Option<&'a Url> {
+fn url_missing_certificate<'a>(tls: &TlsConfig, listen: &'a [Url]) -> Option<&'a Url> {
     let mut secure = listen.iter().filter(|url| url.is_secure());
     secure.next().filter(|_| !tls.has_certificate())
 }
 
-fn warn_of_plain(tls: &TlsConfig, listen: &[Url], audience: Audience, notes: &mut Vec<Note>) {
+fn warn_about_plaintext(
+    tls: &TlsConfig,
+    listen: &[Url],
+    port_kind: Audience,
+    notes: &mut Vec<Note>,
+) {
     for url in listen.iter().filter(|url| !url.is_secure()) {
         if tls.has_certificate() {
-            notes.push(Note::CertificateUnused(audience, url.to_string()));
+            notes.push(Note::CertificateUnused(port_kind, url.to_string()));
         }
         if tls.settings.client_cert_auth {
-            notes.push(Note::CertAuthUnused(audience, url.to_string()));
+            notes.push(Note::CertAuthUnused(port_kind, url.to_string()));
         }
     }
 }

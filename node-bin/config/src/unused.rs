@@ -17,15 +17,17 @@ use super::{
 pub(super) fn report(settings: &Settings, config: &Config, notes: &mut Vec<Note>) {
     for flag in flags().filter(|flag| flag.effect == Effect::Used && settings.is_changed(flag)) {
         let name = flag.name;
-        notes.extend(lack(name, config).map(|reason| Note::Ignored { name, reason }));
+        notes.extend(
+            missing_prerequisite(name, config).map(|reason| Note::Ignored { name, reason }),
+        );
     }
 }
 
 /// Returns the reason why a setting has no effect in this configuration, or `None` if it takes effect.
-fn lack(name: &str, config: &Config) -> Option<&'static str> {
+fn missing_prerequisite(name: &str, config: &Config) -> Option<&'static str> {
     let clients = &config.client_tls;
     let peers = &config.peer_tls;
-    let verifies = |tls: &TlsConfig| tls.demands_certificates() && !tls.auto;
+    let verifies = |tls: &TlsConfig| tls.requires_client_certificates() && !tls.auto;
     let (is_met, reason) = match name {
         "client-crl-file" => (verifies(clients), "client certificates are not required"),
         "cert-file"

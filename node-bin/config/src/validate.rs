@@ -55,7 +55,8 @@ pub(super) fn build(
     notes: &mut Vec<Note>,
 ) -> Result<Config, LoadError> {
     let log = log_settings::read(settings, notes)?;
-    let given = |name| Some(settings.duration(name)).filter(|duration| !duration.is_zero());
+    let nonzero_duration =
+        |name| Some(settings.duration(name)).filter(|duration| !duration.is_zero());
     let positive = |name| settings.positive_duration(name);
     let discovery = discovery::read(settings)?;
     let mut config = Config {
@@ -83,18 +84,18 @@ pub(super) fn build(
         initial_election_tick_advance: settings.get("initial-election-tick-advance"),
         snapshot_count: settings.positive("snapshot-count"),
         snapshot_catchup_entries: settings.positive("snapshot-catchup-entries"),
-        has_snapshot_catchup_entries: settings.is_given("snapshot-catchup-entries")
+        has_snapshot_catchup_entries: settings.is_specified("snapshot-catchup-entries")
             && settings.get::<u64>("snapshot-catchup-entries") > 0,
         max_snapshots: settings.get("max-snapshots"),
         max_wals: settings.get("max-wals"),
         quota_backend_bytes: settings.get("quota-backend-bytes"),
-        backend_batch_interval: given("backend-batch-interval"),
+        backend_batch_interval: nonzero_duration("backend-batch-interval"),
         backend_batch_limit: Some(settings.get("backend-batch-limit")).filter(|limit| *limit > 0),
         bootstrap_defrag_threshold_megabytes: settings.get("bootstrap-defrag-threshold-megabytes"),
         compaction_batch_limit: settings.positive("compaction-batch-limit"),
         compaction_sleep_interval: positive("compaction-sleep-interval"),
-        corrupt_check_time: given("corrupt-check-time"),
-        downgrade_check_time: given("downgrade-check-time"),
+        corrupt_check_time: nonzero_duration("corrupt-check-time"),
+        downgrade_check_time: nonzero_duration("downgrade-check-time"),
         compact_hash_check_time: settings.duration("compact-hash-check-time"),
         max_request_bytes: settings.get("max-request-bytes"),
         snapshot_bytes_per_second: settings.get("snapshot-bytes-per-second"),
@@ -108,11 +109,11 @@ pub(super) fn build(
         // As in grpc-go, 0 means no limit.
         max_concurrent_streams: match settings.get("max-concurrent-streams") {
             0 => u32::MAX,
-            given => given,
+            streams => streams,
         },
         max_learners: settings.get("max-learners"),
-        grpc_keepalive_interval: given("grpc-keepalive-interval"),
-        grpc_keepalive_timeout: given("grpc-keepalive-timeout"),
+        grpc_keepalive_interval: nonzero_duration("grpc-keepalive-interval"),
+        grpc_keepalive_timeout: nonzero_duration("grpc-keepalive-timeout"),
         socket_reuse_port: settings.get("socket-reuse-port"),
         // Validated after the other settings, as in etcd.
         peer_tls: TlsConfig::default(),
@@ -150,7 +151,7 @@ pub(super) fn build(
         server_version: server_version(settings)?,
         wal_segment_bytes: Some(settings.get("unsafe-wal-segment-bytes"))
             .filter(|bytes| *bytes > 0),
-        given: settings.clone(),
+        explicit_settings: settings.clone(),
     };
     check_urls(&config, notes)?;
     check_timing(&config)?;
@@ -158,7 +159,7 @@ pub(super) fn build(
         return invalid(ADVERTISE_UNSET);
     }
     config.auto_compaction = auto_compaction(settings)?;
-    check_rest(settings, &config, notes)?;
+    check_remaining_settings(settings, &config, notes)?;
     config.peer_tls = tls::read_peers(settings, &config, notes)?;
     config.client_tls = tls::read_clients(settings, &config, notes)?;
     config.healing = super::healing::read(settings, &config.client_tls)?;
@@ -353,7 +354,7 @@ fn auto_compaction(settings: &Settings) -> Result<AutoCompaction, LoadError> {
     }
 }
 
-fn check_rest(
+fn check_remaining_settings(
     settings: &Settings,
     config: &Config,
     notes: &mut Vec<Note>,
@@ -438,9 +439,9 @@ fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Op
     let name = defaults.text_or_default("name");
     let cluster = defaults.text_or_default("initial-cluster");
     // With a discovery service, the initial cluster contains only this member, which then registers with the service.
-    let is_alone = matches!(config.discovery, Some(Discovery::Service(_)));
-    if is_alone || config.name != name && config.initial_cluster == cluster {
-        config.initial_cluster = sole_member(config);
+    let uses_discovery_service = matches!(config.discovery, Some(Discovery::Service(_)));
+    if uses_discovery_service || config.name != name && config.initial_cluster == cluster {
+        config.initial_cluster = single_member_cluster(config);
     }
     if config.data_dir.as_os_str().is_empty() {
         let dir = format!("{}.etcd", config.name);
@@ -450,7 +451,7 @@ fn fill_in_defaults(config: &mut Config, notes: &mut Vec<Note>, host: fn() -> Op
 }
 
 /// Returns the value of `--initial-cluster` that lists only this member.
-pub(super) fn sole_member(config: &Config) -> String {
+pub(super) fn single_member_cluster(config: &Config) -> String {
     let defaults = Settings::default();
     let name = Some(&*config.name).filter(|name| !name.is_empty());
     let name = name.unwrap_or(defaults.text_or_default("name"));

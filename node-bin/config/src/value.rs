@@ -129,9 +129,9 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
             Ok(urls) => Ok(url::strings(&urls).into()),
             Err(error) => Err(ValueError::Url(error)),
         },
-        Kind::OneOf(words) if words.contains(&text) => Ok(text.into()),
+        Kind::OneOf(choices) if choices.contains(&text) => Ok(text.into()),
         Kind::OneOf(_) => Err(ValueError::Choice),
-        Kind::SomeOf(words) => match text.split(',').find(|word| !words.contains(word)) {
+        Kind::SomeOf(choices) => match text.split(',').find(|word| !choices.contains(word)) {
             Some(word) => Err(ValueError::Word(word.into())),
             None => Ok(text.into()),
         },
@@ -143,8 +143,8 @@ pub(crate) fn parse(kind: Kind, text: &str) -> Result<Value, ValueError> {
 }
 
 /// Converts a set of strings to a setting value.
-pub(crate) fn set<'a>(words: impl IntoIterator<Item = &'a str>) -> Value {
-    words
+pub(crate) fn set<'a>(items: impl IntoIterator<Item = &'a str>) -> Value {
+    items
         .into_iter()
         .collect::<BTreeSet<_>>()
         .into_iter()
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_go_s_syntax() {
+    fn numbers_follow_go_syntax() {
         assert_eq!(parse(Kind::Uint, "0x10"), Ok(16.into()));
         assert_eq!(parse(Kind::Uint, "1_000"), Ok(1000.into()));
         assert_eq!(parse(Kind::Uint, "010"), Ok(8.into()));
@@ -209,14 +209,14 @@ mod tests {
             parse(Kind::Int, "9223372036854775808"),
             Err("value out of range".into())
         );
-        let refused = "strconv.ParseUint: parsing \"x\": invalid syntax";
-        assert_eq!(parse(Kind::Uint32, "x"), Err(refused.into()));
-        let refused = "strconv.ParseUint: parsing \"4294967296\": value out of range";
-        assert_eq!(parse(Kind::Uint32, "4294967296"), Err(refused.into()));
+        let message = "strconv.ParseUint: parsing \"x\": invalid syntax";
+        assert_eq!(parse(Kind::Uint32, "x"), Err(message.into()));
+        let message = "strconv.ParseUint: parsing \"4294967296\": value out of range";
+        assert_eq!(parse(Kind::Uint32, "4294967296"), Err(message.into()));
     }
 
     #[test]
-    fn only_known_words_are_valid() {
+    fn only_listed_choices_are_valid() {
         let kind = Kind::OneOf(&["new", "existing"]);
         assert_eq!(parse(kind, "new"), Ok("new".into()));
         assert_eq!(parse(kind, ""), Err("invalid value".into()));

@@ -48,8 +48,8 @@ pub fn highest() -> Version {
 }
 
 fn from_environment() -> Option<Version> {
-    let given = std::env::var("ETCD_ANNOUNCED_SERVER_VERSION");
-    given.ok()?.parse().ok()
+    let value = std::env::var("ETCD_ANNOUNCED_SERVER_VERSION");
+    value.ok()?.parse().ok()
 }
 
 /// Major and minor version, as in metrics and some log lines.
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_versions_end_with_the_minor() {
+    fn major_minor_omits_the_patch_version() {
         assert_eq!(short(ANNOUNCED), "3.6");
     }
 

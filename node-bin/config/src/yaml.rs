@@ -33,7 +33,7 @@ pub(crate) struct Document {
 }
 
 /// A line number and a warning about a likely mistake on that line.
-pub(crate) type Doubt = (usize, String);
+pub(crate) type YamlWarning = (usize, String);
 
 /// An error from parsing a YAML file.
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -48,20 +48,20 @@ pub(crate) enum YamlError {
     TooManyValues,
 }
 
-fn at(line: usize, problem: impl Into<String>) -> YamlError {
+fn syntax_error(line: usize, problem: impl Into<String>) -> YamlError {
     YamlError::Syntax(line, problem.into())
 }
 
 /// Parses the first document, in UTF-8 or UTF-16.
-pub(crate) fn parse(bytes: &[u8], doubts: &mut Vec<Doubt>) -> Result<Document, YamlError> {
-    let text = text(bytes)?;
-    doubts.extend((1..).zip(text.lines()).filter_map(unusual_space));
+pub(crate) fn parse(bytes: &[u8], warnings: &mut Vec<YamlWarning>) -> Result<Document, YamlError> {
+    let text = decode_text(bytes)?;
+    warnings.extend((1..).zip(text.lines()).filter_map(unusual_space));
     let mut reader = Reader {
         parser: Parser::new_from_str(&text),
         anchors: HashMap::new(),
         lines: HashMap::new(),
         unquoted: HashMap::new(),
-        doubts,
+        warnings,
         line: 0,
         values: 0,
     };
@@ -73,7 +73,7 @@ pub(crate) fn parse(bytes: &[u8], doubts: &mut Vec<Doubt>) -> Result<Document, Y
                 let value = reader.value(first, 0, "")?;
                 // Fails if the document is followed by invalid trailing content.
                 reader.next()?;
-                reader.note_second_document();
+                reader.warn_on_second_document();
                 break value;
             }
             _ => {}
@@ -88,27 +88,27 @@ pub(crate) fn parse(bytes: &[u8], doubts: &mut Vec<Doubt>) -> Result<Document, Y
 
 /// Warns about unusual Unicode spaces, which often come from text copied from a web page. YAML treats them as ordinary
 /// characters.
-fn unusual_space((number, line): (usize, &str)) -> Option<Doubt> {
+fn unusual_space((number, line): (usize, &str)) -> Option<YamlWarning> {
     let mut before_comment = line.chars().take_while(|c| *c != '#');
     let space = before_comment.find(|c| c.is_whitespace() && !c.is_ascii())?;
     let code = u32::from(space);
-    let doubt = format!(
+    let warning = format!(
         "the line contains a special space character (U+{code:04X}); replace it with a regular space"
     );
-    Some((number, doubt))
+    Some((number, warning))
 }
 
 /// Decodes the file. Some Windows editors save UTF-16 with a byte order mark.
-fn text(bytes: &[u8]) -> Result<String, YamlError> {
-    let unit = match bytes {
+fn decode_text(bytes: &[u8]) -> Result<String, YamlError> {
+    let decode_unit = match bytes {
         [0xff, 0xfe, ..] => Some(u16::from_le_bytes as fn([u8; 2]) -> u16),
         [0xfe, 0xff, ..] => Some(u16::from_be_bytes as fn([u8; 2]) -> u16),
         _ => None,
     };
-    let text = match unit {
-        Some(unit) => {
+    let text = match decode_unit {
+        Some(decode_unit) => {
             let (pairs, rest) = bytes[2..].as_chunks();
-            let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
+            let units: Vec<u16> = pairs.iter().map(|pair| decode_unit(*pair)).collect();
             let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
             text.ok_or(YamlError::Utf16)?
         }
@@ -117,29 +117,32 @@ fn text(bytes: &[u8]) -> Result<String, YamlError> {
             text.map_err(|error| {
                 let valid = &bytes[..error.utf8_error().valid_up_to()];
                 let line = 1 + valid.iter().filter(|byte| **byte == b'\n').count();
-                at(line, "the text is not in UTF-8")
+                syntax_error(line, "the text is not in UTF-8")
             })?
         }
     };
     let is_text =
         |line: &str| !line.contains(|c: char| c.is_control() && !"\t\r\n\u{85}".contains(c));
     match text.lines().position(|line| !is_text(line)) {
-        Some(line) => Err(at(line + 1, "control characters are not allowed")),
-        None => Ok(text.split_inclusive('\n').map(without_tab).collect()),
+        Some(line) => Err(syntax_error(line + 1, "control characters are not allowed")),
+        None => Ok(text
+            .split_inclusive('\n')
+            .map(replace_tab_after_key)
+            .collect()),
     }
 }
 
 /// Replaces tabs between a key and its value. etcd's YAML library accepts them, but the parser used here does not.
-fn without_tab(line: &str) -> String {
+fn replace_tab_after_key(line: &str) -> String {
     match line.split_once(":\t") {
-        Some((key, value)) if key.trim_start().bytes().all(is_of_key) => {
+        Some((key, value)) if key.trim_start().bytes().all(is_key_byte) => {
             format!("{key}: {}", value.trim_start_matches('\t'))
         }
         _ => line.to_owned(),
     }
 }
 
-fn is_of_key(byte: u8) -> bool {
+fn is_key_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-_'\"".contains(&byte)
 }
 
@@ -148,7 +151,7 @@ struct Reader<'a> {
     anchors: HashMap<usize, Value>,
     lines: HashMap<String, usize>,
     unquoted: HashMap<String, String>,
-    doubts: &'a mut Vec<Doubt>,
+    warnings: &'a mut Vec<YamlWarning>,
     /// The line number of the most recent parser event.
     line: usize,
     values: usize,
@@ -161,21 +164,23 @@ impl<'a> Reader<'a> {
                 self.line = span.start.line();
                 Ok(event)
             }
-            Some(Err(error)) => Err(at(error.marker().line(), error.info())),
+            Some(Err(error)) => Err(syntax_error(error.marker().line(), error.info())),
             None => Ok(Event::StreamEnd),
         }
     }
 
     /// Warns if the file has a second YAML document. Like etcd, node-bin reads only the first document and tolerates
     /// errors in the next one.
-    fn note_second_document(&mut self) {
+    fn warn_on_second_document(&mut self) {
         if !matches!(self.next(), Ok(Event::DocumentStart(_))) {
             return;
         }
         let line = self.line;
-        if !matches!(self.next(), Ok(Event::Scalar(text, ..)) if plain(&text).is_null()) {
-            let doubt = "a second YAML document starts here and is ignored; remove the `---` line";
-            self.doubts.push((line, doubt.into()));
+        if !matches!(self.next(), Ok(Event::Scalar(text, ..)) if parse_plain_scalar(&text).is_null())
+        {
+            let warning =
+                "a second YAML document starts here and is ignored; remove the `---` line";
+            self.warnings.push((line, warning.into()));
         }
     }
 
@@ -203,11 +208,11 @@ impl<'a> Reader<'a> {
             Event::MappingStart(anchor, _) => (self.mapping(depth, path)?, anchor),
             Event::Alias(anchor) => {
                 let value = self.anchors.get(&anchor).cloned();
-                let value = value.ok_or_else(|| at(self.line, "unknown alias"))?;
+                let value = value.ok_or_else(|| syntax_error(self.line, "unknown alias"))?;
                 self.count(size(&value))?;
                 (value, 0)
             }
-            _ => return Err(at(self.line, "a value is missing")),
+            _ => return Err(syntax_error(self.line, "a value is missing")),
         };
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
@@ -217,14 +222,19 @@ impl<'a> Reader<'a> {
 
     fn scalar(&self, tag: Option<&Tag>, text: &str, is_plain: bool) -> Result<Value, YamlError> {
         match tag {
-            None if is_plain => Ok(plain(text)),
-            Some(tag) if tag.is_yaml_core_schema() && tag.suffix != "str" => match plain(text) {
-                Value::String(_) => {
-                    let name = &tag.suffix;
-                    Err(at(self.line, format!("{text:?} is not of type {name}")))
+            None if is_plain => Ok(parse_plain_scalar(text)),
+            Some(tag) if tag.is_yaml_core_schema() && tag.suffix != "str" => {
+                match parse_plain_scalar(text) {
+                    Value::String(_) => {
+                        let name = &tag.suffix;
+                        Err(syntax_error(
+                            self.line,
+                            format!("{text:?} is not of type {name}"),
+                        ))
+                    }
+                    value => Ok(value),
                 }
-                value => Ok(value),
-            },
+            }
             _ => Ok(text.into()),
         }
     }
@@ -233,34 +243,35 @@ impl<'a> Reader<'a> {
         let mut map = Map::new();
         // Track the line of each key to detect duplicates. Keys from a YAML merge (`<<`) are not tracked, because
         // overriding them is not a mistake.
-        let mut own_lines = HashMap::new();
+        let mut key_lines = HashMap::new();
         loop {
             let (key, is_plain) = match self.next()? {
                 Event::MappingEnd => return Ok(Value::Object(map)),
                 Event::Scalar(text, style, ..) => (text.into_owned(), style == ScalarStyle::Plain),
-                _ => return Err(at(self.line, "a key is not a string")),
+                _ => return Err(syntax_error(self.line, "a key is not a string")),
             };
-            if is_plain && plain(&key).is_null() {
-                return Err(at(self.line, "a key is missing"));
+            if is_plain && parse_plain_scalar(&key).is_null() {
+                return Err(syntax_error(self.line, "a key is missing"));
             }
-            let inner = key_path(path, &key);
-            self.count(inner.len() / BYTES_PER_VALUE)?;
-            self.lines.insert(inner.clone(), self.line);
-            if let Some(earlier) = own_lines.insert(key.clone(), self.line)
+            let child_path = key_path(path, &key);
+            self.count(child_path.len() / BYTES_PER_VALUE)?;
+            self.lines.insert(child_path.clone(), self.line);
+            if let Some(earlier_line) = key_lines.insert(key.clone(), self.line)
                 && key != "<<"
             {
                 let line = self.line;
-                let doubt = format!("{key} has no effect, because it is set again on line {line}");
-                self.doubts.push((earlier, doubt));
+                let warning =
+                    format!("{key} has no effect, because it is set again on line {line}");
+                self.warnings.push((earlier_line, warning));
             }
             let event = self.next()?;
             match &event {
                 Event::Scalar(text, ScalarStyle::Plain, _, None) => {
-                    self.unquoted.insert(inner.clone(), text.to_string())
+                    self.unquoted.insert(child_path.clone(), text.to_string())
                 }
-                _ => self.unquoted.remove(&inner),
+                _ => self.unquoted.remove(&child_path),
             };
-            match self.value(event, depth + 1, &inner)? {
+            match self.value(event, depth + 1, &child_path)? {
                 Value::Object(merged) if is_plain && key == "<<" => map.extend(merged),
                 value => {
                     map.insert(key, value);
@@ -301,7 +312,7 @@ pub(crate) fn key_path(path: &str, key: &str) -> String {
 }
 
 /// Converts an unquoted scalar by the rules of YAML 1.1, as etcd's configuration files use them.
-fn plain(text: &str) -> Value {
+fn parse_plain_scalar(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
         "y" | "Y" | "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
@@ -313,15 +324,15 @@ fn plain(text: &str) -> Value {
         _ => {}
     }
     let number = if text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
-        number(&text.replace('_', ""))
+        parse_number(&text.replace('_', ""))
     } else {
         None
     };
     number.map_or_else(|| Value::String(text.into()), Value::Number)
 }
 
-fn number(text: &str) -> Option<Number> {
-    if let Some(number) = whole(text) {
+fn parse_number(text: &str) -> Option<Number> {
+    if let Some(number) = parse_integer(text) {
         return Some(number);
     }
     let is_decimal = text
@@ -329,10 +340,10 @@ fn number(text: &str) -> Option<Number> {
         .all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b));
     let float: f64 = text.parse().ok().filter(|_| is_decimal)?;
     // 8.589934592e+09 also counts as an integer.
-    whole(&float.to_string()).or_else(|| Number::from_f64(float))
+    parse_integer(&float.to_string()).or_else(|| Number::from_f64(float))
 }
 
-fn whole(text: &str) -> Option<Number> {
+fn parse_integer(text: &str) -> Option<Number> {
     match value::parse(Kind::Int, text).or_else(|_| value::parse(Kind::Uint, text)) {
         Ok(Value::Number(number)) => Some(number),
         _ => None,
@@ -354,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_the_forms_of_configuration_files() {
+    fn parses_the_syntax_used_in_configuration_files() {
         let text = "# a comment\nname: 'foo'\ndata-dir: /var/lib/etcd\nheartbeat-interval: 100\npre-vote: yes\n\
                     wal-dir:\nquota-backend-bytes: -1\nlog-outputs: [stderr, \"x\"]\nx: 1.5\ny: 0x10\n\
                     peer-transport-security:\n  cert-file: a:b\n  client-cert-auth: false\nz: \"5\"\nv: 3.6.1\n";
@@ -387,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_have_every_form_that_go_reads() {
+    fn parses_every_number_format_that_etcd_accepts() {
         for text in [
             "8589934592",
             "8_589_934_592",
@@ -447,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_of_long_texts_are_limited() {
+    fn copies_of_long_strings_count_toward_the_value_limit() {
         let long = "x".repeat(100_000);
         let aliases = "*a,".repeat(1000);
         for text in [

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, select_ok};
 use http::{HeaderMap, StatusCode, header::AUTHORIZATION, request::Parts};
 use kvstore::membership::Member;
-use node_checks::{Extras, Reading, text::printable};
+use node_checks::{ExtraMetrics, Reading, text::printable};
 use node_member_core::{
     backend::{SecureClient, bare_token, try_identify},
     peers::peer_client::HttpGet,
@@ -29,16 +29,16 @@ use transport_http::{
 
 use crate::{
     history::{History, Report},
-    own::{LocalMetrics, unix_time},
+    local_metrics::{LocalMetrics, unix_time},
     view::{Observation, Survey},
 };
 
 /// The path at which a member serves its report on the peer port.
-pub(crate) const READING: &str = "/console/reading";
+pub(crate) const REPORT_PATH: &str = "/console/reading";
 /// Timeout for one response, as in `doctor`.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long collected data is cached and shared between browsers.
-const SHARED_FOR: Duration = Duration::from_secs(2);
+const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Maximum size of a `/metrics` response, which is typically a few hundred kB. Larger responses count as unreadable.
 const METRICS_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of members to query. Additional members are only listed by name.
@@ -50,7 +50,7 @@ const REASON_CHARS_MAX: usize = 200;
 
 pub(crate) struct Collector {
     member: Arc<RunningMember>,
-    own: Arc<LocalMetrics>,
+    local: Arc<LocalMetrics>,
     client_tls: Option<TlsSettings>,
     /// HTTP client for other members' client URLs. Created lazily, since most clusters never need it.
     client: OnceCell<Client>,
@@ -62,7 +62,7 @@ struct State {
     /// The cached page data and the time it was collected. There are two entries: one without member names and one with
     /// them.
     data: [Option<(Instant, Bytes)>; 2],
-    known: BTreeMap<MemberId, MemberCache>,
+    caches: BTreeMap<MemberId, MemberCache>,
 }
 
 /// Per-member state that is kept from one round of queries to the next.
@@ -79,25 +79,25 @@ struct MemberCache {
 struct Failure {
     /// The HTTP status, if the member responded.
     status: Option<StatusCode>,
-    why: String,
+    reason: String,
 }
 
 impl Failure {
-    fn new(status: Option<StatusCode>, why: impl ToString) -> Failure {
-        let why = printable(why.to_string(), REASON_CHARS_MAX);
-        Failure { status, why }
+    fn new(status: Option<StatusCode>, reason: impl ToString) -> Failure {
+        let reason = printable(reason.to_string(), REASON_CHARS_MAX);
+        Failure { status, reason }
     }
 }
 
 impl Collector {
     pub(crate) fn new(
         member: Arc<RunningMember>,
-        own: Arc<LocalMetrics>,
+        local: Arc<LocalMetrics>,
         client_tls: Option<TlsSettings>,
     ) -> Collector {
         Collector {
             member,
-            own,
+            local,
             client_tls,
             client: OnceCell::new(),
             state: Mutex::default(),
@@ -118,7 +118,7 @@ impl Collector {
         // Validating an unknown token waits for the leader. Use a timeout, because the page must also work without a
         // leader.
         let user = timeout(
-            ANSWER_TIMEOUT,
+            RESPONSE_TIMEOUT,
             try_identify(&*self.member, token, common_name),
         )
         .await;
@@ -131,27 +131,27 @@ impl Collector {
         let mut state = self.state.lock().await;
         if let Some((_, data)) = state.data[usize::from(has_names)]
             .as_ref()
-            .filter(|(at, _)| at.elapsed() < SHARED_FOR)
+            .filter(|(cached_at, _)| cached_at.elapsed() < CACHE_TTL)
         {
             return Ok(data.clone());
         }
         let members = self.member.reader.members();
         state
-            .known
+            .caches
             .retain(|id, _| members.iter().any(|member| member.id == *id));
         for member in &members {
-            state.known.entry(member.id).or_default();
+            state.caches.entry(member.id).or_default();
         }
-        let mut known: BTreeMap<_, _> = state.known.iter_mut().collect();
-        let looks = members
+        let mut caches: BTreeMap<_, _> = state.caches.iter_mut().collect();
+        let observations = members
             .into_iter()
             .enumerate()
             .filter_map(|(position, listed)| {
-                let known = known.remove(&listed.id)?;
-                Some(self.look(listed, position, known))
+                let cache = caches.remove(&listed.id)?;
+                Some(self.observe_member(listed, position, cache))
             });
         let survey = Survey {
-            members: join_all(looks).await,
+            members: join_all(observations).await,
             cluster: self.member.ids.cluster_id.to_string(),
             observer: self.member.id().to_string(),
             at: unix_time(),
@@ -163,58 +163,65 @@ impl Collector {
         Ok(data)
     }
 
-    async fn look(&self, listed: Member, position: usize, known: &mut MemberCache) -> Observation {
-        let mut seen = Observation::default();
-        let asked = unix_time();
+    async fn observe_member(
+        &self,
+        listed: Member,
+        position: usize,
+        cache: &mut MemberCache,
+    ) -> Observation {
+        let mut observation = Observation::default();
+        let requested_at = unix_time();
         let report = if listed.id == self.member.id() {
-            self.own.report().await
+            self.local.report().await
         } else if position >= MEMBERS_MAX {
             Err(format!("the console queries at most {MEMBERS_MAX} members"))
         } else {
-            self.report_of(&listed, known, &mut seen).await
+            self.fetch_report(&listed, cache, &mut observation).await
         };
         match report {
             Ok(report) => {
                 // The reading was taken at some point during the request, so this is a lower bound on the clock skew.
-                let at = report.now.at;
-                let answered = unix_time();
-                let ahead = (at - answered).max(0.0) + (at - asked).min(0.0);
-                seen.clock_ahead = (!seen.is_scraped).then_some(ahead);
-                seen.is_fresh = true;
-                known.last = Some((Arc::new(report), at - ahead));
+                let reading_time = report.now.at;
+                let responded_at = unix_time();
+                let clock_skew =
+                    (reading_time - responded_at).max(0.0) + (reading_time - requested_at).min(0.0);
+                observation.clock_ahead = (!observation.is_scraped).then_some(clock_skew);
+                observation.is_fresh = true;
+                cache.last = Some((Arc::new(report), reading_time - clock_skew));
             }
-            Err(why) => seen.note = Some(why),
+            Err(reason) => observation.note = Some(reason),
         }
         Observation {
             listed,
-            last: known.last.clone(),
-            ..seen
+            last: cache.last.clone(),
+            ..observation
         }
     }
 
-    /// Fetches another member's report and records the outcome in `seen`. If the peer port returns no report, falls
+    /// Fetches another member's report and records the outcome in `observation`. If the peer port returns no report, falls
     /// back to `/metrics`, which still works for an etcd member or one that is cut off from its peers.
-    async fn report_of(
+    async fn fetch_report(
         &self,
         listed: &Member,
-        known: &mut MemberCache,
-        seen: &mut Observation,
+        cache: &mut MemberCache,
+        observation: &mut Observation,
     ) -> Result<Report, String> {
         let id = listed.id.to_string();
-        let at_peer_port = match first_of(&listed.peer_urls, |url| self.ask(url, &id)).await {
-            Ok(report) => {
-                known.history = None;
-                return Ok(report);
-            }
-            Err(failure) => failure,
-        };
-        let has_no_console = at_peer_port.status == Some(StatusCode::NOT_FOUND);
-        match first_of(&listed.client_urls, |url| self.scrape(url, &id)).await {
+        let peer_failure =
+            match first_success(&listed.peer_urls, |url| self.request_report(url, &id)).await {
+                Ok(report) => {
+                    cache.history = None;
+                    return Ok(report);
+                }
+                Err(failure) => failure,
+            };
+        let has_no_console = peer_failure.status == Some(StatusCode::NOT_FOUND);
+        match first_success(&listed.client_urls, |url| self.scrape(url, &id)).await {
             Ok((now, extras)) => {
-                seen.is_scraped = true;
-                seen.note = (!has_no_console).then_some(at_peer_port.why);
-                let history = known.history.get_or_insert_with(|| match &known.last {
-                    Some((report, at)) => History::after(report, *at),
+                observation.is_scraped = true;
+                observation.note = (!has_no_console).then_some(peer_failure.reason);
+                let history = cache.history.get_or_insert_with(|| match &cache.last {
+                    Some((report, at)) => History::continue_from(report, *at),
                     None => History::default(),
                 });
                 history.add(&now, &extras);
@@ -222,52 +229,58 @@ impl Collector {
             }
             Err(failure) => {
                 let is_linked = self.member.transport.active_since(listed.id).is_some();
-                seen.is_silent = !is_linked && at_peer_port.status.or(failure.status).is_none();
+                observation.is_unreachable =
+                    !is_linked && peer_failure.status.or(failure.status).is_none();
                 Err(if has_no_console {
-                    failure.why
+                    failure.reason
                 } else {
-                    at_peer_port.why
+                    peer_failure.reason
                 })
             }
         }
     }
 
-    async fn ask(&self, url: &str, id: &str) -> Result<Report, Failure> {
-        let answer = self
+    async fn request_report(&self, url: &str, id: &str) -> Result<Report, Failure> {
+        let response = self
             .member
             .peers
-            .get(&format!("{url}{READING}"), ANSWER_TIMEOUT)
+            .get(&format!("{url}{REPORT_PATH}"), RESPONSE_TIMEOUT)
             .await;
-        let (head, body) = answer.map_err(|why| Failure::new(None, why))?.into_parts();
-        let report = parsed(url, head.status, move || Report::parse(&body)).await?;
+        let (head, body) = response
+            .map_err(|reason| Failure::new(None, reason))?
+            .into_parts();
+        let report = parse_response(url, head.status, move || Report::parse(&body)).await?;
         check_id(url, &report.now, id).map(|()| report)
     }
 
-    async fn scrape(&self, url: &str, id: &str) -> Result<(Reading, Extras), Failure> {
+    async fn scrape(&self, url: &str, id: &str) -> Result<(Reading, ExtraMetrics), Failure> {
         let client = self
             .client
             .get_or_try_init(|| new_client(self.client_tls.clone()))
             .await;
-        let client = client.map_err(|why| Failure::new(None, why))?;
+        let client = client.map_err(|reason| Failure::new(None, reason))?;
         let path = format!("{url}/metrics");
-        let answer = client
-            .get(&path, HeaderMap::new(), ANSWER_TIMEOUT, METRICS_BYTES_MAX)
+        let response = client
+            .get(&path, HeaderMap::new(), RESPONSE_TIMEOUT, METRICS_BYTES_MAX)
             .await;
-        let (status, _, body) = answer.map_err(|why| Failure::new(None, why))?;
+        let (status, _, body) = response.map_err(|reason| Failure::new(None, reason))?;
         let at = unix_time();
         let parse = move || {
             let text = String::from_utf8_lossy(&body);
             let reading = Reading::from_metrics(&text, at)
                 .ok_or("the endpoint does not serve etcd metrics")?;
-            Ok((reading, Extras::from_metrics(&text)))
+            Ok((reading, ExtraMetrics::from_metrics(&text)))
         };
-        let scraped = parsed(url, status, parse).await?;
+        let scraped = parse_response(url, status, parse).await?;
         check_id(url, &scraped.0, id).map(|()| scraped)
     }
 }
 
 /// Tries all URLs concurrently. Returns the first success, or the last failure.
-async fn first_of<'a, T, F>(urls: &'a [String], ask: impl Fn(&'a str) -> F) -> Result<T, Failure>
+async fn first_success<'a, T, F>(
+    urls: &'a [String],
+    request: impl Fn(&'a str) -> F,
+) -> Result<T, Failure>
 where
     F: Future<Output = Result<T, Failure>>,
 {
@@ -277,13 +290,13 @@ where
     let attempts: Vec<_> = urls
         .iter()
         .take(URLS_MAX)
-        .map(|url| Box::pin(ask(url)))
+        .map(|url| Box::pin(request(url)))
         .collect();
-    select_ok(attempts).await.map(|(answer, _)| answer)
+    select_ok(attempts).await.map(|(response, _)| response)
 }
 
 /// Parses a response on a blocking thread. Parsing takes milliseconds, which would delay client requests.
-async fn parsed<T: Send + 'static>(
+async fn parse_response<T: Send + 'static>(
     url: &str,
     status: StatusCode,
     parse: impl FnOnce() -> Result<T, String> + Send + 'static,
@@ -295,7 +308,7 @@ async fn parsed<T: Send + 'static>(
             .flatten(),
         _ => Err(format!("{url} answers {status}")),
     };
-    outcome.map_err(|why| Failure::new(Some(status), why))
+    outcome.map_err(|reason| Failure::new(Some(status), reason))
 }
 
 /// Checks that the expected member responded. A URL such as `http://localhost:2379` can lead to a different member than
@@ -312,7 +325,7 @@ fn check_id(url: &str, reading: &Reading, id: &str) -> Result<(), Failure> {
 
 async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {
     let Some(mut settings) = tls else {
-        return Ok(Client::plain(ANSWER_TIMEOUT));
+        return Ok(Client::plain(RESPONSE_TIMEOUT));
     };
     // The client port also offers HTTP/2, which this client does not support.
     settings.protocols.clear();
@@ -320,8 +333,8 @@ async fn new_client(tls: Option<TlsSettings>) -> Result<Client, String> {
     let tls = tls
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?;
-    Ok(Client::over(
+    Ok(Client::with_connector(
         Arc::new(TlsConnector::new(tls)),
-        ANSWER_TIMEOUT,
+        RESPONSE_TIMEOUT,
     ))
 }

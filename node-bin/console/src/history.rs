@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use node_checks::{Extras, Histogram, Reading, Window, text::printable};
+use node_checks::{ExtraMetrics, Histogram, Reading, Window, text::printable};
 use serde::{Deserialize, Serialize};
 
 /// Seconds between two points of a plot.
@@ -27,27 +27,31 @@ type Measure = fn(Window) -> Option<f64>;
 
 /// The plots, under the names that the page uses.
 const PLOTS: [(&str, Measure); 15] = [
-    ("requests", |window| window.rate(|at| at.requests)),
+    ("requests", |window| window.rate(|reading| reading.requests)),
     ("request_time", |window| {
-        window.events(|at| Some(&at.request_time))?.mean()
+        window.events(|reading| Some(&reading.request_time))?.mean()
     }),
     ("request_time_p99", |window| {
-        p99(window, |at| &at.request_time)
+        p99(window, |reading| &reading.request_time)
     }),
-    ("entries", |window| window.rate(|at| at.applied)),
-    ("watch_events", |window| window.rate(|at| at.watch_events)),
+    ("entries", |window| window.rate(|reading| reading.applied)),
+    ("watch_events", |window| {
+        window.rate(|reading| reading.watch_events)
+    }),
     ("fsync", |window| {
-        window.events(|at| Some(&at.fsync))?.mean()
+        window.events(|reading| Some(&reading.fsync))?.mean()
     }),
-    ("fsync_p99", |window| p99(window, |at| &at.fsync)),
-    ("commit_p99", |window| p99(window, |at| &at.commit)),
+    ("fsync_p99", |window| p99(window, |reading| &reading.fsync)),
+    ("commit_p99", |window| {
+        p99(window, |reading| &reading.commit)
+    }),
     ("commit", |window| {
-        window.events(|at| Some(&at.commit))?.mean()
+        window.events(|reading| Some(&reading.commit))?.mean()
     }),
     ("round_trip", |window| {
         let mean = |id: &String| {
             window
-                .events(|at| Some(&at.links.get(id)?.round_trip))?
+                .events(|reading| Some(&reading.links.get(id)?.round_trip))?
                 .mean()
         };
         window.now.links.keys().filter_map(mean).reduce(f64::max)
@@ -58,26 +62,26 @@ const PLOTS: [(&str, Measure); 15] = [
     }),
     ("size", |window| window.now.size),
     ("keys", |window| window.now.keys),
-    ("cpu", |window| window.rate(|at| at.cpu)),
+    ("cpu", |window| window.rate(|reading| reading.cpu)),
     ("memory", |window| window.now.memory),
 ];
 
 /// The 99th percentile of the observations in a window. As in Prometheus, it is interpolated within its bucket and
 /// never exceeds the highest bound.
 pub(crate) fn p99(window: Window, histogram: fn(&Reading) -> &Histogram) -> Option<f64> {
-    let events = window.events(|at| Some(histogram(at)))?;
+    let events = window.events(|reading| Some(histogram(reading)))?;
     let rank = Some(0.99 * events.count).filter(|rank| *rank > 0.0)?;
     // `Histogram` only exposes its buckets through its serialized form.
     let buckets = serde_json::to_value(events).ok()?["buckets"].take();
-    let mut below = None;
+    let mut lower_bucket = None;
     for (bound, count) in Vec::<(f64, f64)>::deserialize(buckets).ok()? {
         if count >= rank {
-            let (start, before) = below.unwrap_or_default();
+            let (start, before) = lower_bucket.unwrap_or_default();
             return Some(start + (bound - start) * (rank - before) / (count - before));
         }
-        below = Some((bound, count));
+        lower_bucket = Some((bound, count));
     }
-    below.map(|(bound, _)| bound)
+    lower_bucket.map(|(bound, _)| bound)
 }
 
 /// A change in a member's state.
@@ -110,7 +114,7 @@ pub(crate) struct Report {
     pub before: Option<Reading>,
     pub now: Reading,
     /// Additional metrics taken together with `before` and `now`.
-    pub extras: [Extras; 2],
+    pub extras: [ExtraMetrics; 2],
     pub hour: Hour,
 }
 
@@ -118,13 +122,13 @@ pub(crate) struct Report {
 /// computed.
 #[derive(Default)]
 pub(crate) struct History {
-    readings: VecDeque<(Reading, Extras)>,
+    readings: VecDeque<(Reading, ExtraMetrics)>,
     hour: Hour,
 }
 
 impl History {
     /// Creates a history that continues from `report`. `at` is the time of that report on the local clock.
-    pub(crate) fn after(report: &Report, at: f64) -> History {
+    pub(crate) fn continue_from(report: &Report, at: f64) -> History {
         let mut hour = report.hour.clone();
         let shift = (at - report.now.at).round();
         hour.times.iter_mut().for_each(|time| *time += shift);
@@ -140,7 +144,7 @@ impl History {
     }
 
     /// Adds a point to the plots for a new reading, unless the previous reading is less than `STEP` seconds old.
-    pub(crate) fn add(&mut self, now: &Reading, extras: &Extras) {
+    pub(crate) fn add(&mut self, now: &Reading, extras: &ExtraMetrics) {
         if let Some((last, _)) = self.readings.back() {
             // Allow for a timer that fires slightly early, and for a clock that was set back.
             if (0.0..0.9 * STEP).contains(&(now.at - last.at)) {
@@ -157,17 +161,17 @@ impl History {
     }
 
     /// Builds a report with `now` as its latest reading.
-    pub(crate) fn report(&self, now: Reading, extras: Extras) -> Report {
+    pub(crate) fn report(&self, now: Reading, extras: ExtraMetrics) -> Report {
         let before = self
             .readings
             .iter()
             .rfind(|(before, _)| WINDOW.contains(&(now.at - before.at)));
-        let (before, earlier) = before.cloned().unzip();
+        let (before, earlier_extras) = before.cloned().unzip();
         Report {
             format: FORMAT,
             before,
             now,
-            extras: [earlier.unwrap_or_default(), extras],
+            extras: [earlier_extras.unwrap_or_default(), extras],
             hour: self.hour.clone(),
         }
     }
@@ -188,10 +192,10 @@ impl Hour {
         let events = changes(window).into_iter();
         self.events
             .extend(events.map(|(what, peer)| Event { at, what, peer }));
-        self.bound();
+        self.enforce_limits();
     }
 
-    fn bound(&mut self) {
+    fn enforce_limits(&mut self) {
         self.plots
             .retain(|name, _| PLOTS.iter().any(|(known, _)| known == name));
         keep_last(&mut self.times, POINTS_MAX);
@@ -210,31 +214,44 @@ fn keep_last<T>(queue: &mut VecDeque<T>, count: usize) {
 /// Derives the events between two readings, each with the peer it concerns, if any.
 fn changes(window: Window) -> Vec<(String, Option<String>)> {
     let Window { before, now } = window;
-    let turned = |state: fn(&Reading) -> Option<bool>, to: bool| {
+    let changed_to = |state: fn(&Reading) -> Option<bool>, to: bool| {
         state(before) == Some(!to) && state(now) == Some(to)
     };
-    let is_well = |at: &Reading| Some(at.trouble.is_none());
-    let has_alarm = |at: &Reading| {
+    let is_healthy = |reading: &Reading| Some(reading.trouble.is_none());
+    let has_alarm = |reading: &Reading| {
         Some(
-            at.alarms
+            reading
+                .alarms
                 .iter()
-                .any(|alarm| Some(&alarm.member) == at.id.as_ref()),
+                .any(|alarm| Some(&alarm.member) == reading.id.as_ref()),
         )
     };
     let mut events = Vec::new();
     for (has_happened, what) in [
-        (turned(|at| at.is_leader, true), "became the leader"),
-        (turned(|at| at.has_leader, false), "lost its leader"),
-        (turned(|at| at.has_leader, true), "has a leader again"),
         (
-            window.growth(|at| at.leader_changes) > Some(1.0),
+            changed_to(|reading| reading.is_leader, true),
+            "became the leader",
+        ),
+        (
+            changed_to(|reading| reading.has_leader, false),
+            "lost its leader",
+        ),
+        (
+            changed_to(|reading| reading.has_leader, true),
+            "has a leader again",
+        ),
+        (
+            window.growth(|reading| reading.leader_changes) > Some(1.0),
             "saw several elections",
         ),
-        (turned(is_well, false), "became unhealthy"),
-        (turned(is_well, true), "is healthy again"),
-        (turned(has_alarm, true), "raised an alarm"),
-        (turned(has_alarm, false), "no longer has an alarm"),
-        (window.growth(|at| at.backups) > Some(0.0), "sent a backup"),
+        (changed_to(is_healthy, false), "became unhealthy"),
+        (changed_to(is_healthy, true), "is healthy again"),
+        (changed_to(has_alarm, true), "raised an alarm"),
+        (changed_to(has_alarm, false), "no longer has an alarm"),
+        (
+            window.growth(|reading| reading.backups) > Some(0.0),
+            "sent a backup",
+        ),
     ] {
         events.extend(has_happened.then(|| (what.into(), None)));
     }
@@ -269,8 +286,8 @@ impl Report {
         }
         report.before = report.before.map(Reading::bounded);
         report.now = report.now.bounded();
-        report.extras = report.extras.map(Extras::bounded);
-        report.hour.bound();
+        report.extras = report.extras.map(ExtraMetrics::bounded);
+        report.hour.enforce_limits();
         for event in &mut report.hour.events {
             for text in event.peer.iter_mut().chain([&mut event.what]) {
                 *text = printable(&*text, EVENT_CHARS_MAX);
@@ -303,12 +320,12 @@ mod tests {
         let mut history = History::default();
         times
             .into_iter()
-            .for_each(|at| history.add(&reading(at.into()), &Extras::default()));
+            .for_each(|at| history.add(&reading(at.into()), &ExtraMetrics::default()));
         history
     }
 
     #[test]
-    fn it_keeps_a_point_for_each_step_of_the_last_hour() {
+    fn history_keeps_one_point_per_step_for_the_last_hour() {
         let Hour { times, plots, .. } = history((0..=7200).step_by(5)).hour;
         assert_eq!((times.len(), times[0], times[359]), (360, 3610.0, 7200.0));
         assert_eq!(plots["requests"], [Some(50.0); 360]);
@@ -316,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn the_99th_percentile_is_that_of_the_window() {
+    fn p99_covers_only_the_window() {
         let reading = |at: f64, [fast, slow, count]: [u32; 3]| Reading {
             at,
             fsync: serde_json::from_value(
@@ -326,45 +343,48 @@ mod tests {
             ..Reading::default()
         };
         let before = reading(0.0, [0, 500, 500]);
-        let of = |counts| {
-            p99(Window::new(&before, &reading(10.0, counts))?, |at| {
-                &at.fsync
+        let p99_for = |counts| {
+            p99(Window::new(&before, &reading(10.0, counts))?, |reading| {
+                &reading.fsync
             })
         };
-        assert_eq!(of([0, 500, 500]), None);
-        assert_eq!(of([100, 600, 600]), Some(0.99));
-        assert_eq!(of([98, 600, 600]), Some(2.0));
-        assert_eq!(of([90, 590, 600]), Some(3.0));
+        assert_eq!(p99_for([0, 500, 500]), None);
+        assert_eq!(p99_for([100, 600, 600]), Some(0.99));
+        assert_eq!(p99_for([98, 600, 600]), Some(2.0));
+        assert_eq!(p99_for([90, 590, 600]), Some(3.0));
     }
 
     #[test]
-    fn a_pause_leaves_a_gap_and_a_clock_that_is_set_back_begins_anew() {
+    fn a_pause_leaves_a_gap_and_a_clock_rollback_resets_the_history() {
         assert_eq!(history([0, 10, 500, 510]).hour.times, [10.0, 510.0]);
         assert_eq!(history([500, 510, 100, 110]).hour.times, [110.0]);
     }
 
     #[test]
-    fn another_member_can_go_on_with_the_hour_of_a_report() {
-        let mut next = History::after(
-            &history([0, 10]).report(reading(15.0), Extras::default()),
+    fn history_can_be_continued_from_a_report() {
+        let mut next = History::continue_from(
+            &history([0, 10]).report(reading(15.0), ExtraMetrics::default()),
             115.0,
         );
         [120.0, 130.0]
             .into_iter()
-            .for_each(|at| next.add(&reading(at), &Extras::default()));
+            .for_each(|at| next.add(&reading(at), &ExtraMetrics::default()));
         assert_eq!(next.hour.times, [110.0, 130.0]);
     }
 
     #[test]
-    fn a_window_is_neither_short_nor_old() {
+    fn report_window_is_neither_too_short_nor_too_long() {
         let history = history([0, 10]);
-        let begin = |at| {
+        let window_start = |at| {
             history
-                .report(reading(at), Extras::default())
+                .report(reading(at), ExtraMetrics::default())
                 .before
                 .map(|before| before.at)
         };
-        assert_eq!([11.0, 15.0, 60.0].map(begin), [Some(0.0), Some(10.0), None]);
+        assert_eq!(
+            [11.0, 15.0, 60.0].map(window_start),
+            [Some(0.0), Some(10.0), None]
+        );
     }
 
     #[test]
@@ -375,9 +395,9 @@ mod tests {
         now.links
             .values_mut()
             .for_each(|link| link.is_active = true);
-        history.add(&now, &Extras::default());
+        history.add(&now, &ExtraMetrics::default());
         now.at = 20.0;
-        history.add(&now, &Extras::default());
+        history.add(&now, &ExtraMetrics::default());
         let events = history.hour.events.iter();
         let events: Vec<_> = events
             .map(|event| (event.at, &*event.what, event.peer.as_deref()))
@@ -392,10 +412,10 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_report_is_bounded_and_may_have_other_fields() {
+    fn a_peer_report_is_bounded_and_may_have_unknown_fields() {
         let parse = |json: serde_json::Value| Report::parse(json.to_string().as_bytes());
-        let own = history([0, 10]).report(reading(15.0), Extras::default());
-        assert_eq!(parse(json!(own)), Ok(own));
+        let local = history([0, 10]).report(reading(15.0), ExtraMetrics::default());
+        assert_eq!(parse(json!(local)), Ok(local));
 
         let event = json!({ "what": "\u{202e}".repeat(100) });
         let plots = json!({ "cpu": vec![1; 5000], "other": [1] });

@@ -11,7 +11,7 @@
 
 mod collect;
 mod history;
-mod own;
+mod local_metrics;
 mod routes;
 mod view;
 
@@ -22,12 +22,12 @@ use node_member_core::{peer_port::MoreEndpoints, server::RunningMember};
 use node_telemetry::metrics::Metrics;
 use transport_http::tls::TlsSettings;
 
-use self::{collect::Collector, own::LocalMetrics};
+use self::{collect::Collector, local_metrics::LocalMetrics};
 
 /// The console of one member; cheap to clone.
 #[derive(Clone)]
 pub struct Console {
-    own: Arc<LocalMetrics>,
+    local: Arc<LocalMetrics>,
     collector: Arc<Collector>,
 }
 
@@ -39,23 +39,23 @@ impl Console {
         metrics: Metrics,
         client_tls: Option<TlsSettings>,
     ) -> Console {
-        let own = Arc::new(LocalMetrics::new(member.reader.clone(), metrics));
-        let collector = Arc::new(Collector::new(member, own.clone(), client_tls));
-        Console { own, collector }
+        let local = Arc::new(LocalMetrics::new(member.reader.clone(), metrics));
+        let collector = Arc::new(Collector::new(member, local.clone(), client_tls));
+        Console { local, collector }
     }
 
     /// Records the member's history until the future is dropped.
     pub async fn record(self) {
-        self.own.record().await;
+        self.local.record().await;
     }
 
     /// The routes for browsers.
     pub fn router(&self) -> Router {
-        routes::for_browsers(self.collector.clone())
+        routes::browser_router(self.collector.clone())
     }
 
     /// The peer endpoint from which other members fetch this member's report.
     pub fn peer_endpoints(&self) -> MoreEndpoints {
-        routes::for_members(self.own.clone())
+        routes::peer_endpoints(self.local.clone())
     }
 }

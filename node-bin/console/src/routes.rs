@@ -20,8 +20,8 @@ use node_member_core::peer_port::MoreEndpoints;
 use tokio::sync::Semaphore;
 
 use crate::{
-    collect::{Collector, READING},
-    own::LocalMetrics,
+    collect::{Collector, REPORT_PATH},
+    local_metrics::LocalMetrics,
 };
 
 /// The path of the page. Its assets and data are served under this prefix.
@@ -65,8 +65,8 @@ const HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
-    let places = Arc::new(Semaphore::new(BROWSERS_MAX));
+pub(crate) fn browser_router(collector: Arc<Collector>) -> Router {
+    let permits = Arc::new(Semaphore::new(BROWSERS_MAX));
     let data = move |request: Request| async move {
         if is_from_other_site(&request) {
             return error(
@@ -75,7 +75,7 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
             );
         }
         let (head, _) = request.into_parts();
-        limited(&places, collector.data(&head))
+        respond_with_permit(&permits, collector.data(&head))
             .await
             .map(axum::body::Body::from)
     };
@@ -86,10 +86,10 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
             &format!("{PATH}/"),
             get(async || Redirect::temporary("../console")),
         );
-    for (name, kind, text) in FILES {
+    for (name, content_type, text) in FILES {
         let file = move || async move {
             let response: Response =
-                build_response(StatusCode::OK, HeaderValue::from_static(kind), text);
+                build_response(StatusCode::OK, HeaderValue::from_static(content_type), text);
             response
         };
         router = router.route(&format!("{PATH}{name}"), get(file));
@@ -97,34 +97,34 @@ pub(crate) fn for_browsers(collector: Arc<Collector>) -> Router {
     router.route_layer(middleware::from_fn(add_headers))
 }
 
-pub(crate) fn for_members(own: Arc<LocalMetrics>) -> MoreEndpoints {
-    let places = Arc::new(Semaphore::new(MEMBERS_MAX));
+pub(crate) fn peer_endpoints(local: Arc<LocalMetrics>) -> MoreEndpoints {
+    let permits = Arc::new(Semaphore::new(MEMBERS_MAX));
     Arc::new(move |method, path| {
-        (path == READING).then(|| {
-            let own = own.clone();
-            let places = places.clone();
+        (path == REPORT_PATH).then(|| {
+            let local = local.clone();
+            let permits = permits.clone();
             let is_get = method == Method::GET;
             let report = async move {
-                let json = serde_json::to_vec(&own.report().await?);
+                let json = serde_json::to_vec(&local.report().await?);
                 json.map(Bytes::from).map_err(|error| error.to_string())
             };
-            let answer = async move {
+            let response = async move {
                 match is_get {
-                    true => limited(&places, report).await,
+                    true => respond_with_permit(&permits, report).await,
                     false => method_not_allowed("GET"),
                 }
             };
-            answer.boxed()
+            response.boxed()
         })
     })
 }
 
 /// Responds with `json` if a permit is available, and with a 503 otherwise.
-async fn limited(
-    places: &Semaphore,
+async fn respond_with_permit(
+    permits: &Semaphore,
     json: impl Future<Output = Result<Bytes, String>>,
 ) -> http::Response<Bytes> {
-    let Ok(_place) = places.try_acquire() else {
+    let Ok(_permit) = permits.try_acquire() else {
         let mut busy = error(
             StatusCode::SERVICE_UNAVAILABLE,
             "too many requests for the console",
@@ -135,7 +135,7 @@ async fn limited(
     };
     match json.await {
         Ok(json) => build_response(StatusCode::OK, JSON, json),
-        Err(why) => error(StatusCode::INTERNAL_SERVER_ERROR, &why),
+        Err(reason) => error(StatusCode::INTERNAL_SERVER_ERROR, &reason),
     }
 }
 
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_small_and_makes_no_markup_from_text() {
+    fn the_page_is_small_and_uses_no_html_injection_sinks() {
         let all = FILES.map(|(.., text)| text).concat();
         assert!(all.len() < 60_000);
         for sink in [
@@ -178,10 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn without_a_free_place_a_request_is_told_to_come_again() {
-        let answer =
-            |places| limited(&Semaphore::new(places), async { Ok("{}".into()) }).now_or_never();
-        assert_eq!(answer(1).unwrap().status(), StatusCode::OK);
-        assert_eq!(answer(0).unwrap().headers()[header::RETRY_AFTER], "5");
+    fn a_request_without_a_permit_gets_retry_after() {
+        let respond = |permits| {
+            respond_with_permit(&Semaphore::new(permits), async { Ok("{}".into()) }).now_or_never()
+        };
+        assert_eq!(respond(1).unwrap().status(), StatusCode::OK);
+        assert_eq!(respond(0).unwrap().headers()[header::RETRY_AFTER], "5");
     }
 }

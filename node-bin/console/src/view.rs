@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use node_checks::{
-    Cluster, Context, Details, Finding, Level, Link, Member, Reading, examine_in, limits,
-    may_restart_in,
+    Cluster, Context, Details, Finding, Level, Link, Member, Reading, limits, may_restart_in,
+    run_checks_with_context,
     text::{NAME_CHARS_MAX, list, time},
 };
 use serde_json::{Map, Value, json};
@@ -16,7 +16,7 @@ use transport_http::net::PeerUrl;
 use crate::history::{Report, p99};
 
 /// Checks that need a client's view of the cluster. Only `doctor` runs them.
-const LEFT_OUT: [&str; 3] = ["split", "certificate", "open"];
+const SKIPPED_CHECKS: [&str; 3] = ["split", "certificate", "open"];
 /// How long events are shown, in seconds. This matches the span of the plots.
 const HOUR: f64 = 3600.0;
 /// Maximum number of events across all members. The oldest events are omitted.
@@ -46,8 +46,8 @@ pub(crate) struct Observation {
     pub is_fresh: bool,
     /// Whether the report was built from the member's `/metrics`.
     pub is_scraped: bool,
-    /// Whether the member shows no sign of life.
-    pub is_silent: bool,
+    /// Whether the member appears to be unreachable.
+    pub is_unreachable: bool,
     /// Why the request failed.
     pub note: Option<String>,
     pub clock_ahead: Option<f64>,
@@ -55,21 +55,30 @@ pub(crate) struct Observation {
 
 impl Survey {
     pub(crate) fn json(&self) -> Value {
-        let cluster = Cluster::new(self.members.iter().map(|seen| self.member(seen)).collect());
-        let mut report = examine_in(&cluster, &self.context(), |id| !LEFT_OUT.contains(&id));
+        let cluster = Cluster::new(
+            self.members
+                .iter()
+                .map(|observation| self.member(observation))
+                .collect(),
+        );
+        let mut report = run_checks_with_context(&cluster, &self.context(), |id| {
+            !SKIPPED_CHECKS.contains(&id)
+        });
         if report.level() < Some(Level::Warning) {
-            report.findings.splice(..0, poor_links(&cluster));
+            report
+                .findings
+                .splice(..0, degraded_links_finding(&cluster));
         }
         let rows = cluster.members.iter().filter_map(|member| {
             let mut all = self.members.iter();
             Some((
                 member,
-                all.find(|seen| seen.listed.id.to_string() == member.id)?,
+                all.find(|observation| observation.listed.id.to_string() == member.id)?,
             ))
         });
         let mut events: Vec<_> = rows
             .clone()
-            .flat_map(|(member, seen)| events(&cluster, member, seen))
+            .flat_map(|(member, observation)| events(&cluster, member, observation))
             .collect();
         events.retain(|(at, _)| *at > self.at - HOUR);
         events.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -80,8 +89,8 @@ impl Survey {
             "observer": cluster.name_of(&self.observer),
             "has_names": self.has_names,
             "report": report,
-            "members": rows.map(|(member, seen)| self.row(&cluster, member, seen)).collect::<Value>(),
-            "events": events.map(|(at, says)| json!({ "at": at, "says": says })).collect::<Value>(),
+            "members": rows.map(|(member, observation)| self.row(&cluster, member, observation)).collect::<Value>(),
+            "events": events.map(|(at, message)| json!({ "at": at, "says": message })).collect::<Value>(),
         })
     }
 
@@ -89,11 +98,11 @@ impl Survey {
         let members = self
             .members
             .iter()
-            .filter(|seen| seen.is_fresh)
-            .filter_map(|seen| {
-                let [before, now] = seen.last.as_ref()?.0.extras.clone();
+            .filter(|observation| observation.is_fresh)
+            .filter_map(|observation| {
+                let [before, now] = observation.last.as_ref()?.0.extras.clone();
                 Some((
-                    seen.listed.id.to_string(),
+                    observation.listed.id.to_string(),
                     Details {
                         before,
                         now,
@@ -108,19 +117,20 @@ impl Survey {
         }
     }
 
-    fn note(&self, seen: &Observation) -> Option<String> {
+    fn note(&self, observation: &Observation) -> Option<String> {
         let hidden = "the reason is only shown to viewers with a client certificate or token";
-        seen.note
+        observation
+            .note
             .as_deref()
             .map(|note| if self.has_names { note } else { hidden }.into())
     }
 
-    fn member(&self, seen: &Observation) -> Member {
-        let listed = &seen.listed;
-        let report = seen
+    fn member(&self, observation: &Observation) -> Member {
+        let listed = &observation.listed;
+        let report = observation
             .last
             .as_ref()
-            .filter(|_| seen.is_fresh)
+            .filter(|_| observation.is_fresh)
             .map(|(report, _)| report);
         // A name can be a megabyte long, so copy only its start. Keep one character over the limit, so that the name is
         // later marked as truncated.
@@ -130,26 +140,28 @@ impl Survey {
             name: name.filter(|_| self.has_names).collect(),
             is_learner: listed.is_learner,
             is_unstarted: listed.name.is_empty() && listed.client_urls.is_empty(),
-            silent: self.note(seen).filter(|_| seen.is_silent),
-            unread: self.note(seen).filter(|_| !seen.is_fresh),
+            silent: self
+                .note(observation)
+                .filter(|_| observation.is_unreachable),
+            unread: self.note(observation).filter(|_| !observation.is_fresh),
             before: report.and_then(|report| report.before.clone()),
             now: report.map(|report| report.now.clone()),
-            clock_ahead: seen.clock_ahead,
+            clock_ahead: observation.clock_ahead,
             ..Member::default()
         }
     }
 
-    fn row(&self, cluster: &Cluster, member: &Member, seen: &Observation) -> Value {
+    fn row(&self, cluster: &Cluster, member: &Member, observation: &Observation) -> Value {
         let role = match member.value(|now| now.is_leader) {
             _ if member.is_unstarted => "not started",
-            _ if seen.is_silent => "no answer",
+            _ if observation.is_unreachable => "no answer",
             _ if member.is_learner => "learner",
             Some(true) => "leader",
             Some(false) => "follower",
             None => "unknown",
         };
-        let has_page = self.has_names && member.id != self.observer && seen.last.is_some();
-        let urls = seen
+        let has_page = self.has_names && member.id != self.observer && observation.last.is_some();
+        let urls = observation
             .listed
             .client_urls
             .iter()
@@ -160,13 +172,13 @@ impl Survey {
             "name": member.name,
             "role": role,
             "is_learner": member.is_learner,
-            "note": self.note(seen),
+            "note": self.note(observation),
             "url": pages.next().map(|url| url.as_str().to_owned()),
             "lag": cluster.lag(member),
             "restart": may_restart_in(cluster, &self.context(), member),
             "links": links(cluster, member),
         });
-        if let Some((report, at)) = &seen.last {
+        if let Some((report, at)) = &observation.last {
             // Include the last known values even if the member is down, since they may explain why it failed.
             let last = Member {
                 before: report.before.clone(),
@@ -175,15 +187,15 @@ impl Survey {
             };
             let now = &report.now;
             row["numbers"] = json!({
-                "age": (!seen.is_fresh).then_some(self.at - at),
+                "age": (!observation.is_fresh).then_some(self.at - at),
                 "kind": now.kind,
                 "version": now.version,
                 "uptime": now.uptime(),
-                "fsync": last.mean(|at| Some(&at.fsync)),
-                "fsync_p99": last.window().and_then(|window| p99(window, |at| &at.fsync)),
-                "commit": last.mean(|at| Some(&at.commit)),
-                "commit_p99": last.window().and_then(|window| p99(window, |at| &at.commit)),
-                "requests": last.window().and_then(|window| window.rate(|at| at.requests)),
+                "fsync": last.mean(|reading| Some(&reading.fsync)),
+                "fsync_p99": last.window().and_then(|window| p99(window, |reading| &reading.fsync)),
+                "commit": last.mean(|reading| Some(&reading.commit)),
+                "commit_p99": last.window().and_then(|window| p99(window, |reading| &reading.commit)),
+                "requests": last.window().and_then(|window| window.rate(|reading| reading.requests)),
                 "size": now.size,
                 "size_in_use": now.size_in_use,
                 "quota": now.quota,
@@ -198,8 +210,8 @@ impl Survey {
 }
 
 /// Returns a member's events, with times converted to the observer's clock.
-fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, String)> {
-    let Some((report, at)) = &seen.last else {
+fn events(cluster: &Cluster, member: &Member, observation: &Observation) -> Vec<(f64, String)> {
+    let Some((report, at)) = &observation.last else {
         return Vec::new();
     };
     let name = &member.name;
@@ -223,28 +235,28 @@ fn events(cluster: &Cluster, member: &Member, seen: &Observation) -> Vec<(f64, S
 
 /// Returns a finding for the links that the page's link matrix does not show as up. The health checks need more
 /// evidence before they report a link, and the page must not call the cluster healthy in the meantime.
-fn poor_links(cluster: &Cluster) -> Option<Finding> {
-    let mut poor = Vec::new();
-    let mut is_start = true;
+fn degraded_links_finding(cluster: &Cluster) -> Option<Finding> {
+    let mut degraded = Vec::new();
+    let mut is_settling = true;
     for from in &cluster.members {
         let links = links(cluster, from);
         for to in cluster.members.iter().filter(|to| !to.is_unstarted) {
             let state = links.get(&to.id).and_then(|link| link["state"].as_str());
             if let Some(state) = state.filter(|state| *state != "up") {
-                poor.push(format!("from {} to {} ({state})", from.name, to.name));
-                is_start &= links[&to.id]["is_settling"] == true;
+                degraded.push(format!("from {} to {} ({state})", from.name, to.name));
+                is_settling &= links[&to.id]["is_settling"] == true;
             }
         }
     }
-    let says = match poor.len() {
+    let message = match degraded.len() {
         0 => return None,
         1 => "1 link is slow or broken".into(),
         count => format!("{count} links are slow or broken"),
     };
-    if poor.len() > NAMED_LINKS_MAX {
-        poor.splice(NAMED_LINKS_MAX.., ["more".into()]);
+    if degraded.len() > NAMED_LINKS_MAX {
+        degraded.splice(NAMED_LINKS_MAX.., ["more".into()]);
     }
-    let (level, doubt) = match is_start {
+    let (level, caveat) = match is_settling {
         true => (
             Level::Hint,
             format!(
@@ -261,8 +273,8 @@ fn poor_links(cluster: &Cluster) -> Option<Finding> {
         id: "links",
         level,
         member: None,
-        says,
-        because: format!("See the link matrix: {}. {doubt}", list(poor)),
+        says: message,
+        because: format!("See the link matrix: {}. {caveat}", list(degraded)),
         evidence: Vec::new(),
         steps: vec!["If this persists, run `etcdctl doctor --sample=1m`.".into()],
     })
@@ -279,7 +291,7 @@ fn links(cluster: &Cluster, from: &Member) -> Map<String, Value> {
     let cells = receivers.map(|to| {
         let link = now.links.get(&to.id).unwrap_or(&unused);
         let rate = |counter: fn(&Link) -> f64| window?.link_rate(&to.id, counter);
-        let round_trip = from.mean(|at| Some(&at.links.get(&to.id)?.round_trip));
+        let round_trip = from.mean(|reading| Some(&reading.links.get(&to.id)?.round_trip));
         let failures = rate(|link| link.send_failures);
         // etcd takes minutes to detect a dead link, so also check whether the member at either end is cut off.
         let is_cut = [from, to]
@@ -316,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_link_is_a_finding_also_if_no_check_can_judge_it() {
+    fn a_slow_link_is_reported_even_with_too_few_probes_for_a_check() {
         let level = |at: f64, round_trip: f64| {
             let member = |[id, peer]: [&str; 2]| {
                 // One probe in the window is too few for the check `network`.
@@ -338,7 +350,7 @@ mod tests {
                 }
             };
             let cluster = Cluster::new([["a", "b"], ["b", "a"]].map(member).into());
-            poor_links(&cluster).map(|finding| finding.level)
+            degraded_links_finding(&cluster).map(|finding| finding.level)
         };
         assert_eq!(level(500.0, 0.001), None);
         assert_eq!(level(500.0, 0.2), Some(Level::Warning));
@@ -346,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_judged_by_the_present() {
+    fn link_state_reflects_only_current_data() {
         let metrics = "etcd_server_has_leader 1\netcd_network_active_peers{Remote=\"b\"} 1\n\
             etcd_network_peer_round_trip_time_seconds_count{To=\"b\"} 2\n\
             etcd_network_peer_round_trip_time_seconds_sum{To=\"b\"} 4\n";

@@ -113,13 +113,13 @@ impl MemberBuilder {
         let config = node_config::embedded(&flags, &mut notes)?;
         check_supported(&config)?;
         log::announce(&notes, &flags);
-        log::warn_of_file(&config);
+        log::warn_about_config_file(&config);
         let options = LaunchOptions {
             port_zero: PortZero::Replace,
             ..LaunchOptions::unsupervised(&config)
         };
         let launched = start::launch(config, Metrics::new()?, network, options).await;
-        let running = launched.map_err(LaunchError::into_released)?;
+        let running = launched.map_err(LaunchError::into_public)?;
         Ok(Member { running })
     }
 
@@ -145,7 +145,7 @@ fn check_supported(config: &Config) -> Result<(), LoadError> {
         "--self-heal and --members-file are not supported for an embedded member, because they need to restart it".into()
     } else if config.backup.is_some() && !cfg!(feature = "backup") {
         missing_feature("--backup-url", "backup")
-    } else if config.requests_profiler() && !cfg!(feature = "profiler") {
+    } else if config.has_pprof_flag() && !cfg!(feature = "profiler") {
         missing_feature("--enable-pprof", "profiler")
     } else {
         return Ok(());
@@ -183,30 +183,33 @@ mod tests {
         let builder = Member::builder()
             .name("m")
             .listen_peer_urls(["http://127.0.0.1:1"]);
-        let given = config(builder.clone().listen_client_urls(["http://127.0.0.1:2"]));
+        let with_urls = config(builder.clone().listen_client_urls(["http://127.0.0.1:2"]));
         assert_eq!(
-            url::strings(&given.listen_peer_urls),
+            url::strings(&with_urls.listen_peer_urls),
             ["http://127.0.0.1:1"]
         );
         assert_eq!(
-            url::strings(&given.listen_client_urls),
+            url::strings(&with_urls.listen_client_urls),
             ["http://127.0.0.1:2"]
         );
         // Other members learn the same URLs.
         assert_eq!(
-            url::strings(&given.advertise_client_urls),
+            url::strings(&with_urls.advertise_client_urls),
             ["http://127.0.0.1:2"]
         );
-        assert_eq!(given.initial_cluster, "m=http://127.0.0.1:1");
+        assert_eq!(with_urls.initial_cluster, "m=http://127.0.0.1:1");
 
-        let elsewhere = builder.advertise_peer_urls(["http://10.0.0.1:1"]);
-        assert_eq!(config(elsewhere).initial_cluster, "m=http://10.0.0.1:1");
+        let with_advertised_url = builder.advertise_peer_urls(["http://10.0.0.1:1"]);
+        assert_eq!(
+            config(with_advertised_url).initial_cluster,
+            "m=http://10.0.0.1:1"
+        );
     }
 
     #[tokio::test]
-    async fn an_embedded_member_does_not_heal() {
-        let refused = Member::builder().flag("--self-heal").start().await.err();
-        assert!(matches!(refused, Some(EmbedError::Config(_))));
+    async fn an_embedded_member_rejects_self_heal() {
+        let error = Member::builder().flag("--self-heal").start().await.err();
+        assert!(matches!(error, Some(EmbedError::Config(_))));
     }
 
     #[test]

@@ -5,8 +5,9 @@
 #![forbid(unsafe_code)]
 
 mod builder;
-mod life;
+mod compat;
 mod member;
+mod process;
 mod start;
 
 pub use kvstore::pb;
@@ -17,7 +18,7 @@ pub use node_api::{
 pub use node_config::{ClusterState, LoadError};
 pub use node_host::listen::PeerNetwork;
 pub use node_telemetry::metrics::Metrics;
-pub use node_upkeep::tasks::Ended;
+pub use node_upkeep::tasks::ShutdownReason;
 
 pub use self::{
     builder::MemberBuilder,
@@ -29,7 +30,7 @@ pub use self::{
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        life::{End, Failure, live},
-        start::{COMMIT, Running, STOP_MAX, start, start_on},
+        process::{ExitReason, Failure, run_process},
+        start::{COMMIT, Running, SHUTDOWN_TIMEOUT, start, start_on},
     };
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use node_api::local_client::LocalClient;
 use node_go::url;
 use node_telemetry::metrics::Metrics;
-use node_upkeep::tasks::Ended;
+use node_upkeep::tasks::ShutdownReason;
 
 use crate::start::{EmbedError, Running};
 
@@ -53,13 +53,13 @@ impl Member {
     ///
     /// # Errors
     /// Returns the reason if the member terminates first.
-    pub async fn ready(&self) -> Result<(), Ended> {
+    pub async fn ready(&self) -> Result<(), ShutdownReason> {
         self.running.ready().await
     }
 
     /// Waits until the member terminates on its own, and returns the reason. Call [`stop`](Self::stop) afterwards.
-    pub async fn ended(&self) -> Ended {
-        self.running.ended().await
+    pub async fn wait_for_shutdown(&self) -> ShutdownReason {
+        self.running.wait_for_shutdown().await
     }
 
     /// Stops the member and all its tasks, allowing in-flight requests to finish first. Afterwards, a new member can be

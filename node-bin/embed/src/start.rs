@@ -48,7 +48,7 @@ use self::{extensions::Extensions, ports::Ports, raft::Raft, storage::Storage};
 /// The commit of this build; empty if it is unknown.
 pub const COMMIT: &str = env!("NODE_BIN_COMMIT");
 /// Timeout for a graceful shutdown, after which the process exits anyway.
-pub const STOP_MAX: Duration = Duration::from_secs(15);
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Starts a member. Returns once the Raft node is running, which may be before the member has joined its cluster.
 pub async fn start(config: Config, metrics: Metrics) -> Result<Running, StartError> {
@@ -63,7 +63,7 @@ pub async fn start_on(
 ) -> Result<Running, StartError> {
     let options = LaunchOptions::unsupervised(&config);
     let launched = launch(config, metrics, network, options).await;
-    launched.map_err(LaunchError::into_released)
+    launched.map_err(LaunchError::into_public)
 }
 
 /// Like [`start_on`], but takes options, and returns the more precise internal error type.

@@ -48,7 +48,7 @@ async fn listed_urls(member: &Member) -> [Vec<String>; 2] {
 }
 
 #[tokio::test]
-async fn a_member_advertises_and_returns_the_ports_that_it_got() {
+async fn a_member_advertises_and_returns_its_assigned_ports() {
     let dir = tempfile::tempdir().unwrap();
     let member = start_and_wait(builder(dir.path()).listen_peer_urls([ANY_PORT])).await;
     let client_urls = member.client_urls();
@@ -108,7 +108,7 @@ async fn peer_port_0_is_rejected_in_a_larger_cluster() {
     }
 }
 
-/// The workspace's tests have all features. `cargo xtask check-crates --light` also runs this one without them.
+/// Workspace tests run with all features enabled. `cargo xtask check-crates --light` also runs this test without them.
 #[tokio::test]
 async fn a_flag_whose_feature_is_missing_names_the_feature() {
     let backup = tempfile::tempdir().unwrap();
@@ -122,7 +122,7 @@ async fn a_flag_whose_feature_is_missing_names_the_feature() {
             "--enable-pprof",
             (!cfg!(feature = "profiler")).then_some("`profiler` feature"),
         ),
-        // The debug level enables the profiler only if there is one.
+        // The debug log level enables the profiler only if it is compiled in.
         ("--log-level=debug", None),
     ] {
         let dir = tempfile::tempdir().unwrap();
@@ -146,8 +146,8 @@ mod leaks {
 
     use super::*;
 
-    /// Set for the process in which a test runs alone.
-    const ALONE: &str = "NODE_EMBED_TEST_ALONE";
+    /// Set in the child process that runs a test in isolation.
+    const ISOLATED_ENV_VAR: &str = "NODE_EMBED_TEST_ALONE";
 
     #[derive(Debug, PartialEq)]
     struct Usage {
@@ -188,13 +188,13 @@ mod leaks {
 
     #[test]
     fn fifty_members_leak_no_threads_descriptors_or_tasks() {
-        // The counts are those of the whole process, in which `cargo test` also runs the other tests.
-        if env::var_os(ALONE).is_none() {
+        // The counts cover the entire process, in which `cargo test` also runs the other tests.
+        if env::var_os(ISOLATED_ENV_VAR).is_none() {
             let name = "leaks::fifty_members_leak_no_threads_descriptors_or_tasks";
             let mut test = Command::new(env::current_exe().unwrap());
             let output = test
                 .args(["--exact", name])
-                .env(ALONE, "1")
+                .env(ISOLATED_ENV_VAR, "1")
                 .output()
                 .unwrap();
             let text = String::from_utf8_lossy(&output.stdout);

@@ -58,7 +58,7 @@ const NAMES: [&str; 36] = [
     "snapDBRenameBeforeDirSync",
 ];
 /// How long a `panic` action waits for in-flight HTTP responses to be sent.
-const ANSWERS_MAX: Duration = Duration::from_secs(1);
+const RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 static FAILPOINTS: LazyLock<Failpoints> = LazyLock::new(Failpoints::default);
 
@@ -95,12 +95,12 @@ enum SetError {
 /// returned listener is dropped.
 pub fn start() -> Result<Option<Listener>, FailpointError> {
     failpoint::install(&*FAILPOINTS);
-    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-    if let Some(list) = variable("GOFAIL_FAILPOINTS") {
+    let env_var = |name| env::var(name).ok().filter(|value| !value.is_empty());
+    if let Some(list) = env_var("GOFAIL_FAILPOINTS") {
         let set = FAILPOINTS.set_all(&list);
         set.map_err(|error| FailpointError::Invalid(error.to_string()))?;
     }
-    let Some(address) = variable("GOFAIL_HTTP") else {
+    let Some(address) = env_var("GOFAIL_HTTP") else {
         return Ok(None);
     };
     match Listener::start(&address, &FAILPOINTS) {
@@ -120,16 +120,16 @@ pub async fn reached(name: &'static str) {
 struct Failpoints {
     points: BTreeMap<&'static str, Mutex<Option<Terms>>>,
     /// Number of HTTP responses in flight.
-    answers: Mutex<usize>,
-    answered: Condvar,
+    in_flight_responses: Mutex<usize>,
+    response_sent: Condvar,
 }
 
 impl Default for Failpoints {
     fn default() -> Self {
         Failpoints {
             points: NAMES.map(|name| (name, Mutex::default())).into(),
-            answers: Mutex::default(),
-            answered: Condvar::default(),
+            in_flight_responses: Mutex::default(),
+            response_sent: Condvar::default(),
         }
     }
 }
@@ -158,17 +158,20 @@ impl Failpoints {
         drop(terms);
         match action {
             Action::Print => println!("failpoint print: {name}"),
-            Action::Panic => self.end_process(name),
+            Action::Panic => self.abort_process(name),
             _ => {}
         }
         action
     }
 
-    fn end_process(&self, name: &str) -> ! {
-        let mut answers = self.answers.lock();
-        let is_answering = |answers: &mut usize| *answers > 0;
-        self.answered
-            .wait_while_for(&mut answers, is_answering, ANSWERS_MAX);
+    fn abort_process(&self, name: &str) -> ! {
+        let mut in_flight_responses = self.in_flight_responses.lock();
+        let has_in_flight = |in_flight_responses: &mut usize| *in_flight_responses > 0;
+        self.response_sent.wait_while_for(
+            &mut in_flight_responses,
+            has_in_flight,
+            RESPONSE_DRAIN_TIMEOUT,
+        );
         // The logger writes fatal lines synchronously.
         tracing::error!(fatal = true, name, "failpoint panic");
         // Unlike `exit`, this runs no destructors.
@@ -202,19 +205,21 @@ impl Failpoints {
     }
 
     /// Handles an HTTP request (gofail: runtime/http.go).
-    fn answer(&self, method: &Method, path: &str, body: &str) -> (StatusCode, String) {
+    fn handle_request(&self, method: &Method, path: &str, body: &str) -> (StatusCode, String) {
         let name = path.strip_prefix('/').unwrap_or(path);
-        let refused = |why: SetError| (StatusCode::BAD_REQUEST, format!("{why}\n"));
-        let done = |()| (StatusCode::NO_CONTENT, String::new());
+        let bad_request = |error: SetError| (StatusCode::BAD_REQUEST, format!("{error}\n"));
+        let no_content = |()| (StatusCode::NO_CONTENT, String::new());
         match *method {
             Method::PUT if name.eq_ignore_ascii_case("failpoints") => {
-                self.set_all(body).map_or_else(refused, done)
+                self.set_all(body).map_or_else(bad_request, no_content)
             }
-            Method::PUT => self.set_terms(name, body).map_or_else(refused, done),
+            Method::PUT => self
+                .set_terms(name, body)
+                .map_or_else(bad_request, no_content),
             Method::DELETE => match self.set(name, None) {
-                Ok(true) => done(()),
-                Ok(false) => refused(SetError::Off(name.into())),
-                Err(why) => refused(why),
+                Ok(true) => no_content(()),
+                Ok(false) => bad_request(SetError::Off(name.into())),
+                Err(error) => bad_request(error),
             },
             Method::GET if name.is_empty() => {
                 let line = |(name, terms): (&&str, &Mutex<Option<Terms>>)| {
@@ -222,7 +227,7 @@ impl Failpoints {
                 };
                 (StatusCode::OK, self.points.iter().map(line).collect())
             }
-            Method::GET => self.answer_about(name),
+            Method::GET => self.handle_get(name),
             _ => (
                 StatusCode::METHOD_NOT_ALLOWED,
                 "Method not allowed\n".into(),
@@ -231,12 +236,12 @@ impl Failpoints {
     }
 
     /// Handles `GET /NAME` and `GET /NAME/count`.
-    fn answer_about(&self, path: &str) -> (StatusCode, String) {
-        let counted = path.strip_suffix("/count");
-        let Some(point) = self.points.get(counted.unwrap_or(path)) else {
+    fn handle_get(&self, path: &str) -> (StatusCode, String) {
+        let count_target = path.strip_suffix("/count");
+        let Some(point) = self.points.get(count_target.unwrap_or(path)) else {
             return (StatusCode::NOT_FOUND, "there is no such failpoint\n".into());
         };
-        match (&*point.lock(), counted) {
+        match (&*point.lock(), count_target) {
             (Some(terms), Some(_)) => (StatusCode::OK, terms.runs().to_string()),
             (Some(terms), None) => (StatusCode::OK, format!("{}\n", terms.text())),
             (None, Some(_)) => (
@@ -256,12 +261,12 @@ mod tests {
 
     use super::*;
 
-    /// The names of all points in the source files of a folder.
-    fn names_in(dir: &Path, names: &mut BTreeSet<String>) {
+    /// Collects the names of all failpoints in the source files under `dir`.
+    fn collect_names(dir: &Path, names: &mut BTreeSet<String>) {
         for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                names_in(&path, names);
+                collect_names(&path, names);
                 continue;
             }
             if path.extension().is_none_or(|extension| extension != "rs") {
@@ -276,19 +281,19 @@ mod tests {
     }
 
     #[test]
-    fn the_list_names_exactly_the_points_in_the_code() {
+    fn names_lists_exactly_the_failpoints_in_the_code() {
         let mut names = BTreeSet::new();
         for name in ["node-bin", "kvstore", "raft-node", "transport-http"] {
             let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-            names_in(&workspace.join(name), &mut names);
+            collect_names(&workspace.join(name), &mut names);
         }
         assert_eq!(names.into_iter().collect::<Vec<_>>(), NAMES);
     }
 
     #[test]
-    fn requests_have_the_answers_of_gofail() {
+    fn http_responses_match_gofail() {
         let failpoints = Failpoints::default();
-        for (method, path, body, status, answer) in [
+        for (method, path, body, status, expected_body) in [
             ("GET", "/beforeCommit", "", 404, "the failpoint is off\n"),
             (
                 "GET",
@@ -348,14 +353,14 @@ mod tests {
             ("POST", "/beforeCommit", "off", 405, "Method not allowed\n"),
         ] {
             let method: Method = method.parse().unwrap();
-            let (code, text) = failpoints.answer(&method, path, body);
+            let (code, text) = failpoints.handle_request(&method, path, body);
             assert_eq!(
                 (code.as_u16(), &*text),
-                (status, answer),
+                (status, expected_body),
                 "{method} {path} {body}"
             );
         }
-        let (_, list) = failpoints.answer(&Method::GET, "/", "");
+        let (_, list) = failpoints.handle_request(&Method::GET, "/", "");
         assert!(
             list.starts_with("afterCommit=off\nafterStartDBTxn=\n"),
             "{list}"
@@ -364,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_does_what_its_terms_say() {
+    fn a_failpoint_follows_its_terms() {
         let failpoints = Failpoints::default();
         assert_eq!(failpoints.reached("defragdbFail"), None);
         failpoints

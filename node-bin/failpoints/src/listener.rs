@@ -30,7 +30,7 @@ use super::Failpoints;
 const BODY_MAX: usize = 64 << 10;
 const CONNECTIONS_MAX: usize = 64;
 /// Timeout for a connection, which carries a single request.
-const CONNECTION_MAX: Duration = Duration::from_secs(5);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying after an accept error.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
@@ -78,7 +78,7 @@ async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::R
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(timeout(CONNECTION_MAX, serve(stream, failpoints)));
+                    connections.spawn(timeout(CONNECTION_TIMEOUT, serve(stream, failpoints)));
                 }
                 Err(_) => sleep(ACCEPT_DELAY).await,
             },
@@ -88,9 +88,9 @@ async fn accept(listener: TcpListener, failpoints: &'static Failpoints) -> io::R
 
 /// Serves one request. If a failpoint's `panic` action triggers meanwhile, it waits until the response has been sent.
 async fn serve(stream: TcpStream, failpoints: &'static Failpoints) {
-    let answering = OnceLock::new();
+    let response_guard = OnceLock::new();
     let service = service_fn(|request: Request<Incoming>| {
-        answering.get_or_init(|| Answering::begin(failpoints));
+        response_guard.get_or_init(|| ResponseGuard::new(failpoints));
         respond(request, failpoints)
     });
     let mut server = http1::Builder::new();
@@ -113,7 +113,7 @@ async fn respond(
         ));
     };
     let body = body.to_bytes();
-    let (status, text) = failpoints.answer(
+    let (status, text) = failpoints.handle_request(
         &head.method,
         head.uri.path(),
         &String::from_utf8_lossy(&body),
@@ -122,18 +122,18 @@ async fn respond(
 }
 
 /// A guard that counts an HTTP response as in flight.
-struct Answering(&'static Failpoints);
+struct ResponseGuard(&'static Failpoints);
 
-impl Answering {
-    fn begin(failpoints: &'static Failpoints) -> Answering {
-        *failpoints.answers.lock() += 1;
-        Answering(failpoints)
+impl ResponseGuard {
+    fn new(failpoints: &'static Failpoints) -> ResponseGuard {
+        *failpoints.in_flight_responses.lock() += 1;
+        ResponseGuard(failpoints)
     }
 }
 
-impl Drop for Answering {
+impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        *self.0.answers.lock() -= 1;
-        self.0.answered.notify_all();
+        *self.0.in_flight_responses.lock() -= 1;
+        self.0.response_sent.notify_all();
     }
 }

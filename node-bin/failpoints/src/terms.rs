@@ -37,9 +37,9 @@ struct Term {
 #[derive(Debug)]
 enum Condition {
     /// The condition is met with this probability.
-    Chance(f64),
+    Probability(f64),
     /// The condition is met this many more times.
-    Times(u64),
+    Count(u64),
 }
 
 impl Terms {
@@ -48,7 +48,7 @@ impl Terms {
         let mut terms = Vec::new();
         let mut rest = text;
         loop {
-            let (term, after) = term(rest)?;
+            let (term, after) = parse_term(rest)?;
             terms.push(term);
             if after.is_empty() {
                 break;
@@ -75,7 +75,7 @@ impl Terms {
     /// Evaluates the terms and returns the action to take.
     pub(crate) fn next(&mut self) -> Action {
         let mut terms = self.terms.iter_mut();
-        match terms.find_map(|term| term.is_due().then(|| term.action.clone())) {
+        match terms.find_map(|term| term.should_run().then(|| term.action.clone())) {
             Some(action) => {
                 self.runs += 1;
                 action
@@ -86,20 +86,20 @@ impl Terms {
 }
 
 impl Term {
-    fn is_due(&mut self) -> bool {
+    fn should_run(&mut self) -> bool {
         self.conditions.iter_mut().all(|condition| match condition {
-            Condition::Chance(chance) => rand::random::<f64>() < *chance,
-            Condition::Times(left) => {
-                let is_left = *left > 0;
-                *left = left.saturating_sub(1);
-                is_left
+            Condition::Probability(probability) => rand::random::<f64>() < *probability,
+            Condition::Count(remaining) => {
+                let has_remaining = *remaining > 0;
+                *remaining = remaining.saturating_sub(1);
+                has_remaining
             }
         })
     }
 }
 
 /// Parses the first term, returning it and the remaining input.
-fn term(text: &str) -> Option<(Term, &str)> {
+fn parse_term(text: &str) -> Option<(Term, &str)> {
     let mut conditions = Vec::new();
     let mut rest = text;
     while rest.starts_with(|first: char| first.is_ascii_digit()) {
@@ -108,15 +108,15 @@ fn term(text: &str) -> Option<(Term, &str)> {
         let condition = match after.strip_prefix('%') {
             // gofail rejects a percentage without a decimal point, such as `50%`.
             Some(_) if !number.contains('.') => return None,
-            Some(_) => Condition::Chance(number.parse::<f64>().ok()? / 100.0),
-            None => Condition::Times(number.parse().ok()?),
+            Some(_) => Condition::Probability(number.parse::<f64>().ok()? / 100.0),
+            None => Condition::Count(number.parse().ok()?),
         };
         conditions.push(condition);
         rest = after.strip_prefix(['%', '*'])?;
     }
     let mut names = ["off", "return", "sleep", "panic", "print"].into_iter();
     let (name, rest) = names.find_map(|name| Some((name, rest.strip_prefix(name)?)))?;
-    let (value, rest) = value(rest)?;
+    let (value, rest) = parse_value(rest)?;
     let action = match (name, value) {
         ("panic", _) => Action::Panic,
         ("print", _) => Action::Print,
@@ -129,7 +129,7 @@ fn term(text: &str) -> Option<(Term, &str)> {
 }
 
 /// Parses an optional value in parentheses, returning it and the remaining input.
-fn value(text: &str) -> Option<(Value, &str)> {
+fn parse_value(text: &str) -> Option<(Value, &str)> {
     let Some(inner) = text.strip_prefix('(') else {
         return Some((Value::Null, text));
     };
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn each_action_is_read_with_its_value() {
+    fn each_action_is_parsed_with_its_value() {
         let fail = |text: &str| Action::Fail(text.into());
         for (text, action) in [
             ("off", Action::Nothing),
@@ -183,13 +183,16 @@ mod tests {
     }
 
     #[test]
-    fn the_first_term_that_is_due_runs() {
+    fn the_first_term_whose_conditions_are_met_runs() {
         use Action::*;
         assert_eq!(actions("2*print->panic", 3), [Print, Print, Panic]);
         assert_eq!(actions("1*off->1*panic", 3), [Nothing, Panic, Nothing]);
         assert_eq!(actions("0.0%panic->100.0%1*print", 2), [Print, Nothing]);
-        let sometimes = actions("50.0%panic", 1000);
-        let count = sometimes.iter().filter(|action| **action == Panic).count();
+        let sampled_actions = actions("50.0%panic", 1000);
+        let count = sampled_actions
+            .iter()
+            .filter(|action| **action == Panic)
+            .count();
         assert!((300..700).contains(&count), "{count}");
     }
 
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_terms_are_refused() {
+    fn invalid_terms_are_rejected() {
         for text in [
             "",
             "explode",

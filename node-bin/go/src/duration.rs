@@ -30,7 +30,7 @@ pub fn parse(text: &str) -> Option<Duration> {
     }
     let mut total: u128 = 0;
     while !rest.is_empty() {
-        let (part, after) = part(rest)?;
+        let (part, after) = parse_part(rest)?;
         total = total.checked_add(part)?;
         rest = after;
     }
@@ -47,7 +47,7 @@ pub fn parse_setting(text: &str) -> Option<Duration> {
 }
 
 /// Parses one number with its unit. Returns the nanoseconds and the rest of the text.
-fn part(text: &str) -> Option<(u128, &str)> {
+fn parse_part(text: &str) -> Option<(u128, &str)> {
     let number_end = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
@@ -65,12 +65,12 @@ fn part(text: &str) -> Option<(u128, &str)> {
         "h" => 3600 * SECOND,
         _ => return None,
     };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.is_empty() && fraction.is_empty() {
+    let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+    if integer.is_empty() && fraction.is_empty() {
         return None;
     }
-    let whole: u128 = format!("0{whole}").parse().ok()?;
-    let mut nanos = whole.checked_mul(scale)?;
+    let integer: u128 = format!("0{integer}").parse().ok()?;
+    let mut nanos = integer.checked_mul(scale)?;
     let mut digit_scale = scale;
     for digit in fraction.chars() {
         digit_scale /= 10;
@@ -85,13 +85,13 @@ pub fn format(duration: Duration) -> String {
     match nanos {
         0 => "0s".into(),
         n if n < MICROSECOND => format!("{n}ns"),
-        n if n < MILLISECOND => format!("{}µs", decimal(n, MICROSECOND)),
-        n if n < SECOND => format!("{}ms", decimal(n, MILLISECOND)),
+        n if n < MILLISECOND => format!("{}µs", format_decimal(n, MICROSECOND)),
+        n if n < SECOND => format!("{}ms", format_decimal(n, MILLISECOND)),
         n => {
             let seconds = n / SECOND;
             let hours = seconds / 3600;
             let minutes = seconds / 60 % 60;
-            let seconds = decimal(n % (60 * SECOND), SECOND);
+            let seconds = format_decimal(n % (60 * SECOND), SECOND);
             match (hours, minutes) {
                 (0, 0) => format!("{seconds}s"),
                 (0, _) => format!("{minutes}m{seconds}s"),
@@ -102,7 +102,7 @@ pub fn format(duration: Duration) -> String {
 }
 
 /// Formats `nanos / unit` without trailing zeros.
-fn decimal(nanos: u128, unit: u128) -> String {
+fn format_decimal(nanos: u128, unit: u128) -> String {
     let digits = unit.ilog10() as usize;
     let text = format!("{}.{:0digits$}", nanos / unit, nanos % unit);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parses_as_go_does() {
+    fn parsing_matches_go() {
         let cases = [
             ("0", 0),
             ("5s", 5_000_000_000),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_those_of_go() {
+    fn rejects_invalid_and_negative_durations() {
         for text in [
             "",
             "5",
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn prints_as_go_does() {
+    fn formatting_matches_go() {
         let cases = [
             (0, "0s"),
             (1, "1ns"),

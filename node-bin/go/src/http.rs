@@ -117,8 +117,8 @@ pub fn foreign_origin<B>(request: &Request<B>) -> Option<&HeaderValue> {
         .to_str()
         .ok()
         .and_then(|origin| origin.split_once("://"));
-    let is_own = site.is_some_and(|(_, site)| Some(site) == host);
-    (!is_own).then_some(origin)
+    let is_same_origin = site.is_some_and(|(_, site)| Some(site) == host);
+    (!is_same_origin).then_some(origin)
 }
 
 /// Compresses a response body, favouring speed over size.
@@ -170,13 +170,19 @@ mod tests {
         ] {
             let response = redirect_to_clean_path::<Bytes>(&path.parse().unwrap());
             assert!(response.iter().all(|response| response.status() == 307));
-            let location = response.as_ref().map(|it| &it.headers()["location"]);
-            assert_eq!(location.map(|it| it.to_str().unwrap()), expected, "{path}");
+            let location = response
+                .as_ref()
+                .map(|response| &response.headers()["location"]);
+            assert_eq!(
+                location.map(|value| value.to_str().unwrap()),
+                expected,
+                "{path}"
+            );
         }
     }
 
     #[test]
-    fn gzip_is_used_only_for_clients_that_name_it() {
+    fn gzip_is_used_only_for_clients_that_accept_it() {
         for (header, expected) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.5", true),

@@ -10,15 +10,15 @@
 pub fn items(values: &[impl AsRef<str>]) -> Vec<String> {
     let values = values.iter().map(AsRef::as_ref);
     values
-        .flat_map(|value| record(value).unwrap_or_else(|| vec![value.into()]))
+        .flat_map(|value| parse_record(value).unwrap_or_else(|| vec![value.into()]))
         .collect()
 }
 
 /// Parses the first CSV record. Returns `None` if a quote is misplaced.
-fn record(mut text: &str) -> Option<Vec<String>> {
+fn parse_record(mut text: &str) -> Option<Vec<String>> {
     let mut items = Vec::new();
     loop {
-        let (item, rest) = field(text.trim_start())?;
+        let (item, rest) = parse_field(text.trim_start())?;
         items.push(item);
         match rest.trim_start().strip_prefix(',') {
             Some(next) => text = next,
@@ -31,7 +31,7 @@ fn record(mut text: &str) -> Option<Vec<String>> {
 }
 
 /// Returns the field at the start of `text`, and the text after it.
-fn field(text: &str) -> Option<(String, &str)> {
+fn parse_field(text: &str) -> Option<(String, &str)> {
     let Some(mut rest) = text.strip_prefix('"') else {
         let (item, rest) = text.split_at(text.find([',', '\n', '"']).unwrap_or(text.len()));
         return Some((item.trim_end().into(), rest));
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_split_as_by_pflag() {
+    fn value_splitting_matches_pflag() {
         for (value, expected) in [
             ("a,b", &["a", "b"][..]),
             (r#""a""#, &["a"]),

@@ -98,7 +98,7 @@ impl FromStr for Url {
         if text.bytes().any(|b| b < 0x20 || b == 0x7f) {
             return Err(syntax("net/url: invalid control character in URL"));
         }
-        let Some((scheme, rest)) = scheme_of(text) else {
+        let Some((scheme, rest)) = split_scheme(text) else {
             if text.starts_with(':') {
                 return Err(syntax("missing protocol scheme"));
             }
@@ -135,12 +135,12 @@ impl FromStr for Url {
 }
 
 /// Splits off the scheme according to RFC 3986.
-fn scheme_of(text: &str) -> Option<(&str, &str)> {
+fn split_scheme(text: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = text.split_once(':')?;
     let mut bytes = scheme.bytes();
-    let first = bytes.next()?.is_ascii_alphabetic();
-    let others = bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'-' | b'.'));
-    (first && others).then_some((scheme, rest))
+    let is_first_valid = bytes.next()?.is_ascii_alphabetic();
+    let is_rest_valid = bytes.all(|b| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'-' | b'.'));
+    (is_first_valid && is_rest_valid).then_some((scheme, rest))
 }
 
 /// Splits `host:port`, `[v6]:port`; the port may be a name or empty, as in Go's `net.SplitHostPort`.
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn printed_as_go_prints_them() {
+    fn url_formatting_matches_go() {
         let cases = [
             ("http://127.0.0.1:2380", "http://127.0.0.1:2380"),
             (" HTTP://Host:1 ", "http://Host:1"),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_those_of_go() {
+    fn error_messages_match_etcd() {
         let cases = [
             (
                 "127.0.0.1:30001",

@@ -46,12 +46,16 @@ pub struct Volume {
 impl Volume {
     /// Detects the type of the file system that holds `dir`, and whether this process may use the blocks reserved for
     /// root.
-    pub fn of(dir: PathBuf) -> Volume {
-        let is_real_root = is_initial_namespace(&read("/proc/self/uid_map")) && geteuid().is_root();
+    pub fn new(dir: PathBuf) -> Volume {
+        let is_real_root =
+            is_initial_namespace(&read_proc_file("/proc/self/uid_map")) && geteuid().is_root();
         let reserves_for_root = |dir: rustix::fs::Stat| {
             let major = rustix::fs::major(dir.st_dev);
             let minor = rustix::fs::minor(dir.st_dev);
-            reserves_for_root(&read("/proc/self/mountinfo"), &format!("{major}:{minor}"))
+            reserves_for_root(
+                &read_proc_file("/proc/self/mountinfo"),
+                &format!("{major}:{minor}"),
+            )
         };
         Volume {
             uses_root_blocks: is_real_root && rustix::fs::stat(&dir).is_ok_and(reserves_for_root),
@@ -66,8 +70,8 @@ impl Volume {
     /// # Errors
     /// Returns any error from `statvfs`.
     pub fn space(&mut self, margin: u64) -> io::Result<Space> {
-        let space = self.reported()?;
-        let Some((at, written_before)) = self.committed_at else {
+        let space = self.reported_space()?;
+        let Some((committed_at, written_before)) = self.committed_at else {
             return Ok(space);
         };
         let written = bytes_written();
@@ -75,22 +79,22 @@ impl Volume {
         if !needs_commit(
             headroom,
             written.saturating_sub(written_before),
-            at.elapsed(),
+            committed_at.elapsed(),
         ) {
             return Ok(space);
         }
         self.committed_at = Some((Instant::now(), written));
         // On failure the numbers just stay stale. The member's own fsyncs will report a broken disk.
         let _ = File::open(&self.dir).and_then(commit);
-        self.reported()
+        self.reported_space()
     }
 
-    fn reported(&self) -> io::Result<Space> {
+    fn reported_space(&self) -> io::Result<Space> {
         let sizes = retry_on_intr(|| statvfs(&self.dir))?;
         let mut blocks = sizes.f_bavail;
         if self.uses_root_blocks {
-            let for_metadata = (sizes.f_blocks / 50).min(EXT4_METADATA_BLOCKS_MAX);
-            blocks = blocks.max(sizes.f_bfree.saturating_sub(for_metadata));
+            let metadata_blocks = (sizes.f_blocks / 50).min(EXT4_METADATA_BLOCKS_MAX);
+            blocks = blocks.max(sizes.f_bfree.saturating_sub(metadata_blocks));
         }
         Ok(Space {
             total: sizes.f_blocks.saturating_mul(sizes.f_frsize),
@@ -106,14 +110,14 @@ fn needs_commit(headroom: u64, written: u64, elapsed: Duration) -> bool {
 }
 
 /// Reads a file in `/proc`. Returns an empty string on failure.
-fn read(path: &str) -> String {
+fn read_proc_file(path: &str) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
 /// Returns an upper bound on the bytes that this process has written to files since it started. The count also includes
 /// writes to sockets and pipes.
 fn bytes_written() -> u64 {
-    let counters = read("/proc/self/io");
+    let counters = read_proc_file("/proc/self/io");
     let mut lines = counters.lines();
     let written = lines.find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
     written.unwrap_or(0)
@@ -122,7 +126,7 @@ fn bytes_written() -> u64 {
 #[cfg(target_os = "linux")]
 fn is_btrfs(dir: &Path) -> bool {
     const BTRFS_SUPER_MAGIC: u32 = 0x9123_683e;
-    rustix::fs::statfs(dir).is_ok_and(|found| found.f_type as u32 == BTRFS_SUPER_MAGIC)
+    rustix::fs::statfs(dir).is_ok_and(|stat| stat.f_type as u32 == BTRFS_SUPER_MAGIC)
 }
 
 #[cfg(target_os = "linux")]

@@ -92,36 +92,36 @@ impl Listeners {
         config: &Config,
         accepted: Option<mpsc::Receiver<Accepted>>,
     ) -> Result<Listeners, ListenError> {
-        let all = [
+        let all_urls = [
             &config.listen_peer_urls,
             &config.listen_client_urls,
             &config.listen_client_http_urls,
             &config.listen_metrics_urls,
         ];
-        let rules = BindRules {
+        let options = BindOptions {
             reuse_port: config.socket_reuse_port,
-            ipv6_ports: ipv6_ports(all.into_iter().flatten()),
+            ipv6_ports: ipv6_ports(all_urls.into_iter().flatten()),
         };
         let peers = config.listen_peer_urls.iter();
         let listen_for_peers = |url| {
-            let _there = runtime.enter();
-            listen(url, &rules).map(PeerListener::Socket)
+            let _runtime_guard = runtime.enter();
+            listen(url, &options).map(PeerListener::Socket)
         };
         Ok(Listeners {
             peers: match accepted {
                 Some(accepted) => vec![PeerListener::Given(accepted)],
                 None => peers.map(listen_for_peers).collect::<Result<_, _>>()?,
             },
-            clients: listen_for_clients(&config.listen_client_urls, &rules)?,
-            client_http: listen_for_clients(&config.listen_client_http_urls, &rules)?,
-            metrics: listen_for_clients(&config.listen_metrics_urls, &rules)?,
+            clients: listen_for_clients(&config.listen_client_urls, &options)?,
+            client_http: listen_for_clients(&config.listen_client_http_urls, &options)?,
+            metrics: listen_for_clients(&config.listen_metrics_urls, &options)?,
         })
     }
 }
 
 /// Options shared by all of a member's sockets.
 #[derive(Default)]
-struct BindRules {
+struct BindOptions {
     /// Whether other processes may listen on the same addresses.
     reuse_port: bool,
     /// Ports that also have an IPv6 URL. On these, `0.0.0.0` binds IPv4 only, because the two sockets would otherwise
@@ -138,7 +138,7 @@ fn ipv6_ports<'a>(urls: impl Iterator<Item = &'a Url>) -> BTreeSet<String> {
 }
 
 /// Groups client URLs by the socket that serves them. An http and an https URL may share an address.
-fn by_socket(urls: &[Url]) -> impl Iterator<Item = Vec<&Url>> {
+fn group_by_socket(urls: &[Url]) -> impl Iterator<Item = Vec<&Url>> {
     let mut sockets: BTreeMap<(bool, &str), Vec<&Url>> = BTreeMap::new();
     for url in urls {
         let socket = sockets.entry((url.is_unix(), url.address()));
@@ -147,34 +147,37 @@ fn by_socket(urls: &[Url]) -> impl Iterator<Item = Vec<&Url>> {
     sockets.into_values()
 }
 
-/// Returns one listener for each group of [`by_socket`], in the same order.
-fn listen_for_clients(urls: &[Url], rules: &BindRules) -> Result<Vec<ClientListener>, ListenError> {
-    let listening = |urls: Vec<&Url>| {
+/// Returns one listener for each group of [`group_by_socket`], in the same order.
+fn listen_for_clients(
+    urls: &[Url],
+    options: &BindOptions,
+) -> Result<Vec<ClientListener>, ListenError> {
+    let bind_group = |urls: Vec<&Url>| {
         Ok(ClientListener {
-            socket: listen(urls[0], rules)?,
+            socket: listen(urls[0], options)?,
             is_plain: urls.iter().any(|url| !url.is_secure()),
             is_secure: urls.iter().any(|url| url.is_secure()),
         })
     };
-    by_socket(urls).map(listening).collect()
+    group_by_socket(urls).map(bind_group).collect()
 }
 
 /// Listens on `host:port`. Call it inside a tokio runtime.
 pub fn listen_on(address: &str) -> Result<TcpListener, ListenError> {
-    bind(address, &BindRules::default()).map_err(|source| ListenError {
+    bind(address, &BindOptions::default()).map_err(|source| ListenError {
         network: "tcp",
         address: address.to_owned(),
         source,
     })
 }
 
-fn listen(url: &Url, rules: &BindRules) -> Result<ListeningSocket, ListenError> {
+fn listen(url: &Url, options: &BindOptions) -> Result<ListeningSocket, ListenError> {
     let address = url.address();
     let (network, bound) = if url.is_unix() {
         let socket = UnixSocket::bind(address.as_ref());
         ("unix", socket.map(ListeningSocket::Unix))
     } else {
-        ("tcp", bind(address, rules).map(ListeningSocket::Tcp))
+        ("tcp", bind(address, options).map(ListeningSocket::Tcp))
     };
     bound.map_err(|source| ListenError {
         network,
@@ -183,7 +186,7 @@ fn listen(url: &Url, rules: &BindRules) -> Result<ListeningSocket, ListenError> 
     })
 }
 
-fn bind(address: &str, rules: &BindRules) -> io::Result<TcpListener> {
+fn bind(address: &str, options: &BindOptions) -> io::Result<TcpListener> {
     // If a name has IPv4 and IPv6 addresses, IPv4 is used, as in Go.
     let mut addresses = transport_http_net::internal::lookup(address)?;
     addresses.sort_by_key(SocketAddr::is_ipv6);
@@ -191,15 +194,15 @@ fn bind(address: &str, rules: &BindRules) -> io::Result<TcpListener> {
         .first()
         .ok_or_else(|| io::Error::other("no such host"))?;
     let is_any_ipv4 = first.is_ipv4() && first.ip().is_unspecified();
-    if is_any_ipv4 && !rules.ipv6_ports.contains(&first.port().to_string()) {
-        let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, first.port()));
-        match bind_to(all, rules.reuse_port) {
+    if is_any_ipv4 && !options.ipv6_ports.contains(&first.port().to_string()) {
+        let dual_stack_address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, first.port()));
+        match bind_to(dual_stack_address, options.reuse_port) {
             Ok(listener) => return Ok(listener),
             // The machine has no IPv6, or another program uses the port there.
             Err(error) => tracing::info!(address, %error, "listening on IPv4 only"),
         }
     }
-    bind_to(*first, rules.reuse_port)
+    bind_to(*first, options.reuse_port)
 }
 
 /// Binds one socket. The IPv6 address `[::]` accepts IPv4 connections too.
@@ -230,11 +233,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_in_use_is_named() {
-        let rules = BindRules::default();
-        let first = listen(&Url::http("127.0.0.1:0"), &rules).unwrap();
+    async fn the_error_names_the_address_in_use() {
+        let options = BindOptions::default();
+        let first = listen(&Url::http("127.0.0.1:0"), &options).unwrap();
         let address = first.address();
-        let error = listen(&Url::http(&address), &rules)
+        let error = listen(&Url::http(&address), &options)
             .unwrap_err()
             .to_string();
         assert!(
@@ -246,7 +249,7 @@ mod tests {
     #[tokio::test]
     async fn http_and_https_urls_may_share_an_address() {
         let urls = Url::parse_list("http://127.0.0.1:0,https://127.0.0.1:0").unwrap();
-        let listeners = listen_for_clients(&urls, &BindRules::default()).unwrap();
+        let listeners = listen_for_clients(&urls, &BindOptions::default()).unwrap();
         let [listener] = &listeners[..] else {
             panic!("{} listeners", listeners.len());
         };
@@ -258,7 +261,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etcd.sock").display().to_string();
         let urls = format!("http://127.0.0.1:0,unix://{path},unixs://{path}");
-        let listeners = listen_for_clients(&Url::parse_list(&urls).unwrap(), &BindRules::default());
+        let listeners =
+            listen_for_clients(&Url::parse_list(&urls).unwrap(), &BindOptions::default());
         let listeners = listeners.unwrap();
         let [tcp, unix] = &listeners[..] else {
             panic!("{} listeners", listeners.len());
@@ -267,7 +271,7 @@ mod tests {
         assert_eq!(unix.socket.address(), path);
         let error = listen(
             &format!("unix://{path}").parse().unwrap(),
-            &BindRules::default(),
+            &BindOptions::default(),
         );
         let error = error.unwrap_err().to_string();
         assert!(
@@ -289,13 +293,13 @@ mod tests {
     #[tokio::test]
     async fn unspecified_addresses_accept_ipv4_and_ipv6() {
         let has_ipv6 = std::net::TcpListener::bind((IPV6, 0)).is_ok();
-        let any: &[&str] = if has_ipv6 {
+        let wildcard_addresses: &[&str] = if has_ipv6 {
             &["0.0.0.0:0", "[::]:0"]
         } else {
             &["0.0.0.0:0"]
         };
-        for address in any {
-            let listener = bind(address, &BindRules::default()).unwrap();
+        for address in wildcard_addresses {
+            let listener = bind(address, &BindOptions::default()).unwrap();
             assert!(accepts(&listener, IPV4).await, "{address}");
             assert_eq!(accepts(&listener, IPV6).await, has_ipv6, "{address}");
         }
@@ -303,19 +307,24 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs IPv6"]
-    async fn ipv4_is_enough_if_there_is_no_ipv6_socket() {
-        let other = Socket::new(Domain::IPV6, Type::STREAM, None).unwrap();
-        other.set_only_v6(true).unwrap();
-        let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
-        other.bind(&any.into()).unwrap();
-        other.listen(1).unwrap();
-        let port = other.local_addr().unwrap().as_socket().unwrap().port();
-        let listener = bind(&format!("0.0.0.0:{port}"), &BindRules::default()).unwrap();
+    async fn falls_back_to_ipv4_if_the_ipv6_socket_cannot_be_bound() {
+        let ipv6_socket = Socket::new(Domain::IPV6, Type::STREAM, None).unwrap();
+        ipv6_socket.set_only_v6(true).unwrap();
+        let wildcard_address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
+        ipv6_socket.bind(&wildcard_address.into()).unwrap();
+        ipv6_socket.listen(1).unwrap();
+        let port = ipv6_socket
+            .local_addr()
+            .unwrap()
+            .as_socket()
+            .unwrap()
+            .port();
+        let listener = bind(&format!("0.0.0.0:{port}"), &BindOptions::default()).unwrap();
         assert!(accepts(&listener, IPV4).await);
     }
 
     #[test]
-    fn an_ipv6_url_keeps_its_port_beside_0_0_0_0() {
+    fn an_ipv6_url_keeps_its_port_alongside_the_ipv4_wildcard() {
         let urls = Url::parse_list("http://0.0.0.0:1,http://[::1]:1,http://127.0.0.1:2").unwrap();
         assert_eq!(ipv6_ports(urls.iter()), BTreeSet::from(["1".to_owned()]));
     }

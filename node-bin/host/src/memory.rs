@@ -18,7 +18,7 @@ const NO_LIMIT: u64 = 1 << 62;
 /// Returns the lowest memory limit of this process's cgroup and its ancestors, or the machine's RAM if that is less, in
 /// bytes.
 pub fn limit() -> Option<u64> {
-    limit_below(Path::new("/"))
+    limit_under_root(Path::new("/"))
 }
 
 /// `--max-in-flight-bytes`, or its default.
@@ -36,7 +36,7 @@ fn in_flight_bytes_within(limit: Option<u64>) -> u64 {
     limit.map_or(IN_FLIGHT_BYTES, |limit| IN_FLIGHT_BYTES.min(limit / 4))
 }
 
-fn limit_below(root: &Path) -> Option<u64> {
+fn limit_under_root(root: &Path) -> Option<u64> {
     let ram_kib = read_field(&root.join("proc/meminfo"), "MemTotal:");
     let ram = ram_kib.and_then(|kib| kib.checked_mul(1024));
     cgroup_limit(root).into_iter().chain(ram).min()
@@ -85,9 +85,8 @@ fn limit_files(mounts: &Path, line: &str) -> Vec<PathBuf> {
         return Vec::new();
     };
     let groups = Path::new(group.trim_start_matches('/')).ancestors();
-    let folders = groups.map(|group| mount.join(group));
-    folders
-        .flat_map(|folder| files.iter().map(move |file| folder.join(file)))
+    let dirs = groups.map(|group| mount.join(group));
+    dirs.flat_map(|dir| files.iter().map(move |file| dir.join(file)))
         .collect()
 }
 
@@ -105,11 +104,11 @@ mod tests {
         for (path, text) in files {
             write(root.path().join("sys/fs/cgroup").join(path), text);
         }
-        limit_below(root.path())
+        limit_under_root(root.path())
     }
 
     #[test]
-    fn version_2_has_the_lowest_limit_on_the_way_up() {
+    fn cgroup_v2_uses_the_lowest_limit_among_ancestors() {
         assert_eq!(limit_with("0::/", &[("memory.max", "500")]), Some(500));
         assert_eq!(limit_with("0::/", &[("memory.max", "max")]), None);
         let files = [
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_for_throttling_counts_too() {
+    fn memory_high_counts_as_a_limit() {
         for (max, high) in [("max", "400"), ("500", "400"), ("400", "max")] {
             let files = [("memory.max", max), ("memory.high", high)];
             assert_eq!(limit_with("0::/", &files), Some(400));
@@ -130,22 +129,22 @@ mod tests {
     }
 
     #[test]
-    fn version_1_is_read_in_and_outside_a_container() {
+    fn cgroup_v1_is_read_inside_and_outside_a_container() {
         let groups = "5:cpu,cpuacct:/other\n4:memory:/docker/a:b\n0::/";
-        let top = "memory/memory.limit_in_bytes";
-        assert_eq!(limit_with(groups, &[(top, "500")]), Some(500));
-        let none = (top, "9223372036854771712");
-        assert_eq!(limit_with(groups, &[none]), None);
-        let own = ("memory/docker/a:b/memory.limit_in_bytes", "300");
-        assert_eq!(limit_with(groups, &[none, own]), Some(300));
+        let root_file = "memory/memory.limit_in_bytes";
+        assert_eq!(limit_with(groups, &[(root_file, "500")]), Some(500));
+        let unlimited = (root_file, "9223372036854771712");
+        assert_eq!(limit_with(groups, &[unlimited]), None);
+        let own_limit = ("memory/docker/a:b/memory.limit_in_bytes", "300");
+        assert_eq!(limit_with(groups, &[unlimited, own_limit]), Some(300));
     }
 
     #[test]
-    fn version_1_reports_the_limit_of_a_hidden_parent() {
-        let own = ("memory/memory.limit_in_bytes", "9223372036854771712");
-        for (limit, expected) in [("300", Some(300)), (own.1, None)] {
+    fn cgroup_v1_reports_the_limit_of_a_hidden_parent() {
+        let own_limit = ("memory/memory.limit_in_bytes", "9223372036854771712");
+        for (limit, expected) in [("300", Some(300)), (own_limit.1, None)] {
             let stat = format!("rss 7\nhierarchical_memory_limit {limit}\ntotal_rss 9");
-            let files = [own, ("memory/memory.stat", stat.as_str())];
+            let files = [own_limit, ("memory/memory.stat", stat.as_str())];
             assert_eq!(limit_with("4:memory:/task/etcd", &files), expected);
         }
     }
@@ -160,8 +159,8 @@ mod tests {
     }
 
     #[test]
-    fn a_system_without_control_groups_has_no_limit() {
-        assert_eq!(limit_below(tempfile::tempdir().unwrap().path()), None);
+    fn a_system_without_cgroups_has_no_limit() {
+        assert_eq!(limit_under_root(tempfile::tempdir().unwrap().path()), None);
         assert_eq!(limit_with("nonsense", &[("memory.max", "5")]), None);
     }
 

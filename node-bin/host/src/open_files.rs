@@ -9,7 +9,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for the WAL, the store, snapshots, and outgoing connections to eight peers.
-const OWN: u64 = 90;
+const RESERVED_INTERNAL_FDS: u64 = 90;
 /// Minimum number of descriptors for incoming peer connections. This is enough for the Raft streams, probes and
 /// pipeline requests of eight peers.
 const PEERS_MIN: u64 = 50;
@@ -22,7 +22,7 @@ const MONITORING_MIN: u64 = 10;
 const MONITORING_MAX: u64 = 1024;
 /// The peer and metrics ports get more than their minimum only once clients have this many descriptors. Up to that
 /// point, clients get as many descriptors as they would in etcd.
-const CLIENTS_FIRST: u64 = 8192;
+const CLIENTS_PRIORITY_FDS: u64 = 8192;
 /// Number of descriptors for client connections if the system sets no open file limit.
 const CLIENTS_MAX: u64 = 1 << 20;
 
@@ -67,25 +67,25 @@ pub struct ConnectionShares {
 impl ConnectionShares {
     /// Divides the process's current open file limit among the port types.
     pub fn current() -> Result<ConnectionShares, TooFewFiles> {
-        ConnectionShares::of(getrlimit(Resource::Nofile).current)
+        ConnectionShares::from_limit(getrlimit(Resource::Nofile).current)
     }
 
     /// Divides `limit` among the port types. `None` means that there is no limit.
-    fn of(limit: Option<u64>) -> Result<ConnectionShares, TooFewFiles> {
-        let needed = OWN + PEERS_MIN + MONITORING_MIN;
+    fn from_limit(limit: Option<u64>) -> Result<ConnectionShares, TooFewFiles> {
+        let needed = RESERVED_INTERNAL_FDS + PEERS_MIN + MONITORING_MIN;
         let limit = limit.unwrap_or(needed + PEERS_MAX + MONITORING_MAX + CLIENTS_MAX);
         let spare = match limit.checked_sub(needed) {
             Some(spare) if spare > 0 => spare,
             _ => return Err(TooFewFiles { limit, needed }),
         };
-        let ample = spare.saturating_sub(CLIENTS_FIRST);
-        let more_peers = (ample / 32).min(PEERS_MAX - PEERS_MIN);
-        let more_monitoring = (ample / 32).min(MONITORING_MAX - MONITORING_MIN);
+        let surplus = spare.saturating_sub(CLIENTS_PRIORITY_FDS);
+        let extra_peers = (surplus / 32).min(PEERS_MAX - PEERS_MIN);
+        let extra_monitoring = (surplus / 32).min(MONITORING_MAX - MONITORING_MIN);
         let count = |files: u64| usize::try_from(files).unwrap_or(usize::MAX);
         Ok(ConnectionShares {
-            peers: count(PEERS_MIN + more_peers),
-            monitoring: count(MONITORING_MIN + more_monitoring),
-            clients: count((spare - more_peers - more_monitoring).min(CLIENTS_MAX)),
+            peers: count(PEERS_MIN + extra_peers),
+            monitoring: count(MONITORING_MIN + extra_monitoring),
+            clients: count((spare - extra_peers - extra_monitoring).min(CLIENTS_MAX)),
         })
     }
 }
@@ -96,27 +96,27 @@ mod tests {
 
     #[test]
     fn connection_limits_leave_files_for_the_disk() {
-        let shares = |limit| {
-            let shares = ConnectionShares::of(limit).unwrap();
-            (shares.peers, shares.monitoring, shares.clients)
+        let limits = |limit| {
+            let limits = ConnectionShares::from_limit(limit).unwrap();
+            (limits.peers, limits.monitoring, limits.clients)
         };
-        assert_eq!(shares(Some(151)), (50, 10, 1));
-        assert_eq!(shares(Some(200)), (50, 10, 50));
-        assert_eq!(shares(Some(1024)), (50, 10, 874));
-        assert_eq!(shares(Some(65_536)), (1024, 1024, 63_398));
-        assert_eq!(shares(None), (1024, 1024, 1 << 20));
+        assert_eq!(limits(Some(151)), (50, 10, 1));
+        assert_eq!(limits(Some(200)), (50, 10, 50));
+        assert_eq!(limits(Some(1024)), (50, 10, 874));
+        assert_eq!(limits(Some(65_536)), (1024, 1024, 63_398));
+        assert_eq!(limits(None), (1024, 1024, 1 << 20));
         for limit in (151..3000).chain([65_536, 1 << 20]) {
-            let (peers, monitoring, clients) = shares(Some(limit));
-            assert!((peers + monitoring + clients) as u64 + OWN <= limit);
+            let (peers, monitoring, clients) = limits(Some(limit));
+            assert!((peers + monitoring + clients) as u64 + RESERVED_INTERNAL_FDS <= limit);
         }
     }
 
     #[test]
-    fn a_limit_without_files_for_clients_is_refused() {
+    fn a_limit_that_leaves_no_descriptors_for_clients_is_rejected() {
         for limit in [0, 20, 150] {
             let needed = 150;
-            let refused = ConnectionShares::of(Some(limit));
-            assert_eq!(refused, Err(TooFewFiles { limit, needed }));
+            let result = ConnectionShares::from_limit(Some(limit));
+            assert_eq!(result, Err(TooFewFiles { limit, needed }));
         }
     }
 }

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_that_the_peer_has_no_room_for_is_queued() {
+    fn data_beyond_the_peer_receive_buffer_is_queued() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         assert_eq!(length(&stream), 0);

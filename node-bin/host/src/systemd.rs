@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_arrives_at_a_path_and_at_an_abstract_name() {
+    fn notifications_reach_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let mut sockets = vec![path.display().to_string()];

@@ -57,8 +57,9 @@ pub fn cores() -> usize {
 }
 
 fn cores_within(available: usize, memory_limit: Option<u64>) -> usize {
-    let affordable = memory_limit.and_then(|limit| usize::try_from(limit / MEMORY_PER_CORE).ok());
-    affordable.map_or(available, |cores| available.min(cores.max(CORES_MIN)))
+    let cores_by_memory =
+        memory_limit.and_then(|limit| usize::try_from(limit / MEMORY_PER_CORE).ok());
+    cores_by_memory.map_or(available, |cores| available.min(cores.max(CORES_MIN)))
 }
 
 #[cfg(test)]

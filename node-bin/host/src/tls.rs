@@ -16,7 +16,7 @@ pub fn load(
     audience: Audience,
     recorder: &SharedRecorder,
 ) -> Result<Option<Tls>, TlsError> {
-    let (wanted, urls, name): (_, [&[Url]; 2], _) = match audience {
+    let (tls_config, urls, name): (_, [&[Url]; 2], _) = match audience {
         Audience::Peers => (&config.peer_tls, [&config.listen_peer_urls, &[]], "peer"),
         Audience::Clients => (
             &config.client_tls,
@@ -24,14 +24,14 @@ pub fn load(
             "client",
         ),
     };
-    if !wanted.is_wanted() {
+    if !tls_config.is_wanted() {
         return Ok(None);
     }
-    let settings = if wanted.auto {
+    let settings = if tls_config.auto {
         let dir = config.data_dir.join("fixtures").join(name);
-        make_certificate(wanted, &dir, urls.into_iter().flatten())?
+        generate_certificate(tls_config, &dir, urls.into_iter().flatten())?
     } else {
-        wanted.settings.clone()
+        tls_config.settings.clone()
     };
     if !settings.is_empty() {
         tracing::info!(tls_info = settings.summary(), "starting with {name} TLS");
@@ -50,24 +50,24 @@ pub fn log_invalid(tls: &Tls, prefix: &str) {
         .elapsed()
         .unwrap_or_default()
         .as_secs();
-    for (file, lifetime) in tls.loaded_lifetimes() {
-        let (state, step) = if now > lifetime.end {
+    for (file, validity) in tls.loaded_validity_periods() {
+        let (state, advice) = if now > validity.not_after {
             ("has expired", "renew it; no restart is needed")
-        } else if now < lifetime.begin {
+        } else if now < validity.not_before {
             ("is not valid yet", "check this machine's clock")
         } else {
             continue;
         };
         tracing::error!(
             flag = format!("--{prefix}{file}"),
-            help = format!("{step}. Runbook: node-bin/docs/runbooks/certificate-expired.md"),
+            help = format!("{advice}. Runbook: node-bin/docs/runbooks/certificate-expired.md"),
             "this member's own certificate {state}; TLS connections that verify it will fail"
         );
     }
 }
 
-fn make_certificate<'a>(
-    wanted: &TlsConfig,
+fn generate_certificate<'a>(
+    tls_config: &TlsConfig,
     dir: &Path,
     urls: impl Iterator<Item = &'a Url>,
 ) -> Result<TlsSettings, TlsError> {
@@ -75,8 +75,8 @@ fn make_certificate<'a>(
     let mut hosts: Vec<String> = hosts.map(|(host, _)| host.to_owned()).collect();
     hosts.sort();
     hosts.dedup();
-    let settings = wanted.settings.clone();
-    settings.with_self_signed(dir, &hosts, wanted.self_signed_years)
+    let settings = tls_config.settings.clone();
+    settings.with_self_signed(dir, &hosts, tls_config.self_signed_years)
 }
 
 /// Decodes the first block of a PEM file.
@@ -92,6 +92,6 @@ fn reflowed_pem(file: &[u8]) -> Option<Vec<u8>> {
     let (_, block) = text.split_once("-----BEGIN ")?;
     let (_, block) = block.split_once(DASHES)?;
     let (block, _) = block.split_once(DASHES)?;
-    let letters: String = block.split_ascii_whitespace().collect();
-    STANDARD.decode(letters).ok()
+    let encoded: String = block.split_ascii_whitespace().collect();
+    STANDARD.decode(encoded).ok()
 }

@@ -11,13 +11,13 @@ pub use node_member_core::{
     server, state_machine,
 };
 #[doc(hidden)]
-pub use node_member_core::{damage, prefix_metrics};
+pub use node_member_core::{data_fault, prefix_metrics};
 pub use node_member_error as error;
 
 /// Startup: bootstraps or joins a cluster, opens the WAL, and publishes the member's name and URLs.
 pub mod bootstrap {
     #[doc(hidden)]
-    pub use node_member_core::bootstrap::forced;
+    pub use node_member_core::bootstrap::dropped_members;
     pub use node_member_core::bootstrap::{
         boot, cluster_version, history, join, lost_data, publish, registry, v2_data,
     };
@@ -25,14 +25,18 @@ pub mod bootstrap {
 
 /// Self-healing (`--self-heal`): a member whose files are missing or corrupt replaces itself with a new member.
 pub mod healing {
-    pub use node_lifecycle::{Cause, Finding, HealError, Healer, check_none_unfinished, outvoted};
+    #[doc(hidden)]
+    pub use node_lifecycle::check_no_unfinished_healing as check_none_unfinished;
+    pub use node_lifecycle::{
+        Cause, Finding, HealError, Healer, check_no_unfinished_healing, outvoted,
+    };
 }
 
 /// A member's background tasks.
 pub mod upkeep {
-    #[doc(hidden)]
-    pub use node_upkeep::files;
     pub use node_upkeep::{
-        auto_compaction, corruption, election, founder, space, tasks, versions, watchers,
+        auto_compaction, bootstrap_guard, corruption, election, space, tasks, versions, watchers,
     };
+    #[doc(hidden)]
+    pub use node_upkeep::{files, founder};
 }

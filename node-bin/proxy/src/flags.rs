@@ -8,11 +8,11 @@ use node_config::{Config, Note, features::parse_bool, help};
 use node_go::list;
 use node_telemetry::log;
 
-use self::Unsupported::{Ignored, Refused};
+use self::Unsupported::{Ignored, Rejected};
 use crate::ProxyError;
 
 /// Server flags that have the same meaning for the proxy.
-const SHARED: [&str; 12] = [
+const SHARED_FLAGS: [&str; 12] = [
     "cert-file",
     "key-file",
     "trusted-ca-file",
@@ -33,11 +33,11 @@ enum Unsupported {
     /// The flag tunes a limit or log that this proxy does not have. It is ignored, and this reason is logged.
     Ignored(&'static str),
     /// Users rely on the flag for security or consistency. It is rejected with this explanation and suggested fix.
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
 /// The upstream proxy flags that are not implemented, with their defaults. Boolean flags default to `false`.
-const MISSING: [(&str, &str, Unsupported); 6] = [
+const UNSUPPORTED_FLAGS: [(&str, &str, Unsupported); 6] = [
     (
         "max-send-bytes",
         "1572864",
@@ -61,7 +61,7 @@ const MISSING: [(&str, &str, Unsupported); 6] = [
     (
         "experimental-leasing-prefix",
         "",
-        Refused(
+        Rejected(
             "writes through this proxy would not invalidate what other proxies have cached, so those would serve \
              stale reads; remove the flag from all proxies of the cluster first",
         ),
@@ -69,18 +69,18 @@ const MISSING: [(&str, &str, Unsupported); 6] = [
     (
         "experimental-serializable-ordering",
         "false",
-        Refused(
+        Rejected(
             "a serializable read could return an older revision than the one before it; remove the flag, and use \
              linearizable reads where the order matters",
         ),
     ),
 ];
 
-/// The flags from [`SHARED`] and [`MISSING`] that the user specified.
+/// The flags from [`SHARED_FLAGS`] and [`UNSUPPORTED_FLAGS`] that the user specified.
 pub(crate) struct MemberFlags {
     shared: Vec<(&'static str, String)>,
     /// The unimplemented flags that have non-default values.
-    missing: Vec<(&'static str, Unsupported)>,
+    unsupported: Vec<(&'static str, Unsupported)>,
 }
 
 impl MemberFlags {
@@ -89,24 +89,24 @@ impl MemberFlags {
         (self.shared.iter()).any(|(name, _)| ["cert-file", "key-file"].contains(name))
     }
 
-    /// Builds a server configuration from these flags and `more`. Logs the flags that have no effect.
-    pub(crate) fn config(&self, more: &[String]) -> Result<Config, ProxyError> {
-        let refuse = |text: String| Err(ProxyError::Flag(text));
-        for &(name, verdict) in &self.missing {
-            match verdict {
-                Ignored(reason) => ignore(name, reason),
-                Refused(cause) => return refuse(format!("--{name} is not supported: {cause}")),
+    /// Builds a server configuration from these flags and `extra_flags`. Logs the flags that have no effect.
+    pub(crate) fn config(&self, extra_flags: &[String]) -> Result<Config, ProxyError> {
+        let reject = |message: String| Err(ProxyError::Flag(message));
+        for &(name, handling) in &self.unsupported {
+            match handling {
+                Ignored(reason) => log_ignored(name, reason),
+                Rejected(cause) => return reject(format!("--{name} is not supported: {cause}")),
             }
         }
-        let is_authority =
+        let is_ca_file =
             |(name, file): &(_, String)| *name == "trusted-ca-file" && !file.is_empty();
-        if self.shared.iter().any(is_authority) && !self.has_certificate() {
-            let text = "--trusted-ca-file cannot be enforced, because the proxy has no server certificate; add \
+        if self.shared.iter().any(is_ca_file) && !self.has_certificate() {
+            let message = "--trusted-ca-file cannot be enforced, because the proxy has no server certificate; add \
                 --cert-file and --key-file (to verify the members instead, use --cacert)";
-            return refuse(text.into());
+            return reject(message.into());
         }
         let shared = (self.shared.iter()).map(|(name, value)| format!("--{name}={value}"));
-        let flags: Vec<String> = shared.chain(more.iter().cloned()).collect();
+        let flags: Vec<String> = shared.chain(extra_flags.iter().cloned()).collect();
         let mut notes = Vec::new();
         let config = node_config::embedded(&flags, &mut notes);
         let config = config.map_err(|error| ProxyError::Flag(error.to_string()))?;
@@ -117,14 +117,14 @@ impl MemberFlags {
 }
 
 /// Logs that a flag has no effect, in the same format as the server.
-pub(crate) fn ignore(name: &'static str, reason: &'static str) {
+pub(crate) fn log_ignored(name: &'static str, reason: &'static str) {
     log::note(&Note::Ignored { name, reason });
 }
 
 impl FromArgMatches for MemberFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let given = |name| matches.get_one::<String>(name);
-        let shared = SHARED.iter().filter_map(|&name| {
+        let flag_value = |name| matches.get_one::<String>(name);
+        let shared = SHARED_FLAGS.iter().filter_map(|&name| {
             let value = match name {
                 "cipher-suites" => {
                     let lists: Vec<&String> = matches.get_many(name)?.collect();
@@ -132,18 +132,20 @@ impl FromArgMatches for MemberFlags {
                     suites.retain(|suite| !suite.is_empty());
                     suites.join(",")
                 }
-                _ => given(name)?.clone(),
+                _ => flag_value(name)?.clone(),
             };
             Some((name, value))
         });
-        let missing = MISSING.iter().filter_map(|&(name, default, verdict)| {
-            let value = given(name)?;
-            let is_off = default == "false" && parse_bool(value) == Some(false);
-            (value != default && !is_off).then_some((name, verdict))
-        });
+        let unsupported = UNSUPPORTED_FLAGS
+            .iter()
+            .filter_map(|&(name, default, handling)| {
+                let value = flag_value(name)?;
+                let is_off = default == "false" && parse_bool(value) == Some(false);
+                (value != default && !is_off).then_some((name, handling))
+            });
         Ok(MemberFlags {
             shared: shared.collect(),
-            missing: missing.collect(),
+            unsupported: unsupported.collect(),
         })
     }
 
@@ -156,9 +158,9 @@ impl FromArgMatches for MemberFlags {
 impl Args for MemberFlags {
     fn augment_args(command: Command) -> Command {
         let flag = |name: &'static str| Arg::new(name).long(name);
-        let shared = SHARED.map(|name| {
-            let known = help::used_flags().find(|known| known.name == name);
-            let shared = flag(name).help(known.map(|known| known.help));
+        let shared = SHARED_FLAGS.map(|name| {
+            let server_flag = help::used_flags().find(|server_flag| server_flag.name == name);
+            let shared = flag(name).help(server_flag.map(|server_flag| server_flag.help));
             match name {
                 "cipher-suites" => shared
                     .alias("listen-cipher-suites")
@@ -166,14 +168,14 @@ impl Args for MemberFlags {
                 _ => shared,
             }
         });
-        let missing = MISSING.map(|(name, default, _)| match default {
+        let unsupported = UNSUPPORTED_FLAGS.map(|(name, default, _)| match default {
             "false" => {
                 let switch = flag(name).num_args(0..=1).require_equals(true);
                 switch.default_missing_value("true").hide(true)
             }
             _ => flag(name).hide(true),
         });
-        command.args(shared).args(missing)
+        command.args(shared).args(unsupported)
     }
 
     fn augment_args_for_update(command: Command) -> Command {

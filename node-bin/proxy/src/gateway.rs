@@ -26,12 +26,12 @@ use tokio::{
 };
 use transport_http_net::TcpConnector;
 
-use crate::{ProxyError, flags::ignore, ready};
+use crate::{ProxyError, flags::log_ignored, notify_ready};
 
 /// Timeout for connecting to a member.
-const DIAL_DEADLINE: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after `accept` fails, for example because there are too many open files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Buffer size for each direction of a connection.
 const BUFFER_BYTES: usize = 32 << 10;
 
@@ -56,12 +56,12 @@ impl Gateway {
     pub async fn serve(self) -> Result<(), ProxyError> {
         if (self.trusted_ca_file.as_ref()).is_some_and(|file| !file.is_empty()) {
             let reason = "the gateway passes TLS through without verifying certificates";
-            ignore("trusted-ca-file", reason);
+            log_ignored("trusted-ca-file", reason);
         }
         let mut members = Vec::new();
         let endpoints = node_client::endpoint::split(&list::items(&self.endpoints));
         for endpoint in &endpoints {
-            let address = address(endpoint)
+            let address = parse_address(endpoint)
                 .ok_or_else(|| ProxyError::Flag(format!("error parsing endpoint {endpoint:?}")))?;
             if address == self.listen_addr {
                 let message = format!("the endpoint {endpoint} is the gateway itself");
@@ -69,12 +69,12 @@ impl Gateway {
             }
             members.push(Member {
                 address,
-                failed: Mutex::default(),
+                failed_at: Mutex::default(),
             });
         }
         let listener = listen_on(&self.listen_addr)?;
         tracing::info!(?endpoints, "ready to proxy client requests");
-        ready();
+        notify_ready();
         let members = Arc::new(Members {
             members,
             connector: TcpConnector::default(),
@@ -86,14 +86,14 @@ impl Gateway {
                 Ok((client, _)) => {
                     let members = Arc::clone(&members);
                     tokio::spawn(async move {
-                        if let Err(error) = members.pass(client).await {
+                        if let Err(error) = members.forward(client).await {
                             tracing::debug!(%error, "a connection ended");
                         }
                     });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "accepting client connections failed");
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -101,7 +101,7 @@ impl Gateway {
 }
 
 /// Extracts `host:port` from an endpoint, which may be a URL.
-fn address(endpoint: &str) -> Option<String> {
+fn parse_address(endpoint: &str) -> Option<String> {
     let endpoint = endpoint.trim().trim_end_matches('/');
     let address = ["http://", "https://"]
         .iter()
@@ -114,7 +114,7 @@ fn address(endpoint: &str) -> Option<String> {
 struct Member {
     address: String,
     /// When the last connection attempt failed. Cleared after a successful one.
-    failed: Mutex<Option<Instant>>,
+    failed_at: Mutex<Option<Instant>>,
 }
 
 struct Members {
@@ -126,7 +126,7 @@ struct Members {
 }
 
 impl Members {
-    async fn pass(&self, mut client: TcpStream) -> io::Result<()> {
+    async fn forward(&self, mut client: TcpStream) -> io::Result<()> {
         let mut member = self.connect().await?;
         for socket in [&client, &member] {
             tune(socket)?;
@@ -143,22 +143,21 @@ impl Members {
             .split_at(self.next.fetch_add(1, Ordering::Relaxed) % self.members.len());
         let (alive, failed): (Vec<&Member>, Vec<&Member>) =
             after.iter().chain(before).partition(|member| {
-                let failed = *member.failed.lock();
-                failed.is_none_or(|since| since.elapsed() >= self.retry_delay)
+                let failed_at = *member.failed_at.lock();
+                failed_at.is_none_or(|instant| instant.elapsed() >= self.retry_delay)
             });
         for member in alive.into_iter().chain(failed) {
             let address = &member.address;
-            let connected =
-                timeout(DIAL_DEADLINE, self.connector.connect_to_address(address)).await;
-            match connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            let result = timeout(DIAL_TIMEOUT, self.connector.connect_to_address(address)).await;
+            match result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
-                    if member.failed.lock().take().is_some() {
+                    if member.failed_at.lock().take().is_some() {
                         tracing::info!(address, "activated");
                     }
                     return Ok(stream);
                 }
                 Err(error) => {
-                    *member.failed.lock() = Some(Instant::now());
+                    *member.failed_at.lock() = Some(Instant::now());
                     tracing::warn!(address, interval = ?self.retry_delay, %error, "deactivated endpoint");
                 }
             }
@@ -182,7 +181,7 @@ mod tests {
             ("10.0.0.1", None),
             ("http://[::1]", None),
         ] {
-            assert_eq!(address(endpoint).as_deref(), expected, "{endpoint}");
+            assert_eq!(parse_address(endpoint).as_deref(), expected, "{endpoint}");
         }
     }
 }

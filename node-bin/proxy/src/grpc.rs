@@ -46,26 +46,28 @@ use transport_http::{
 
 use self::{
     hub::Hub,
-    members::Advertised,
-    relay::{Incoming, Messages, WINDOW_BYTES, before, reject, relay, respond, status},
+    members::Advertisement,
+    relay::{
+        IncomingRpc, Messages, WINDOW_BYTES, reject, relay, respond, run_until_deadline, to_status,
+    },
 };
 use crate::{
     ProxyError,
-    flags::{MemberFlags, ignore},
-    ready,
+    flags::{MemberFlags, log_ignored},
+    notify_ready,
 };
 
 /// Timeout for the health check's read, as in etcd.
-const HEALTH_DEADLINE: Duration = Duration::from_secs(1);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for scraping a member's metrics.
-const SCRAPE_DEADLINE: Duration = Duration::from_secs(10);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a metrics response.
 const SCRAPE_BYTES_MAX: usize = 64 << 20;
 /// Timeout for connecting to a member.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the proxy retries a request that has no deadline on other members. This does not limit the wait for the
 /// response, which is up to the client.
-const RETRY_TIME: Duration = Duration::from_secs(1);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum request size, unless `--max-recv-bytes` is larger. By default, members have a much lower limit.
 const REQUEST_BYTES_MIN: usize = 32 << 20;
 
@@ -145,28 +147,34 @@ impl GrpcProxy {
             format!("--listen-metrics-urls={}", self.metrics_addr),
         ])?;
         if (1..REQUEST_BYTES_MIN).contains(&self.max_recv_bytes) {
-            ignore(
+            log_ignored(
                 "max-recv-bytes",
                 "the proxy always accepts requests of up to 32 MiB",
             );
         }
         if self.resolver_ttl != 0 && self.resolver_prefix.is_empty() {
-            ignore("resolver-ttl", "it needs --resolver-prefix");
+            log_ignored("resolver-ttl", "it needs --resolver-prefix");
         }
         let metrics = Metrics::new().map_err(|error| ProxyError::Start(error.to_string()))?;
         let recorder = metrics.recorder();
         let tls = tls::load(&config, Audience::Clients, &recorder)?;
-        let proxy = Arc::new(self.proxy(metrics)?);
+        let proxy = Arc::new(self.build_proxy(metrics)?);
 
         let listener = listen_on(&self.listen_addr)?;
         let shares =
             ConnectionShares::current().map_err(|error| ProxyError::Start(error.to_string()))?;
         let in_flight = InFlight::new(InFlightOptions::default(), &recorder);
-        let port = |listener, router, security, connections| {
+        let serve_port = |listener, router, security, connections| {
             let limit = ConnectionLimit::new("client", connections);
             let failures = Arc::new(HandshakeFailures::of_clients(recorder.clone()));
             let options = ServerOptions::new(&config, limit, failures);
-            client_urls::serve_router_within(in_flight.clone(), listener, router, security, options)
+            client_urls::serve_router_with_budget(
+                in_flight.clone(),
+                listener,
+                router,
+                security,
+                options,
+            )
         };
         for url in &config.listen_metrics_urls {
             let security = match &tls {
@@ -174,27 +182,28 @@ impl GrpcProxy {
                 _ => Security::Plain,
             };
             let proxy = Arc::clone(&proxy);
-            let probes = Router::new().fallback(move |request| proxy.clone().answer_probe(request));
+            let probes = Router::new().fallback(move |request| proxy.clone().handle_probe(request));
             let listener = listen_on(url.address())?;
             tracing::info!(address = url.address(), "gRPC proxy listening for metrics");
-            tokio::spawn(port(listener, probes, security, shares.monitoring));
+            tokio::spawn(serve_port(listener, probes, security, shares.monitoring));
         }
-        let calls = Arc::clone(&proxy);
-        let router = Router::new().fallback(move |request| calls.clone().answer(request));
+        let rpc_proxy = Arc::clone(&proxy);
+        let router =
+            Router::new().fallback(move |request| rpc_proxy.clone().handle_request(request));
         let security = tls.map_or(Security::Plain, Security::Tls);
         let address = &self.listen_addr;
         tracing::info!(address, "listening for gRPC proxy client requests");
         tracing::info!(address, "started gRPC proxy");
-        ready();
+        notify_ready();
         tokio::select! {
-            () = port(listener, router, security, shares.clients) => {}
-            () = members::follow(&proxy.cluster, self.endpoints_auto_sync_interval) => {}
+            () = serve_port(listener, router, security, shares.clients) => {}
+            () = members::auto_sync(&proxy.cluster, self.endpoints_auto_sync_interval) => {}
             () = proxy.advertised.register(&proxy.cluster) => {}
         }
         Ok(())
     }
 
-    fn proxy(&self, metrics: Metrics) -> Result<Proxy, ProxyError> {
+    fn build_proxy(&self, metrics: Metrics) -> Result<Proxy, ProxyError> {
         let recorder = metrics.recorder();
         let mut config = Config::new(&list::items(&self.endpoints).join(","));
         config.set_tls_flags(
@@ -214,10 +223,10 @@ impl GrpcProxy {
         let connector = |protocol| {
             Tls::load_nameless(config.tls_for(protocol), &recorder).map(TlsConnector::new)
         };
-        let http = HttpClient::over(Arc::new(connector("http/1.1")?), DIAL_TIMEOUT);
+        let http = HttpClient::with_connector(Arc::new(connector("http/1.1")?), DIAL_TIMEOUT);
         config.connector = Some(Arc::new(connector("h2")?));
-        let first = config.endpoints.first().ok_or(UrlError::None)?;
-        let scraped = endpoint::parse(first, config.prefers_tls())?;
+        let first_endpoint = config.endpoints.first().ok_or(UrlError::None)?;
+        let scrape_url = endpoint::parse(first_endpoint, config.prefers_tls())?;
         let cluster = Client::new(config).map_err(|error| ProxyError::Flag(error.to_string()))?;
         // This proxy has no cache, but dashboards expect the cache metrics of etcd's proxy to exist.
         for metric in [
@@ -229,35 +238,35 @@ impl GrpcProxy {
         }
         let namespace = Namespace(self.namespace.clone().into());
         Ok(Proxy {
-            cluster: cluster.with_patience(RETRY_TIME),
+            cluster: cluster.with_retry_timeout(RETRY_TIMEOUT),
             hub: Hub::new(namespace.clone(), &recorder),
             advertised: self.advertised(&namespace)?,
             request_bytes_max: self.max_recv_bytes.max(REQUEST_BYTES_MIN),
             namespace,
             http,
-            scraped,
+            scrape_url,
             metrics,
         })
     }
 
-    fn advertised(&self, namespace: &Namespace) -> Result<Advertised, ProxyError> {
+    fn advertised(&self, namespace: &Namespace) -> Result<Advertisement, ProxyError> {
         let url = self.advertise_client_url.clone();
         let ttl = self.resolver_ttl;
         if self.resolver_prefix.is_empty() {
-            return Ok(Advertised {
+            return Ok(Advertisement {
                 url,
                 resolver: None,
             });
         }
         if ttl < 1 || url.is_empty() {
-            let text =
+            let message =
                 "--resolver-prefix needs --advertise-client-url, and a --resolver-ttl such as 60";
-            return Err(ProxyError::Flag(text.into()));
+            return Err(ProxyError::Flag(message.into()));
         }
         let mut prefix = format!("{}/", self.resolver_prefix).into();
         namespace.add(&mut prefix);
         let resolver = Some((prefix, ttl));
-        Ok(Advertised { url, resolver })
+        Ok(Advertisement { url, resolver })
     }
 }
 
@@ -266,47 +275,46 @@ struct Proxy {
     hub: Arc<Hub>,
     namespace: Namespace,
     /// How the proxy appears in member lists. The URL is empty if clients see the real members.
-    advertised: Advertised,
+    advertised: Advertisement,
     request_bytes_max: usize,
-    /// Fetches metrics from [`Proxy::scraped`]. Members without TLS serve metrics only over HTTP/1.1.
+    /// Fetches metrics from [`Proxy::scrape_url`]. Members without TLS serve metrics only over HTTP/1.1.
     http: HttpClient,
     /// The member to scrape. It never changes, because switching members would make the counters jump.
-    scraped: PeerUrl,
+    scrape_url: PeerUrl,
     metrics: Metrics,
 }
 
 impl Proxy {
-    async fn answer(self: Arc<Self>, request: Request) -> Response {
+    async fn handle_request(self: Arc<Self>, request: Request) -> Response {
         if !is_grpc(&request) {
-            return self.answer_probe(request).await;
+            return self.handle_probe(request).await;
         }
-        let begun = async {
-            let call = Incoming::new(request, self.request_bytes_max)?;
-            let deadline = call.caller.deadline();
-            let messages = before(deadline, pin!(self.begin(call))).await??;
+        let response = async {
+            let rpc = IncomingRpc::new(request, self.request_bytes_max)?;
+            let deadline = rpc.caller.deadline();
+            let messages = run_until_deadline(deadline, pin!(self.start_rpc(rpc))).await??;
             Ok(respond(messages, deadline))
         };
-        begun.await.unwrap_or_else(reject)
+        response.await.unwrap_or_else(reject)
     }
 
-    async fn begin(&self, mut call: Incoming) -> Result<Messages, Status> {
-        match &*call.path {
-            WatchRequest::PATH => Ok(watch::serve(
-                &self.cluster,
-                &self.hub,
-                &self.namespace,
-                call,
-            )),
+    async fn start_rpc(&self, mut rpc: IncomingRpc) -> Result<Messages, Status> {
+        match &*rpc.path {
+            WatchRequest::PATH => Ok(watch::serve(&self.cluster, &self.hub, &self.namespace, rpc)),
             MemberListRequest::PATH if !self.advertised.url.is_empty() => {
-                call.requests.next().await?;
-                let members = self.advertised.list(&self.cluster).await.map_err(status)?;
+                rpc.requests.next().await?;
+                let members = self
+                    .advertised
+                    .list(&self.cluster)
+                    .await
+                    .map_err(to_status)?;
                 Ok(stream::iter([Ok(frames::encode(&members))]).boxed())
             }
-            _ => relay(&self.cluster, &self.namespace, call).await,
+            _ => relay(&self.cluster, &self.namespace, rpc).await,
         }
     }
 
-    async fn answer_probe(self: Arc<Self>, request: Request) -> Response {
+    async fn handle_probe(self: Arc<Self>, request: Request) -> Response {
         if let Some(redirect) = redirect_to_clean_path(request.uri()) {
             return redirect;
         }
@@ -323,14 +331,14 @@ impl Proxy {
     }
 
     async fn scrape(&self) -> Response {
-        let url = format!("{}/metrics", self.scraped.as_str().trim_end_matches('/'));
-        let scraped = self
+        let url = format!("{}/metrics", self.scrape_url.as_str().trim_end_matches('/'));
+        let response = self
             .http
-            .get(&url, HeaderMap::new(), SCRAPE_DEADLINE, SCRAPE_BYTES_MAX);
-        match scraped.await {
+            .get(&url, HeaderMap::new(), SCRAPE_TIMEOUT, SCRAPE_BYTES_MAX);
+        match response.await {
             Ok((status, headers, body)) => {
-                let text = HeaderValue::from_static(metrics::CONTENT_TYPE);
-                let content_type = headers.get(CONTENT_TYPE).cloned().unwrap_or(text);
+                let default_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
+                let content_type = headers.get(CONTENT_TYPE).cloned().unwrap_or(default_type);
                 build_response(status, content_type, body)
             }
             Err(failure) => error(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string()),
@@ -339,7 +347,7 @@ impl Proxy {
 
     /// Checks health by reading a key, which does not have to exist.
     async fn health(&self) -> Response {
-        let cluster = self.cluster.with_timeout(HEALTH_DEADLINE);
+        let cluster = self.cluster.with_timeout(HEALTH_TIMEOUT);
         match cluster.get("a").await.as_ref().map_err(Error::cause) {
             // The member responded, so it counts as healthy.
             Ok(_)

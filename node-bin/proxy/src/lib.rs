@@ -58,28 +58,28 @@ impl Proxy {
 /// that signal.
 fn serve(proxy: impl Future<Output = Result<(), ProxyError>>) -> Result<(), ProxyError> {
     open_files::raise_limit();
-    let cannot_start = |error: io::Error| ProxyError::Start(error.to_string());
+    let start_error = |error: io::Error| ProxyError::Start(error.to_string());
     let mut builder = Builder::new_multi_thread();
     // tokio reads this variable itself.
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         builder.worker_threads(node_host::threads::cores());
     }
-    let runtime = builder.enable_all().build().map_err(cannot_start)?;
+    let runtime = builder.enable_all().build().map_err(start_error)?;
     runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate()).map_err(cannot_start)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(cannot_start)?;
-        let ended_by = tokio::select! {
-            ended = proxy => return ended,
+        let mut terminate = signal(SignalKind::terminate()).map_err(start_error)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(start_error)?;
+        let received_signal = tokio::select! {
+            result = proxy => return result,
             _ = terminate.recv() => SignalKind::terminate(),
             _ = interrupt.recv() => SignalKind::interrupt(),
         };
         node_telemetry::log::flush();
-        process::exit(128 + ended_by.as_raw_value())
+        process::exit(128 + received_signal.as_raw_value())
     })
 }
 
 /// Notifies systemd that the proxy is ready to serve clients.
-fn ready() {
+fn notify_ready() {
     if let Err(error) = systemd::notify("READY=1") {
         tracing::error!(%error, "failed to notify systemd for readiness");
     }

@@ -138,13 +138,16 @@ fn camel_case(name: &str) -> impl Iterator<Item = char> {
 impl Enum {
     /// Looks up a value's number by name.
     pub fn number(&self, name: &str) -> Option<i32> {
-        let value = self.0.iter().find(|(_, known)| *known == name);
+        let value = self.0.iter().find(|(_, value_name)| *value_name == name);
         value.map(|(number, _)| *number)
     }
 
     /// Looks up a value's name by number.
     pub fn name(&self, number: i32) -> Option<&'static str> {
-        let value = self.0.iter().find(|(known, _)| *known == number);
+        let value = self
+            .0
+            .iter()
+            .find(|(value_number, _)| *value_number == number);
         value.map(|(_, name)| *name)
     }
 }

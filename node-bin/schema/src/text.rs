@@ -10,25 +10,27 @@ use super::{Field, Kind, Message, generated::api};
 
 /// Length at which the output is truncated. The last value may exceed this limit, for example because of escape
 /// sequences.
-const TEXT_MAX: usize = 4096;
+const MAX_TEXT_LEN: usize = 4096;
 /// Marks truncated output.
-const CUT: &str = "...";
+const ELLIPSIS: &str = "...";
 
 /// Formats an encoded request for the gRPC method at `path`.
 pub fn request(path: &str, message: &[u8]) -> String {
     let method = api::METHODS.iter().find(|method| method.path == path);
-    method.map_or_else(String::new, |method| text(method.request, message))
+    method.map_or_else(String::new, |method| {
+        format_message(method.request, message)
+    })
 }
 
 /// Formats the request contained in a Raft log entry.
 pub fn entry(data: &[u8]) -> String {
-    text(api::ENTRY, data)
+    format_message(api::ENTRY, data)
 }
 
-fn text(message: &Message, bytes: &[u8]) -> String {
+fn format_message(message: &Message, bytes: &[u8]) -> String {
     let mut text = String::new();
-    if fields(message, bytes, &mut text).is_none() {
-        text.push_str(CUT);
+    if write_fields(message, bytes, &mut text).is_none() {
+        text.push_str(ELLIPSIS);
     }
     text.truncate(text.trim_end().len());
     text
@@ -36,20 +38,20 @@ fn text(message: &Message, bytes: &[u8]) -> String {
 
 /// Writes each field followed by a space, with the `header` field first. Returns `None` if the output limit is reached
 /// or the input ends in the middle of a field.
-fn fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> {
-    let begin = text.len();
+fn write_fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> {
+    let message_start = text.len();
     while !bytes.is_empty() {
-        let end = text.len();
+        let field_start = text.len();
         let (number, wire_type) = decode_key(&mut bytes).ok()?;
         let Some(field) = message.0.iter().find(|field| field.number == number) else {
             skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
             continue;
         };
-        if text.len() > TEXT_MAX {
+        if text.len() > MAX_TEXT_LEN {
             return None;
         }
         match wire_type {
-            WireType::Varint => number_field(field, decode_varint(&mut bytes).ok()?, text),
+            WireType::Varint => write_varint_field(field, decode_varint(&mut bytes).ok()?, text),
             WireType::LengthDelimited => {
                 let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
                 let (value, rest) = match bytes.split_at_checked(length) {
@@ -60,15 +62,15 @@ fn fields(message: &Message, mut bytes: &[u8], text: &mut String) -> Option<()> 
                     // Writing to a string cannot fail.
                     let _ = write!(text, "{}_size:{length} ", field.name);
                 } else {
-                    value_field(field, value, text)?;
+                    write_delimited_field(field, value, text)?;
                 }
                 bytes = rest?;
             }
             _ => return None,
         }
         if field.name == "header" {
-            let header = text.split_off(end);
-            text.insert_str(begin, &header);
+            let header = text.split_off(field_start);
+            text.insert_str(message_start, &header);
         }
     }
     Some(())
@@ -82,12 +84,12 @@ fn is_secret(name: &str) -> bool {
         || name.ends_with("token")
 }
 
-fn number_field(field: &Field, value: u64, text: &mut String) {
+fn write_varint_field(field: &Field, value: u64, text: &mut String) {
     let name = field.name;
     let _ = match field.kind {
         Kind::Bool => write!(text, "{name}:{} ", value != 0),
         Kind::Int64 => write!(text, "{name}:{} ", value as i64),
-        Kind::Enum(choice) => match choice.name(value as i32) {
+        Kind::Enum(enum_type) => match enum_type.name(value as i32) {
             Some(value) => write!(text, "{name}:{value} "),
             None => write!(text, "{name}:{} ", value as i32),
         },
@@ -95,27 +97,27 @@ fn number_field(field: &Field, value: u64, text: &mut String) {
     };
 }
 
-fn value_field(field: &Field, mut value: &[u8], text: &mut String) -> Option<()> {
+fn write_delimited_field(field: &Field, mut value: &[u8], text: &mut String) -> Option<()> {
     match field.kind {
         Kind::Message(message) => {
             let _ = write!(text, "{}:<", field.name);
-            let complete = fields(message, value, text);
+            let complete = write_fields(message, value, text);
             text.push_str("> ");
             complete?;
         }
         Kind::Bytes | Kind::String => {
             let _ = write!(text, "{}:\"", field.name);
-            let shown = value.get(..TEXT_MAX);
-            quote(shown.unwrap_or(value), text);
-            text.push_str(if shown.is_some() { "...\" " } else { "\" " });
+            let truncated = value.get(..MAX_TEXT_LEN);
+            write_escaped(truncated.unwrap_or(value), text);
+            text.push_str(if truncated.is_some() { "...\" " } else { "\" " });
         }
         // A packed list.
         _ => {
             while !value.is_empty() {
-                if text.len() > TEXT_MAX {
+                if text.len() > MAX_TEXT_LEN {
                     return None;
                 }
-                number_field(field, decode_varint(&mut value).ok()?, text);
+                write_varint_field(field, decode_varint(&mut value).ok()?, text);
             }
         }
     }
@@ -123,7 +125,7 @@ fn value_field(field: &Field, mut value: &[u8], text: &mut String) -> Option<()>
 }
 
 /// Escapes bytes the way Go's protobuf text format does.
-fn quote(bytes: &[u8], text: &mut String) {
+fn write_escaped(bytes: &[u8], text: &mut String) {
     for byte in bytes {
         match byte {
             b'\n' => text.push_str("\\n"),
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_names_its_user_and_no_secret() {
+    fn an_entry_shows_its_user_but_no_secrets() {
         let header = Some(RequestHeader {
             id: 7,
             username: "root".into(),
@@ -229,17 +231,17 @@ mod tests {
         ];
         let texts = entries.map(|request| entry(&request.encode_to_vec()));
         for text in &texts {
-            let shown = text.starts_with(r#"header:<ID:7 username:"root" > "#);
-            assert!(shown && !text.contains("secret"), "{text}");
+            let has_header = text.starts_with(r#"header:<ID:7 username:"root" > "#);
+            assert!(has_header && !text.contains("secret"), "{text}");
         }
         assert!(texts[0].ends_with(r#" put:<key:"k" value_size:6 >"#));
         assert!(texts[2].contains("hashedPassword_size:6"), "{}", texts[2]);
     }
 
     #[test]
-    fn a_long_or_cut_message_has_a_short_text() {
+    fn long_or_incomplete_messages_are_truncated() {
         let mut large = put(b"k", "").encode_to_vec();
-        // The value is announced with 1000 bytes, of which two have arrived.
+        // The value's length prefix says 1000 bytes, but only two follow.
         large.extend([0x12, 0xe8, 0x07, b'x', b'x']);
         let text = request("/etcdserverpb.KV/Put", &large);
         assert_eq!(text, r#"key:"k" value_size:1000 ..."#);
@@ -250,8 +252,8 @@ mod tests {
             ..Default::default()
         };
         let text = request("/etcdserverpb.KV/Range", &range.encode_to_vec());
-        assert!(text.len() < 5 * TEXT_MAX && text.ends_with("...\" ..."));
-        assert_eq!(entry(b"\xff\xff"), CUT);
+        assert!(text.len() < 5 * MAX_TEXT_LEN && text.ends_with("...\" ..."));
+        assert_eq!(entry(b"\xff\xff"), ELLIPSIS);
     }
 
     #[test]
@@ -264,6 +266,9 @@ mod tests {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
         let text = request("/etcdserverpb.Watch/Watch", &watch.encode_to_vec());
-        assert!(text.len() < 2 * TEXT_MAX && text.ends_with(CUT), "{text}");
+        assert!(
+            text.len() < 2 * MAX_TEXT_LEN && text.ends_with(ELLIPSIS),
+            "{text}"
+        );
     }
 }

@@ -22,9 +22,9 @@ use std::{
 
 use tracing_subscriber::{layer::SubscriberExt, registry};
 
-pub use self::announce::{announce, note, report, warn_of_file};
+pub use self::announce::{announce, note, report, warn_about_config_file};
 #[doc(hidden)]
-pub use self::layer::begin_exit;
+pub use self::layer::mark_exiting;
 pub use self::sampler::Sampler;
 pub use self::trace::{TRACED_AFTER, trace};
 use node_config::LogConfig;
@@ -62,9 +62,9 @@ pub fn init(config: &LogConfig) -> Result<(), InitError> {
 /// metric, and replaced by a warning. Only a `fatal` line blocks the caller, in the same way as [`flush`].
 pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
     start_queued(config).map_err(|error| match error {
-        QueuedError::Init(error) => error,
+        QueuedInitError::Init(error) => error,
         // Report this as `Open`, because adding a variant to `InitError` would be a breaking change.
-        QueuedError::Thread(source) => InitError::Open {
+        QueuedInitError::Thread(source) => InitError::Open {
             path: "the logging thread".into(),
             source,
         },
@@ -75,7 +75,7 @@ pub fn init_queued(config: &LogConfig) -> Result<(), InitError> {
 #[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum QueuedError {
+pub enum QueuedInitError {
     /// An error that also applies to synchronous logging.
     #[error(transparent)]
     Init(#[from] InitError),
@@ -86,11 +86,11 @@ pub enum QueuedError {
 
 /// Like [`init_queued`], but returns a more precise error type.
 #[doc(hidden)]
-pub fn start_queued(config: &LogConfig) -> Result<(), QueuedError> {
+pub fn start_queued(config: &LogConfig) -> Result<(), QueuedInitError> {
     let outputs = Output::open_all(config)?.into_iter();
-    let queues = outputs.map(|output| writer::queue(output, config.format));
+    let queues = outputs.map(|output| writer::start_queue(output, config.format));
     let queues: io::Result<Vec<_>> = queues.collect();
-    let queues = queues.map_err(QueuedError::Thread)?;
+    let queues = queues.map_err(QueuedInitError::Thread)?;
     install(config, Writer::Queued(queues.clone()))?;
     Ok(QUEUES.set(queues).map_err(|_| InitError::Twice)?)
 }

@@ -25,7 +25,7 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use tokio_util::sync::CancellationToken;
 use transport_core::metrics::Buckets;
 pub use transport_core::metrics::{Metric, SharedRecorder};
-use transport_http::EndedSeries;
+use transport_http::StaleSeries;
 
 pub use self::server::{HealthCheck, RequestKind, ServerMetrics};
 use self::{
@@ -35,7 +35,7 @@ use self::{
 
 /// Interval at which the exporter's upkeep runs. The exporter buffers histogram samples until then, which takes about
 /// 40 MB at 10^6 samples per second.
-const UPKEEP: Duration = Duration::from_secs(2);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The metrics of all layers of a member, with their buckets and help texts.
 pub fn declared_metrics() -> Vec<Metric> {
@@ -57,17 +57,17 @@ pub struct Metrics {
     recorder: SharedRecorder,
     counters: Arc<Counters>,
     handle: PrometheusHandle,
-    numerous: PrometheusHandle,
-    backups: PrometheusHandle,
+    high_cardinality: PrometheusHandle,
+    snapshot_rpcs: PrometheusHandle,
     /// Series of removed peers. The exporter keeps them, so they are removed from the rendered text.
-    ended: Arc<OnceLock<EndedSeries>>,
+    removed_series: Arc<OnceLock<StaleSeries>>,
 }
 
 impl Metrics {
     /// Creates a separate recorder, so that several members in one process do not share metrics.
     pub fn new() -> Result<Metrics, BuildError> {
         // A program that embeds a member may register histograms of its own.
-        let mut builder = PrometheusBuilder::new().set_buckets(&Buckets::USUAL.bounds())?;
+        let mut builder = PrometheusBuilder::new().set_buckets(&Buckets::DEFAULT.bounds())?;
         for metric in declared_metrics() {
             if let Some(buckets) = metric.buckets {
                 let name = Matcher::Full(metric.name.into());
@@ -77,8 +77,8 @@ impl Metrics {
         let exporter = Exporters::new(builder.build_recorder());
         let handle = exporter.main.handle();
         let counters = Arc::<Counters>::default();
-        let numerous = exporter.numerous.handle();
-        let backups = exporter.backups.handle();
+        let high_cardinality = exporter.high_cardinality.handle();
+        let snapshot_rpcs = exporter.snapshot_rpcs.handle();
         let recorder = CountingRecorder {
             exporter,
             counters: counters.clone(),
@@ -87,9 +87,9 @@ impl Metrics {
             recorder: SharedRecorder::new(recorder),
             counters,
             handle,
-            numerous,
-            backups,
-            ended: Arc::default(),
+            high_cardinality,
+            snapshot_rpcs,
+            removed_series: Arc::default(),
         })
     }
 
@@ -99,36 +99,36 @@ impl Metrics {
     }
 
     /// Omits the series of removed peers from now on. Only the first call has an effect.
-    pub fn leave_out(&self, ended: EndedSeries) {
+    pub fn leave_out(&self, removed_series: StaleSeries) {
         // A member has only one peer transport, so this is normally called once.
-        let _ = self.ended.set(ended);
+        let _ = self.removed_series.set(removed_series);
     }
 
     /// Renders `/metrics`. This takes about 50 µs per KB, so choose the calling thread accordingly.
     pub fn render(&self) -> String {
-        self.render_with(&self.numerous)
+        self.render_with(&self.high_cardinality)
     }
 
     /// Like [`render`](Self::render), but at a third of the cost. Omits the gRPC message counters, and also the
     /// counters of completed RPCs other than `Snapshot`.
     pub fn render_brief(&self) -> String {
-        self.render_with(&self.backups)
+        self.render_with(&self.snapshot_rpcs)
     }
 
-    fn render_with(&self, calls: &PrometheusHandle) -> String {
+    fn render_with(&self, rpc_metrics: &PrometheusHandle) -> String {
         self.counters.collect();
         let mut text = self.handle.render();
-        if let Some(ended) = self.ended.get() {
-            text = ended.strip(text);
+        if let Some(removed_series) = self.removed_series.get() {
+            text = removed_series.strip(text);
         }
-        text += &calls.render();
+        text += &rpc_metrics.render();
         process::render(&mut text);
         text
     }
 
     /// Runs the exporter's upkeep until `stop` is cancelled, so that histograms stay small.
     pub async fn upkeep(self, stop: CancellationToken) {
-        let mut timer = tokio::time::interval(UPKEEP);
+        let mut timer = tokio::time::interval(UPKEEP_INTERVAL);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while stop.run_until_cancelled(timer.tick()).await.is_some() {
             self.counters.collect();
@@ -150,7 +150,7 @@ mod tests {
     const FIXTURE: &str = include_str!("../../tests/fixtures/metrics-3.6.16.txt");
 
     #[test]
-    fn every_histogram_of_etcd_has_its_buckets() {
+    fn histogram_buckets_match_etcd() {
         let metrics = Metrics::new().unwrap();
         let histograms: Vec<_> = scrape::parse_families(FIXTURE)
             .unwrap()
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_histograms_of_the_transport_have_their_own_buckets() {
+    fn transport_histograms_have_their_own_buckets() {
         let metrics = Metrics::new().unwrap();
         for (name, bounds) in transport_http::histogram_buckets() {
             metrics.recorder.histogram(name, &[]).record(1.0);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn upkeep_ends_with_its_token() {
+    async fn upkeep_stops_when_its_token_is_cancelled() {
         let stop = CancellationToken::new();
         let task = tokio::spawn(Metrics::new().unwrap().upkeep(stop.clone()));
         stop.cancel();

@@ -28,9 +28,9 @@ impl<T: Default> Default for PerThread<T> {
 impl<T> PerThread<T> {
     /// Returns the current thread's value.
     pub fn own(&self) -> &T {
-        static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
-        let thread = THREAD.with(|thread| *thread);
+        static NEXT_THREAD_INDEX: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static THREAD_INDEX: usize = NEXT_THREAD_INDEX.fetch_add(1, Relaxed));
+        let thread = THREAD_INDEX.with(|thread| *thread);
         &self.0[thread & (self.0.len() - 1)].0
     }
 

@@ -22,15 +22,15 @@ use http::{HeaderValue, StatusCode, header};
 use node_go::http::{TEXT, build_response, error, gzip};
 use tokio::task::spawn_blocking;
 
-use self::format::Recorded;
+use self::format::Recording;
 
 /// The prefix of all paths.
 pub const PATH: &str = "/debug/pprof/";
 /// Default profile duration, as in Go.
-const SECONDS: u64 = 30;
+const DEFAULT_SECONDS: u64 = 30;
 const SECONDS_MAX: u64 = 600;
 /// Profiles that are specific to the Go runtime.
-const EMPTY: [&str; 6] = [
+const EMPTY_PROFILES: [&str; 6] = [
     "allocs",
     "block",
     "goroutine",
@@ -45,20 +45,23 @@ pub fn router() -> Router {
 }
 
 /// Like [`router`], but also works on systems without a temporary directory, such as some containers. On such a system,
-/// the first CPU profile creates an empty directory at `spare`, replacing any existing one, and uses it for temporary
+/// the first CPU profile creates an empty directory at `fallback_dir`, replacing any existing one, and uses it for temporary
 /// files.
-pub fn router_with_folder(spare: &Path) -> Router {
-    routes(Some(spare.into()))
+pub fn router_with_folder(fallback_dir: &Path) -> Router {
+    routes(Some(fallback_dir.into()))
 }
 
-fn routes(spare: Option<Arc<Path>>) -> Router {
+fn routes(fallback_dir: Option<Arc<Path>>) -> Router {
     let routes = Router::new()
         .route(PATH, get(index))
-        .route(&path("profile"), get(cpu).with_state(spare))
+        .route(&path("profile"), get(cpu).with_state(fallback_dir))
         .route(&path("cmdline"), get(command_line))
         .route(&path("symbol"), any(symbol));
-    EMPTY.iter().fold(routes, |routes, name| {
-        routes.route(&path(name), get(async || answer(&Recorded::default())))
+    EMPTY_PROFILES.iter().fold(routes, |routes, name| {
+        routes.route(
+            &path(name),
+            get(async || profile_response(&Recording::default())),
+        )
     })
 }
 
@@ -89,36 +92,43 @@ async fn symbol() -> Response {
 
 /// Records a CPU profile. Stops early if the client disconnects.
 async fn cpu(
-    State(spare): State<Option<Arc<Path>>>,
+    State(fallback_dir): State<Option<Arc<Path>>>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Response {
     let seconds = query.get("seconds").and_then(|text| text.parse().ok());
-    let seconds = seconds.filter(|seconds| *seconds > 0).unwrap_or(SECONDS);
-    let length = Duration::from_secs(seconds.min(SECONDS_MAX));
-    let (_wants, wanted) = mpsc::channel();
-    let answered = spawn_blocking(move || {
-        let recorded = recording::record(length, spare.as_deref(), &wanted);
-        recorded.map_or_else(|reason| failed(&reason), |recorded| answer(&recorded))
+    let seconds = seconds
+        .filter(|seconds| *seconds > 0)
+        .unwrap_or(DEFAULT_SECONDS);
+    let duration = Duration::from_secs(seconds.min(SECONDS_MAX));
+    let (_cancel_tx, cancel_rx) = mpsc::channel();
+    let response = spawn_blocking(move || {
+        let recording = recording::record(duration, fallback_dir.as_deref(), &cancel_rx);
+        recording.map_or_else(
+            |reason| error_response(&reason),
+            |recording| profile_response(&recording),
+        )
     });
-    answered.await.unwrap_or_else(|reason| failed(&reason))
+    response
+        .await
+        .unwrap_or_else(|reason| error_response(&reason))
 }
 
-fn failed(reason: &dyn std::error::Error) -> Response {
+fn error_response(reason: &dyn std::error::Error) -> Response {
     let text = format!("Could not enable CPU profiling: {reason}");
     error(StatusCode::INTERNAL_SERVER_ERROR, &text)
 }
 
-fn answer(recorded: &Recorded) -> Response {
-    match gzip(&format::encode(recorded)) {
+fn profile_response(recording: &Recording) -> Response {
+    match gzip(&format::encode(recording)) {
         Ok(file) => {
             let content_type = HeaderValue::from_static("application/octet-stream");
             let mut response = build_response(StatusCode::OK, content_type, file);
-            let save = HeaderValue::from_static("attachment; filename=\"profile\"");
+            let disposition = HeaderValue::from_static("attachment; filename=\"profile\"");
             response
                 .headers_mut()
-                .insert(header::CONTENT_DISPOSITION, save);
+                .insert(header::CONTENT_DISPOSITION, disposition);
             response
         }
-        Err(reason) => failed(&reason),
+        Err(reason) => error_response(&reason),
     }
 }

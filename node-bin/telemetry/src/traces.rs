@@ -53,17 +53,17 @@ const IS_REMOTE: u32 = 0x200;
 pub struct Tracer {
     queue: Arc<SpanQueue>,
     /// The sampling threshold. A new trace is sampled if the low 64 bits of its ID, shifted right by one, are below it.
-    recorded_below: u64,
+    sampling_threshold: u64,
 }
 
 impl Tracer {
     /// Creates a tracer that passes its spans to this exporter.
     pub fn new(config: &TracingConfig, exporter: &Exporter) -> Tracer {
-        let share = u128::from(config.sampling_rate) << 63;
+        let scaled_rate = u128::from(config.sampling_rate) << 63;
         Tracer {
             queue: exporter.queue(),
             // At most 2^63.
-            recorded_below: (share / u128::from(SAMPLING_RATE_MAX)) as u64,
+            sampling_threshold: (scaled_rate / u128::from(SAMPLING_RATE_MAX)) as u64,
         }
     }
 
@@ -75,12 +75,12 @@ impl Tracer {
         metadata: &HeaderMap,
     ) -> Option<Arc<CallSpan>> {
         let parent = match Parent::read(metadata) {
-            Some(parent) => parent.is_recorded.then_some(parent)?,
-            None if self.recorded_below == 0 => return None,
+            Some(parent) => parent.is_sampled.then_some(parent)?,
+            None if self.sampling_threshold == 0 => return None,
             None => {
                 let trace_id: u128 = rand::random();
-                let is_recorded = trace_id as u64 >> 1 < self.recorded_below;
-                is_recorded.then(|| Parent::none(trace_id))?
+                let is_sampled = trace_id as u64 >> 1 < self.sampling_threshold;
+                is_sampled.then(|| Parent::new_root(trace_id))?
             }
         };
         Some(Arc::new(CallSpan {
@@ -124,10 +124,10 @@ impl CallSpan {
     pub fn step(self: &Arc<Self>, request: &impl Step) -> StepSpan {
         let (name, attributes) = request.describe();
         StepSpan {
-            call: Arc::clone(self),
+            rpc: Arc::clone(self),
             name,
             attributes,
-            begun: self.clock.now(),
+            start_nanos: self.clock.now(),
         }
     }
 
@@ -146,7 +146,7 @@ impl CallSpan {
             number("net.sock.peer.port", self.remote.port().into()),
             number("rpc.grpc.status_code", code as i64),
         ];
-        let fault = error.filter(|_| is_fault(code)).map(|error| Status {
+        let error_status = error.filter(|_| is_server_error(code)).map(|error| Status {
             message: error.to_string(),
             code: StatusCode::Error as i32,
         });
@@ -155,8 +155,8 @@ impl CallSpan {
             parent_span_id: self.parent.span_id.clone(),
             flags: SAMPLED | HAS_IS_REMOTE | IS_REMOTE,
             kind: SpanKind::Server as i32,
-            start_time_unix_nano: self.clock.begun,
-            status: Some(fault.unwrap_or_default()),
+            start_time_unix_nano: self.clock.start_nanos,
+            status: Some(error_status.unwrap_or_default()),
             ..self.span(name, attributes)
         });
     }
@@ -176,7 +176,7 @@ impl CallSpan {
 }
 
 /// Whether this status code indicates a server-side error.
-fn is_fault(code: Code) -> bool {
+fn is_server_error(code: Code) -> bool {
     matches!(
         code,
         Code::Unknown
@@ -190,42 +190,42 @@ fn is_fault(code: Code) -> bool {
 
 /// The span of one step within an RPC.
 pub struct StepSpan {
-    call: Arc<CallSpan>,
+    rpc: Arc<CallSpan>,
     name: &'static str,
     attributes: Vec<KeyValue>,
-    begun: u64,
+    start_nanos: u64,
 }
 
 impl Drop for StepSpan {
     fn drop(&mut self) {
         let attributes = std::mem::take(&mut self.attributes);
-        self.call.queue.push(Span {
+        self.rpc.queue.push(Span {
             span_id: rand::random::<u64>().to_be_bytes().into(),
-            parent_span_id: self.call.id.to_be_bytes().into(),
+            parent_span_id: self.rpc.id.to_be_bytes().into(),
             flags: SAMPLED | HAS_IS_REMOTE,
             kind: SpanKind::Internal as i32,
-            start_time_unix_nano: self.begun,
-            ..self.call.span(self.name, attributes)
+            start_time_unix_nano: self.start_nanos,
+            ..self.rpc.span(self.name, attributes)
         });
     }
 }
 
 /// Provides an RPC's timestamps in Unix nanoseconds. They are monotonic even if the system clock steps back.
 struct Clock {
-    begun: u64,
-    since: Instant,
+    start_nanos: u64,
+    started_at: Instant,
 }
 
 impl Clock {
     fn start() -> Clock {
-        let begun = SystemTime::now().duration_since(UNIX_EPOCH);
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
         Clock {
-            begun: begun.map_or(0, |begun| begun.as_nanos() as u64),
-            since: Instant::now(),
+            start_nanos: since_epoch.map_or(0, |since_epoch| since_epoch.as_nanos() as u64),
+            started_at: Instant::now(),
         }
     }
 
     fn now(&self) -> u64 {
-        self.begun + self.since.elapsed().as_nanos() as u64
+        self.start_nanos + self.started_at.elapsed().as_nanos() as u64
     }
 }

@@ -1,4 +1,5 @@
-//! Tests that the alerts and the dashboard fit the metrics and the doctor. `cargo xtask monitoring` runs them.
+//! Tests that the alerts and the dashboard are consistent with the metrics and with `doctor`. `cargo xtask monitoring`
+//! runs the alerts and the dashboard.
 
 use std::path::Path;
 
@@ -25,7 +26,7 @@ fn alerts_and_panels_use_only_declared_metrics() {
     let is_metric = |word: &&str| {
         families
             .iter()
-            .any(|begin| word.starts_with(begin) && word != begin)
+            .any(|prefix| word.starts_with(prefix) && word != prefix)
     };
     let names: Vec<_> = words.filter(is_metric).collect();
     assert!(names.len() > 40);
@@ -42,7 +43,7 @@ fn alerts_and_panels_use_only_declared_metrics() {
 }
 
 #[test]
-fn alerts_have_the_limits_of_the_doctor() {
+fn alert_thresholds_match_doctor() {
     for (alert, limit) in [
         ("EtcdOneDiskSlow", format!("> {}\n", limits::FSYNC)),
         (

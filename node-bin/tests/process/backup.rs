@@ -15,19 +15,19 @@ use testkit::request;
 
 use crate::{
     cluster::Cluster,
-    member::{MemberProcess, Ports, command, eventually, program, url},
-    tool::{error_of, output_of},
+    member::{MemberProcess, Ports, command, eventually, node_bin_command, url},
+    tool::{tool_error, tool_output},
 };
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn save(member: &MemberProcess, to: &Path) {
+fn save(member: &MemberProcess, destination: &Path) {
     let endpoint = format!("--endpoints={}", url(member.ports.client));
-    let printed = output_of(&["snapshot", "save", &endpoint, text(to)]);
-    let expected = format!("Snapshot saved at {}\n", to.display());
-    assert!(printed.starts_with(&expected), "{printed}");
+    let stdout = tool_output(&["snapshot", "save", &endpoint, path_str(destination)]);
+    let expected = format!("Snapshot saved at {}\n", destination.display());
+    assert!(stdout.starts_with(&expected), "{stdout}");
 }
 
 fn hash_kv(member: &MemberProcess, revision: i64) -> HashKvResponse {
@@ -38,18 +38,18 @@ fn hash_kv(member: &MemberProcess, revision: i64) -> HashKvResponse {
     }
 }
 
-fn value(member: &MemberProcess, key: &'static str) -> Option<Vec<u8>> {
-    let found = member.call(request::get(key)).unwrap().kvs;
-    found.first().map(|found| found.value.to_vec())
+fn read_value(member: &MemberProcess, key: &'static str) -> Option<Vec<u8>> {
+    let kvs = member.call(request::get(key)).unwrap().kvs;
+    kvs.first().map(|kv| kv.value.to_vec())
 }
 
-/// A member with some history, a snapshot file of it, and the directory of both.
-fn saved() -> (MemberProcess, PathBuf, tempfile::TempDir) {
+/// Returns a member with some history, a snapshot file of it, and the directory that holds both.
+fn member_with_snapshot() -> (MemberProcess, PathBuf, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&dir.path().join("old"), &[]);
-    for at in 0..50 {
+    let member = MemberProcess::start_single(&dir.path().join("old"), &[]);
+    for i in 0..50 {
         member
-            .put(&format!("k{}", at % 20), &format!("value {at}"))
+            .put(&format!("k{}", i % 20), &format!("value {i}"))
             .unwrap();
     }
     let snapshot = dir.path().join("backup.db");
@@ -59,13 +59,13 @@ fn saved() -> (MemberProcess, PathBuf, tempfile::TempDir) {
 
 #[test]
 fn a_cluster_of_three_is_restored_from_a_snapshot_of_one_member() {
-    let (old, snapshot, dir) = saved();
+    let (old, snapshot, dir) = member_with_snapshot();
     let expected = hash_kv(&old, 0);
-    let output = output_of(&["hashkv", text(&snapshot), "--write-out=json"]);
+    let output = tool_output(&["hashkv", path_str(&snapshot), "--write-out=json"]);
     let output: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(output["hash"], expected.hash);
     assert_eq!(output["hashRevision"], 51);
-    let output = output_of(&["snapshot", "status", "-w", "json", text(&snapshot)]);
+    let output = tool_output(&["snapshot", "status", "-w", "json", path_str(&snapshot)]);
     let output: Value = serde_json::from_str(&output).unwrap();
     assert_eq!(
         (&output["revision"], &output["totalKey"]),
@@ -75,45 +75,45 @@ fn a_cluster_of_three_is_restored_from_a_snapshot_of_one_member() {
     drop(old);
 
     let cluster = Cluster::new(3, &[]);
-    for (at, ports) in cluster.ports.iter().enumerate() {
+    for (index, ports) in cluster.ports.iter().enumerate() {
         let flags = [
-            format!("--name=n{at}"),
-            format!("--initial-cluster={}", cluster.list()),
+            format!("--name=n{index}"),
+            format!("--initial-cluster={}", cluster.initial_cluster()),
             format!("--initial-advertise-peer-urls={}", url(ports.peer)),
-            format!("--data-dir={}", cluster.path(at).display()),
+            format!("--data-dir={}", cluster.default_data_dir(index).display()),
         ];
         let flags = flags.iter().map(String::as_str);
-        let restore = ["snapshot", "restore", text(&snapshot)];
-        let printed = output_of(&restore.into_iter().chain(flags).collect::<Vec<_>>());
-        assert_eq!(printed, "");
+        let restore = ["snapshot", "restore", path_str(&snapshot)];
+        let stdout = tool_output(&restore.into_iter().chain(flags).collect::<Vec<_>>());
+        assert_eq!(stdout, "");
     }
     let members = cluster.start();
     for member in &members {
         assert_eq!(hash_kv(member, 51), expected);
-        assert_eq!(value(member, "after"), None);
+        assert_eq!(read_value(member, "after"), None);
     }
     members[0].put("k0", "goes on").unwrap();
     for member in &members {
-        assert_eq!(value(member, "k0").unwrap(), b"goes on");
+        assert_eq!(read_value(member, "k0").unwrap(), b"goes on");
     }
     drop(dir);
 }
 
 #[test]
-fn a_restore_can_raise_the_revision_above_all_seen_ones() {
-    let (old, snapshot, dir) = saved();
+fn a_restore_can_bump_the_revision_and_mark_it_compacted() {
+    let (old, snapshot, dir) = member_with_snapshot();
     drop(old);
     let ports = Ports::free();
     let peer = url(ports.peer);
-    let data = dir.path().join("new");
+    let data_dir = dir.path().join("new");
     let cluster = format!("--initial-cluster=m={peer}");
     let advertised = format!("--initial-advertise-peer-urls={peer}");
-    let data_flag = format!("--data-dir={}", data.display());
+    let data_flag = format!("--data-dir={}", data_dir.display());
     let wal_flag = format!("--wal-dir={}", dir.path().join("log/wal").display());
     let restore = [
         "snapshot",
         "restore",
-        text(&snapshot),
+        path_str(&snapshot),
         "--name=m",
         &cluster,
         &advertised,
@@ -123,57 +123,70 @@ fn a_restore_can_raise_the_revision_above_all_seen_ones() {
         "--bump-revision",
         "1000000",
     ];
-    let reason = error_of(&restore);
+    let reason = tool_error(&restore);
     assert!(reason.contains("--mark-compacted required"), "{reason}");
-    output_of(&[&restore[..], &["--mark-compacted"]].concat());
+    tool_output(&[&restore[..], &["--mark-compacted"]].concat());
 
-    let mut server = command("m", &data, ports);
+    let mut server = command("m", &data_dir, ports);
     server.arg(&wal_flag);
-    let member = MemberProcess::serving(server, ports);
-    assert_eq!(value(&member, "k3").unwrap(), b"value 43");
-    let at = |revision| request::get_at("k3", revision);
-    let refused = member.call(at(51)).unwrap_err();
-    assert!(refused.message().contains("compacted"), "{refused}");
+    let member = MemberProcess::start(server, ports);
+    assert_eq!(read_value(&member, "k3").unwrap(), b"value 43");
+    let read_at = |revision| request::get_at("k3", revision);
+    let error = member.call(read_at(51)).unwrap_err();
+    assert!(error.message().contains("compacted"), "{error}");
     let put = member.put("k3", "new").unwrap();
     assert_eq!(put.header.unwrap().revision, 1_000_052);
 }
 
 #[test]
-fn command_lines_of_etcdctl_work() {
-    let (member, snapshot, dir) = saved();
+fn etcdctl_command_lines_are_accepted() {
+    let (member, snapshot, dir) = member_with_snapshot();
     let url = url(member.ports.client);
-    let to = dir.path().join("new.db");
-    let bare = url.strip_prefix("http://").unwrap();
-    let slash = format!("{url}/");
+    let destination = dir.path().join("new.db");
+    let without_scheme = url.strip_prefix("http://").unwrap();
+    let with_trailing_slash = format!("{url}/");
     for options in [
         &["--endpoints", &url, "snapshot", "save"][..],
-        &["--endpoints", &slash, "--write-out=table", "snap", "save"],
+        &[
+            "--endpoints",
+            &with_trailing_slash,
+            "--write-out=table",
+            "snap",
+            "save",
+        ],
         &[
             "snapshot",
             "--endpoints",
-            bare,
+            without_scheme,
             "--dial-timeout=20s",
             "save",
             "--command-timeout=60s",
         ],
     ] {
-        output_of(&[options, &[text(&to)]].concat());
-        fs::remove_file(&to).unwrap();
+        tool_output(&[options, &[path_str(&destination)]].concat());
+        fs::remove_file(&destination).unwrap();
     }
-    let status = ["--endpoints", &url, "snapshot", "status", text(&snapshot)];
-    assert!(output_of(&status).contains(", 51, 20, "));
+    let status = [
+        "--endpoints",
+        &url,
+        "snapshot",
+        "status",
+        path_str(&snapshot),
+    ];
+    assert!(tool_output(&status).contains(", 51, 20, "));
 
-    let defragmented = output_of(&["defrag", "--cluster", "--endpoints", &url]);
+    let stdout = tool_output(&["defrag", "--cluster", "--endpoints", &url]);
     let expected = format!("Finished defragmenting etcd member[{url}]. took ");
-    assert!(defragmented.starts_with(&expected), "{defragmented}");
+    assert!(stdout.starts_with(&expected), "{stdout}");
 }
 
 #[test]
-fn a_save_checks_where_it_writes_before_the_download() {
+fn snapshot_save_checks_the_destination_before_downloading() {
     let dir = tempfile::tempdir().unwrap();
-    // Nothing listens there: the destination is checked first.
+    // Nothing listens on this port, so the errors show that the destination is checked first.
     let endpoint = format!("--endpoints={}", url(Ports::free().client));
-    let save = |to: &Path| error_of(&["snapshot", "save", &endpoint, text(to)]);
+    let save =
+        |destination: &Path| tool_error(&["snapshot", "save", &endpoint, path_str(destination)]);
     assert!(save(dir.path()).contains("is a directory"));
     assert!(save(&dir.path().join("none/backup.db")).contains("No such file"));
 }
@@ -181,114 +194,119 @@ fn a_save_checks_where_it_writes_before_the_download() {
 #[test]
 fn an_interrupted_save_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
-    // Accepts the connection and says nothing.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = format!("--endpoints={}", silent.local_addr().unwrap());
-    let mut tool = program("snapshot save");
+    // Accepts the connection but never responds.
+    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("--endpoints={}", silent_listener.local_addr().unwrap());
+    let mut tool = node_bin_command("snapshot save");
     tool.args([&endpoint, "--dial-timeout=60s"]);
     let mut tool = tool.arg(dir.path().join("backup.db")).spawn().unwrap();
-    let files = || fs::read_dir(dir.path()).unwrap().count();
-    eventually("writing", || files() == 1);
+    let file_count = || fs::read_dir(dir.path()).unwrap().count();
+    eventually("writing", || file_count() == 1);
     kill_process(Pid::from_child(&tool), Signal::INT).unwrap();
     assert_eq!(tool.wait().unwrap().code(), Some(1));
-    assert_eq!(files(), 0);
+    assert_eq!(file_count(), 0);
 }
 
 #[test]
-fn an_incomplete_snapshot_is_refused() {
-    let (old, snapshot, dir) = saved();
+fn an_incomplete_snapshot_is_rejected() {
+    let (old, snapshot, dir) = member_with_snapshot();
     drop(old);
-    let data = dir.path().join("default.etcd");
-    let data_flag = format!("--data-dir={}", data.display());
-    let restore = |file: &Path| ["snapshot", "restore", text(file), &data_flag].map(str::to_owned);
-    let error_of = |file: &Path, more: &[&str]| {
+    let data_dir = dir.path().join("default.etcd");
+    let data_flag = format!("--data-dir={}", data_dir.display());
+    let restore =
+        |file: &Path| ["snapshot", "restore", path_str(file), &data_flag].map(str::to_owned);
+    let restore_error = |file: &Path, extra_args: &[&str]| {
         let restore = restore(file);
-        let words: Vec<&str> = restore.iter().map(String::as_str).collect();
-        error_of(&[&words[..], more].concat())
+        let args: Vec<&str> = restore.iter().map(String::as_str).collect();
+        tool_error(&[&args[..], extra_args].concat())
     };
 
-    let whole = fs::read(&snapshot).unwrap();
-    let mut damaged = whole.clone();
-    let at = damaged.len() / 2;
-    damaged[at] ^= 0x10;
-    let wrong = dir.path().join("wrong.db");
-    fs::write(&wrong, damaged).unwrap();
-    let reason = error_of(&wrong, &[]);
+    let intact = fs::read(&snapshot).unwrap();
+    let mut corrupt = intact.clone();
+    let offset = corrupt.len() / 2;
+    corrupt[offset] ^= 0x10;
+    let corrupt_file = dir.path().join("wrong.db");
+    fs::write(&corrupt_file, corrupt).unwrap();
+    let reason = restore_error(&corrupt_file, &[]);
     assert!(reason.contains("expected sha256"), "{reason}");
-    let bare = dir.path().join("bare.db");
-    fs::write(&bare, &whole[..whole.len() - 32]).unwrap();
-    let reason = error_of(&bare, &[]);
+    let without_checksum = dir.path().join("bare.db");
+    fs::write(&without_checksum, &intact[..intact.len() - 32]).unwrap();
+    let reason = restore_error(&without_checksum, &[]);
     assert!(reason.contains("checksum not found"), "{reason}");
     assert!(reason.contains("--skip-hash-check"), "{reason}");
     let garbage = dir.path().join("garbage.db");
     fs::write(&garbage, [7; 20_000]).unwrap();
-    let reason = error_of(&garbage, &["--skip-hash-check"]);
+    let reason = restore_error(&garbage, &["--skip-hash-check"]);
     assert!(reason.contains("not a database file"), "{reason}");
-    assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "nothing is left");
-    // Every ext4 file system has one.
-    fs::create_dir(data.join("lost+found")).unwrap();
+    assert_eq!(
+        fs::read_dir(&data_dir).unwrap().count(),
+        0,
+        "nothing is left"
+    );
+    // Every ext4 file system has this directory.
+    fs::create_dir(data_dir.join("lost+found")).unwrap();
 
-    let mut words = restore(&bare).to_vec();
-    words.push("--skip-hash-check=true".into());
-    output_of(&words.iter().map(String::as_str).collect::<Vec<_>>());
-    let member = fs::read(data.join("member/snap/db")).unwrap();
-    let reason = error_of(&snapshot, &[]);
+    let mut args = restore(&without_checksum).to_vec();
+    args.push("--skip-hash-check=true".into());
+    tool_output(&args.iter().map(String::as_str).collect::<Vec<_>>());
+    let restored_db = fs::read(data_dir.join("member/snap/db")).unwrap();
+    let reason = restore_error(&snapshot, &[]);
     assert!(reason.contains("not empty"), "{reason}");
-    assert!(fs::read(data.join("member/snap/db")).unwrap() == member);
+    assert!(fs::read(data_dir.join("member/snap/db")).unwrap() == restored_db);
 }
 
 #[test]
 fn a_database_is_defragmented_while_no_member_uses_it() {
     let dir = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(dir.path(), &[]);
-    let large = "x".repeat(100_000);
-    for at in 0..100 {
-        member.put("large", &format!("{at}{large}")).unwrap();
+    let mut member = MemberProcess::start_single(dir.path(), &[]);
+    let large_value = "x".repeat(100_000);
+    for i in 0..100 {
+        member.put("large", &format!("{i}{large_value}")).unwrap();
     }
     let status = member.call(StatusRequest {});
     let revision = status.unwrap().header.unwrap().revision;
     member.call(request::physical_compaction(revision)).unwrap();
     let hash = hash_kv(&member, 0);
     let data_flag = format!("--data-dir={}", dir.path().display());
-    let reason = error_of(&["defrag", &data_flag]);
+    let reason = tool_error(&["defrag", &data_flag]);
     assert!(reason.contains("in use by another process"), "{reason}");
 
     assert!(member.terminate().success());
     let database = dir.path().join("member/snap/db");
     let before = database.metadata().unwrap().len();
-    let printed = output_of(&["defrag", &data_flag]);
-    assert!(printed.starts_with("Finished defragmenting "), "{printed}");
+    let stdout = tool_output(&["defrag", &data_flag]);
+    assert!(stdout.starts_with("Finished defragmenting "), "{stdout}");
     let after = database.metadata().unwrap().len();
     assert!(after < before / 10, "{before} bytes became {after}");
-    let member = MemberProcess::alone(dir.path(), &[]);
+    let member = MemberProcess::start_single(dir.path(), &[]);
     assert_eq!(hash_kv(&member, 0), hash);
 }
 
 #[test]
 fn a_user_with_the_role_root_may_save_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&dir.path().join("m"), &["--bcrypt-cost=4"]);
+    let member = MemberProcess::start_single(&dir.path().join("m"), &["--bcrypt-cost=4"]);
     member.call(request::add_user("root", "secret")).unwrap();
     member.call(request::grant_role("root", "root")).unwrap();
     member.call(AuthEnableRequest {}).unwrap();
     let endpoint = format!("--endpoints={}", url(member.ports.client));
-    let to = dir.path().join("backup.db");
-    let save = ["snapshot", "save", text(&to), &endpoint];
+    let destination = dir.path().join("backup.db");
+    let save = ["snapshot", "save", path_str(&destination), &endpoint];
     for (user, reason) in [
         (&[][..], "etcdserver: user name is empty"),
         (&["--user=root"], "--user needs a password"),
         (&["--user=root:guess"], "authentication failed"),
     ] {
-        let error = error_of(&[&save[..], user].concat());
+        let error = tool_error(&[&save[..], user].concat());
         assert!(error.contains(reason), "{error}");
-        assert!(!to.exists());
+        assert!(!destination.exists());
     }
     for user in [
         &["--user=root:secret"][..],
         &["--user=root", "--password=secret"],
     ] {
-        output_of(&[&save[..], user].concat());
-        fs::remove_file(&to).unwrap();
+        tool_output(&[&save[..], user].concat());
+        fs::remove_file(&destination).unwrap();
     }
 }
 
@@ -304,7 +322,7 @@ fn an_interrupted_restore_leaves_no_data_and_an_ignored_signal_stays_ignored() {
             .unwrap()
             .success()
     );
-    let data = dir.path().join("data");
+    let data_dir = dir.path().join("data");
     let interrupt = |prelude: &str, signal: Signal| {
         let mut writer = fs::File::options()
             .read(true)
@@ -314,26 +332,26 @@ fn an_interrupted_restore_leaves_no_data_and_an_ignored_signal_stays_ignored() {
         writer.write_all(b"secret").unwrap();
         let mut restore = Command::new("sh")
             .args(["-c", &format!("{prelude} exec \"$@\""), "sh"])
-            .arg(program("").get_program())
+            .arg(node_bin_command("").get_program())
             .args([
                 "etcdutl",
                 "snapshot",
                 "restore",
-                text(&pipe),
+                path_str(&pipe),
                 "--skip-hash-check",
             ])
-            .args(["--data-dir", text(&data)])
+            .args(["--data-dir", path_str(&data_dir)])
             .spawn()
             .unwrap();
         eventually("copied", || {
-            fs::read(data.join("member.part/snap/db")).is_ok_and(|bytes| bytes == b"secret")
+            fs::read(data_dir.join("member.part/snap/db")).is_ok_and(|bytes| bytes == b"secret")
         });
         // SIGTERM follows, because the test itself may have been started with the first signal ignored.
         for signal in [signal, Signal::TERM] {
             kill_process(Pid::from_child(&restore), signal).unwrap();
         }
         let status = restore.wait().unwrap();
-        assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "{signal:?}");
+        assert_eq!(fs::read_dir(&data_dir).unwrap().count(), 0, "{signal:?}");
         status.code()
     };
     for signal in [Signal::HUP, Signal::INT, Signal::TERM] {

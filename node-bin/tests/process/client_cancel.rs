@@ -1,4 +1,5 @@
-//! Calls of `node-client` that are dropped halfway. The leases last longer than the tests, so none of them ends by itself.
+//! Tests of `node-client` futures that are dropped before they complete. The leases outlive the tests, so none of them
+//! expires.
 
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
@@ -7,12 +8,12 @@ use kvstore::pb::etcdserverpb::LeaseLeasesRequest;
 use node_client::Client;
 use tokio::time::timeout;
 
-use crate::{client::events, client_tasks::served, member::DEADLINE};
+use crate::{client::next_events, client_tasks::client_and_member, member::WAIT_TIMEOUT};
 
 const TTL: i64 = 3600;
 
-/// Polls a future at most this often, each time after it was woken. Then drops it.
-async fn at_most<T>(mut polls: usize, future: impl Future<Output = T>) -> Option<T> {
+/// Polls a future at most `polls` times, each time after it was woken, and then drops it.
+async fn poll_at_most<T>(mut polls: usize, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     poll_fn(|cx| {
         polls -= 1;
@@ -26,37 +27,37 @@ async fn at_most<T>(mut polls: usize, future: impl Future<Output = T>) -> Option
 }
 
 async fn assert_becomes_free(client: &Client) {
-    let next = timeout(DEADLINE, client.lock("l", TTL)).await;
+    let next = timeout(WAIT_TIMEOUT, client.lock("l", TTL)).await;
     next.expect("a key is left").unwrap().leave().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_lock_that_is_dropped_while_it_waits_leaves_the_queue() {
-    let (client, _member) = served();
-    let held = client.lock("l", TTL).await.unwrap();
+    let (client, _member) = client_and_member();
+    let lock = client.lock("l", TTL).await.unwrap();
     let mut queue = client.watch_prefix("l/").await.unwrap();
     tokio::select! {
-        taken = client.lock("l", TTL) => panic!("{taken:?}"),
-        _ = events(&mut queue) => {}
+        result = client.lock("l", TTL) => panic!("{result:?}"),
+        _ = next_events(&mut queue) => {}
     }
     drop(client.contend("l", "", TTL).await.unwrap());
-    held.leave().await.unwrap();
+    lock.leave().await.unwrap();
     assert_becomes_free(&client).await;
     let leases = client.call(LeaseLeasesRequest {}).await.unwrap().leases;
     assert_eq!(leases, []);
 }
 
 #[tokio::test]
-async fn a_lock_that_is_dropped_at_any_step_blocks_nobody() {
-    let (client, _member) = served();
-    for tries in [false, true] {
-        let take = async || match tries {
+async fn cancelling_a_lock_attempt_at_any_step_leaves_the_lock_free() {
+    let (client, _member) = client_and_member();
+    for use_try_lock in [false, true] {
+        let acquire = async || match use_try_lock {
             true => client.try_lock("l", TTL).await.transpose(),
             false => Some(client.lock("l", TTL).await),
         };
         for polls in 1.. {
-            if let Some(Some(held)) = at_most(polls, take()).await {
-                held.unwrap().leave().await.unwrap();
+            if let Some(Some(lock)) = poll_at_most(polls, acquire()).await {
+                lock.unwrap().leave().await.unwrap();
                 break;
             }
             assert_becomes_free(&client).await;
@@ -65,25 +66,25 @@ async fn a_lock_that_is_dropped_at_any_step_blocks_nobody() {
 }
 
 #[tokio::test]
-async fn a_leave_that_is_dropped_goes_on() {
-    let (client, _member) = served();
-    let held = client.lock("l", TTL).await.unwrap();
+async fn a_cancelled_unlock_completes_in_the_background() {
+    let (client, _member) = client_and_member();
+    let lock = client.lock("l", TTL).await.unwrap();
     // The runtime has one thread, so the request is dropped before the connection's task can send it.
-    assert!(held.leave().now_or_never().is_none());
+    assert!(lock.leave().now_or_never().is_none());
     assert_becomes_free(&client).await;
 }
 
 #[tokio::test]
 async fn a_holder_that_is_dropped_keeps_the_lock() {
-    let (client, _member) = served();
+    let (client, _member) = client_and_member();
     drop(client.lock("l", TTL).await.unwrap());
     let next = timeout(Duration::from_millis(300), client.lock("l", TTL));
     assert!(next.await.is_err());
 }
 
 #[tokio::test]
-async fn a_watch_and_a_list_miss_nothing_when_their_calls_are_dropped() {
-    let (client, _member) = served();
+async fn watch_and_list_are_cancel_safe() {
+    let (client, _member) = client_and_member();
     let mut watch = client.watch_prefix("k").await.unwrap();
     watch.pause();
     for key in ["k1", "k2", "k3"] {
@@ -94,12 +95,12 @@ async fn a_watch_and_a_list_miss_nothing_when_their_calls_are_dropped() {
     let mut watched = Vec::new();
     for polls in (1..20).cycle() {
         if listed.len() < 3
-            && let Some(page) = at_most(polls, pages.next()).await
+            && let Some(page) = poll_at_most(polls, pages.next()).await
         {
             listed.extend(page.unwrap().unwrap());
         }
         if watched.len() < 3
-            && let Some(response) = at_most(polls, watch.next()).await
+            && let Some(response) = poll_at_most(polls, watch.next()).await
         {
             watched.extend(
                 response

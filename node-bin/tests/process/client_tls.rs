@@ -5,7 +5,7 @@ mod monitoring;
 use std::{fs, io::Write, net::TcpStream, path::Path, sync::Arc, time::Duration};
 
 use http::HeaderMap;
-use testkit::authority::{Authority, Files, LEAF, Leaf};
+use testkit::authority::{Authority, LEAF, Leaf, TlsFiles};
 use transport_http::{
     SharedRecorder,
     client::Client,
@@ -15,25 +15,25 @@ use transport_http::{
 use crate::{
     member::{MemberProcess, Ports, command, eventually},
     real_clients::{Curl, CurlResponse, Etcdctl},
-    tool::{error_of, output_of},
+    tool::{tool_error, tool_output},
 };
 
-const SECURE: &str = "serving client traffic securely";
+const SERVING_TLS: &str = "serving client traffic securely";
 
 /// Timeout of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member whose client and metrics URLs are https.
-struct Secure {
+struct TlsMember {
     member: MemberProcess,
-    data: tempfile::TempDir,
+    data_dir: tempfile::TempDir,
 }
 
-impl Secure {
-    fn start(flags: &[String]) -> Secure {
-        let data = tempfile::tempdir().unwrap();
+impl TlsMember {
+    fn start(flags: &[String]) -> TlsMember {
+        let data_dir = tempfile::tempdir().unwrap();
         let ports = Ports::free();
-        let mut command = command("m", data.path(), ports);
+        let mut command = command("m", data_dir.path(), ports);
         for (flag, port) in [
             ("--listen-client-urls", ports.client),
             ("--advertise-client-urls", ports.client),
@@ -43,8 +43,8 @@ impl Secure {
         }
         command.args(flags);
         let mut member = MemberProcess::spawn(command, ports);
-        member.until(SECURE);
-        Secure { member, data }
+        member.wait_for_log(SERVING_TLS);
+        TlsMember { member, data_dir }
     }
 
     fn url(&self, path: &str) -> String {
@@ -52,7 +52,12 @@ impl Secure {
     }
 
     /// Runs etcdctl with the certificate of `client`.
-    fn run(&self, etcdctl: &Etcdctl, client: &Files, command: &[&str]) -> Result<String, String> {
+    fn run(
+        &self,
+        etcdctl: &Etcdctl,
+        client: &TlsFiles,
+        command: &[&str],
+    ) -> Result<String, String> {
         let file = |name: &str, file| format!("--{name}={}", client.path(file).display());
         let arguments = [
             format!("--endpoints={}", self.url("")),
@@ -61,7 +66,7 @@ impl Secure {
             file("key", "key.pem"),
             "--command-timeout=3s".into(),
         ];
-        etcdctl.run(&[&words(&arguments)[..], command].concat())
+        etcdctl.run(&[&as_strs(&arguments)[..], command].concat())
     }
 }
 
@@ -69,8 +74,8 @@ fn flag(name: &str, path: &Path) -> String {
     format!("--{name}={}", path.display())
 }
 
-/// Flags for the member's certificate, without client certificates.
-fn own(files: &Files) -> Vec<String> {
+/// Flags that set the member's own certificate, without requiring client certificates.
+fn server_cert_flags(files: &TlsFiles) -> Vec<String> {
     vec![
         flag("cert-file", &files.path("cert.pem")),
         flag("key-file", &files.path("key.pem")),
@@ -78,14 +83,14 @@ fn own(files: &Files) -> Vec<String> {
 }
 
 /// Flags that require client certificates.
-fn mutual(files: &Files) -> Vec<String> {
-    let mut flags = own(files);
+fn mutual_tls_flags(files: &TlsFiles) -> Vec<String> {
+    let mut flags = server_cert_flags(files);
     flags.push(flag("trusted-ca-file", &files.path("ca.pem")));
     flags
 }
 
-/// Arguments of curl for the CA and the client certificate.
-fn certificate_flags(files: &Files) -> [String; 6] {
+/// curl arguments for the CA and the client certificate.
+fn certificate_flags(files: &TlsFiles) -> [String; 6] {
     let path = |name| files.path(name).display().to_string();
     [
         "--cacert".into(),
@@ -97,16 +102,16 @@ fn certificate_flags(files: &Files) -> [String; 6] {
     ]
 }
 
-fn words(arguments: &[String]) -> Vec<&str> {
+fn as_strs(arguments: &[String]) -> Vec<&str> {
     arguments.iter().map(String::as_str).collect()
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn one_port_speaks_http_1_1_and_http_2_over_tls() {
+fn one_port_serves_http_1_1_and_http_2_over_tls() {
     let curl = Curl::find();
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let secure = Secure::start(&own(&files));
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
+    let server = TlsMember::start(&server_cert_flags(&files));
     let authority = files.path("ca.pem").display().to_string();
     for (argument, version) in [("--http1.1", "1.1"), ("--http2", "2"), ("--no-alpn", "1.1")] {
         let arguments = [argument, "--cacert", &authority];
@@ -116,17 +121,17 @@ fn one_port_speaks_http_1_1_and_http_2_over_tls() {
             body: "{\"health\":\"true\",\"reason\":\"\"}".into(),
         };
         assert_eq!(
-            curl.request(&secure.url("/health"), &arguments),
+            curl.request(&server.url("/health"), &arguments),
             Ok(healthy)
         );
     }
-    let metrics = format!("https://127.0.0.1:{}/metrics", secure.member.ports.metrics);
+    let metrics = format!("https://127.0.0.1:{}/metrics", server.member.ports.metrics);
     let response = curl.request(&metrics, &["--cacert", &authority]).unwrap();
     assert!(response.body.contains("etcd_server_has_leader 1"));
     // TLS prevents DNS rebinding, so the host name does not matter.
     let host = ["--cacert", &authority, "--header", "host: a.example"];
     assert_eq!(
-        curl.request(&secure.url("/version"), &host).unwrap().status,
+        curl.request(&server.url("/version"), &host).unwrap().status,
         200
     );
 }
@@ -136,27 +141,30 @@ fn one_port_speaks_http_1_1_and_http_2_over_tls() {
 fn a_trusted_ca_makes_client_certificates_mandatory() {
     let curl = Curl::find();
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let secure = Secure::start(&mutual(&files));
-    let url = secure.url("/health");
-    let with = certificate_flags(&files);
-    assert_eq!(curl.request(&url, &words(&with)).unwrap().status, 200);
-    let without = words(&with[..2]);
-    assert!(curl.request(&url, &without).is_err());
-    let strangers = Files::new(&Authority::new("strangers"), LEAF);
-    let mut strange = certificate_flags(&strangers);
-    strange[1].clone_from(&with[1]);
-    assert!(curl.request(&url, &words(&strange)).is_err());
+    let files = TlsFiles::new(&authority, LEAF);
+    let server = TlsMember::start(&mutual_tls_flags(&files));
+    let url = server.url("/health");
+    let with_cert = certificate_flags(&files);
+    assert_eq!(
+        curl.request(&url, &as_strs(&with_cert)).unwrap().status,
+        200
+    );
+    let without_cert = as_strs(&with_cert[..2]);
+    assert!(curl.request(&url, &without_cert).is_err());
+    let untrusted_files = TlsFiles::new(&Authority::new("strangers"), LEAF);
+    let mut untrusted_cert = certificate_flags(&untrusted_files);
+    untrusted_cert[1].clone_from(&with_cert[1]);
+    assert!(curl.request(&url, &as_strs(&untrusted_cert)).is_err());
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn revoked_certificates_and_other_names_are_refused() {
+fn revoked_certificates_and_disallowed_host_names_are_rejected() {
     let curl = Curl::find();
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let client = |serial, names| {
-        Files::new(
+        TlsFiles::new(
             &authority,
             Leaf {
                 serial,
@@ -168,13 +176,14 @@ fn revoked_certificates_and_other_names_are_refused() {
     let good = client(8, &["a.example"]);
     let revoked = client(9, &["a.example"]);
     let other = client(10, &["b.example"]);
-    let mut flags = mutual(&files);
+    let mut flags = mutual_tls_flags(&files);
     let (_, der) = authority.revoke(&[9]);
     flags.push(flag("client-crl-file", &files.write("crl", der)));
     flags.push("--client-cert-allowed-hostname=a.example,127.0.0.1".into());
-    let secure = Secure::start(&flags);
-    let request =
-        |files: &Files| curl.request(&secure.url("/health"), &words(&certificate_flags(files)));
+    let server = TlsMember::start(&flags);
+    let request = |files: &TlsFiles| {
+        curl.request(&server.url("/health"), &as_strs(&certificate_flags(files)))
+    };
     assert_eq!(request(&good).unwrap().status, 200);
     assert!(request(&revoked).is_err());
     assert!(request(&other).is_err());
@@ -182,22 +191,22 @@ fn revoked_certificates_and_other_names_are_refused() {
 
 #[test]
 #[ignore = "needs curl"]
-fn a_certificate_names_no_user_of_the_json_gateway() {
+fn the_json_gateway_does_not_authenticate_users_by_certificate() {
     let curl = Curl::find();
     let authority = Authority::new("ca");
-    let named = Files::new(&authority, LEAF);
+    let named = TlsFiles::new(&authority, LEAF);
     let leaf = Leaf {
         common_name: "",
         ..LEAF
     };
-    let unnamed = Files::new(&authority, leaf);
-    let mut flags = mutual(&named);
+    let unnamed = TlsFiles::new(&authority, leaf);
+    let mut flags = mutual_tls_flags(&named);
     flags.push("--client-cert-auth".into());
-    let secure = Secure::start(&flags);
-    let post = |client: &Files, path: &str, body| {
+    let server = TlsMember::start(&flags);
+    let post = |client: &TlsFiles, path: &str, body| {
         let certificate_flags = certificate_flags(client);
-        let arguments = [&words(&certificate_flags)[..], &["--data", body]].concat();
-        let response = curl.request(&secure.url(path), &arguments).unwrap();
+        let arguments = [&as_strs(&certificate_flags)[..], &["--data", body]].concat();
+        let response = curl.request(&server.url(path), &arguments).unwrap();
         (response.status, response.body)
     };
     for (path, body) in [
@@ -213,25 +222,28 @@ fn a_certificate_names_no_user_of_the_json_gateway() {
         status == 400 && text.starts_with("CommonName of client"),
         "{text}"
     );
-    let refusal = r#"{"code":3,"message":"etcdserver: user name is empty"}"#;
-    assert_eq!(range(&unnamed), (400, refusal.into()));
-    let version = curl.request(&secure.url("/version"), &words(&certificate_flags(&named)));
+    let rejection = r#"{"code":3,"message":"etcdserver: user name is empty"}"#;
+    assert_eq!(range(&unnamed), (400, rejection.into()));
+    let version = curl.request(
+        &server.url("/version"),
+        &as_strs(&certificate_flags(&named)),
+    );
     assert_eq!(version.unwrap().status, 200);
 }
 
 #[test]
 #[ignore = "needs Go"]
-fn etcd_s_client_calls_over_tls_while_certificates_change() {
+fn etcdctl_works_over_tls_across_certificate_rotation() {
     let etcdctl = Etcdctl::find();
-    let before = Authority::new("before");
-    let after = Authority::new("after");
-    let files = Files::new(&before, LEAF);
-    let mut flags = mutual(&files);
+    let old_ca = Authority::new("before");
+    let new_ca = Authority::new("after");
+    let files = TlsFiles::new(&old_ca, LEAF);
+    let mut flags = mutual_tls_flags(&files);
     flags.push("--client-cert-auth".into());
-    let secure = Secure::start(&flags);
-    let run = |client: &Files, command: &[&str]| secure.run(&etcdctl, client, command);
-    let old = Files::new(&before, LEAF);
-    let new = Files::new(&after, LEAF);
+    let server = TlsMember::start(&flags);
+    let run = |client: &TlsFiles, command: &[&str]| server.run(&etcdctl, client, command);
+    let old = TlsFiles::new(&old_ca, LEAF);
+    let new = TlsFiles::new(&new_ca, LEAF);
     assert_eq!(run(&old, &["put", "a", "1"]), Ok("OK\n".into()));
     assert_eq!(run(&old, &["get", "a"]), Ok("a\n1\n".into()));
     assert!(run(&new, &["get", "a"]).is_err());
@@ -239,7 +251,7 @@ fn etcd_s_client_calls_over_tls_while_certificates_change() {
     let key = fs::read(files.path("key.pem")).unwrap();
     files.write("key.pem", &key[..key.len() / 2]);
     assert_eq!(run(&old, &["put", "a", "2"]), Ok("OK\n".into()));
-    files.put(&after, LEAF);
+    files.replace(&new_ca, LEAF);
     eventually("reloaded", || {
         run(&new, &["get", "a"]) == Ok("a\n2\n".into())
     });
@@ -248,26 +260,26 @@ fn etcd_s_client_calls_over_tls_while_certificates_change() {
 
 #[test]
 #[ignore = "needs Go and curl"]
-fn with_client_cert_auth_a_certificate_names_the_user() {
+fn with_client_cert_auth_a_certificate_identifies_the_user() {
     let etcdctl = Etcdctl::find();
     let curl = Curl::find();
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let mut flags = mutual(&files);
+    let files = TlsFiles::new(&authority, LEAF);
+    let mut flags = mutual_tls_flags(&files);
     flags.push("--client-cert-auth".into());
-    let secure = Secure::start(&flags);
-    let of = |common_name| {
+    let server = TlsMember::start(&flags);
+    let cert_for = |common_name| {
         let leaf = Leaf {
             common_name,
             ..LEAF
         };
-        Files::new(&authority, leaf)
+        TlsFiles::new(&authority, leaf)
     };
-    let root = of("root");
-    let ann = of("ann");
+    let root = cert_for("root");
+    let ann = cert_for("ann");
     let run = |client, command: &str| {
-        let words: Vec<&str> = command.split(' ').collect();
-        secure.run(&etcdctl, client, &words)
+        let args: Vec<&str> = command.split(' ').collect();
+        server.run(&etcdctl, client, &args)
     };
     for command in [
         "user add root --no-password",
@@ -278,40 +290,40 @@ fn with_client_cert_auth_a_certificate_names_the_user() {
     ] {
         run(&root, command).unwrap();
     }
-    let denied = run(&ann, "get a").unwrap_err();
-    assert!(denied.contains("etcdserver: permission denied"), "{denied}");
+    let error = run(&ann, "get a").unwrap_err();
+    assert!(error.contains("etcdserver: permission denied"), "{error}");
     assert!(run(&ann, "user get ann").is_ok());
     // The gateway does not accept a certificate as identification.
     let mut arguments = certificate_flags(&root).to_vec();
     arguments.extend(["--data".into(), r#"{"key":"YQ=="}"#.into()]);
-    let response = curl.request(&secure.url("/v3/kv/range"), &words(&arguments));
+    let response = curl.request(&server.url("/v3/kv/range"), &as_strs(&arguments));
     assert_eq!(response.unwrap().status, 400);
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn a_certificate_is_made_at_start_and_kept() {
+fn auto_tls_generates_and_stores_a_certificate_at_startup() {
     let curl = Curl::find();
-    let secure = Secure::start(&["--auto-tls".into()]);
-    let certificate = secure.data.path().join("fixtures/client/cert.pem");
-    let trusted = certificate.display().to_string();
+    let server = TlsMember::start(&["--auto-tls".into()]);
+    let certificate = server.data_dir.path().join("fixtures/client/cert.pem");
+    let ca_file = certificate.display().to_string();
     // The certificate is self-signed and valid for the address.
-    let response = curl.request(&secure.url("/health"), &["--cacert", &trusted]);
+    let response = curl.request(&server.url("/health"), &["--cacert", &ca_file]);
     assert_eq!(response.unwrap().status, 200);
 }
 
 #[test]
 fn clients_with_the_wrong_scheme_are_logged() {
-    let secure = Secure::start(&["--auto-tls".into()]);
+    let server = TlsMember::start(&["--auto-tls".into()]);
     let plain = MemberProcess::fresh(&[]);
     let cases = [
-        (secure.member, &b"GET / HTTP/1.1\r\n\r\n"[..], "uses http,"),
+        (server.member, &b"GET / HTTP/1.1\r\n\r\n"[..], "uses http,"),
         (plain, &[0x16, 3, 1, 2, 0, 1, 0], "uses https,"),
     ];
     for (mut member, bytes, text) in cases {
         let mut socket = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
         socket.write_all(bytes).unwrap();
-        let lines = member.until("rejected connection on client endpoint");
+        let lines = member.wait_for_log("rejected connection on client endpoint");
         let line = lines.last().unwrap();
         assert_eq!(line["cause"], "scheme_mismatch", "{line}");
         assert!(line["error"].as_str().unwrap().contains(text), "{line}");
@@ -319,26 +331,26 @@ fn clients_with_the_wrong_scheme_are_logged() {
 }
 
 #[test]
-fn rejected_connections_are_logged_with_etcd_s_words_and_fields() {
+fn rejected_connections_are_logged_with_the_same_messages_and_fields_as_etcd() {
     let names = &["localhost", "127.0.0.1"];
-    let files = Files::new(&Authority::new("ca"), Leaf { names, ..LEAF });
+    let files = TlsFiles::new(&Authority::new("ca"), Leaf { names, ..LEAF });
     let names = &["a.example", "127.0.0.1"];
-    let stranger = Files::new(&Authority::new("other"), Leaf { names, ..LEAF });
-    let trusted = Some(files.path("ca.pem"));
-    let mut secure = Secure::start(&mutual(&files));
-    let port = secure.member.ports.client;
+    let untrusted_files = TlsFiles::new(&Authority::new("other"), Leaf { names, ..LEAF });
+    let ca_file = Some(files.path("ca.pem"));
+    let mut server = TlsMember::start(&mutual_tls_flags(&files));
+    let port = server.member.ports.client;
     let url = format!("https://localhost:{port}/health");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let connect = |settings| {
         let tls = Tls::load(settings, &SharedRecorder::default()).unwrap();
-        let client = Client::over(Arc::new(TlsConnector::new(tls)), TIMEOUT);
-        let answer = client.get(&url, HeaderMap::new(), TIMEOUT, 4096);
-        runtime.block_on(answer).unwrap_err();
+        let client = Client::with_connector(Arc::new(TlsConnector::new(tls)), TIMEOUT);
+        let response = client.get(&url, HeaderMap::new(), TIMEOUT, 4096);
+        runtime.block_on(response).unwrap_err();
     };
-    let mut logged = |error: &str| {
-        let lines = secure
+    let mut expect_logged = |error: &str| {
+        let lines = server
             .member
-            .until("rejected connection on client endpoint");
+            .wait_for_log("rejected connection on client endpoint");
         let line = lines.last().unwrap().clone();
         assert_eq!(line["error"], error, "{line}");
         assert!(
@@ -351,40 +363,41 @@ fn rejected_connections_are_logged_with_etcd_s_words_and_fields() {
     };
 
     connect(TlsSettings {
-        trusted_ca_file: trusted.clone(),
+        trusted_ca_file: ca_file.clone(),
         ..TlsSettings::default()
     });
-    let line = logged("tls: client didn't provide a certificate");
+    let line = expect_logged("tls: client didn't provide a certificate");
     assert_eq!(
         (&line["server-name"], line.get("dns-names")),
         (&"localhost".into(), None)
     );
 
     connect(TlsSettings {
-        trusted_ca_file: trusted,
-        ..stranger.settings()
+        trusted_ca_file: ca_file,
+        ..untrusted_files.settings()
     });
-    let line =
-        logged("tls: failed to verify certificate: x509: certificate signed by unknown authority");
+    let line = expect_logged(
+        "tls: failed to verify certificate: x509: certificate signed by unknown authority",
+    );
     assert_eq!(line["dns-names"], serde_json::json!(["a.example"]));
     assert_eq!(line["ip-addresses"], serde_json::json!(["127.0.0.1"]));
 
     // The client does not trust the member.
-    connect(stranger.settings());
-    logged("remote error: tls: unknown certificate authority");
+    connect(untrusted_files.settings());
+    expect_logged("remote error: tls: unknown certificate authority");
 
-    // The first message of a client that knows only TLS 1.1.
+    // The ClientHello of a client that supports only TLS 1.1.
     let mut hello = vec![0x16, 3, 1, 0, 45, 1, 0, 0, 41, 3, 2];
     hello.extend([7; 32]);
     hello.extend([0, 0, 2, 0xc0, 0x13, 1, 0]);
-    let mut old = TcpStream::connect(("127.0.0.1", port)).unwrap();
-    old.write_all(&hello).unwrap();
-    logged("tls: client offered only unsupported versions");
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    socket.write_all(&hello).unwrap();
+    expect_logged("tls: client offered only unsupported versions");
 }
 
 #[test]
 fn a_server_name_with_a_port_is_logged_with_the_fix() {
-    let mut secure = Secure::start(&["--auto-tls".into()]);
+    let mut server = TlsMember::start(&["--auto-tls".into()]);
     // A ClientHello whose only extension is the server name.
     let mut hello = vec![0x16, 3, 1, 0, 65, 1, 0, 0, 61, 3, 3];
     hello.extend([7; 32]);
@@ -392,11 +405,11 @@ fn a_server_name_with_a_port_is_logged_with_the_fix() {
         0, 0, 2, 0xc0, 0x2b, 1, 0, 0, 18, 0, 0, 0, 14, 0, 12, 0, 0, 9,
     ]);
     hello.extend(b"etcd:2379");
-    let mut socket = TcpStream::connect(("127.0.0.1", secure.member.ports.client)).unwrap();
+    let mut socket = TcpStream::connect(("127.0.0.1", server.member.ports.client)).unwrap();
     socket.write_all(&hello).unwrap();
-    let lines = secure
+    let lines = server
         .member
-        .until("rejected connection on client endpoint");
+        .wait_for_log("rejected connection on client endpoint");
     let error = lines.last().unwrap()["error"].as_str().unwrap();
     assert!(
         error.contains("contains a port") && error.contains("send only the host name"),
@@ -407,23 +420,23 @@ fn a_server_name_with_a_port_is_logged_with_the_fix() {
 #[test]
 fn a_member_starts_without_its_revocation_list_and_rejects_clients_until_it_exists() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let mut flags = mutual(&files);
+    let files = TlsFiles::new(&authority, LEAF);
+    let mut flags = mutual_tls_flags(&files);
     flags.push(flag("client-crl-file", &files.path("crl")));
-    let mut secure = Secure::start(&flags);
-    let url = secure.url("/version");
+    let mut server = TlsMember::start(&flags);
+    let url = server.url("/version");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let is_admitted = || {
         let tls = Tls::load(files.settings(), &SharedRecorder::default()).unwrap();
-        let client = Client::over(Arc::new(TlsConnector::new(tls)), TIMEOUT);
+        let client = Client::with_connector(Arc::new(TlsConnector::new(tls)), TIMEOUT);
         runtime
             .block_on(client.get(&url, HeaderMap::new(), TIMEOUT, 4096))
             .is_ok()
     };
     assert!(!is_admitted());
-    let lines = secure
+    let lines = server
         .member
-        .until("rejected connection on client endpoint");
+        .wait_for_log("rejected connection on client endpoint");
     let error = lines.last().unwrap()["error"].as_str().unwrap();
     assert!(
         error.contains("revoked: open ") && error.contains("/crl"),
@@ -435,38 +448,41 @@ fn a_member_starts_without_its_revocation_list_and_rejects_clients_until_it_exis
 
 #[test]
 #[ignore = "needs curl"]
-fn http_and_https_share_an_address_and_http_may_have_its_own() {
+fn http_and_https_share_an_address_and_http_endpoints_can_use_a_separate_port() {
     let curl = Curl::find();
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let data = tempfile::tempdir().unwrap();
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
+    let data_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let http = Ports::free().client;
-    let mut both = command("m", data.path(), ports);
+    let http_port = Ports::free().client;
+    let mut member_command = command("m", data_dir.path(), ports);
     let address = format!("127.0.0.1:{}", ports.client);
-    both.args([
+    member_command.args([
         "--listen-client-urls",
         &format!("http://{address},https://{address}"),
     ]);
-    both.args([
+    member_command.args([
         "--listen-client-http-urls",
-        &format!("https://127.0.0.1:{http}"),
+        &format!("https://127.0.0.1:{http_port}"),
     ]);
-    both.args(own(&files));
-    let mut member = MemberProcess::spawn(both, ports);
-    member.until(SECURE);
+    member_command.args(server_cert_flags(&files));
+    let mut member = MemberProcess::spawn(member_command, ports);
+    member.wait_for_log(SERVING_TLS);
     member.put("a", "1").unwrap();
-    let trusted = files.path("ca.pem").display().to_string();
+    let ca_file = files.path("ca.pem").display().to_string();
     let status = |url: String| {
-        curl.request(&url, &["--cacert", &trusted])
+        curl.request(&url, &["--cacert", &ca_file])
             .map(|response| response.status)
     };
-    assert_eq!(status(format!("https://127.0.0.1:{http}/health")), Ok(200));
-    let gateway = format!("https://127.0.0.1:{http}/v3/kv/range");
-    let found = curl.request(
-        &gateway,
-        &["--cacert", &trusted, "--data", r#"{"key":"YQ=="}"#],
+    assert_eq!(
+        status(format!("https://127.0.0.1:{http_port}/health")),
+        Ok(200)
     );
-    assert!(found.unwrap().body.contains(r#""value":"MQ==""#));
+    let gateway = format!("https://127.0.0.1:{http_port}/v3/kv/range");
+    let response = curl.request(
+        &gateway,
+        &["--cacert", &ca_file, "--data", r#"{"key":"YQ=="}"#],
+    );
+    assert!(response.unwrap().body.contains(r#""value":"MQ==""#));
     // With separate HTTP URLs, the gRPC port has no HTTP endpoints.
     assert_eq!(status(format!("https://{address}/health")), Ok(404));
     assert_eq!(status(format!("http://{address}/health")), Ok(404));
@@ -474,16 +490,21 @@ fn http_and_https_share_an_address_and_http_may_have_its_own() {
 
 #[test]
 fn a_snapshot_is_saved_over_tls() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let secure = Secure::start(&mutual(&files));
-    let to = secure.data.path().join("backup.db").display().to_string();
-    let endpoint = format!("--endpoints=127.0.0.1:{}", secure.member.ports.client);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
+    let server = TlsMember::start(&mutual_tls_flags(&files));
+    let destination = server
+        .data_dir
+        .path()
+        .join("backup.db")
+        .display()
+        .to_string();
+    let endpoint = format!("--endpoints=127.0.0.1:{}", server.member.ports.client);
     let authority = flag("cacert", &files.path("ca.pem"));
-    let save = ["snapshot", "save", &to, &endpoint, &authority];
-    let reason = error_of(&save);
+    let save = ["snapshot", "save", &destination, &endpoint, &authority];
+    let reason = tool_error(&save);
     assert!(reason.contains("certificate required"), "{reason}");
     let certificate = flag("cert", &files.path("cert.pem"));
     let key = flag("key", &files.path("key.pem"));
-    output_of(&[&save[..], &[&certificate, &key]].concat());
-    output_of(&["snapshot", "status", &to]);
+    tool_output(&[&save[..], &[&certificate, &key]].concat());
+    tool_output(&["snapshot", "status", &destination]);
 }

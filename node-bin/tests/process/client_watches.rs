@@ -1,4 +1,4 @@
-//! Watches of `node-client` that resume at another member, or at a cluster with another history.
+//! Tests of `node-client` watches that resume on another member, or on a cluster with a different history.
 
 use std::time::Duration;
 
@@ -9,51 +9,51 @@ use testkit::request;
 use tokio::time::timeout;
 
 use crate::{
-    client::{client, config, events, ports},
-    client_tasks::{compact, served},
+    client::{client, config, next_events, ports},
+    client_tasks::{client_and_member, compact},
     cluster::Cluster,
-    member::{DEADLINE, MemberProcess},
+    member::{MemberProcess, WAIT_TIMEOUT},
 };
 
-fn from(client: &Client, start_revision: i64) -> Watch {
+fn watch_from(client: &Client, start_revision: i64) -> Watch {
     let request = request::watch("k", "", start_revision);
     Watch::new(client, request)
 }
 
 async fn divergence(watch: &mut Watch) -> String {
-    match timeout(DEADLINE, watch.next()).await.unwrap() {
+    match timeout(WAIT_TIMEOUT, watch.next()).await.unwrap() {
         Err(Error::Diverged(cause)) => cause,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_watch_fails_for_good_when_the_revision_went_back() {
+async fn a_watch_fails_permanently_if_the_revision_goes_backwards() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
     let client = client(ports(&members));
     let revision = client.put("k", "lost").await.unwrap();
     let mut watch = client.watch_prefix("k").await.unwrap();
-    let mut of_go = from(&client, 0).resume_as_go();
-    of_go.created().await.unwrap();
+    let mut etcd_style_watch = watch_from(&client, 0).resume_like_etcd();
+    etcd_style_watch.created().await.unwrap();
     drop(members);
-    std::fs::remove_dir_all(cluster.path(0)).unwrap();
+    std::fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
     let _members = cluster.start();
     let cause = divergence(&mut watch).await;
     assert!(cause.contains(&format!("from {revision} to 1")), "{cause}");
-    of_go.pause();
-    of_go.created().await.unwrap();
+    etcd_style_watch.pause();
+    etcd_style_watch.created().await.unwrap();
     for value in ["skipped", "new"] {
         client.put("k", value).await.unwrap();
     }
     assert_eq!(divergence(&mut watch).await, cause);
-    assert_eq!(events(&mut of_go).await, ["k=new"]);
+    assert_eq!(next_events(&mut etcd_style_watch).await, ["k=new"]);
 }
 
 #[tokio::test]
 async fn a_watch_fails_at_another_cluster() {
-    let (client, _first) = served();
-    let (other, second) = served();
+    let (client, _first) = client_and_member();
+    let (other, second) = client_and_member();
     let mut watch = client.watch_prefix("k").await.unwrap();
     other.put("k", "foreign").await.unwrap();
     let endpoints = config([second.ports.client]).endpoints;
@@ -71,7 +71,7 @@ async fn a_watch_resumes_at_a_member_that_lags() {
     let mut slow = cluster.command(2);
     slow.env("GOFAIL_FAILPOINTS", "beforeApplyOneEntryNormal=sleep(300)");
     let mut slow = MemberProcess::spawn(slow, cluster.ports[2]);
-    slow.until(crate::member::SERVING);
+    slow.wait_for_log(crate::member::SERVING);
     let client = client([members[0].ports.client]);
     for _ in 0..5 {
         client.put("other", "").await.unwrap();
@@ -82,39 +82,39 @@ async fn a_watch_resumes_at_a_member_that_lags() {
     watch.pause();
     watch.created().await.unwrap();
     client.put("k", "v").await.unwrap();
-    assert_eq!(events(&mut watch).await, ["k=v"]);
+    assert_eq!(next_events(&mut watch).await, ["k=v"]);
 }
 
 #[tokio::test]
 async fn a_watch_of_a_future_revision_resumes() {
-    let (client, _member) = served();
-    let mut watch = from(&client, 3);
+    let (client, _member) = client_and_member();
+    let mut watch = watch_from(&client, 3);
     for value in ["early", "due"] {
         watch.pause();
         watch.created().await.unwrap();
         client.put("k", value).await.unwrap();
     }
-    assert_eq!(events(&mut watch).await, ["k=due"]);
+    assert_eq!(next_events(&mut watch).await, ["k=due"]);
 }
 
 #[tokio::test]
-async fn a_watch_follows_the_calls_that_leave_a_member_that_hangs() {
+async fn a_watch_fails_over_from_a_hung_member_along_with_other_requests() {
     let cluster = Cluster::new(3, &["--election-timeout=3000"]);
     let mut members = cluster.start_leader_first();
     members.reverse();
-    // Without pings, only a call can find that the member hangs.
-    let mut first = config(ports(&members[..1]));
-    first.keepalive_time = 100 * DEADLINE;
-    let client = Client::new(first).unwrap();
+    // Without keepalive pings, only a request can detect that the member hangs.
+    let mut first_member_config = config(ports(&members[..1]));
+    first_member_config.keepalive_time = 100 * WAIT_TIMEOUT;
+    let client = Client::new(first_member_config).unwrap();
     let mut watch = client.watch_prefix("k").await.unwrap();
-    let all = config(ports(&members)).endpoints;
-    client.set_endpoints(&all).unwrap();
+    let all_endpoints = config(ports(&members)).endpoints;
+    client.set_endpoints(&all_endpoints).unwrap();
     members[0].signal(Signal::STOP);
-    let hurried = client.with_timeout(Duration::from_secs(2));
-    // The member may answer until the signal has reached it.
-    while hurried.call(StatusRequest {}).await.is_ok() {}
+    let short_timeout_client = client.with_timeout(Duration::from_secs(2));
+    // The member may still respond until the signal is delivered.
+    while short_timeout_client.call(StatusRequest {}).await.is_ok() {}
     client.put("k", "v").await.unwrap();
-    assert_eq!(events(&mut watch).await, ["k=v"]);
+    assert_eq!(next_events(&mut watch).await, ["k=v"]);
 }
 
 #[tokio::test]
@@ -124,9 +124,9 @@ async fn an_idle_list_and_watch_resumes_after_a_compaction() {
     let (_, mut watch) = client.list_and_watch("idle").await.unwrap();
     let revision = compact(&client).await;
     while watch.next_revision() <= revision {
-        timeout(DEADLINE, watch.next()).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, watch.next()).await.unwrap().unwrap();
     }
     watch.pause();
     client.put("idle", "v").await.unwrap();
-    assert_eq!(events(&mut watch).await, ["idle=v"]);
+    assert_eq!(next_events(&mut watch).await, ["idle=v"]);
 }

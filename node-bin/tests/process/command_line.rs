@@ -4,10 +4,10 @@ use std::{path::Path, process::Output};
 
 use serde_json::Value;
 
-use crate::member::{MemberProcess, Ports, arguments, program};
+use crate::member::{MemberProcess, Ports, arguments, node_bin_command};
 
 fn run(args: &[&str], variables: &[(&str, &str)]) -> Output {
-    program("")
+    node_bin_command("")
         .args(args)
         .envs(variables.iter().copied())
         .output()
@@ -19,7 +19,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// The log lines on standard error.
-fn log(output: &Output) -> Vec<Value> {
+fn log_lines(output: &Output) -> Vec<Value> {
     text(&output.stderr)
         .lines()
         .map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}")))
@@ -50,7 +50,7 @@ fn version_and_help_go_to_standard_output() {
 }
 
 #[test]
-fn a_wrong_command_line_exits_with_2_and_says_why_first() {
+fn an_invalid_command_line_exits_with_2_and_prints_the_reason_first() {
     for (args, message) in [
         (&["--nosuch"][..], "flag provided but not defined: -nosuch"),
         (
@@ -77,7 +77,7 @@ fn a_wrong_command_line_exits_with_2_and_says_why_first() {
 fn invalid_settings_exit_with_1_and_a_log_line() {
     let output = run(&["--name=x", "--heartbeat-interval=300"], &[]);
     assert_eq!(output.status.code(), Some(1));
-    let lines = log(&output);
+    let lines = log_lines(&output);
     let last = lines.last().unwrap();
     assert_eq!(
         (&last["level"], &last["msg"]),
@@ -86,16 +86,16 @@ fn invalid_settings_exit_with_1_and_a_log_line() {
     let error =
         "--election-timeout[1000ms] should be at least as 5 times as --heartbeat-interval[300ms]";
     assert_eq!(last["error"], error);
-    let running = lines
+    let running_line = lines
         .iter()
         .find(|line| line["msg"] == "Running: ")
         .unwrap();
-    assert_eq!(running["args"][1], "--name=x");
+    assert_eq!(running_line["args"][1], "--name=x");
 
     let output = run(&["--peer-cert-file=x"], &[]);
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(
-        log(&output).last().unwrap()["error"],
+        log_lines(&output).last().unwrap()["error"],
         "KeyFile and CertFile must both be present[key: , cert: x]"
     );
 }
@@ -118,7 +118,7 @@ fn the_log_has_no_password() {
 fn a_variable_together_with_its_flag_is_fatal() {
     let output = run(&["--name=y"], &[("ETCD_NAME", "x")]);
     assert_eq!(output.status.code(), Some(1));
-    let lines = log(&output);
+    let lines = log_lines(&output);
     let last = lines.last().unwrap();
     assert_eq!(
         (&last["level"], &last["environment-variable"]),
@@ -133,26 +133,26 @@ fn a_variable_together_with_its_flag_is_fatal() {
     );
 }
 
-/// Starts the member `m` in this working directory, with `first` before the flags for its name and ports.
-fn start_in(dir: &Path, first: &[&str]) -> MemberProcess {
+/// Starts the member `m` in this working directory, with `leading_args` before the flags for its name and ports.
+fn start_in(dir: &Path, leading_args: &[&str]) -> MemberProcess {
     let ports = Ports::free();
     let mut flags = arguments("m", Path::new(""), ports);
     flags.retain(|flag| flag != "--data-dir" && !flag.is_empty());
-    let mut command = program("");
-    command.args(first).args(flags).current_dir(dir);
+    let mut command = node_bin_command("");
+    command.args(leading_args).args(flags).current_dir(dir);
     MemberProcess::spawn(command, ports)
 }
 
 /// Writes one key and stops the member. Returns the revision of the write.
 fn revision_after_put(mut member: MemberProcess) -> i64 {
-    member.until(crate::member::SERVING);
+    member.wait_for_log(crate::member::SERVING);
     let response = member.ports.put("key", "value").unwrap();
     assert!(member.terminate().success());
     response.header.unwrap().revision
 }
 
 #[test]
-fn a_flag_is_never_taken_for_a_program_name() {
+fn a_flag_is_never_mistaken_for_the_program_name() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["etcd", "etcdctl", "etcdutl"] {
         let flag = format!("--data-dir=lib/{name}");
@@ -163,12 +163,12 @@ fn a_flag_is_never_taken_for_a_program_name() {
 }
 
 #[test]
-fn data_that_an_earlier_release_left_elsewhere_stops_the_member_until_the_operator_chooses() {
+fn data_left_elsewhere_by_an_earlier_release_blocks_startup_until_resolved() {
     let dir = tempfile::tempdir().unwrap();
-    let start = |first: &[&str]| start_in(dir.path(), first);
+    let start = |leading_args: &[&str]| start_in(dir.path(), leading_args);
     assert_eq!(revision_after_put(start(&[])), 2);
 
-    let (log, code) = start(&["--data-dir=lib/etcd"]).end();
+    let (log, code) = start(&["--data-dir=lib/etcd"]).wait_for_exit();
     let error = log.last().unwrap()["error"].as_str().unwrap();
     assert_eq!(code, Some(1));
     assert!(error.contains("/m.etcd, remove that argument"), "{error}");
@@ -177,29 +177,29 @@ fn data_that_an_earlier_release_left_elsewhere_stops_the_member_until_the_operat
 
     assert_eq!(revision_after_put(start(&[])), 3);
     assert_eq!(revision_after_put(start(&["--data-dir", "lib/etcd"])), 2);
-    let after_name = ["/usr/local/bin/etcd", "--data-dir=lib/etcd"];
-    assert_eq!(revision_after_put(start(&after_name)), 3);
+    let args_with_binary_name = ["/usr/local/bin/etcd", "--data-dir=lib/etcd"];
+    assert_eq!(revision_after_put(start(&args_with_binary_name)), 3);
 }
 
 #[test]
-fn a_first_start_in_the_default_directory_warns_of_other_data() {
+fn a_first_start_in_the_default_directory_warns_about_other_data() {
     let dir = tempfile::tempdir().unwrap();
-    let overlooked = || {
+    let overlooked_dirs = || {
         let mut member = start_in(dir.path(), &[]);
-        let log = member.until(crate::member::SERVING);
+        let log = member.wait_for_log(crate::member::SERVING);
         assert!(member.terminate().success());
         let warnings = log.iter().filter(|line| line["level"] == "warn");
-        let found = warnings.filter_map(|line| line["found"].as_str());
-        found.map(String::from).collect::<Vec<_>>()
+        let paths = warnings.filter_map(|line| line["found"].as_str());
+        paths.map(String::from).collect::<Vec<_>>()
     };
     assert_eq!(
         revision_after_put(start_in(dir.path(), &["--data-dir=old.etcd"])),
         2
     );
-    let found = overlooked();
+    let paths = overlooked_dirs();
     assert!(
-        matches!(&found[..], [only] if only.ends_with("/old.etcd/member")),
-        "{found:?}"
+        matches!(&paths[..], [only] if only.ends_with("/old.etcd/member")),
+        "{paths:?}"
     );
-    assert!(overlooked().is_empty(), "a restart overlooks nothing");
+    assert!(overlooked_dirs().is_empty(), "a restart overlooks nothing");
 }

@@ -1,4 +1,4 @@
-//! Tests of members with more client connections than open files.
+//! Tests of members with more client connections than their open file limit allows.
 
 use std::{
     io::{Read, Write},
@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
-use crate::member::{MemberProcess, Ports, command, get, refusal};
+use crate::member::{MemberProcess, Ports, command, get, startup_error};
 
-/// A member whose process starts with these soft and hard limits of open files.
-fn with_files(data: &Path, soft: u32, hard: u32, ports: Ports) -> Command {
-    let member = command("m", data, ports);
+/// Builds the command for a member that starts with these soft and hard limits on open files.
+fn with_open_file_limit(data_dir: &Path, soft: u32, hard: u32, ports: Ports) -> Command {
+    let member = command("m", data_dir, ports);
     let mut command = Command::new("sh");
     let limits = format!("ulimit -Sn {soft} && ulimit -Hn {hard} && exec \"$0\" \"$@\"");
     command.args(["-c", &limits]);
@@ -22,41 +22,49 @@ fn with_files(data: &Path, soft: u32, hard: u32, ports: Ports) -> Command {
 
 #[test]
 fn the_soft_limit_of_open_files_is_raised() {
-    let data = tempfile::tempdir().unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let member = MemberProcess::serving(with_files(data.path(), 100, 900, ports), ports);
+    let member = MemberProcess::start(
+        with_open_file_limit(data_dir.path(), 100, 900, ports),
+        ports,
+    );
     assert_eq!(member.metric("process_max_fds"), Some(900.0));
 }
 
 #[test]
-fn too_few_open_files_prevent_the_start() {
-    let data = tempfile::tempdir().unwrap();
-    let reason = refusal(with_files(data.path(), 100, 140, Ports::free()));
+fn a_low_open_file_limit_prevents_startup() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let reason = startup_error(with_open_file_limit(
+        data_dir.path(),
+        100,
+        140,
+        Ports::free(),
+    ));
     let expected = "file descriptor limit of etcd process is too low; please set higher";
     assert!(reason.starts_with(expected), "{reason}");
 }
 
 #[test]
-fn many_connections_leave_files_for_probes_and_the_disk() {
-    let data = tempfile::tempdir().unwrap();
+fn many_connections_leave_file_descriptors_for_probes_and_storage() {
+    let data_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut limited = with_files(data.path(), 200, 200, ports);
+    let mut limited_command = with_open_file_limit(data_dir.path(), 200, 200, ports);
     // Snapshots and log segments need open files, too.
-    limited.args(["--snapshot-count=5", "--unsafe-wal-segment-bytes=65536"]);
-    let mut member = MemberProcess::serving(limited, ports);
-    let mut strangers = Vec::new();
+    limited_command.args(["--snapshot-count=5", "--unsafe-wal-segment-bytes=65536"]);
+    let mut member = MemberProcess::start(limited_command, ports);
+    let mut connections = Vec::new();
     for _ in 0..100 {
         for port in [ports.client, ports.peer, ports.metrics] {
-            let mut stranger = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            let mut connection = TcpStream::connect(("127.0.0.1", port)).unwrap();
             // The connection may be closed already.
-            let _ = stranger.write_all(b"PRI");
-            strangers.push(stranger);
+            let _ = connection.write_all(b"PRI");
+            connections.push(connection);
         }
     }
     for port in [ports.client, ports.metrics] {
         assert_eq!(get(port, "/health").0, 200);
     }
-    member.until("too many connections");
+    member.wait_for_log("too many connections");
     for number in 0..50 {
         member
             .put(&format!("key{number}"), &"x".repeat(4000))
@@ -66,10 +74,13 @@ fn many_connections_leave_files_for_probes_and_the_disk() {
 }
 
 #[test]
-fn connections_that_are_idle_after_a_request_keep_nobody_out() {
-    let data = tempfile::tempdir().unwrap();
+fn idle_keep_alive_connections_do_not_lock_out_new_clients() {
+    let data_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let member = MemberProcess::serving(with_files(data.path(), 200, 200, ports), ports);
+    let member = MemberProcess::start(
+        with_open_file_limit(data_dir.path(), 200, 200, ports),
+        ports,
+    );
     let mut idle = Vec::new();
     for _ in 0..100 {
         for port in [ports.client, ports.peer, ports.metrics] {

@@ -1,4 +1,4 @@
-//! Tests of `--backup-url` and of the commands `backup`, with member processes.
+//! Tests of `--backup-url` and the `backup` commands, with real member processes.
 
 mod crash_loop;
 mod minio;
@@ -25,17 +25,17 @@ use testkit::request;
 use crate::{
     cluster::Cluster,
     member::{
-        MemberProcess, Ports, SERVING, command, eventually, patiently, program, refusal, try_get,
-        url,
+        MemberProcess, Ports, SERVING, command, eventually, eventually_slow, node_bin_command,
+        startup_error, try_get, url,
     },
     tool::{output, try_output},
 };
 
-/// A segment goes every 10 ms, and a base after 1.2 s at the earliest.
-const FAST: &str = "--unsafe-upkeep-speed=500";
-const COVERED: &str = "node_bin_backup_covered_timestamp_seconds";
+/// With this flag, a segment is uploaded every 10 ms, and a base snapshot after 1.2 s at the earliest.
+const FAST_MAINTENANCE: &str = "--unsafe-upkeep-speed=500";
+const COVERED_METRIC: &str = "node_bin_backup_covered_timestamp_seconds";
 
-/// A backup with its key, and the commands for it.
+/// A backup and its key, with methods that run commands on it.
 struct Backup {
     dir: tempfile::TempDir,
     url: String,
@@ -44,7 +44,7 @@ struct Backup {
 }
 
 impl Backup {
-    fn in_folder() -> Backup {
+    fn in_temp_dir() -> Backup {
         let dir = tempfile::tempdir().unwrap();
         let key = pq::Identity::generate();
         fs::create_dir(dir.path().join("bucket")).unwrap();
@@ -58,17 +58,17 @@ impl Backup {
         }
     }
 
-    /// Makes a member send this backup.
-    fn sent_by(&self, mut member: Command) -> Command {
-        // Only the first recipient's key is kept, so a repeated flag must add up.
-        static OTHER: LazyLock<String> =
+    /// Configures a member to upload to this backup.
+    fn configure_member(&self, mut member: Command) -> Command {
+        // The test keeps only the first recipient's key, which checks that repeated flags accumulate.
+        static OTHER_RECIPIENT: LazyLock<String> =
             LazyLock::new(|| pq::Identity::generate().to_public().to_string());
-        member.args([FAST, "--backup-url", &self.url]);
+        member.args([FAST_MAINTENANCE, "--backup-url", &self.url]);
         member.args([
             "--backup-recipient",
             &self.recipient,
             "--backup-recipient",
-            OTHER.as_str(),
+            OTHER_RECIPIENT.as_str(),
         ]);
         member.env_clear().envs(self.variables.clone());
         member
@@ -76,27 +76,27 @@ impl Backup {
 
     fn start_alone(&self) -> MemberProcess {
         let ports = Ports::free();
-        let mut member = self.sent_by(command("m", &self.dir.path().join("data"), ports));
+        let mut member = self.configure_member(command("m", &self.dir.path().join("data"), ports));
         member.arg("--bcrypt-cost=4");
-        MemberProcess::serving(member, ports)
+        MemberProcess::start(member, ports)
     }
 
-    /// Runs a command with the URL, the key and further words. Returns its output or its error.
-    fn run(&self, verb: &str, words: &str) -> Result<String, String> {
-        let mut tool = program("");
+    /// Runs a subcommand with the backup URL, the key and further arguments. Returns its output or its error.
+    fn run(&self, subcommand: &str, args: &str) -> Result<String, String> {
+        let mut tool = node_bin_command("");
         tool.current_dir(&self.dir)
             .env_clear()
             .envs(self.variables.clone());
-        tool.args(verb.split(' '))
+        tool.args(subcommand.split(' '))
             .arg(&self.url)
-            .args(words.split_whitespace());
-        if !verb.ends_with("list") {
+            .args(args.split_whitespace());
+        if !subcommand.ends_with("list") {
             tool.arg("--identity=key");
         }
         try_output(&mut tool)
     }
 
-    /// The histories that have a base, the oldest first.
+    /// Returns the histories that have a base snapshot, oldest first.
     fn histories(&self) -> Vec<String> {
         let table = self.run("backup list", "").unwrap();
         let rows = table.lines().filter(|row| row.contains(" to "));
@@ -104,17 +104,18 @@ impl Backup {
             .collect()
     }
 
-    /// Exports a state of the newest history, and starts a member on it as the command says.
-    fn restored(&self, state: &str) -> MemberProcess {
+    /// Exports a state of the newest history, restores it with the command that the export prints, and starts a member
+    /// on it.
+    fn restore_member(&self, state: &str) -> MemberProcess {
         let history = self.histories().pop().unwrap();
-        let printed = self
+        let stdout = self
             .run("backup export", &format!("{history} out.db {state}"))
             .unwrap();
-        let words = printed.lines().last().unwrap().split_whitespace();
-        let mut restore = program("");
-        restore.current_dir(&self.dir).args(words).arg("--name=m");
+        let args = stdout.lines().last().unwrap().split_whitespace();
+        let mut restore = node_bin_command("");
+        restore.current_dir(&self.dir).args(args).arg("--name=m");
         output(restore.arg("--initial-cluster=m=http://localhost:2380"));
-        MemberProcess::alone(&self.dir.path().join("NEW_DIR"), &[])
+        MemberProcess::start_single(&self.dir.path().join("NEW_DIR"), &[])
     }
 }
 
@@ -122,18 +123,18 @@ fn now() -> f64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
 }
 
-/// Waits until the metric covers all writes so far.
-fn wait_covered(member: &MemberProcess) {
+/// Waits until the metric shows that the backup covers all writes so far.
+fn wait_until_backed_up(member: &MemberProcess) {
     let now = now();
-    patiently("covered", || member.metric(COVERED) > Some(now));
+    eventually_slow("covered", || member.metric(COVERED_METRIC) > Some(now));
 }
 
-fn failures(member: &MemberProcess, reason: &str) -> f64 {
+fn failure_count(member: &MemberProcess, reason: &str) -> f64 {
     let name = format!("node_bin_backup_failures_total{{reason=\"{reason}\"}}");
     member.metric(&name).unwrap()
 }
 
-fn count(member: &MemberProcess) -> i64 {
+fn key_count(member: &MemberProcess) -> i64 {
     member
         .call(request::count_only(request::all_keys()))
         .unwrap()
@@ -142,22 +143,22 @@ fn count(member: &MemberProcess) -> i64 {
 
 #[test]
 fn the_state_before_a_deletion_is_found_and_restored() {
-    let backup = Backup::in_folder();
+    let backup = Backup::in_temp_dir();
     let mut member = backup.start_alone();
-    wait_covered(&member);
+    wait_until_backed_up(&member);
     for key in ["/config/a", "/config/\u{1b}[2J\n", "/other"] {
         member.put(key, "secret").unwrap();
     }
-    for words in [
+    for args in [
         "user add root:secret",
         "user grant-role root root",
         "auth enable",
         "--user=root:secret del /config/ --prefix",
         "--user=root:secret put /later secret",
     ] {
-        member.etcdctl(words);
+        member.etcdctl(args);
     }
-    // A clean stop sends the rest.
+    // A clean shutdown uploads the remaining entries.
     assert!(member.terminate().success());
 
     let [history] = &backup.histories()[..] else {
@@ -179,10 +180,10 @@ fn the_state_before_a_deletion_is_found_and_restored() {
         r#"5  user "root"  delete prefix "/config/"  (keys deleted by the entry: 2)"#,
     ];
     assert_eq!(changes, expected);
-    let all = backup.run("backup log", history).unwrap();
+    let full_log = backup.run("backup log", history).unwrap();
     assert!(
-        all.contains(r#"grant role "root" to "root""#) && !all.contains("secret"),
-        "{all}"
+        full_log.contains(r#"grant role "root" to "root""#) && !full_log.contains("secret"),
+        "{full_log}"
     );
     assert!(
         backup
@@ -198,15 +199,15 @@ fn the_state_before_a_deletion_is_found_and_restored() {
         .split_whitespace()
         .nth(2)
         .unwrap();
-    let restored = backup.restored(&format!("--before {index}"));
+    let restored = backup.restore_member(&format!("--before {index}"));
     let keys = restored.etcdctl("--user=root:secret get / --prefix --keys-only");
     assert_eq!(keys, "/config/\u{1b}[2J\n\n\n/config/a\n\n/other\n\n");
-    for (words, reason) in [
+    for (args, reason) in [
         ("out.db --end", "out.db already exists"),
         ("new.db", "exactly one of --before"),
     ] {
         let error = backup
-            .run("backup export", &format!("{history} {words}"))
+            .run("backup export", &format!("{history} {args}"))
             .unwrap_err();
         assert!(error.contains(reason), "{error}");
     }
@@ -218,14 +219,14 @@ fn the_state_before_a_deletion_is_found_and_restored() {
 }
 
 #[test]
-fn the_commands_take_all_histories_and_a_time_and_print_json() {
-    let backup = Backup::in_folder();
-    let json = |verb: &str, words: &str| -> Vec<Value> {
-        let printed = backup.run(verb, &format!("{words} -w json")).unwrap();
-        printed.lines().map(|line| line.parse().unwrap()).collect()
+fn backup_commands_support_all_histories_timestamps_and_json_output() {
+    let backup = Backup::in_temp_dir();
+    let json = |subcommand: &str, args: &str| -> Vec<Value> {
+        let stdout = backup.run(subcommand, &format!("{args} -w json")).unwrap();
+        stdout.lines().map(|line| line.parse().unwrap()).collect()
     };
     let mut member = backup.start_alone();
-    wait_covered(&member);
+    wait_until_backed_up(&member);
     member.put("/config/a", "v").unwrap();
     assert!(member.terminate().success());
     let mut member = backup.start_alone();
@@ -233,7 +234,7 @@ fn the_commands_take_all_histories_and_a_time_and_print_json() {
     let started = now();
     eventually("a second later", || now().floor() > started);
     member.etcdctl("del /config/ --prefix");
-    wait_covered(&member);
+    wait_until_backed_up(&member);
 
     let [deletion] = &json("backup log", "--deletes")[..] else {
         panic!("one entry has deleted");
@@ -241,19 +242,19 @@ fn the_commands_take_all_histories_and_a_time_and_print_json() {
     assert_eq!(deletion["change"], r#"delete prefix "/config/""#);
     let [history, time] = ["history", "time"].map(|field| deletion[field].as_str().unwrap());
     assert_eq!(json("backup list", "")[0][1]["history"], history);
-    let since = backup
+    let log_since = backup
         .run("backup log", &format!("--since {time}"))
         .unwrap();
     assert!(
-        since.starts_with(&format!("{time}  history {history}  index ")),
-        "{since}"
+        log_since.starts_with(&format!("{time}  history {history}  index ")),
+        "{log_since}"
     );
-    assert_eq!(since.lines().count(), 1);
+    assert_eq!(log_since.lines().count(), 1);
 
     // The history grows between the two exports.
     let bumps = ["one.db", "two.db"].map(|file| {
         member.put("later", "v").unwrap();
-        wait_covered(&member);
+        wait_until_backed_up(&member);
         let exported = json("backup export", &format!("{history} {file} --at {time}")).remove(0);
         assert_eq!(exported["revision"], 2);
         let command = exported["restore"].as_str().unwrap();
@@ -278,22 +279,25 @@ fn the_commands_take_all_histories_and_a_time_and_print_json() {
 
 #[test]
 fn histories_that_disagree_fail_verify_and_stop_prune() {
-    let backup = Backup::in_folder();
-    let run_with = |value| {
+    let backup = Backup::in_temp_dir();
+    let run_with_balance = |value| {
         let mut member = backup.start_alone();
         member.put("balance", value).unwrap();
-        wait_covered(&member);
+        wait_until_backed_up(&member);
         assert!(member.terminate().success());
     };
-    run_with("0");
+    run_with_balance("0");
     // Two runs continue the same data directory with different writes.
-    let [data, copy] = ["data", "copy"].map(|name| backup.dir.path().join(name));
-    let copied = Command::new("cp").arg("-R").args([&data, &copy]).status();
-    assert!(copied.unwrap().success());
-    run_with("1000");
-    fs::remove_dir_all(&data).unwrap();
-    fs::rename(&copy, &data).unwrap();
-    run_with("9000");
+    let [data_dir, copy] = ["data", "copy"].map(|name| backup.dir.path().join(name));
+    let copy_status = Command::new("cp")
+        .arg("-R")
+        .args([&data_dir, &copy])
+        .status();
+    assert!(copy_status.unwrap().success());
+    run_with_balance("1000");
+    fs::remove_dir_all(&data_dir).unwrap();
+    fs::rename(&copy, &data_dir).unwrap();
+    run_with_balance("9000");
 
     let histories = backup.histories();
     let error = backup.run("backup verify", "").unwrap_err();
@@ -301,43 +305,43 @@ fn histories_that_disagree_fail_verify_and_stop_prune() {
         error.ends_with("1 of the backup histories failed\n"),
         "{error}"
     );
-    for (verb, words) in [
+    for (subcommand, args) in [
         ("backup verify", &histories[1][..]),
         ("backup prune", "--keep 0 --yes"),
     ] {
-        let error = backup.run(verb, words).unwrap_err();
+        let error = backup.run(subcommand, args).unwrap_err();
         assert!(error.contains("disagree at entry"), "{error}");
     }
     assert_eq!(backup.histories(), histories);
 
     // Follow the manual's advice for a restored cluster.
     let error = backup.run("backup prune", "--keep 0").unwrap_err();
-    let older = format!("The older one, {}/{}/,", backup.url, histories[1]);
-    assert!(error.contains(&older), "{error}");
+    let older_history_hint = format!("The older one, {}/{}/,", backup.url, histories[1]);
+    assert!(error.contains(&older_history_hint), "{error}");
     let root = backup.dir.path();
     for old in &histories[..2] {
         fs::rename(root.join("bucket").join(old), root.join(old)).unwrap();
     }
-    let mut verify = program("");
+    let mut verify = node_bin_command("");
     verify.current_dir(root);
     verify.args(["backup", "verify", "--identity=key"]);
-    let ended = verify.arg(&backup.url).output().unwrap();
-    assert!(ended.status.success(), "{ended:?}");
-    let report = String::from_utf8(ended.stdout).unwrap();
+    let verify_output = verify.arg(&backup.url).output().unwrap();
+    assert!(verify_output.status.success(), "{verify_output:?}");
+    let report = String::from_utf8(verify_output.stdout).unwrap();
     assert!(
         report.contains("is intact") && !report.contains(" not "),
         "{report}"
     );
-    let notes = String::from_utf8(ended.stderr).unwrap();
+    let notes = String::from_utf8(verify_output.stderr).unwrap();
     assert!(notes.contains("Verification passed: no errors"), "{notes}");
     backup.run("backup prune", "--keep 0 --yes").unwrap();
 }
 
 #[test]
-fn the_log_shows_only_what_transactions_and_leases_have_done() {
-    let backup = Backup::in_folder();
+fn backup_log_shows_only_the_actual_effects_of_txns_and_lease_revocations() {
+    let backup = Backup::in_temp_dir();
     let mut member = backup.start_alone();
-    wait_covered(&member);
+    wait_until_backed_up(&member);
     let delete = |key, end| vec![request::op(request::delete(key, end))];
     // The key does not exist, so this compare fails.
     let exists = request::compare("absent", CompareResult::Equal, TargetUnion::Version(1));
@@ -352,12 +356,12 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
         failure: vec![request::op(nested)],
     };
     member.put("/b/1", "v").unwrap();
-    // The second one finds nothing to delete.
+    // The second transaction finds nothing to delete.
     for _ in 0..2 {
         member.call(txn.clone()).unwrap();
     }
-    let granted = member.etcdctl("lease grant 1000");
-    let lease = granted.split(' ').nth(1).unwrap();
+    let grant_output = member.etcdctl("lease grant 1000");
+    let lease = grant_output.split(' ').nth(1).unwrap();
     member.etcdctl(&format!("put /b/2 v --lease={lease}"));
     member.etcdctl(&format!("lease revoke {lease}"));
     assert!(member.terminate().success());
@@ -385,17 +389,17 @@ fn the_log_shows_only_what_transactions_and_leases_have_done() {
 }
 
 #[test]
-fn every_covered_write_outlives_kills_a_partition_and_all_members() {
-    let backup = Backup::in_folder();
+fn backed_up_writes_survive_kills_a_partition_and_the_loss_of_all_members() {
+    let backup = Backup::in_temp_dir();
     let cluster = Cluster::new(3, &["--snapshot-count=10", "--snapshot-catchup-entries=5"]);
-    let start = |at, command| MemberProcess::spawn(command, cluster.ports[at]);
+    let start = |index, command| MemberProcess::spawn(command, cluster.ports[index]);
     let start_sender = || {
-        let mut sender = start(0usize, backup.sent_by(cluster.command(0)));
-        sender.until(SERVING);
+        let mut sender = start(0usize, backup.configure_member(cluster.command(0)));
+        sender.wait_for_log(SERVING);
         sender
     };
-    let others = [1, 2].map(|at| start(at, cluster.command(at)));
-    // So the sender is a follower, and killing it costs no election.
+    let others = [1, 2].map(|index| start(index, cluster.command(index)));
+    // Let the others elect a leader first, so that the sender is a follower and killing it causes no election.
     others[0].wait_healthy();
     let mut written = 0;
     let mut write = |puts| {
@@ -408,37 +412,39 @@ fn every_covered_write_outlives_kills_a_partition_and_all_members() {
     };
     let sender = start_sender();
     write(5);
-    wait_covered(&sender);
+    wait_until_backed_up(&sender);
 
     // The others compact their logs meanwhile, so the sender needs a snapshot.
     drop(sender);
     let snapshots = || {
         others
             .iter()
-            .map(|own| own.metric("etcd_debugging_snap_save_total_duration_seconds_count"))
+            .map(|member| member.metric("etcd_debugging_snap_save_total_duration_seconds_count"))
     };
     let before: Vec<_> = snapshots().collect();
-    patiently("compacted", || {
+    eventually_slow("compacted", || {
         write(10);
         snapshots()
             .zip(&before)
             .all(|(now, before)| now.unwrap() >= before.unwrap() + 2.0)
     });
-    let mut sender = start(0, backup.sent_by(cluster.command(0)));
-    sender.until("applied snapshot");
+    let mut sender = start(0, backup.configure_member(cluster.command(0)));
+    sender.wait_for_log("applied snapshot");
     write(5);
-    wait_covered(&sender);
+    wait_until_backed_up(&sender);
 
     others.iter().for_each(|other| other.signal(Signal::STOP));
-    let failed = failures(&sender, "quorum");
-    // A response may have been on its way.
+    let failures_before = failure_count(&sender, "quorum");
+    // A response may still have been in flight.
     std::thread::sleep(Duration::from_millis(500));
-    let cut_off = now();
-    eventually("noticed", || failures(&sender, "quorum") > failed);
-    assert!(sender.metric(COVERED) < Some(cut_off));
+    let partitioned_at = now();
+    eventually("noticed", || {
+        failure_count(&sender, "quorum") > failures_before
+    });
+    assert!(sender.metric(COVERED_METRIC) < Some(partitioned_at));
     others.iter().for_each(|other| other.signal(Signal::CONT));
     write(5);
-    wait_covered(&sender);
+    wait_until_backed_up(&sender);
     drop((sender, others));
 
     assert!(
@@ -450,34 +456,34 @@ fn every_covered_write_outlives_kills_a_partition_and_all_members() {
     assert!(backup.histories().len() > 1);
     backup.run("backup prune", "--keep 0 --yes").unwrap();
     assert_eq!(backup.histories().len(), 1);
-    assert_eq!(count(&backup.restored("--end")), written);
+    assert_eq!(key_count(&backup.restore_member("--end")), written);
 }
 
 #[test]
-fn a_member_starts_without_its_folder_and_sends_once_that_is_back() {
-    let backup = Backup::in_folder();
-    let [folder, aside] = ["bucket", "aside"].map(|name| backup.dir.path().join(name));
-    fs::rename(&folder, &aside).unwrap();
+fn a_member_starts_without_its_backup_dir_and_uploads_once_it_is_back() {
+    let backup = Backup::in_temp_dir();
+    let [bucket_dir, moved_dir] = ["bucket", "aside"].map(|name| backup.dir.path().join(name));
+    fs::rename(&bucket_dir, &moved_dir).unwrap();
     let member = backup.start_alone();
     member.put("key", "value").unwrap();
-    eventually("reported", || failures(&member, "bucket") > 0.0);
+    eventually("reported", || failure_count(&member, "bucket") > 0.0);
     assert_eq!(
-        (member.metric(COVERED), folder.exists()),
+        (member.metric(COVERED_METRIC), bucket_dir.exists()),
         (Some(0.0), false)
     );
-    fs::rename(&aside, &folder).unwrap();
-    wait_covered(&member);
+    fs::rename(&moved_dir, &bucket_dir).unwrap();
+    wait_until_backed_up(&member);
 }
 
 #[test]
-fn a_start_with_incomplete_settings_fails_without_a_connection() {
+fn incomplete_backup_settings_fail_startup_without_connecting() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = url(listener.local_addr().unwrap().port());
     let endpoint = ("AWS_ENDPOINT_URL", &endpoint[..]);
     let id = ("AWS_ACCESS_KEY_ID", "id");
     let secret = ("AWS_SECRET_ACCESS_KEY", "hidden");
-    let private = pq::Identity::generate().to_string();
+    let private_key = pq::Identity::generate().to_string();
     let s3 = "s3://bucket/path";
     #[rustfmt::skip]
     let cases: [(_, _, &[_], _); 7] = [
@@ -486,15 +492,15 @@ fn a_start_with_incomplete_settings_fails_without_a_connection() {
         (s3, "none", &[endpoint], "set AWS_ACCESS_KEY_ID"),
         (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "")], "set AWS_ACCESS_KEY_ID"),
         (s3, "none", &[endpoint, secret, ("AWS_ACCESS_KEY_ID", "a\nb")], "not allowed in an HTTP header"),
-        (s3, private.expose_secret(), &[endpoint, id, secret], "invalid --backup-recipient (value 1)"),
+        (s3, private_key.expose_secret(), &[endpoint, id, secret], "invalid --backup-recipient (value 1)"),
         ("s3://id:hidden@bucket", "none", &[endpoint, id, secret], "the backup URL must be"),
     ];
-    let data = dir.path().join("data");
+    let data_dir = dir.path().join("data");
     for (url, recipient, variables, expected) in cases {
-        let mut member = command("m", &data, Ports::free());
+        let mut member = command("m", &data_dir, Ports::free());
         member.args(["--backup-url", url, "--backup-recipient", recipient]);
         member.env_clear().envs(variables.iter().copied());
-        let reason = refusal(member);
+        let reason = startup_error(member);
         assert!(reason.contains(expected), "{reason}");
         assert!(
             !reason.contains("hidden") && !reason.contains("AGE-SECRET"),
@@ -503,5 +509,5 @@ fn a_start_with_incomplete_settings_fails_without_a_connection() {
     }
     listener.set_nonblocking(true).unwrap();
     assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
-    assert!(!data.exists());
+    assert!(!data_dir.exists());
 }

@@ -1,4 +1,4 @@
-//! Members whose files are deleted, moved or replaced while they run.
+//! Tests of members whose files are deleted, moved or replaced while they run.
 
 use std::{fs, path::Path};
 
@@ -7,18 +7,19 @@ use testkit::request;
 
 use crate::{
     cluster::{Cluster, wait_for_cluster_version},
-    healing::waits_for,
-    member::{MemberProcess, Ports, SERVING, command, eventually, refusal, url},
-    tool::output_of,
+    healing::wait_for_readyz_failure,
+    member::{MemberProcess, Ports, SERVING, command, eventually, startup_error, url},
+    tool::tool_output,
 };
 
-/// Starts a sole member, writes a key, and harms its files. Returns its last revision, and why it has ended.
-fn end_after(data: &Path, flags: &[&str], harm: impl FnOnce()) -> (i64, String) {
-    let mut member = MemberProcess::alone(data, flags);
+/// Starts a sole member, writes a key, and calls `tamper` to interfere with its files. Returns the member's last
+/// revision, and the reason why it exited.
+fn exit_after(data_dir: &Path, flags: &[&str], tamper: impl FnOnce()) -> (i64, String) {
+    let mut member = MemberProcess::start_single(data_dir, flags);
     member.put("key", "value").unwrap();
     let revision = member.revision();
-    harm();
-    let (log, code) = member.end();
+    tamper();
+    let (log, code) = member.wait_for_exit();
     let fatal = log.iter().rfind(|line| line["level"] == "fatal").unwrap();
     assert!(code == Some(1) && fatal["help"].is_string(), "{fatal}");
     let reason = fatal["reason"].as_str().unwrap();
@@ -27,30 +28,33 @@ fn end_after(data: &Path, flags: &[&str], harm: impl FnOnce()) -> (i64, String) 
 }
 
 #[test]
-fn a_sole_member_whose_directory_is_deleted_saves_its_data_and_founds_no_new_cluster() {
+fn a_sole_member_whose_dir_is_deleted_saves_its_data_and_does_not_bootstrap_again() {
     let root = tempfile::tempdir().unwrap();
-    let data = root.path().join("m");
-    let restored = root.path().join("restored");
-    let (revision, reason) = end_after(&data, &[], || fs::remove_dir_all(&data).unwrap());
+    let data_dir = root.path().join("m");
+    let restored_dir = root.path().join("restored");
+    let (revision, reason) = exit_after(&data_dir, &[], || fs::remove_dir_all(&data_dir).unwrap());
     let (_, backup) = reason.split_once("to the snapshot file ").expect(&reason);
-    assert!(refusal(command("m", &data, Ports::free())).contains(backup));
+    assert!(startup_error(command("m", &data_dir, Ports::free())).contains(backup));
 
-    let to = restored.to_str().unwrap();
-    output_of(&[
+    let restored_path = restored_dir.to_str().unwrap();
+    tool_output(&[
         "snapshot",
         "restore",
         backup,
         "--data-dir",
-        to,
+        restored_path,
         "--name=m",
         "--initial-cluster=m=http://localhost:2380",
     ]);
-    assert_eq!(MemberProcess::alone(&restored, &[]).revision(), revision);
+    assert_eq!(
+        MemberProcess::start_single(&restored_dir, &[]).revision(),
+        revision
+    );
 }
 
-/// Moves the `member` directory of the last of three running members to `aside`, and checks that the member then stays
-/// down in both cluster states. Returns the other members, and its ID.
-fn rescue_last(cluster: &Cluster, aside: &Path) -> (Vec<MemberProcess>, u64) {
+/// Moves the `member` directory of the last of three running members to `moved_dir`, and checks that the member then
+/// fails to start with either `--initial-cluster-state`. Returns the other members, and the last member's ID.
+fn move_last_member_dir(cluster: &Cluster, moved_dir: &Path) -> (Vec<MemberProcess>, u64) {
     let mut members = cluster.start();
     // A put that every member has applied proves that all of them know that the last one has started.
     for member in &members {
@@ -58,15 +62,15 @@ fn rescue_last(cluster: &Cluster, aside: &Path) -> (Vec<MemberProcess>, u64) {
     }
     let mut last = members.pop().unwrap();
     let header = last.call(StatusRequest {}).unwrap().header.unwrap();
-    let files = cluster.path(2).join("member");
-    fs::rename(&files, aside).unwrap();
-    assert_eq!(last.end().1, Some(1));
+    let member_dir = cluster.default_data_dir(2).join("member");
+    fs::rename(&member_dir, moved_dir).unwrap();
+    assert_eq!(last.wait_for_exit().1, Some(1));
     for state in ["new", "existing"] {
         let mut command = cluster.command(2);
         command.args(["--initial-cluster-state", state]);
-        let reason = refusal(command);
+        let reason = startup_error(command);
         assert!(reason.contains("runbooks/deleted-files.md"), "{reason}");
-        assert!(!files.exists(), "{state}");
+        assert!(!member_dir.exists(), "{state}");
     }
     (members, header.member_id)
 }
@@ -74,15 +78,19 @@ fn rescue_last(cluster: &Cluster, aside: &Path) -> (Vec<MemberProcess>, u64) {
 #[test]
 fn a_rescued_member_does_not_rejoin_empty_and_starts_when_its_files_are_back() {
     let cluster = Cluster::new(3, &[]);
-    let _others = rescue_last(&cluster, &cluster.path(9));
-    fs::rename(cluster.path(9), cluster.path(2).join("member")).unwrap();
+    let _others = move_last_member_dir(&cluster, &cluster.default_data_dir(9));
+    fs::rename(
+        cluster.default_data_dir(9),
+        cluster.default_data_dir(2).join("member"),
+    )
+    .unwrap();
     cluster.restart(2);
 }
 
 #[test]
 fn a_replacement_joins_next_to_a_rescued_snapshot() {
     let cluster = Cluster::new(3, &["--strict-reconfig-check=false"]);
-    let (others, id) = rescue_last(&cluster, &cluster.path(9));
+    let (others, id) = move_last_member_dir(&cluster, &cluster.default_data_dir(9));
     wait_for_cluster_version(others[0].ports);
     eventually("removed", || {
         others[0].call(MemberRemoveRequest { id }).is_ok()
@@ -92,26 +100,31 @@ fn a_replacement_joins_next_to_a_rescued_snapshot() {
     eventually("applied", || others[1].put("key", "value").is_ok());
     let mut command = cluster.command(2);
     command.args(["--initial-cluster-state", "existing"]);
-    MemberProcess::serving(command, cluster.ports[2]);
+    MemberProcess::start(command, cluster.ports[2]);
 }
 
 #[test]
-fn a_member_whose_log_is_moved_away_ends_and_starts_when_it_is_back() {
-    let data = tempfile::tempdir().unwrap();
-    let wal = data.path().join("member/wal");
-    let aside = data.path().join("aside");
-    let (revision, reason) = end_after(data.path(), &[], || fs::rename(&wal, &aside).unwrap());
+fn a_member_exits_when_its_wal_is_moved_and_starts_once_it_is_back() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let wal = data_dir.path().join("member/wal");
+    let moved_dir = data_dir.path().join("aside");
+    let (revision, reason) = exit_after(data_dir.path(), &[], || {
+        fs::rename(&wal, &moved_dir).unwrap()
+    });
     assert!(!reason.contains("its data"), "{reason}");
-    fs::rename(&aside, &wal).unwrap();
-    assert_eq!(MemberProcess::alone(data.path(), &[]).revision(), revision);
+    fs::rename(&moved_dir, &wal).unwrap();
+    assert_eq!(
+        MemberProcess::start_single(data_dir.path(), &[]).revision(),
+        revision
+    );
 }
 
 #[test]
-fn a_member_whose_database_is_replaced_by_a_copy_ends() {
-    let data = tempfile::tempdir().unwrap();
-    let database = data.path().join("member/snap/db");
-    let copy = data.path().join("copy");
-    let (_, reason) = end_after(data.path(), &[], || {
+fn a_member_exits_when_its_database_is_replaced_by_a_copy() {
+    let data_dir = tempfile::tempdir().unwrap();
+    let database = data_dir.path().join("member/snap/db");
+    let copy = data_dir.path().join("copy");
+    let (_, reason) = exit_after(data_dir.path(), &[], || {
         fs::copy(&database, &copy).unwrap();
         fs::rename(&copy, &database).unwrap();
     });
@@ -119,16 +132,18 @@ fn a_member_whose_database_is_replaced_by_a_copy_ends() {
 }
 
 #[test]
-fn a_sole_member_does_not_wait_for_a_healing_and_creates_nothing_in_the_way_of_its_files() {
-    let data = tempfile::tempdir().unwrap();
+fn a_sole_self_healing_member_exits_and_does_not_recreate_its_member_dir() {
+    let data_dir = tempfile::tempdir().unwrap();
     let flags = ["--self-heal"];
-    let files = data.path().join("member");
-    let aside = data.path().join("aside");
-    let (revision, _) = end_after(data.path(), &flags, || fs::rename(&files, &aside).unwrap());
-    let mut member = MemberProcess::spawn_alone(data.path(), &flags);
-    waits_for(&member, "If there are no others");
-    assert!(!files.exists());
-    fs::rename(&aside, &files).unwrap();
-    member.until(SERVING);
+    let member_dir = data_dir.path().join("member");
+    let moved_dir = data_dir.path().join("aside");
+    let (revision, _) = exit_after(data_dir.path(), &flags, || {
+        fs::rename(&member_dir, &moved_dir).unwrap()
+    });
+    let mut member = MemberProcess::spawn_single(data_dir.path(), &flags);
+    wait_for_readyz_failure(&member, "If there are no others");
+    assert!(!member_dir.exists());
+    fs::rename(&moved_dir, &member_dir).unwrap();
+    member.wait_for_log(SERVING);
     assert_eq!(member.revision(), revision);
 }

@@ -13,37 +13,38 @@ use domain::{
 };
 use kvstore::pb::etcdserverpb::MemberListRequest;
 
-use crate::member::{MemberProcess, Ports, SERVING, command, refusal, url};
+use crate::member::{MemberProcess, Ports, SERVING, command, startup_error, url};
 
 #[test]
 fn a_member_with_data_needs_no_discovery_service() {
-    let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[]);
+    let data_dir = tempfile::tempdir().unwrap();
+    let mut member = MemberProcess::start_single(data_dir.path(), &[]);
     member.put("key", "value").unwrap();
     assert_eq!(member.terminate().code(), Some(0));
 
     let service = TcpListener::bind("127.0.0.1:0").unwrap();
     service.set_nonblocking(true).unwrap();
     let endpoint = format!("--discovery-endpoints={}", service.local_addr().unwrap());
-    let mut again = command("m", data.path(), member.ports);
-    again.args(["--discovery-token=token", &endpoint]);
-    let mut member = MemberProcess::spawn(again, member.ports);
-    let lines = member.until(SERVING);
-    let ignored =
+    let mut restart_command = command("m", data_dir.path(), member.ports);
+    restart_command.args(["--discovery-token=token", &endpoint]);
+    let mut member = MemberProcess::spawn(restart_command, member.ports);
+    let lines = member.wait_for_log(SERVING);
+    let ignored_message =
         "discovery token is ignored since cluster already initialized; valid logs are found";
-    let ignored = lines.iter().find(|line| line["msg"] == ignored);
-    let wal = data.path().join("member/wal");
-    assert_eq!(ignored.unwrap()["wal-dir"], wal.to_str().unwrap());
+    let ignored_line = lines.iter().find(|line| line["msg"] == ignored_message);
+    let wal = data_dir.path().join("member/wal");
+    assert_eq!(ignored_line.unwrap()["wal-dir"], wal.to_str().unwrap());
     assert_eq!(member.revision(), 2);
     assert_eq!(service.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }
 
 /// Starts members with these flags, and checks that they form one cluster.
 fn form_a_cluster(dir: &Path, ports: &[Ports], flags: &[String]) {
-    let names: Vec<String> = (0..ports.len()).map(|at| format!("n{at}")).collect();
+    let names: Vec<String> = (0..ports.len()).map(|index| format!("n{index}")).collect();
     let start = |(name, ports): (&String, &Ports)| {
         let mut command = command(name, &dir.join(name), *ports);
-        // As in DNS, because names are compared as texts if one is `localhost`.
+        // Use the same host name as the DNS records, because names are compared as strings if one of them is
+        // `localhost`.
         let advertised = format!("http://localhost:{}", ports.peer);
         command
             .args(["--initial-advertise-peer-urls", &advertised])
@@ -52,17 +53,21 @@ fn form_a_cluster(dir: &Path, ports: &[Ports], flags: &[String]) {
     };
     let mut members: Vec<_> = names.iter().zip(ports).map(start).collect();
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
     let request = MemberListRequest { linearizable: true };
-    let found = members[0].call(request).unwrap();
-    let mut found: Vec<String> = found.members.into_iter().map(|found| found.name).collect();
-    found.sort();
-    assert_eq!(found, names);
+    let response = members[0].call(request).unwrap();
+    let mut listed: Vec<String> = response
+        .members
+        .into_iter()
+        .map(|listed| listed.name)
+        .collect();
+    listed.sort();
+    assert_eq!(listed, names);
 }
 
 /// The flags for a discovery service.
-fn at_service(service: &MemberProcess, token: &str) -> Vec<String> {
+fn discovery_flags(service: &MemberProcess, token: &str) -> Vec<String> {
     vec![
         format!("--discovery-endpoints={}", url(service.ports.client)),
         format!("--discovery-token={token}"),
@@ -72,47 +77,47 @@ fn at_service(service: &MemberProcess, token: &str) -> Vec<String> {
 #[test]
 fn members_register_at_a_discovery_service() {
     let dir = tempfile::tempdir().unwrap();
-    let service = MemberProcess::alone(&dir.path().join("service"), &[]);
-    let refused = |token: &str| {
+    let service = MemberProcess::start_single(&dir.path().join("service"), &[]);
+    let late_member_error = |token: &str| {
         let mut command = command("late", &dir.path().join("late"), Ports::free());
-        command.args(at_service(&service, token));
-        refusal(command)
+        command.args(discovery_flags(&service, token));
+        startup_error(command)
     };
-    assert!(refused("t").contains("discovery: size key not found"));
+    assert!(late_member_error("t").contains("discovery: size key not found"));
     service
         .put("/_etcd/registry/t/_config/size", "many")
         .unwrap();
-    assert!(refused("t").contains("discovery: size key is bad"));
+    assert!(late_member_error("t").contains("discovery: size key is bad"));
     service.put("/_etcd/registry/t/_config/size", "3").unwrap();
     let ports = [0; 3].map(|_| Ports::free());
-    form_a_cluster(dir.path(), &ports, &at_service(&service, "t"));
-    assert!(refused("t").contains("discovery: cluster is full"));
+    form_a_cluster(dir.path(), &ports, &discovery_flags(&service, "t"));
+    assert!(late_member_error("t").contains("discovery: cluster is full"));
 }
 
-/// Answers questions about the SRV records of one name, and knows no other.
-fn name_server(known: &'static str, ports: Vec<u16>) -> SocketAddr {
+/// Starts a DNS server that responds to SRV queries for one name, and returns NXDOMAIN for all others.
+fn start_dns_server(known_name: &'static str, ports: Vec<u16>) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
     std::thread::spawn(move || {
         let mut bytes = [0; 512];
-        while let Ok((length, asker)) = socket.recv_from(&mut bytes) {
-            let question = Message::from_octets(&bytes[..length]).unwrap();
-            let name = question.sole_question().unwrap().into_qname();
-            let is_known = name.to_string() == known;
+        while let Ok((length, client_addr)) = socket.recv_from(&mut bytes) {
+            let query = Message::from_octets(&bytes[..length]).unwrap();
+            let name = query.sole_question().unwrap().into_qname();
+            let is_known = name.to_string() == known_name;
             let code = if is_known {
                 Rcode::NOERROR
             } else {
                 Rcode::NXDOMAIN
             };
-            let answer = MessageBuilder::new_vec().start_answer(&question, code);
-            let mut answer = answer.unwrap();
+            let response = MessageBuilder::new_vec().start_answer(&query, code);
+            let mut response = response.unwrap();
             for port in ports.iter().filter(|_| is_known) {
                 let target = Name::vec_from_str("localhost").unwrap();
-                answer
+                response
                     .push((&name, 60, Srv::new(0, 0, *port, target)))
                     .unwrap();
             }
-            socket.send_to(&answer.finish(), asker).unwrap();
+            socket.send_to(&response.finish(), client_addr).unwrap();
         }
     });
     address
@@ -123,7 +128,7 @@ fn members_find_each_other_in_dns() {
     let dir = tempfile::tempdir().unwrap();
     let ports = [0; 3].map(|_| Ports::free());
     let peers = ports.iter().map(|ports| ports.peer).collect();
-    let server = name_server("_etcd-server-blue._tcp.cluster.test", peers);
+    let server = start_dns_server("_etcd-server-blue._tcp.cluster.test", peers);
     let flags = |name: &str| {
         vec![
             format!("--discovery-srv-server={server}"),
@@ -132,11 +137,15 @@ fn members_find_each_other_in_dns() {
         ]
     };
     form_a_cluster(dir.path(), &ports, &flags("blue"));
-    let late = |name: &str| {
+    let late_member_error = |name: &str| {
         let mut command: Command = command("late", &dir.path().join("late"), Ports::free());
         command.args(flags(name));
-        refusal(command)
+        startup_error(command)
     };
-    assert!(late("blue").contains("cannot find local etcd member \"late\" in SRV records"));
-    assert!(late("green").contains("_etcd-server-green._tcp.cluster.test: no such host"));
+    assert!(
+        late_member_error("blue").contains("cannot find local etcd member \"late\" in SRV records")
+    );
+    assert!(
+        late_member_error("green").contains("_etcd-server-green._tcp.cluster.test: no such host")
+    );
 }

@@ -1,4 +1,4 @@
-//! Tests of data directories that are damaged, full, in use, or of another member.
+//! Tests of data directories that are corrupt, full, in use, or belong to another member.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use testkit::{raftpb, request, workspace};
 use raft_node::{DurableLog, DurableLogOptions, disk::RealDisk, wal::Metadata};
 use transport_core::{ClusterId, MemberId};
 
-use crate::member::{MemberProcess, Ports, arguments, command, eventually, get, refusal};
+use crate::member::{MemberProcess, Ports, arguments, command, eventually, get, startup_error};
 
 /// Every file below a directory, with its content.
 pub(crate) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
@@ -34,21 +34,21 @@ pub(crate) fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Creates a data directory: a member runs, writes some values and stops.
-fn used(data: &Path) {
-    let mut member = MemberProcess::alone(data, &["--unsafe-wal-segment-bytes=65536"]);
+fn populate_data_dir(data_dir: &Path) {
+    let mut member = MemberProcess::start_single(data_dir, &["--unsafe-wal-segment-bytes=65536"]);
     for _ in 0..8 {
         member.put("key", &"value ".repeat(20)).unwrap();
     }
     assert_eq!(member.terminate().code(), Some(0));
 }
 
-/// A directory whose log begins with a snapshot, as after long use.
+/// Uses a data directory whose log starts with a snapshot, as it would after long use.
 #[test]
-fn a_missing_database_is_named_and_no_file_is_created() {
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
+fn a_missing_database_is_reported_and_no_file_is_created() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
     let flags = ["--snapshot-count=5", "--backend-batch-interval=1ms"];
-    let mut member = MemberProcess::alone(&path, &flags);
+    let mut member = MemberProcess::start_single(&path, &flags);
     let snap = path.join("member/snap");
     // The log records a snapshot before the next one is taken.
     eventually("two snapshots", || {
@@ -63,7 +63,7 @@ fn a_missing_database_is_named_and_no_file_is_created() {
     let database = snap.join("db");
     fs::remove_file(&database).unwrap();
     let before = contents(&path);
-    let error = refusal(command("m", &path, Ports::free()));
+    let error = startup_error(command("m", &path, Ports::free()));
     let expected = format!(
         "database file ({}) of the backend is missing",
         database.display()
@@ -73,9 +73,9 @@ fn a_missing_database_is_named_and_no_file_is_created() {
 }
 
 #[test]
-fn keys_of_the_v2_api_are_not_lost_without_permission() {
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
+fn v2_keys_are_not_discarded_without_an_explicit_flag() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
     let [wal, snap] = ["wal", "snap"].map(|name| path.join("member").join(name));
     fs::create_dir_all(&snap).unwrap();
     let metadata = Metadata {
@@ -86,11 +86,11 @@ fn keys_of_the_v2_api_are_not_lost_without_permission() {
     let document = br#"{"Root":{"Children":{"0":{},"1":{"Children":{"old":{"Value":"1"}}}}}}"#;
     let snapshot = raftpb::snapshot(7, 2, raftpb::voters(&[1]), &document[..]);
     let mut log = DurableLog::create(&options, metadata).unwrap();
-    log.begin_with(snapshot).unwrap();
+    log.reset_to_snapshot(snapshot).unwrap();
     drop(log);
 
     let before = contents(&path);
-    let error = refusal(command("m", &path, Ports::free()));
+    let error = startup_error(command("m", &path, Ports::free()));
     assert!(
         error.contains("detected disallowed custom content in v2store"),
         "{error}"
@@ -100,9 +100,9 @@ fn keys_of_the_v2_api_are_not_lost_without_permission() {
         "{error}"
     );
     assert!(contents(&path) == before);
-    let mut permitted = command("m", &path, Ports::free());
-    permitted.arg("--v2-deprecation=write-only-skip-check");
-    let error = refusal(permitted);
+    let mut skip_check_command = command("m", &path, Ports::free());
+    skip_check_command.arg("--v2-deprecation=write-only-skip-check");
+    let error = startup_error(skip_check_command);
     assert!(
         error.starts_with("database file"),
         "the next check: {error}"
@@ -110,31 +110,31 @@ fn keys_of_the_v2_api_are_not_lost_without_permission() {
 }
 
 #[test]
-fn a_damaged_log_is_reported_with_file_and_offset_and_not_changed() {
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
-    used(&path);
+fn a_corrupt_wal_is_reported_with_file_and_offset_and_left_unchanged() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
+    populate_data_dir(&path);
     let segment = contents(&path.join("member/wal")).remove(0).0;
     let mut bytes = fs::read(&segment).unwrap();
     let text = b"value value";
-    let at = bytes.windows(text.len()).position(|part| part == text);
-    bytes[at.unwrap()] ^= 1;
+    let corrupt_offset = bytes.windows(text.len()).position(|part| part == text);
+    bytes[corrupt_offset.unwrap()] ^= 1;
     fs::write(&segment, bytes).unwrap();
 
     let before = contents(&path);
-    let error = refusal(command("m", &path, Ports::free()));
-    let named = format!("{} is corrupt at offset ", segment.display());
-    let offset = error.split(&named).nth(1).expect(&error);
+    let error = startup_error(command("m", &path, Ports::free()));
+    let message_prefix = format!("{} is corrupt at offset ", segment.display());
+    let offset = error.split(&message_prefix).nth(1).expect(&error);
     let offset: usize = offset.split(':').next().unwrap().parse().unwrap();
-    assert!(offset > 0 && offset < at.unwrap(), "{error}");
+    assert!(offset > 0 && offset < corrupt_offset.unwrap(), "{error}");
     assert!(contents(&path) == before);
 }
 
 #[test]
-fn a_damaged_store_is_reported_and_not_changed() {
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
-    used(&path);
+fn a_corrupt_store_is_reported_and_left_unchanged() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
+    populate_data_dir(&path);
     let store = path.join("member/snap/db");
     let mut bytes = fs::read(&store).unwrap();
     // Overwrite both meta pages.
@@ -142,7 +142,7 @@ fn a_damaged_store_is_reported_and_not_changed() {
     fs::write(&store, bytes).unwrap();
 
     let before = contents(&path);
-    let error = refusal(command("m", &path, Ports::free()));
+    let error = startup_error(command("m", &path, Ports::free()));
     assert!(error.contains(&store.display().to_string()), "{error}");
     assert!(contents(&path) == before);
 }
@@ -151,39 +151,39 @@ fn a_damaged_store_is_reported_and_not_changed() {
 #[ignore = "needs strace"]
 fn a_member_works_where_system_calls_are_interrupted_or_unsupported() {
     workspace::output_of(&mut workspace::command("strace -o/dev/null true")).unwrap();
-    let calls = "fallocate,flock,fsync,fdatasync,ftruncate,?rename,?renameat,?unlink,?mkdir";
+    let syscalls = "fallocate,flock,fsync,fdatasync,ftruncate,?rename,?renameat,?unlink,?mkdir";
     for fault in [
-        format!("{calls}:error=EINTR:when=1+2"),
+        format!("{syscalls}:error=EINTR:when=1+2"),
         // The member syncs only directories with fsync.
         "fallocate,fsync:error=EINVAL".into(),
         "fallocate,fsync:error=EOPNOTSUPP".into(),
     ] {
-        let data = tempfile::tempdir().unwrap();
-        for start in 0..2 {
+        let temp_dir = tempfile::tempdir().unwrap();
+        for run in 0..2 {
             let ports = Ports::free();
-            let mut traced = Command::new("strace");
-            traced
+            let mut strace = Command::new("strace");
+            strace
                 .args(["-D", "-f", "--seccomp-bpf", "-o/dev/null"])
-                .args([format!("--trace={calls}"), format!("--inject={fault}")])
+                .args([format!("--trace={syscalls}"), format!("--inject={fault}")])
                 .arg(env!("CARGO_BIN_EXE_node-bin"))
-                .args(arguments("m", &data.path().join("m"), ports))
+                .args(arguments("m", &temp_dir.path().join("m"), ports))
                 .arg("--unsafe-wal-segment-bytes=65536");
-            let mut member = MemberProcess::serving(traced, ports);
+            let mut member = MemberProcess::start(strace, ports);
             for _ in 0..4 {
                 member.put("key", &"v".repeat(30_000)).unwrap();
             }
-            assert_eq!(member.revision(), 5 + 4 * start, "{fault}");
+            assert_eq!(member.revision(), 5 + 4 * run, "{fault}");
             assert_eq!(member.terminate().code(), Some(0), "{fault}");
         }
     }
 }
 
 #[test]
-fn a_locked_data_directory_is_refused_and_its_owner_runs_on() {
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
-    let mut owner = MemberProcess::alone(&path, &[]);
-    let error = refusal(command("m", &path, Ports::free()));
+fn a_locked_data_directory_is_rejected_and_its_owner_keeps_running() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
+    let mut owner = MemberProcess::start_single(&path, &[]);
+    let error = startup_error(command("m", &path, Ports::free()));
     assert!(error.contains("is locked"), "{error}");
     assert_eq!(get(owner.ports.client, "/health").0, 200);
     owner.put("key", "value").unwrap();
@@ -193,23 +193,23 @@ fn a_locked_data_directory_is_refused_and_its_owner_runs_on() {
 /// A limit on the file size simulates a full disk: writes fail and the file keeps its size.
 #[test]
 fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
-    const BLOCKS_OF_512: u32 = 6 * 2048;
-    let data = tempfile::tempdir().unwrap();
-    let path = data.path().join("m");
+    const MAX_512_BYTE_BLOCKS: u32 = 6 * 2048;
+    let temp_dir = tempfile::tempdir().unwrap();
+    let path = temp_dir.path().join("m");
     let ports = Ports::free();
-    let mut limited = Command::new("sh");
-    let script = format!("trap '' XFSZ; ulimit -f {BLOCKS_OF_512}; exec \"$0\" \"$@\"");
-    limited
+    let mut limited_command = Command::new("sh");
+    let script = format!("trap '' XFSZ; ulimit -f {MAX_512_BYTE_BLOCKS}; exec \"$0\" \"$@\"");
+    limited_command
         .args(["-c", &script, env!("CARGO_BIN_EXE_node-bin")])
         .args(arguments("m", &path, ports))
         .arg("--unsafe-wal-segment-bytes=65536");
-    let mut member = MemberProcess::serving(limited, ports);
+    let mut member = MemberProcess::start(limited_command, ports);
     let value = "v".repeat(512 * 1024);
     let acknowledged = (0..100)
         .take_while(|number| member.put(&format!("{number:03}"), &value).is_ok())
         .count();
     assert!((1..100).contains(&acknowledged), "{acknowledged}");
-    let (lines, code) = member.end();
+    let (lines, code) = member.wait_for_exit();
     // There is one fatal line, whether the log or the store fails first.
     let fatal: Vec<_> = lines
         .iter()
@@ -222,10 +222,10 @@ fn a_full_disk_is_reported_and_loses_no_acknowledged_write() {
         "{code:?} {reason}"
     );
 
-    let member = MemberProcess::alone(&path, &["--unsafe-wal-segment-bytes=65536"]);
-    let all = request::count_only(request::range("0", "1"));
-    let found = member.call(all).unwrap();
-    assert!(found.count >= acknowledged as i64, "{}", found.count);
+    let member = MemberProcess::start_single(&path, &["--unsafe-wal-segment-bytes=65536"]);
+    let count_request = request::count_only(request::range("0", "1"));
+    let response = member.call(count_request).unwrap();
+    assert!(response.count >= acknowledged as i64, "{}", response.count);
 }
 
 #[test]
@@ -233,19 +233,19 @@ fn a_member_over_its_quota_recovers_after_compaction_and_defragmentation() {
     let flags = ["--quota-backend-bytes=8388608", "--auto-defrag=false"];
     let member = MemberProcess::fresh(&flags);
     let value = "v".repeat(1 << 20);
-    let refused = (0..100).find_map(|_| member.put("key", &value).err());
+    let error = (0..100).find_map(|_| member.put("key", &value).err());
     let text = "etcdserver: mvcc: database space exceeded";
-    assert_eq!(refused.unwrap().message(), text);
+    assert_eq!(error.unwrap().message(), text);
 
-    let compacted = member.call(request::physical_compaction(member.revision()));
-    compacted.unwrap();
+    let compaction = member.call(request::physical_compaction(member.revision()));
+    compaction.unwrap();
     member.call(DefragmentRequest {}).unwrap();
     // The alarm stays active until an operator clears it.
     assert_eq!(member.put("key", "value").unwrap_err().message(), text);
-    let listed = member.call(AlarmRequest::default()).unwrap();
+    let alarm_list = member.call(AlarmRequest::default()).unwrap();
     let disarm = request::alarm(
         AlarmAction::Deactivate,
-        listed.alarms[0].member_id,
+        alarm_list.alarms[0].member_id,
         AlarmType::Nospace,
     );
     member.call(disarm).unwrap();

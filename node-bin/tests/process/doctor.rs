@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 use testkit::request;
 
 use crate::{
-    cluster::{Cluster, join},
-    member::{MemberProcess, Ports, command, patiently, program, url},
-    tool::{etcdctl, output_of},
+    cluster::{Cluster, join_command},
+    member::{MemberProcess, Ports, command, eventually_slow, node_bin_command, url},
+    tool::{etcdctl, tool_output},
 };
 
-/// Runs the program with a member's endpoint, and returns the exit status and all output.
-fn run(ports: Ports, words: &str) -> (i32, String) {
-    let mut command = program(words);
+/// Runs the binary with a member's endpoint, and returns the exit status and all output.
+fn run(ports: Ports, args: &str) -> (i32, String) {
+    let mut command = node_bin_command(args);
     command.args(["--sample=1s", "--endpoints", &url(ports.client)]);
     let output = command.output().unwrap();
     let text = [output.stdout, output.stderr].concat();
@@ -24,14 +24,15 @@ fn run(ports: Ports, words: &str) -> (i32, String) {
     )
 }
 
-/// Repeats `doctor` until its status and its JSON are as expected: a busy machine makes members miss the deadline.
-fn expect(ports: Ports, options: &str, status: i32, is_right: impl Fn(&Value) -> bool) {
-    patiently(options, || {
-        let (found, text) = run(ports, &format!("doctor -w json {options}"));
-        eprintln!("{found}: {text}");
-        found == status
+/// Reruns `doctor` until its exit status and JSON output are as expected, because members on a busy machine can miss
+/// the deadline.
+fn wait_for_report(ports: Ports, options: &str, status: i32, is_expected: impl Fn(&Value) -> bool) {
+    eventually_slow(options, || {
+        let (actual_status, text) = run(ports, &format!("doctor -w json {options}"));
+        eprintln!("{actual_status}: {text}");
+        actual_status == status
             && serde_json::from_str(&text)
-                .is_ok_and(|json: Value| json["format"] == 1 && is_right(&json))
+                .is_ok_and(|json: Value| json["format"] == 1 && is_expected(&json))
     });
 }
 
@@ -43,48 +44,50 @@ fn findings(json: &Value) -> Value {
 }
 
 #[test]
-fn it_finds_the_other_members_and_names_the_one_that_is_down() {
+fn doctor_discovers_the_other_members_and_reports_the_one_that_is_down() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     let ports = cluster.ports[0];
-    let steady = "--only=reach,split,unwell,cut-off,quorum,leader,corrupt,quota,clock,certificate,open,files,versions";
-    expect(
+    let stable_checks = "--only=reach,split,unwell,cut-off,quorum,leader,corrupt,quota,clock,certificate,open,files,versions";
+    wait_for_report(
         ports,
-        &format!("{steady} --hash --fail-on=warning"),
+        &format!("{stable_checks} --hash --fail-on=warning"),
         0,
         |json| {
-            let is_ours = |at| json["members"][at]["kind"] == "ours";
-            json["verdict"] == "fine" && json["not_possible"] == json!([]) && (0..3).all(is_ours)
+            let is_node_bin = |index| json["members"][index]["kind"] == "ours";
+            json["verdict"] == "fine"
+                && json["not_possible"] == json!([])
+                && (0..3).all(is_node_bin)
         },
     );
 
     drop(members.pop());
-    expect(ports, steady, 4, |json| {
+    wait_for_report(ports, stable_checks, 4, |json| {
         findings(json) == json!([["reach", "n2"], ["quorum", null]])
     });
-    expect(ports, "--only=quorum --fail-on=warning", 3, |json| {
+    wait_for_report(ports, "--only=quorum --fail-on=warning", 3, |json| {
         json["verdict"] == "warning"
     });
-    expect(ports, "--restart=n1", 4, |json| {
+    wait_for_report(ports, "--restart=n1", 4, |json| {
         json["why"]
             .as_str()
             .unwrap()
             .contains("n2 does not respond")
     });
-    patiently("told in sentences", || {
+    eventually_slow("told in sentences", || {
         let (status, text) = run(ports, "etcdctl doctor --only=reach --fail-on=never");
         status == 0
             && text.starts_with("3 members, 2 reachable")
             && text.contains("PROBLEM  n2 does not respond")
     });
-    patiently("refused", || run(ports, "doctor --restart=n9").0 == 2);
+    eventually_slow("refused", || run(ports, "doctor --restart=n9").0 == 2);
     let (status, text) = run(cluster.ports[2], "doctor");
     assert!(
         status == 1 && text.contains("cannot query any member"),
         "{text}"
     );
     for tool in ["doctor", "etcdctl doctor"] {
-        for wrong in [
+        for invalid_option in [
             "--only=nothing",
             "--nothing",
             "-w table",
@@ -92,9 +95,9 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
             "--metrics-urls=ftp://x",
         ] {
             assert_eq!(
-                run(ports, &format!("{tool} {wrong}")).0,
+                run(ports, &format!("{tool} {invalid_option}")).0,
                 2,
-                "{tool} {wrong}"
+                "{tool} {invalid_option}"
             );
         }
         for (option, field) in [("--hash", "verdict"), ("--restart=n0", "answer")] {
@@ -106,11 +109,11 @@ fn it_finds_the_other_members_and_names_the_one_that_is_down() {
 }
 
 #[test]
-fn it_reads_alarms_and_history_without_a_write() {
+fn doctor_reads_alarms_and_history_without_writing() {
     let member = MemberProcess::fresh(&[]);
     let ports = member.ports;
-    expect(ports, "--writers", 0, |json| json["changes"] == 0);
-    expect(ports, "--only=backup", 1, |json| {
+    wait_for_report(ports, "--writers", 0, |json| json["changes"] == 0);
+    wait_for_report(ports, "--only=backup", 1, |json| {
         json["verdict"] == "unknown"
     });
     for key in ["gone", "/a/1", "/a/1", "/a/2", "/b/\u{1b}"] {
@@ -120,134 +123,135 @@ fn it_reads_alarms_and_history_without_a_write() {
     let alarm = request::alarm(AlarmAction::Activate, 0xabc, AlarmType::Nospace);
     member.call(alarm).unwrap();
 
-    expect(ports, "--writers", 0, |json| {
+    wait_for_report(ports, "--writers", 0, |json| {
         let prefixes = json!([{"prefix": "/a/", "changes": 3, "bytes": 27}, {"prefix": "/b/", "changes": 1, "bytes": 9}]);
         json["first_revision"] == 3
             && json["prefixes"] == prefixes
             && json["keys"][2]["key"] == r"/b/\x1b"
     });
-    expect(ports, "--hash", 4, |json| {
+    wait_for_report(ports, "--hash", 4, |json| {
         json["findings"][0]["says"] == "the member with ID abc has reached its quota"
     });
-    // The member writes some entries of its own after its start.
-    let written = || member.metric("etcd_server_proposals_committed_total");
-    patiently("without a write", || {
-        let before = written();
-        run(ports, "doctor --hash").0 == 4 && written() == before
+    // The member commits some entries of its own after it starts.
+    let committed_proposals = || member.metric("etcd_server_proposals_committed_total");
+    eventually_slow("without a write", || {
+        let before = committed_proposals();
+        run(ports, "doctor --hash").0 == 4 && committed_proposals() == before
     });
 }
 
 #[test]
-fn it_tells_a_good_backup_from_a_damaged_and_a_foreign_one() {
-    let data = tempfile::tempdir().unwrap();
-    let [own, other] = ["own", "other"].map(|name| {
-        let member = MemberProcess::alone(&data.path().join(name), &[]);
+fn doctor_distinguishes_a_good_backup_from_a_corrupt_or_foreign_one() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let [source, unrelated] = ["own", "other"].map(|name| {
+        let member = MemberProcess::start_single(&temp_dir.path().join(name), &[]);
         member.put("key", name).unwrap();
         member
     });
-    let file = data.path().join("backup.db");
+    let file = temp_dir.path().join("backup.db");
     let path = file.to_str().unwrap();
     let option = format!("--backup={}", file.display());
-    let endpoint = url(own.ports.client);
-    output_of(&["snapshot", "save", path, "--endpoints", &endpoint]);
-    own.put("key", "later").unwrap();
-    expect(own.ports, &option, 0, |json| {
+    let endpoint = url(source.ports.client);
+    tool_output(&["snapshot", "save", path, "--endpoints", &endpoint]);
+    source.put("key", "later").unwrap();
+    wait_for_report(source.ports, &option, 0, |json| {
         json["equals_cluster"] == true && json["keys"] == 1 && json["revisions_since"] == 1
     });
-    expect(other.ports, &option, 4, |json| {
+    wait_for_report(unrelated.ports, &option, 4, |json| {
         json["restores"] == true && json["equals_cluster"] == false
     });
-    other.put("key", "later").unwrap();
-    other.etcdctl("compact 3");
-    expect(other.ports, &option, 1, |json| {
+    unrelated.put("key", "later").unwrap();
+    unrelated.etcdctl("compact 3");
+    wait_for_report(unrelated.ports, &option, 1, |json| {
         json["restores"] == true && json["verdict"] == "unknown"
     });
 
     let mut bytes = fs::read(&file).unwrap();
     bytes[5000] ^= 1;
     fs::write(&file, bytes).unwrap();
-    expect(own.ports, &option, 4, |json| {
+    wait_for_report(source.ports, &option, 4, |json| {
         json["why"].as_str().unwrap().contains("sha256")
     });
 }
 
 #[test]
-fn with_auth_and_without_a_majority_it_reads_the_metrics() {
+fn doctor_reads_the_metrics_when_auth_is_enabled_and_quorum_is_lost() {
     let cluster = Cluster::new(2, &["--bcrypt-cost=4"]);
     let mut members = cluster.start();
     let ports = cluster.ports[0];
-    for (words, if_repeated) in [
+    for (args, retry_message) in [
         ("user add root:secret", "already exists"),
         ("user grant-role root root", "granted"),
         ("auth enable", "user name is empty"),
     ] {
-        // An election can cost the answer.
-        patiently(words, || {
-            let output = etcdctl(ports, words).output().unwrap();
-            output.status.success() || String::from_utf8_lossy(&output.stderr).contains(if_repeated)
+        // The response can be lost during an election.
+        eventually_slow(args, || {
+            let output = etcdctl(ports, args).output().unwrap();
+            output.status.success()
+                || String::from_utf8_lossy(&output.stderr).contains(retry_message)
         });
     }
     drop(members.pop());
     for user in ["", " --user=root:secret"] {
-        expect(ports, &format!("--only=leader,quorum{user}"), 4, |json| {
-            let why = json["unlisted"].as_str().unwrap_or_default();
+        wait_for_report(ports, &format!("--only=leader,quorum{user}"), 4, |json| {
+            let reason = json["unlisted"].as_str().unwrap_or_default();
             findings(json) == json!([["leader", null]])
-                && why.contains("authentication needs a leader")
+                && reason.contains("authentication needs a leader")
         });
     }
-    expect(ports, "--restart=n0", 1, |json| json["answer"] == "unknown");
+    wait_for_report(ports, "--restart=n0", 1, |json| json["answer"] == "unknown");
 }
 
 #[test]
-fn at_a_learner_it_judges_that_one_and_asks_for_a_voter() {
-    let data = tempfile::tempdir().unwrap();
-    let leader = MemberProcess::alone(&data.path().join("m"), &[]);
+fn doctor_on_a_learner_checks_only_that_member_and_asks_for_a_voter() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let leader = MemberProcess::start_single(&temp_dir.path().join("m"), &[]);
     let ports = Ports::free();
     leader.call(request::add_learner(url(ports.peer))).unwrap();
-    let path = data.path().join("added");
-    let _learner = MemberProcess::serving(join("added", &path, ports, leader.ports), ports);
-    expect(ports, "--only=reach,quorum", 1, |json| {
-        let why = json["unlisted"].as_str().unwrap_or_default();
-        json["members"][0]["kind"] == "ours" && why.contains("add a voter")
+    let path = temp_dir.path().join("added");
+    let _learner = MemberProcess::start(join_command("added", &path, ports, leader.ports), ports);
+    wait_for_report(ports, "--only=reach,quorum", 1, |json| {
+        let reason = json["unlisted"].as_str().unwrap_or_default();
+        json["members"][0]["kind"] == "ours" && reason.contains("add a voter")
     });
 }
 
 #[test]
-fn it_reads_the_metrics_elsewhere_and_names_a_full_prefix() {
-    let data = tempfile::tempdir().unwrap();
-    let more = Ports::free();
-    let http = url(more.client);
+fn doctor_reads_metrics_from_another_url_and_reports_a_full_prefix() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let extra_ports = Ports::free();
+    let http_url = url(extra_ports.client);
     let ports = Ports::free();
-    let mut member = command("m", data.path(), ports);
+    let mut member = command("m", temp_dir.path(), ports);
     member.args([
-        &format!("--listen-client-http-urls={http}"),
+        &format!("--listen-client-http-urls={http_url}"),
         "--quota-prefix=/full/=1",
     ]);
-    let member = MemberProcess::serving(member, ports);
-    let only = "--only=cut-off,prefix,reach";
-    let named = format!("--metrics-urls={http}/metrics");
-    expect(ports, only, 1, |json| json["verdict"] == "unknown");
-    expect(ports, &format!("{only} {named}"), 0, |json| {
+    let member = MemberProcess::start(member, ports);
+    let only_flag = "--only=cut-off,prefix,reach";
+    let metrics_flag = format!("--metrics-urls={http_url}/metrics");
+    wait_for_report(ports, only_flag, 1, |json| json["verdict"] == "unknown");
+    wait_for_report(ports, &format!("{only_flag} {metrics_flag}"), 0, |json| {
         json["verdict"] == "fine"
     });
     member.put("/full/key", "value").unwrap();
-    expect(ports, &format!("{only} {named}"), 4, |json| {
+    wait_for_report(ports, &format!("{only_flag} {metrics_flag}"), 4, |json| {
         json["findings"][0]["says"] == "the prefix /full/ is full"
     });
 }
 
 #[test]
-fn it_confirms_matching_hashes_and_gives_shared_advice_once() {
+fn doctor_confirms_matching_hashes_and_gives_shared_advice_once() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     let ports = cluster.ports[0];
-    patiently("hashes confirmed", || {
+    eventually_slow("hashes confirmed", || {
         run(ports, "doctor --hash")
             .1
             .contains("The hashes match: all 3 members")
     });
     members.truncate(1);
-    patiently("advice grouped", || {
+    eventually_slow("advice grouped", || {
         let (_, text) = run(ports, "doctor --only=reach,leader");
         eprintln!("{text}");
         text.matches("[reach]").count() == 2

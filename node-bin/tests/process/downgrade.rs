@@ -1,4 +1,4 @@
-//! Tests with clusters that go back one minor version. To do so, members announce the older version.
+//! Tests of clusters that downgrade by one minor version. The members simulate this by announcing the older version.
 
 use kvstore::pb::etcdserverpb::{
     DowngradeRequest, StatusRequest, downgrade_request::DowngradeAction,
@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, leader_first},
-    member::{MemberProcess, Ports, eventually, get, refusal, send, try_get},
+    member::{MemberProcess, Ports, eventually, get, send, startup_error, try_get},
 };
 
-/// Makes a member one of the older version.
-const OLDER: &str = "--announced-server-version=3.5.35";
+/// Makes a member announce the older version.
+const OLDER_VERSION_FLAG: &str = "--announced-server-version=3.5.35";
 /// How often the leader checks whether a downgrade is complete.
-const CHECKS: &str = "--downgrade-check-time=1s";
+const CHECK_INTERVAL_FLAG: &str = "--downgrade-check-time=1s";
 
 fn downgrade(member: &MemberProcess, action: DowngradeAction) -> Result<String, tonic::Status> {
     let request = DowngradeRequest {
@@ -27,7 +27,7 @@ fn downgrade(member: &MemberProcess, action: DowngradeAction) -> Result<String, 
 }
 
 /// The target of the downgrade in progress; empty if there is none.
-fn target(member: &MemberProcess) -> String {
+fn downgrade_target(member: &MemberProcess) -> String {
     let status = member.call(StatusRequest {}).unwrap();
     status.downgrade_info.unwrap().target_version
 }
@@ -37,44 +37,48 @@ fn versions(ports: Ports) -> Option<Value> {
     serde_json::from_str(&versions).ok()
 }
 
-/// Waits until all members report these versions of themselves, the cluster and their storage.
+/// Waits until all members report these server, cluster and storage versions.
 fn wait_for_versions(cluster: &Cluster, [server, cluster_version, storage]: [&str; 3]) {
     let expected = json!({
         "etcdserver": server, "etcdcluster": cluster_version, "storage": storage,
     });
     eventually(&format!("at {expected}"), || {
-        let mut found = cluster.ports.iter().map(|ports| versions(*ports));
-        found.all(|found| found.as_ref() == Some(&expected))
+        let mut reported = cluster.ports.iter().map(|ports| versions(*ports));
+        reported.all(|reported| reported.as_ref() == Some(&expected))
     });
 }
 
-fn start_older(cluster: &Cluster, at: usize) -> MemberProcess {
-    let mut command = cluster.command(at);
-    command.arg(OLDER);
-    let member = MemberProcess::serving(command, cluster.ports[at]);
+fn start_older(cluster: &Cluster, index: usize) -> MemberProcess {
+    let mut command = cluster.command(index);
+    command.arg(OLDER_VERSION_FLAG);
+    let member = MemberProcess::start(command, cluster.ports[index]);
     member.wait_healthy();
     member
 }
 
 #[test]
-fn a_cluster_goes_back_one_version_and_forward_again() {
+fn a_cluster_downgrades_by_one_version_and_upgrades_again() {
     use DowngradeAction::{Cancel, Enable, Validate};
-    let cluster = Cluster::new(3, &[CHECKS, "--backend-batch-interval=1h"]);
+    let cluster = Cluster::new(3, &[CHECK_INTERVAL_FLAG, "--backend-batch-interval=1h"]);
     let mut members = cluster.start();
     wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
     leader_first(&mut members);
 
-    // The cluster version stays while a member does not respond.
+    // The cluster version does not change while a member is unresponsive.
     members[2].signal(Signal::STOP);
-    for (begins, cancels) in [(0, 1), (1, 0)] {
-        assert_eq!(downgrade(&members[begins], Validate).unwrap(), "3.6");
-        assert_eq!(downgrade(&members[begins], Enable).unwrap(), "3.6");
-        eventually("the same at both", || target(&members[cancels]) == "3.5.0");
-        let refused = downgrade(&members[cancels], Validate).unwrap_err();
-        let active = "etcdserver: cluster has a downgrade job in progress";
-        assert_eq!(refused.message(), active);
-        assert_eq!(downgrade(&members[cancels], Cancel).unwrap(), "3.6");
-        eventually("cancelled", || target(&members[begins]).is_empty());
+    for (initiator, canceller) in [(0, 1), (1, 0)] {
+        assert_eq!(downgrade(&members[initiator], Validate).unwrap(), "3.6");
+        assert_eq!(downgrade(&members[initiator], Enable).unwrap(), "3.6");
+        eventually("the same at both", || {
+            downgrade_target(&members[canceller]) == "3.5.0"
+        });
+        let error = downgrade(&members[canceller], Validate).unwrap_err();
+        let in_progress_error = "etcdserver: cluster has a downgrade job in progress";
+        assert_eq!(error.message(), in_progress_error);
+        assert_eq!(downgrade(&members[canceller], Cancel).unwrap(), "3.6");
+        eventually("cancelled", || {
+            downgrade_target(&members[initiator]).is_empty()
+        });
     }
     members[2].signal(Signal::CONT);
     let enable = "{\"action\":\"ENABLE\",\"version\":\"3.5.35\"}";
@@ -84,7 +88,7 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
     assert!(text.ends_with("\"version\":\"3.6\"}"), "{text}");
 
     for member in &mut members {
-        let lines = member.until("The server is ready to downgrade");
+        let lines = member.wait_for_log("The server is ready to downgrade");
         let last = lines.last().unwrap();
         assert_eq!(last["target-version"], "3.5.0");
         assert_eq!(last["server-version"], ANNOUNCED.to_string());
@@ -94,17 +98,17 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
         assert_eq!(member.terminate().code(), Some(0));
         *member = start_older(&cluster, cluster.position(member.ports));
     }
-    let is_over = |ports: &Ports| get(ports.peer, "/downgrade/enabled").1 == "false";
-    eventually("over", || cluster.ports.iter().all(is_over));
+    let is_finished = |ports: &Ports| get(ports.peer, "/downgrade/enabled").1 == "false";
+    eventually("over", || cluster.ports.iter().all(is_finished));
     leader_first(&mut members);
-    members[0].until("the cluster has been downgraded");
+    members[0].wait_for_log("the cluster has been downgraded");
     wait_for_versions(&cluster, ["3.5.35", "3.5.0", "3.5.0"]);
 
     for member in &mut members {
-        member.signal_to_end();
+        member.send_sigterm();
     }
     for member in &mut members {
-        member.end();
+        member.wait_for_exit();
     }
     let members = cluster.start();
     wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
@@ -112,17 +116,17 @@ fn a_cluster_goes_back_one_version_and_forward_again() {
 }
 
 #[test]
-fn a_member_cannot_go_back_before_its_cluster() {
-    let cluster = Cluster::new(3, &[CHECKS]);
+fn a_member_cannot_downgrade_before_its_cluster() {
+    let cluster = Cluster::new(3, &[CHECK_INTERVAL_FLAG]);
     let mut members = cluster.start();
     wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
-    let mut early = members.pop().unwrap();
-    let at = cluster.position(early.ports);
-    assert_eq!(early.terminate().code(), Some(0));
+    let mut early_member = members.pop().unwrap();
+    let index = cluster.position(early_member.ports);
+    assert_eq!(early_member.terminate().code(), Some(0));
     downgrade(&members[0], DowngradeAction::Enable).unwrap();
-    let mut older = cluster.command(at);
-    older.arg(OLDER);
-    let reason = refusal(older);
+    let mut older_command = cluster.command(index);
+    older_command.arg(OLDER_VERSION_FLAG);
+    let reason = startup_error(older_command);
     let advice = "wait until `etcdctl downgrade enable` has lowered the cluster version";
     assert!(reason.contains(advice), "{reason}");
 
@@ -130,8 +134,12 @@ fn a_member_cannot_go_back_before_its_cluster() {
         downgrade(&members[1], DowngradeAction::Cancel).unwrap(),
         "3.6"
     );
-    members.push(cluster.restart(at));
+    members.push(cluster.restart(index));
     members.iter().for_each(MemberProcess::wait_healthy);
-    assert!(members.iter().all(|member| target(member).is_empty()));
+    assert!(
+        members
+            .iter()
+            .all(|member| downgrade_target(member).is_empty())
+    );
     wait_for_versions(&cluster, [&ANNOUNCED.to_string(), "3.6.0", "3.6.0"]);
 }

@@ -1,4 +1,5 @@
-//! Tests of `etcdctl` with members and leases that end, of the tools' exit statuses, and of their work on files.
+//! Tests of `etcdctl` when members exit and leases expire, of the tools' exit statuses, and of their operations on
+//! files.
 
 use std::{
     process::{Command, Stdio},
@@ -11,58 +12,58 @@ use raft_node::{
     disk::RealDisk,
     wal::{Wal, WalOptions},
 };
-use testkit::{background::Background, internal, raftpb, request};
+use testkit::{background::BackgroundProcess, internal, raftpb, request};
 use transport_core::raftpb::HardState;
 
 use crate::{
     cluster::Cluster,
-    member::{DEADLINE, MemberProcess, Ports, command, eventually, program, url},
-    tool::{self, error_of, output_of, try_output},
+    member::{MemberProcess, Ports, WAIT_TIMEOUT, command, eventually, node_bin_command, url},
+    tool::{self, tool_error, tool_output, try_output},
 };
 
 #[test]
-fn a_watch_goes_on_after_the_end_of_its_member() {
+fn a_watch_continues_after_its_member_exits() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     let endpoints = Vec::from_iter(cluster.ports.iter().map(|ports| url(ports.client))).join(",");
-    let mut tool = program(&format!("etcdctl --endpoints {endpoints} watch --rev=1 k"));
-    let mut watch = Background::start(&mut tool).unwrap();
-    let mut event = || [(); 3].map(|()| watch.line_within(DEADLINE).unwrap());
+    let mut tool = node_bin_command(&format!("etcdctl --endpoints {endpoints} watch --rev=1 k"));
+    let mut watch = BackgroundProcess::start(&mut tool).unwrap();
+    let mut next_event = || [(); 3].map(|()| watch.read_line_within(WAIT_TIMEOUT).unwrap());
 
     members[0].put("k", "1").unwrap();
-    assert_eq!(event(), ["PUT", "k", "1"]);
-    // It is the first endpoint, so the watch is there.
+    assert_eq!(next_event(), ["PUT", "k", "1"]);
+    // This member is the first endpoint, so it serves the watch.
     drop(members.remove(0));
     eventually("writing", || members[0].put("k", "2").is_ok());
-    assert_eq!(event(), ["PUT", "k", "2"]);
+    assert_eq!(next_event(), ["PUT", "k", "2"]);
     drop(watch);
     let get = format!("etcdctl get k --print-value-only --endpoints {endpoints}");
-    assert_eq!(output_of(&Vec::from_iter(get.split(' '))), "2\n");
+    assert_eq!(tool_output(&Vec::from_iter(get.split(' '))), "2\n");
 }
 
 #[test]
-fn a_waiter_whose_lease_has_ended_gets_no_lock_and_does_not_lead() {
+fn a_waiter_whose_lease_is_revoked_neither_gets_the_lock_nor_wins_the_election() {
     let member = MemberProcess::fresh(&[]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
-    let run = |words: &[&str]| output_of(&[&etcdctl[..], words].concat());
+    let run = |args: &[&str]| tool_output(&[&etcdctl[..], args].concat());
     for waiter in [
         &["lock", "--ttl=600", "job", "echo", "ran"][..],
         &["lock", "--ttl=600", "job"],
         &["elect", "job", "me"],
     ] {
         run(&["put", "job/holder", ""]);
-        let mut tool = program("");
+        let mut tool = node_bin_command("");
         tool.args(etcdctl).args(waiter);
-        let waiting = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let child = tool.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         // The hexadecimal id of the lease sorts before "holder".
-        let own = || run(&["get", "job/", "job/holder", "--keys-only"]);
-        eventually("the waiter has its key", || !own().is_empty());
-        run(&["lease", "revoke", &own().trim_end()["job/".len()..]]);
+        let waiter_key = || run(&["get", "job/", "job/holder", "--keys-only"]);
+        eventually("the waiter has its key", || !waiter_key().is_empty());
+        run(&["lease", "revoke", &waiter_key().trim_end()["job/".len()..]]);
         run(&["del", "job/holder"]);
-        let ended = waiting.unwrap().wait_with_output().unwrap();
+        let output = child.unwrap().wait_with_output().unwrap();
         assert_eq!(
-            (ended.status.code(), &*ended.stdout, &*ended.stderr),
+            (output.status.code(), &*output.stdout, &*output.stderr),
             (Some(1), &b""[..], &b"Error: session expired\n"[..]),
             "{waiter:?}"
         );
@@ -71,7 +72,7 @@ fn a_waiter_whose_lease_has_ended_gets_no_lock_and_does_not_lead() {
 }
 
 #[test]
-fn a_token_takes_the_place_of_a_user() {
+fn a_token_can_replace_user_credentials() {
     let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
@@ -80,13 +81,13 @@ fn a_token_takes_the_place_of_a_user() {
     let login = member.call(request::authenticate("root", "secret"));
     let token = String::from_utf8(login.unwrap().token.into()).unwrap();
     let put = [&etcdctl[..], &["put", "k", "v", "--auth-jwt-token", &token]];
-    assert_eq!(output_of(&put.concat()), "OK\n");
-    let refused = error_of(&[&etcdctl[..], &["get", "k"]].concat());
-    assert_eq!(refused, "etcdserver: user name is empty");
+    assert_eq!(tool_output(&put.concat()), "OK\n");
+    let error = tool_error(&[&etcdctl[..], &["get", "k"]].concat());
+    assert_eq!(error, "etcdserver: user name is empty");
 }
 
 #[test]
-fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
+fn etcdutl_exit_statuses_for_invalid_arguments_match_etcd() {
     for (line, expected) in [
         ("snapshot status", 128),
         ("snapshot status a b", 128),
@@ -103,56 +104,62 @@ fn etcdutl_has_the_exit_statuses_of_gos_tool_for_wrong_arguments() {
         ("version x -w x", 0),
         ("migrate --data-dir=d --target-version=3.4", 128),
     ] {
-        let ended = program("etcdutl").args(line.split(' ')).output().unwrap();
-        assert_eq!(ended.status.code(), Some(expected), "{line}");
+        let output = node_bin_command("etcdutl")
+            .args(line.split(' '))
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(expected), "{line}");
     }
 }
 
 #[test]
 fn an_unknown_or_missing_command_fails_in_every_tool() {
-    let status = |line: &str| try_output(&mut program(line));
+    let run = |line: &str| try_output(&mut node_bin_command(line));
     let groups = "snapshot lease member endpoint alarm downgrade auth user role check";
     let groups = groups.split(' ').map(|group| format!("etcdctl {group}"));
     let others = ["etcdctl", "etcdutl", "etcdutl snapshot"].map(String::from);
     for group in groups.chain(others) {
-        for wrong in [
+        for invalid_args in [
             "nonsense",
             "nonsense a --data-dir d",
             "-w json nonsense",
             "nonsense --help",
         ] {
-            let errors = status(&format!("{group} {wrong}")).expect_err(&group);
-            assert!(errors.contains("nonsense"), "{group} {wrong}: {errors}");
+            let errors = run(&format!("{group} {invalid_args}")).expect_err(&group);
+            assert!(
+                errors.contains("nonsense"),
+                "{group} {invalid_args}: {errors}"
+            );
         }
-        assert!(status(&format!("{group} --nonsense")).is_err(), "{group}");
+        assert!(run(&format!("{group} --nonsense")).is_err(), "{group}");
         for help in ["", "--help", "-w json", "-w json -h"] {
-            assert!(status(&format!("{group} {help}")).is_ok(), "{group} {help}");
+            assert!(run(&format!("{group} {help}")).is_ok(), "{group} {help}");
         }
     }
-    assert!(status("etcdctl auth --user enable").is_err());
+    assert!(run("etcdctl auth --user enable").is_err());
     for group in ["snapshot", "gateway", "grpc-proxy"] {
-        for wrong in ["", "nonsense", "nonsense --data-dir d", "-w json nonsense"] {
+        for invalid_args in ["", "nonsense", "nonsense --data-dir d", "-w json nonsense"] {
             assert!(
-                status(&format!("{group} {wrong}")).is_err(),
-                "{group} {wrong}"
+                run(&format!("{group} {invalid_args}")).is_err(),
+                "{group} {invalid_args}"
             );
         }
     }
 }
 
 #[test]
-fn etcdctl_works_on_files_as_until_3_5() {
+fn etcdctl_supports_the_offline_file_commands_of_v3_5() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name| dir.path().join(name).display().to_string();
     let file = path("backup.db");
-    let restored = path("restored");
-    let member = MemberProcess::alone(&dir.path().join("old"), &[]);
+    let restored_dir = path("restored");
+    let member = MemberProcess::start_single(&dir.path().join("old"), &[]);
     member.put("k", "v").unwrap();
     let endpoint = url(member.ports.client);
-    // Scripts give the options of the connection to every command.
+    // Scripts pass the connection options to every command.
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
-    let run = |words: &[&str]| output_of(&[&etcdctl[..], words].concat());
-    let fail = |words: &[&str]| error_of(&[&etcdctl[..], words].concat());
+    let run = |args: &[&str]| tool_output(&[&etcdctl[..], args].concat());
+    let fail = |args: &[&str]| tool_error(&[&etcdctl[..], args].concat());
     run(&["snapshot", "save", &file]);
     assert!(fail(&["defrag", "--data-dir", &path("old")]).starts_with("Failed to defragment"));
     drop(member);
@@ -160,38 +167,38 @@ fn etcdctl_works_on_files_as_until_3_5() {
     let status = ["-w", "json", "snapshot", "status", &file];
     assert_eq!(
         run(&status),
-        output_of(&[&["etcdutl"], &status[..]].concat())
+        tool_output(&[&["etcdutl"], &status[..]].concat())
     );
-    let restore = ["--data-dir", &restored, "snapshot", "restore", &file];
+    let restore = ["--data-dir", &restored_dir, "snapshot", "restore", &file];
     run(&restore);
     assert!(fail(&restore).contains("not empty"));
-    assert!(run(&["defrag", "--data-dir", &restored]).starts_with("Finished defragmenting"));
+    assert!(run(&["defrag", "--data-dir", &restored_dir]).starts_with("Finished defragmenting"));
     fail(&["defrag", "--data-dir", &path("missing")]);
     fail(&["snapshot", "status", &path("missing")]);
-    let member = MemberProcess::alone(restored.as_ref(), &[]);
+    let member = MemberProcess::start_single(restored_dir.as_ref(), &[]);
     assert_eq!(member.etcdctl("get k"), "k\nv\n");
 }
 
 #[test]
-fn a_migration_needs_a_log_that_the_older_version_understands() {
+fn a_migration_needs_a_wal_that_the_older_version_understands() {
     let dir = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(dir.path(), &[]);
+    let mut member = MemberProcess::start_single(dir.path(), &[]);
     eventually("the cluster has its version", || {
         let status = member.call(StatusRequest {});
         status.is_ok_and(|status| status.storage_version == "3.6.0")
     });
     assert!(member.terminate().success());
-    // Returns the last line.
-    let migrate = |target: &str, more: &[&str]| {
-        let mut tool = program("etcdutl migrate --target-version");
-        tool.arg(target).args(more);
+    // Runs `etcdutl migrate`, and returns the last line of its standard error.
+    let migrate = |target: &str, extra_args: &[&str]| {
+        let mut tool = node_bin_command("etcdutl migrate --target-version");
+        tool.arg(target).args(extra_args);
         tool.arg("--data-dir").arg(dir.path());
-        let errors = String::from_utf8(tool.output().unwrap().stderr).unwrap();
-        errors.lines().last().unwrap().to_owned()
+        let stderr = String::from_utf8(tool.output().unwrap().stderr).unwrap();
+        stderr.lines().last().unwrap().to_owned()
     };
     let version = || {
         let database = dir.path().join("member/snap/db");
-        let status = output_of(&["etcdutl", "snapshot", "status", database.to_str().unwrap()]);
+        let status = tool_output(&["etcdutl", "snapshot", "status", database.to_str().unwrap()]);
         let last = status.rsplit(", ").next().unwrap();
         last.trim_end().to_owned()
     };
@@ -234,7 +241,7 @@ fn a_migration_needs_a_log_that_the_older_version_understands() {
 }
 
 #[test]
-fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
+fn lock_honors_its_timeout_and_stops_the_command_when_the_lock_is_lost() {
     let member = MemberProcess::fresh(&[]);
     let endpoint = format!("--endpoints=[:{}, ]", member.ports.client);
     let etcdctl = [
@@ -243,16 +250,21 @@ fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
         "--keepalive-time=0",
         "--command-timeout=0",
     ];
-    let words = |words: &[&'static str]| [&etcdctl[..], words].concat();
+    let full_args = |full_args: &[&'static str]| [&etcdctl[..], full_args].concat();
     let script =
         "trap 'echo stopped; exit 0' TERM; echo $ETCD_LOCK_KEY; while sleep 0.1; do :; done";
-    let mut tool = program("");
-    tool.args(words(&["lock", "--ttl=3", "job", "--", "sh", "-c", script]));
-    let mut holder = Background::start(tool.stderr(Stdio::null())).unwrap();
-    let key = holder.line_within(DEADLINE).unwrap();
-    let late = error_of(&words(&["lock", "--timeout=1s", "job", "true"]));
-    assert_eq!(late, "could not acquire the lock within --timeout=1s");
-    let keys = output_of(&words(&[
+    let mut tool = node_bin_command("");
+    tool.args(full_args(&[
+        "lock", "--ttl=3", "job", "--", "sh", "-c", script,
+    ]));
+    let mut holder = BackgroundProcess::start(tool.stderr(Stdio::null())).unwrap();
+    let key = holder.read_line_within(WAIT_TIMEOUT).unwrap();
+    let timeout_error = tool_error(&full_args(&["lock", "--timeout=1s", "job", "true"]));
+    assert_eq!(
+        timeout_error,
+        "could not acquire the lock within --timeout=1s"
+    );
+    let keys = tool_output(&full_args(&[
         "get",
         "--stream",
         "--prefix",
@@ -260,13 +272,13 @@ fn a_lock_is_waited_for_only_so_long_and_its_loss_stops_the_command() {
         "job/",
     ]));
     assert_eq!(keys.trim(), key);
-    output_of(&[&etcdctl[..], &["lease", "revoke", &key["job/".len()..]]].concat());
-    assert_eq!(holder.line_within(DEADLINE).unwrap(), "stopped");
+    tool_output(&[&etcdctl[..], &["lease", "revoke", &key["job/".len()..]]].concat());
+    assert_eq!(holder.read_line_within(WAIT_TIMEOUT).unwrap(), "stopped");
     assert_eq!(holder.wait().unwrap().code(), Some(1));
 }
 
 #[test]
-fn a_password_comes_from_a_pipe_and_is_not_shown() {
+fn a_password_is_read_from_a_pipe_and_not_echoed() {
     let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
     let endpoint = url(member.ports.client);
     let etcdctl = ["etcdctl", "--endpoints", &endpoint];
@@ -278,15 +290,15 @@ fn a_password_comes_from_a_pipe_and_is_not_shown() {
         .arg(env!("CARGO_BIN_EXE_node-bin"))
         .args(etcdctl)
         .output();
-    let shown = String::from_utf8(output.unwrap().stdout).unwrap();
+    let stdout = String::from_utf8(output.unwrap().stdout).unwrap();
     assert!(
-        shown.ends_with("k\nthe-value\n") && !shown.contains("secret"),
-        "{shown}"
+        stdout.ends_with("k\nthe-value\n") && !stdout.contains("secret"),
+        "{stdout}"
     );
 }
 
 #[test]
-fn a_backup_job_waits_for_a_restart_and_needs_no_authentication_for_its_user() {
+fn snapshot_save_waits_for_a_restart_and_accepts_a_user_when_auth_is_disabled() {
     let dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
     let file = dir.path().join("backup.db");
@@ -300,5 +312,5 @@ fn a_backup_job_waits_for_a_restart_and_needs_no_authentication_for_its_user() {
     std::thread::sleep(std::time::Duration::from_millis(500));
     let _member = MemberProcess::spawn(command("m", &dir.path().join("m"), ports), ports);
     assert!(job.wait().unwrap().success());
-    output_of(&["snapshot", "status", file.to_str().unwrap()]);
+    tool_output(&["snapshot", "status", file.to_str().unwrap()]);
 }

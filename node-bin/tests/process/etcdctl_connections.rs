@@ -1,4 +1,4 @@
-//! `etcdctl` behind an HTTP proxy, during an outage, with quoted endpoints, and with options that are 0.
+//! Tests of `etcdctl` behind an HTTP proxy, during an outage, with quoted endpoints, and with options set to 0.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -10,40 +10,44 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::LeaseGrantRequest;
-use testkit::{background::Background, process::Process};
+use testkit::{background::BackgroundProcess, process::Process};
 
 use crate::{
     client::wait_for_retries,
     cluster::Cluster,
-    member::{DEADLINE, MemberProcess, eventually, program, url},
+    member::{MemberProcess, WAIT_TIMEOUT, eventually, node_bin_command, url},
     tool::try_output,
 };
 
-fn etcdctl(endpoint: &str, words: &str) -> Command {
-    let mut tool = program(&format!("etcdctl --endpoints {endpoint} {words}"));
+fn etcdctl(endpoint: &str, args: &str) -> Command {
+    let mut tool = node_bin_command(&format!("etcdctl --endpoints {endpoint} {args}"));
     tool.env_clear();
     tool
 }
 
-/// An HTTP proxy whose tunnels all lead to one port. Returns its port, and the head of each request.
-fn bastion(to: u16) -> (u16, Receiver<Vec<String>>) {
+/// Starts an HTTP proxy whose tunnels all lead to one port. Returns the proxy's port, and a channel that receives the
+/// head of each request.
+fn start_http_proxy(target_port: u16) -> (u16, Receiver<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (asked, heads) = mpsc::channel();
+    let (head_tx, heads) = mpsc::channel();
     thread::spawn(move || {
-        for mut near in listener.incoming().flatten() {
-            let lines = BufReader::new(&near).lines().map_while(Result::ok);
+        for mut downstream in listener.incoming().flatten() {
+            let lines = BufReader::new(&downstream).lines().map_while(Result::ok);
             let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
             let has_user = head.iter().any(|line| line.starts_with("Proxy-Auth"));
-            let _ = asked.send(head);
+            let _ = head_tx.send(head);
             if !has_user {
-                let _ = near.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
+                let _ = downstream.write_all(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n");
                 continue;
             }
-            near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
-            let far = TcpStream::connect(("127.0.0.1", to)).unwrap();
-            let back = (far.try_clone().unwrap(), near.try_clone().unwrap());
-            for (mut from, mut to) in [(near, far), back] {
+            downstream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+            let upstream = TcpStream::connect(("127.0.0.1", target_port)).unwrap();
+            let reverse = (
+                upstream.try_clone().unwrap(),
+                downstream.try_clone().unwrap(),
+            );
+            for (mut from, mut to) in [(downstream, upstream), reverse] {
                 thread::spawn(move || io::copy(&mut from, &mut to));
             }
         }
@@ -52,11 +56,11 @@ fn bastion(to: u16) -> (u16, Receiver<Vec<String>>) {
 }
 
 #[test]
-fn a_member_is_reached_through_the_proxy_of_the_environment() {
+fn a_member_is_reached_through_the_proxy_in_https_proxy() {
     let member = MemberProcess::fresh(&[]);
-    let (port, heads) = bastion(member.ports.client);
-    let put = |endpoint: &str, user: &str, words: &str| {
-        let mut tool = etcdctl(endpoint, words);
+    let (port, heads) = start_http_proxy(member.ports.client);
+    let put = |endpoint: &str, user: &str, args: &str| {
+        let mut tool = etcdctl(endpoint, args);
         let output = tool.env("HTTPS_PROXY", format!("http://{user}127.0.0.1:{port}"));
         let output = output.output().unwrap();
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
@@ -65,17 +69,17 @@ fn a_member_is_reached_through_the_proxy_of_the_environment() {
     assert!(heads.try_recv().is_err());
     assert_eq!(put("member.test:1", "ann:p%40ss@", "put k v"), "OK\n");
     assert_eq!(
-        heads.recv_timeout(DEADLINE).unwrap(),
+        heads.recv_timeout(WAIT_TIMEOUT).unwrap(),
         [
             "CONNECT member.test:1 HTTP/1.1",
             "Host: member.test:1",
             "Proxy-Authorization: Basic YW5uOnBAc3M="
         ]
     );
-    let refused = put("member.test:1", "", "put k v --command-timeout=3s");
+    let error = put("member.test:1", "", "put k v --command-timeout=3s");
     assert!(
-        refused.contains("407") && refused.contains("add member.test to NO_PROXY"),
-        "{refused}"
+        error.contains("407") && error.contains("add member.test to NO_PROXY"),
+        "{error}"
     );
 }
 
@@ -83,30 +87,32 @@ fn a_member_is_reached_through_the_proxy_of_the_environment() {
 fn a_lease_is_kept_alive_over_an_outage_that_is_longer_than_the_command_timeout() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
-    let granted = members[0].call(LeaseGrantRequest { ttl: 27, id: 16 });
-    granted.unwrap();
-    let words = "lease keep-alive 10 --command-timeout=3s";
-    let mut tool = etcdctl(&url(members[0].ports.client), words);
-    let mut tool = Background::start(&mut tool).unwrap();
-    let first = tool.line_within(DEADLINE).ok();
+    let grant = members[0].call(LeaseGrantRequest { ttl: 27, id: 16 });
+    grant.unwrap();
+    let args = "lease keep-alive 10 --command-timeout=3s";
+    let mut tool = etcdctl(&url(members[0].ports.client), args);
+    let mut tool = BackgroundProcess::start(&mut tool).unwrap();
+    let first = tool.read_line_within(WAIT_TIMEOUT).ok();
     drop(members);
     wait_for_retries(cluster.ports[0].client, Duration::from_millis(3500));
     let _member = cluster.restart(0);
-    let renewals = [first, tool.line_within(DEADLINE).ok()];
-    let renewed = Some("lease 0000000000000010 keepalived with TTL(27)".to_owned());
-    assert_eq!(renewals, [renewed.clone(), renewed]);
+    let renewals = [first, tool.read_line_within(WAIT_TIMEOUT).ok()];
+    let expected_line = Some("lease 0000000000000010 keepalived with TTL(27)".to_owned());
+    assert_eq!(renewals, [expected_line.clone(), expected_line]);
 }
 
 #[test]
-fn options_that_are_0_mean_what_they_mean_in_go() {
-    let data = tempfile::tempdir().unwrap();
-    let [member, copy] = ["m", "c"].map(|name| MemberProcess::alone(&data.path().join(name), &[]));
+fn zero_valued_options_behave_as_in_etcd() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let [member, replica] =
+        ["m", "c"].map(|name| MemberProcess::start_single(&temp_dir.path().join(name), &[]));
     let endpoint = url(member.ports.client);
-    let run = |words: &str| String::from_utf8(etcdctl(&endpoint, words).output().unwrap().stdout);
-    let zeros = "--dial-timeout=0 --command-timeout=0 --keepalive-time=0 --keepalive-timeout=0";
-    let mut lock = etcdctl(&endpoint, &format!("lock --ttl=0 job {zeros}"));
-    let mut lock = Background::start(&mut lock).unwrap();
-    let key = lock.line_within(DEADLINE).unwrap();
+    let run = |args: &str| String::from_utf8(etcdctl(&endpoint, args).output().unwrap().stdout);
+    let zero_timeouts =
+        "--dial-timeout=0 --command-timeout=0 --keepalive-time=0 --keepalive-timeout=0";
+    let mut lock = etcdctl(&endpoint, &format!("lock --ttl=0 job {zero_timeouts}"));
+    let mut lock = BackgroundProcess::start(&mut lock).unwrap();
+    let key = lock.read_line_within(WAIT_TIMEOUT).unwrap();
     let lease = run(&format!("lease timetolive {}", &key["job/".len()..]));
     drop(lock);
     assert!(lease.unwrap().contains("granted with TTL(60s)"));
@@ -115,15 +121,21 @@ fn options_that_are_0_mean_what_they_mean_in_go() {
         member.put(key, "v").unwrap();
     }
     run("del --prefix a/").unwrap();
-    let to = url(copy.ports.client);
-    let words = format!("make-mirror --max-txn-ops=0 --rev=2 --prefix=a/ {to}");
-    let mirror = Process::start(&mut etcdctl(&endpoint, &words)).unwrap();
+    let replica_url = url(replica.ports.client);
+    let args = format!("make-mirror --max-txn-ops=0 --rev=2 --prefix=a/ {replica_url}");
+    let mirror = Process::start(&mut etcdctl(&endpoint, &args)).unwrap();
     member.put("a/3", "v").unwrap();
-    let has_last = || !etcdctl(&to, "get a/3").output().unwrap().stdout.is_empty();
-    eventually("copied", has_last);
+    let has_last_key = || {
+        !etcdctl(&replica_url, "get a/3")
+            .output()
+            .unwrap()
+            .stdout
+            .is_empty()
+    };
+    eventually("copied", has_last_key);
     drop(mirror);
     // Both keys were deleted in one revision.
-    assert_eq!(copy.revision(), 5);
+    assert_eq!(replica.revision(), 5);
 }
 
 #[test]
@@ -131,7 +143,7 @@ fn endpoints_may_be_quoted_in_the_flag_and_in_the_variable() {
     let member = MemberProcess::fresh(&[]);
     let endpoint = url(member.ports.client);
     let quoted = format!("\"{endpoint}\",\"127.0.0.1:{}\"", member.ports.client);
-    let mut by_variable = program("etcdctl endpoint health");
+    let mut by_variable = node_bin_command("etcdctl endpoint health");
     by_variable.env_clear().env("ETCDCTL_ENDPOINTS", &quoted);
     for mut tool in [etcdctl(&quoted, "endpoint health"), by_variable] {
         let output = tool.output().unwrap();

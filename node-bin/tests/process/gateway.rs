@@ -9,11 +9,11 @@ use testkit::http_client::Response;
 use crate::member::{MemberProcess, eventually, send};
 
 /// Recorded requests and responses of a new member, in order.
-const RECORDED: &str = include_str!("../fixtures/gateway-3.6.16.jsonl");
+const RECORDED_EXCHANGES: &str = include_str!("../fixtures/gateway-3.6.16.jsonl");
 
 /// Fields whose values differ between members.
-const VARYING: [&str; 7] = [
-    // For past events, this server returns the revision of the last event; etcd returns that of the store.
+const VARYING_FIELDS: [&str; 7] = [
+    // For past events, node-bin returns the revision of the last event; etcd returns that of the store.
     "revision",
     "raftIndex",
     "raftAppliedIndex",
@@ -24,15 +24,16 @@ const VARYING: [&str; 7] = [
 ];
 
 /// Values that the member generates, and the paths of the responses that contain them.
-const CHOSEN: [(&str, &str); 4] = [
+const GENERATED_FIELDS: [(&str, &str); 4] = [
     ("cluster_id", "/v3/"),
     ("member_id", "/v3/"),
     ("token", "/v3/auth/authenticate"),
     ("key", "/v3/lock/lock"),
 ];
 
-/// Requests made while a stream is open: before it, or after its first response.
-const OTHER_REQUESTS: [(&str, &str, &str); 3] = [
+/// Extra requests that accompany a recorded exchange. They are sent before it or, if it is an open stream, after its
+/// first response.
+const EXTRA_REQUESTS: [(&str, &str, &str); 3] = [
     (
         "range of a key with empty value",
         "/v3/kv/put",
@@ -57,11 +58,11 @@ struct Exchange {
     path: String,
     headers: BTreeMap<String, String>,
     body: String,
-    response: Recorded,
+    response: RecordedResponse,
 }
 
 #[derive(Deserialize)]
-struct Recorded {
+struct RecordedResponse {
     status: u16,
     headers: BTreeMap<String, String>,
     body: String,
@@ -70,7 +71,7 @@ struct Recorded {
 }
 
 /// Masks the values that differ and keeps their format.
-fn masked(json: &str) -> String {
+fn mask_varying(json: &str) -> String {
     let mut masked = String::new();
     let mut rest = json;
     while let Some((before, after)) = rest.split_once("\":") {
@@ -78,7 +79,7 @@ fn masked(json: &str) -> String {
         masked += before;
         masked += "\":";
         rest = after;
-        if VARYING.contains(&name) {
+        if VARYING_FIELDS.contains(&name) {
             let quote = if after.starts_with('"') { "\"" } else { "" };
             let end = after.find([',', '}']).unwrap_or(after.len());
             masked += &format!("{quote}*{quote}");
@@ -88,26 +89,26 @@ fn masked(json: &str) -> String {
     masked + rest
 }
 
-/// Repeats the recorded requests at a member.
+/// Replays the recorded requests against a member.
 struct Replay {
     member: MemberProcess,
-    /// Recorded values and their equivalents at this member.
-    names: Vec<(String, String)>,
+    /// Recorded values and their equivalents on this member.
+    substitutions: Vec<(String, String)>,
 }
 
 impl Replay {
-    /// Replaces the recorded values in `text` by those of this member.
-    fn translated(&self, text: &str) -> String {
-        let names = self.names.iter();
-        names.fold(text.to_owned(), |text, (recorded, here)| {
-            text.replace(recorded, here)
+    /// Replaces the recorded values in `text` with those of this member.
+    fn substitute(&self, text: &str) -> String {
+        let substitutions = self.substitutions.iter();
+        substitutions.fold(text.to_owned(), |text, (recorded, actual)| {
+            text.replace(recorded, actual)
         })
     }
 
     fn replay(&self, exchange: &Exchange) -> Response {
         let headers = exchange.headers.iter();
         let headers: Vec<_> = headers
-            .map(|(name, value)| (name.as_str(), self.translated(value)))
+            .map(|(name, value)| (name.as_str(), self.substitute(value)))
             .collect();
         let headers: Vec<_> = headers
             .iter()
@@ -120,14 +121,17 @@ impl Replay {
     }
 
     /// Stores the values that this member has generated in place of the recorded ones.
-    fn learn(&mut self, path: &str, recorded: &str, here: &str) {
-        for (name, _) in CHOSEN.iter().filter(|(_, at)| path.starts_with(at)) {
+    fn learn_substitutions(&mut self, path: &str, recorded: &str, actual: &str) {
+        for (name, _) in GENERATED_FIELDS
+            .iter()
+            .filter(|(_, path_prefix)| path.starts_with(path_prefix))
+        {
             let value = |text: &str| {
                 let (_, after) = text.split_once(&format!("\"{name}\":\""))?;
                 Some(after.split_once('"')?.0.to_owned())
             };
-            if let (Some(recorded), Some(here)) = (value(recorded), value(here)) {
-                self.names.push((recorded, here));
+            if let (Some(recorded), Some(actual)) = (value(recorded), value(actual)) {
+                self.substitutions.push((recorded, actual));
             }
         }
     }
@@ -138,20 +142,20 @@ impl Replay {
             response: recorded,
             ..
         } = exchange;
-        let other = OTHER_REQUESTS.iter().find(|(other, ..)| other == name);
+        let extra = EXTRA_REQUESTS.iter().find(|(extra, ..)| extra == name);
         let port = self.member.ports.client;
-        let send_other = || other.map(|(_, path, body)| send(port, "POST", path, &[], body).text());
+        let send_extra = || extra.map(|(_, path, body)| send(port, "POST", path, &[], body).text());
         if recorded.ends {
-            send_other();
+            send_extra();
         }
         let mut response = self.replay(exchange);
         let text = if recorded.ends || response.status != 200 {
             response.text()
         } else {
             let lines = recorded.body.lines().enumerate();
-            let chunks = lines.map(|(at, _)| {
-                if at == 1 {
-                    send_other();
+            let chunks = lines.map(|(index, _)| {
+                if index == 1 {
+                    send_extra();
                 }
                 response.chunk().expect("the stream has ended")
             });
@@ -159,20 +163,20 @@ impl Replay {
         };
         assert_eq!(response.status, recorded.status, "{name}: {text}");
         for (header, value) in &recorded.headers {
-            let here = response.headers.get(&header.to_lowercase());
-            assert_eq!(here, Some(value), "{name}: {header}");
+            let actual = response.headers.get(&header.to_lowercase());
+            assert_eq!(actual, Some(value), "{name}: {header}");
         }
-        self.learn(&exchange.path, &recorded.body, &text);
+        self.learn_substitutions(&exchange.path, &recorded.body, &text);
         // The texts of syntax errors also differ between releases of etcd.
         if !recorded.body.contains("\"proto: ") && !recorded.body.contains("unexpected EOF") {
-            let expected = self.translated(&recorded.body);
-            assert_eq!(masked(&text), masked(&expected), "{name}");
+            let expected = self.substitute(&recorded.body);
+            assert_eq!(mask_varying(&text), mask_varying(&expected), "{name}");
         }
     }
 }
 
 #[test]
-fn responses_are_those_recorded_from_etcd() {
+fn responses_match_those_recorded_from_etcd() {
     let member = MemberProcess::fresh(&[]);
     // A new member may serve before the cluster's version is decided.
     eventually("versioned", || {
@@ -180,14 +184,17 @@ fn responses_are_those_recorded_from_etcd() {
         !status.storage_version.is_empty()
     });
     let url = |port| format!("\"http://127.0.0.1:{port}\"");
-    let names = vec![
+    let substitutions = vec![
         ("3.6.16".into(), node_config::version::ANNOUNCED.to_string()),
         (url(33300), url(member.ports.client)),
         (url(33301), url(member.ports.peer)),
         ("\"g36\"".into(), "\"m\"".into()),
     ];
-    let mut replay = Replay { member, names };
-    for line in RECORDED.lines() {
+    let mut replay = Replay {
+        member,
+        substitutions,
+    };
+    for line in RECORDED_EXCHANGES.lines() {
         let exchange: Exchange = serde_json::from_str(line).unwrap();
         replay.compare(&exchange);
     }
@@ -196,21 +203,21 @@ fn responses_are_those_recorded_from_etcd() {
 #[test]
 fn requests_have_the_size_limit_of_grpc() {
     let member = MemberProcess::fresh(&[]);
-    let put = |letters: usize| {
+    let put = |value_len: usize| {
         let body = format!(
             "{{\"key\":\"Ymln\",\"value\":\"{}\"}}",
-            "eHh4".repeat(letters / 3)
+            "eHh4".repeat(value_len / 3)
         );
         let mut response = send(member.ports.client, "POST", "/v3/kv/put", &[], &body);
         (response.status, response.text())
     };
     assert_eq!(put(1_200_000).0, 200);
-    let refused =
+    let error_body =
         |code: i32, message: &str| format!("{{\"code\":{code},\"message\":\"{message}\"}}");
-    let too_large = refused(3, "etcdserver: request is too large");
+    let too_large = error_body(3, "etcdserver: request is too large");
     assert_eq!(put(1_600_000), (400, too_large));
     let message = "grpc: received message larger than max (2200009 vs. 2097152)";
-    assert_eq!(put(2_199_999), (429, refused(8, message)));
+    assert_eq!(put(2_199_999), (429, error_body(8, message)));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Members that replace themselves with `--self-heal`.
+//! Tests of members that replace themselves with `--self-heal`.
 
 mod proof;
 
@@ -12,8 +12,10 @@ use kvstore::pb::etcdserverpb::{
 use crate::{
     cluster::Cluster,
     corruption::VALUE,
-    lost_data::{grow, grown},
-    member::{MemberProcess, Ports, SERVING, command, eventually, get, refusal, try_get, url},
+    lost_data::{grow_cluster, kubeadm_command},
+    member::{
+        MemberProcess, Ports, SERVING, command, eventually, get, startup_error, try_get, url,
+    },
 };
 
 const FLAGS: [&str; 4] = [
@@ -26,21 +28,21 @@ const MOVED: &str = "healing: moved the old files aside";
 const JOINING: &str = "healing: joining as a learner";
 const LEARNING: &str = "healing: catching up as a learner";
 const HEALED: &str = "healing: the data equals that of the other members; self-healing is complete";
-const DB: &str = "member/snap/db";
+const DB_PATH: &str = "member/snap/db";
 
-fn healing(mut command: Command) -> Command {
+fn with_self_heal(mut command: Command) -> Command {
     command.arg("--self-heal");
     command
 }
 
-fn spawn(cluster: &Cluster, at: usize) -> MemberProcess {
-    let mut command = healing(cluster.command(at));
+fn spawn(cluster: &Cluster, index: usize) -> MemberProcess {
+    let mut command = with_self_heal(cluster.command(index));
     command.arg("--unsafe-self-heal-interval=0");
-    MemberProcess::spawn(command, cluster.ports[at])
+    MemberProcess::spawn(command, cluster.ports[index])
 }
 
-/// Three members with some keys, of which the last one is stopped.
-fn with_one_stopped() -> (Cluster, Vec<MemberProcess>) {
+/// Starts three members, writes some keys, and stops the last member.
+fn cluster_with_last_stopped() -> (Cluster, Vec<MemberProcess>) {
     let cluster = Cluster::new(3, &FLAGS);
     let mut members = cluster.start();
     for key in 0..10 {
@@ -53,27 +55,31 @@ fn with_one_stopped() -> (Cluster, Vec<MemberProcess>) {
     (cluster, members)
 }
 
-fn listed(member: &MemberProcess) -> Vec<Member> {
+fn list_members(member: &MemberProcess) -> Vec<Member> {
     let list = || member.call(MemberListRequest { linearizable: true }).ok();
     eventually("listed", list).members
 }
 
-fn id_of_last(member: &MemberProcess) -> u64 {
-    last_id(&listed(member))
+fn fetch_last_id(member: &MemberProcess) -> u64 {
+    find_last_id(&list_members(member))
 }
 
-fn last_id(members: &[Member]) -> u64 {
-    members.iter().find(|one| one.name == "n2").unwrap().id
+fn find_last_id(members: &[Member]) -> u64 {
+    members
+        .iter()
+        .find(|member| member.name == "n2")
+        .unwrap()
+        .id
 }
 
 /// Waits until the member has healed, and checks that it is one of three voters with equal data and no alarm.
-fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
-    healed.until(HEALED);
-    let members = listed(other);
+fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old_id: u64) {
+    healed.wait_for_log(HEALED);
+    let members = list_members(other);
     assert!(
         members
             .iter()
-            .all(|member| !member.is_learner && member.id != old)
+            .all(|member| !member.is_learner && member.id != old_id)
     );
     assert_eq!(members.len(), 3);
     eventually("put", || healed.put("after", "healing").is_ok());
@@ -84,24 +90,24 @@ fn assert_heals(healed: &mut MemberProcess, other: &MemberProcess, old: u64) {
             .ok()
     };
     eventually("equal", || {
-        hash(healed).is_some_and(|own| hash(other) == Some(own))
+        hash(healed).is_some_and(|healed_hash| hash(other) == Some(healed_hash))
     });
     eventually("without alarms", || {
         other
             .call(AlarmRequest::default())
-            .is_ok_and(|listed| listed.alarms.is_empty())
+            .is_ok_and(|response| response.alarms.is_empty())
     });
 }
 
 /// Waits until `/readyz` fails with this text.
-pub(crate) fn waits_for(member: &MemberProcess, text: &str) {
+pub(crate) fn wait_for_readyz_failure(member: &MemberProcess, text: &str) {
     eventually(text, || {
-        let answer = try_get(member.ports.metrics, "/readyz");
-        answer.is_some_and(|(status, body)| status == 503 && body.contains(text))
+        let response = try_get(member.ports.metrics, "/readyz");
+        response.is_some_and(|(status, body)| status == 503 && body.contains(text))
     });
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn file_names(dir: &Path) -> Vec<String> {
     let names = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name());
@@ -111,70 +117,77 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_wiped_or_damaged_member_comes_back_as_a_voter_and_keeps_its_old_files() {
-    let (cluster, members) = with_one_stopped();
-    let dir = cluster.path(2);
-    let damages: [(&str, &dyn Fn()); 3] = [
+fn a_wiped_or_corrupt_member_rejoins_as_a_voter_and_keeps_its_old_files() {
+    let (cluster, members) = cluster_with_last_stopped();
+    let dir = cluster.default_data_dir(2);
+    let faults: [(&str, &dyn Fn()); 3] = [
         ("empty", &|| fs::remove_dir_all(&dir).unwrap()),
-        ("damaged", &|| fs::write(dir.join(DB), [0; 8192]).unwrap()),
         ("damaged", &|| {
-            let first = dir
+            fs::write(dir.join(DB_PATH), [0; 8192]).unwrap()
+        }),
+        ("damaged", &|| {
+            let first_segment = dir
                 .join("member/wal")
-                .join(&names(&dir.join("member/wal"))[0]);
-            fs::write(&first, &fs::read(&first).unwrap()[..30]).unwrap();
+                .join(&file_names(&dir.join("member/wal"))[0]);
+            fs::write(&first_segment, &fs::read(&first_segment).unwrap()[..30]).unwrap();
         }),
     ];
-    for (cause, damage) in damages {
-        let old = id_of_last(&members[0]);
-        damage();
+    for (cause, inject_fault) in faults {
+        let old_id = fetch_last_id(&members[0]);
+        inject_fault();
         let mut healed = spawn(&cluster, 2);
-        assert_heals(&mut healed, &members[0], old);
+        assert_heals(&mut healed, &members[0], old_id);
         let metric = format!("node_bin_heals_total{{reason=\"{cause}\"}}");
         assert_eq!(healed.metric(&metric), Some(1.0));
         healed.terminate();
     }
-    let [first, second, member, record] = &names(&dir)[..] else {
-        panic!("{:?}", names(&dir));
+    let [first, second, member, record] = &file_names(&dir)[..] else {
+        panic!("{:?}", file_names(&dir));
     };
-    assert_eq!(fs::read(dir.join(first).join(DB)).unwrap(), [0; 8192]);
-    assert!(dir.join(second).join(DB).exists() && member == "member" && record == "member.healed");
-    // The flags still describe the first id.
+    assert_eq!(fs::read(dir.join(first).join(DB_PATH)).unwrap(), [0; 8192]);
+    assert!(
+        dir.join(second).join(DB_PATH).exists() && member == "member" && record == "member.healed"
+    );
+    // The flags still correspond to the member's original ID.
     cluster.restart(2).terminate();
 
-    fs::write(dir.join(DB), [0; 8192]).unwrap();
-    let reason = refusal(healing(cluster.command(2)));
+    fs::write(dir.join(DB_PATH), [0; 8192]).unwrap();
+    let reason = startup_error(with_self_heal(cluster.command(2)));
     assert!(reason.contains("is damaged again"), "{reason}");
 }
 
 #[test]
-fn a_founding_takes_all_founders_and_a_wiped_member_waits_for_its_cluster() {
+fn bootstrap_needs_all_initial_members_and_a_wiped_member_waits_for_its_cluster() {
     let cluster = Cluster::new(3, &FLAGS);
-    let mut members = Vec::from([0, 1].map(|at| spawn(&cluster, at)));
-    let last = format!("waiting for {}: bootstrapping", url(cluster.ports[2].peer));
-    members.iter().for_each(|member| waits_for(member, &last));
+    let mut members = Vec::from([0, 1].map(|index| spawn(&cluster, index)));
+    let waiting_message = format!("waiting for {}: bootstrapping", url(cluster.ports[2].peer));
+    members
+        .iter()
+        .for_each(|member| wait_for_readyz_failure(member, &waiting_message));
     members.push(spawn(&cluster, 2));
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
-    // Each member knows then that the last one has started.
-    let old = members.iter().map(id_of_last).max().unwrap();
+    // Querying every member ensures that each one knows that the last member has started.
+    let old_id = members.iter().map(fetch_last_id).max().unwrap();
     members.clear();
-    fs::remove_dir_all(cluster.path(2)).unwrap();
+    fs::remove_dir_all(cluster.default_data_dir(2)).unwrap();
     let mut wiped = spawn(&cluster, 2);
-    waits_for(&wiped, "needs all initial members");
-    let others = [0, 1].map(|at| spawn(&cluster, at));
-    assert_heals(&mut wiped, &others[0], old);
+    wait_for_readyz_failure(&wiped, "needs all initial members");
+    let others = [0, 1].map(|index| spawn(&cluster, index));
+    assert_heals(&mut wiped, &others[0], old_id);
 
     // A voter with an unfinished plan must not withhold the majority.
     let [first, second] = others;
     drop((second, wiped));
-    let dir = cluster.path(2);
+    let dir = cluster.default_data_dir(2);
     let plan = fs::read_to_string(dir.join("member.healed")).unwrap();
     let mut plan: serde_json::Value = serde_json::from_str(&plan).unwrap();
-    let listed = first.call(MemberListRequest::default()).unwrap().members;
-    plan["new_id"] = last_id(&listed).into();
+    let member_list = first.call(MemberListRequest::default()).unwrap().members;
+    plan["new_id"] = find_last_id(&member_list).into();
     fs::write(dir.join("member.healing"), plan.to_string()).unwrap();
-    spawn(&cluster, 2).until("healing: this member is already a voter; self-healing is complete");
+    spawn(&cluster, 2)
+        .wait_for_log("healing: this member is already a voter; self-healing is complete");
 }
 
 #[test]
@@ -184,164 +197,180 @@ fn reinstalled_members_bootstrap_once_the_last_old_one_is_empty_too() {
     eventually("put", || members[2].put("key", "old").is_ok());
     let last = members.pop();
     members.clear();
-    let reinstall = |at| {
-        fs::remove_dir_all(cluster.path(at)).unwrap();
-        spawn(&cluster, at)
+    let reinstall = |index| {
+        fs::remove_dir_all(cluster.default_data_dir(index)).unwrap();
+        spawn(&cluster, index)
     };
     members.extend([0, 1].map(reinstall));
     for member in &members {
-        waits_for(member, "waiting for a quorum");
+        wait_for_readyz_failure(member, "waiting for a quorum");
     }
     drop(last);
     members.push(reinstall(2));
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
 }
 
 #[test]
 fn a_reinstalled_first_member_bootstraps_once_the_later_ones_are_empty_too() {
     let cluster = Cluster::new(2, &FLAGS);
-    let later = grow(&cluster).pop();
-    let reinstall = |at| {
-        fs::remove_dir_all(cluster.path(at)).unwrap();
-        MemberProcess::spawn(healing(grown(&cluster, at)), cluster.ports[at])
+    let later_member = grow_cluster(&cluster).pop();
+    let reinstall = |index| {
+        fs::remove_dir_all(cluster.default_data_dir(index)).unwrap();
+        MemberProcess::spawn(
+            with_self_heal(kubeadm_command(&cluster, index)),
+            cluster.ports[index],
+        )
     };
     let mut first = reinstall(0);
-    waits_for(&first, "waiting for a quorum");
-    drop(later);
-    waits_for(&first, "waiting for the cluster that this member has seen");
-    let _later = reinstall(1);
-    first.until(SERVING);
+    wait_for_readyz_failure(&first, "waiting for a quorum");
+    drop(later_member);
+    wait_for_readyz_failure(&first, "waiting for the cluster that this member has seen");
+    let _later_member = reinstall(1);
+    first.wait_for_log(SERVING);
 }
 
 #[test]
-fn two_of_five_take_turns() {
+fn two_corrupt_members_of_five_heal_one_at_a_time() {
     let cluster = Cluster::new(5, &FLAGS);
     let mut members = cluster.start();
-    let old: Vec<u64> = listed(&members[0]).iter().map(|member| member.id).collect();
+    let old_ids: Vec<u64> = list_members(&members[0])
+        .iter()
+        .map(|member| member.id)
+        .collect();
     eventually("put", || members[0].put("key", "value").is_ok());
     members.truncate(3);
-    let mut healed = [3, 4].map(|at| {
-        fs::write(cluster.path(at).join(DB), [1; 8192]).unwrap();
-        spawn(&cluster, at)
+    let mut healed = [3, 4].map(|index| {
+        fs::write(cluster.default_data_dir(index).join(DB_PATH), [1; 8192]).unwrap();
+        spawn(&cluster, index)
     });
     for member in &mut healed {
-        member.until(HEALED);
+        member.wait_for_log(HEALED);
     }
-    let now = listed(&members[0]);
-    let voters = now.iter().filter(|member| !member.is_learner);
-    let new = voters.map(|voter| !old.contains(&voter.id));
-    assert_eq!((new.filter(|is_new| *is_new).count(), now.len()), (2, 5));
+    let current = list_members(&members[0]);
+    let voters = current.iter().filter(|member| !member.is_learner);
+    let is_new_id = voters.map(|voter| !old_ids.contains(&voter.id));
+    assert_eq!(
+        (is_new_id.filter(|is_new| *is_new).count(), current.len()),
+        (2, 5)
+    );
 }
 
 #[test]
-fn what_is_no_damage_ends_a_member_as_without_the_flag() {
-    let (cluster, members) = with_one_stopped();
-    let before = listed(&members[0]);
-    let dir = cluster.path(2);
-    let refused = |at, flag: String, text| {
-        let mut command = healing(command(&format!("n{at}"), &dir, Ports::free()));
-        command.args([format!("--initial-cluster={}", cluster.list()), flag]);
-        let reason = refusal(command);
+fn errors_other_than_corruption_fail_startup_as_without_self_heal() {
+    let (cluster, members) = cluster_with_last_stopped();
+    let before = list_members(&members[0]);
+    let dir = cluster.default_data_dir(2);
+    let assert_start_fails = |index, flag: String, text| {
+        let mut command = with_self_heal(command(&format!("n{index}"), &dir, Ports::free()));
+        command.args([
+            format!("--initial-cluster={}", cluster.initial_cluster()),
+            flag,
+        ]);
+        let reason = startup_error(command);
         assert!(reason.contains(text), "{reason}");
     };
     let data_dir = |dir: &Path| format!("--data-dir={}", dir.display());
-    refused(1, data_dir(&dir), "belongs to member");
-    refused(1, data_dir(&cluster.path(1)), "lock");
-    fs::write(dir.join(DB), [1; 8192]).unwrap();
-    refused(2, "--force-new-cluster".into(), "is damaged");
-    fs::remove_file(dir.join(DB)).unwrap();
-    fs::create_dir(dir.join(DB)).unwrap();
-    refused(2, data_dir(&dir), "Is a directory");
+    assert_start_fails(1, data_dir(&dir), "belongs to member");
+    assert_start_fails(1, data_dir(&cluster.default_data_dir(1)), "lock");
+    fs::write(dir.join(DB_PATH), [1; 8192]).unwrap();
+    assert_start_fails(2, "--force-new-cluster".into(), "is damaged");
+    fs::remove_file(dir.join(DB_PATH)).unwrap();
+    fs::create_dir(dir.join(DB_PATH)).unwrap();
+    assert_start_fails(2, data_dir(&dir), "Is a directory");
     assert_eq!(
-        (listed(&members[0]), names(&dir)),
+        (list_members(&members[0]), file_names(&dir)),
         (before, vec!["member".into()])
     );
 }
 
 #[test]
-fn a_healing_goes_on_after_each_kill() {
-    let (cluster, members) = with_one_stopped();
-    let old = id_of_last(&members[0]);
-    let dir = cluster.path(2);
-    fs::write(dir.join(DB), [0; 8192]).unwrap();
-    // At the usual speed a learner waits for 10 s, so none of these starts gets to the end.
-    let slow = |line| {
-        let mut command = healing(cluster.command(2));
+fn healing_resumes_after_each_kill() {
+    let (cluster, members) = cluster_with_last_stopped();
+    let old_id = fetch_last_id(&members[0]);
+    let dir = cluster.default_data_dir(2);
+    fs::write(dir.join(DB_PATH), [0; 8192]).unwrap();
+    // At normal speed a learner waits for 10 s, so none of these runs finishes healing.
+    let run_slowly_until = |line| {
+        let mut command = with_self_heal(cluster.command(2));
         command.arg("--unsafe-upkeep-speed=1");
-        MemberProcess::spawn(command, cluster.ports[2]).until(line);
+        MemberProcess::spawn(command, cluster.ports[2]).wait_for_log(line);
     };
-    [MOVED, JOINING, LEARNING].into_iter().for_each(slow);
-    assert_heals(&mut spawn(&cluster, 2), &members[0], old);
-    let kept = dir.join(&names(&dir)[0]).join(DB);
-    assert_eq!(fs::read(kept).unwrap(), [0; 8192]);
+    [MOVED, JOINING, LEARNING]
+        .into_iter()
+        .for_each(run_slowly_until);
+    assert_heals(&mut spawn(&cluster, 2), &members[0], old_id);
+    let old_db = dir.join(&file_names(&dir)[0]).join(DB_PATH);
+    assert_eq!(fs::read(old_db).unwrap(), [0; 8192]);
 
     // Without the flag, the old id would start with an empty log.
     fs::rename(dir.join("member.healed"), dir.join("member.healing")).unwrap();
     fs::remove_dir_all(dir.join("member")).unwrap();
-    assert!(refusal(cluster.command(2)).contains("self-healing of this member is not finished"));
+    assert!(
+        startup_error(cluster.command(2)).contains("self-healing of this member is not finished")
+    );
 }
 
 #[test]
 #[ignore = "needs strace"]
 fn the_liveness_probe_keeps_passing_while_the_new_database_is_opened() {
-    let (cluster, members) = with_one_stopped();
-    let old = id_of_last(&members[0]);
-    let dir = cluster.path(2);
+    let (cluster, members) = cluster_with_last_stopped();
+    let old_id = fetch_last_id(&members[0]);
+    let dir = cluster.default_data_dir(2);
     fs::remove_dir_all(&dir).unwrap();
-    let server = healing(cluster.command(2));
-    let mut traced = Command::new("strace");
-    traced
+    let server = with_self_heal(cluster.command(2));
+    let mut strace = Command::new("strace");
+    strace
         .args(["-D", "-f", "-o/dev/null", "--trace=openat"])
         .args(["--inject=openat:delay_enter=1s", "-P"])
-        .arg(dir.join(DB))
+        .arg(dir.join(DB_PATH))
         .arg(server.get_program())
         .args(server.get_args());
-    let mut healed = MemberProcess::spawn(traced, cluster.ports[2]);
+    let mut healed = MemberProcess::spawn(strace, cluster.ports[2]);
     let port = healed.ports.metrics;
     eventually("opening", || {
         try_get(port, "/readyz").is_some_and(|(_, body)| body.contains("opening the WAL"))
     });
     assert_eq!(get(port, "/livez").0, 200);
-    healed.until(HEALED);
+    healed.wait_for_log(HEALED);
     eventually("ready", || get(port, "/readyz").0 == 200);
-    assert_ne!(id_of_last(&members[0]), old);
+    assert_ne!(fetch_last_id(&members[0]), old_id);
 }
 
 #[test]
 fn without_a_majority_or_after_its_removal_a_member_changes_nothing() {
-    let (cluster, mut members) = with_one_stopped();
-    let old = id_of_last(&members[0]);
-    let dir = cluster.path(2);
+    let (cluster, mut members) = cluster_with_last_stopped();
+    let old_id = fetch_last_id(&members[0]);
+    let dir = cluster.default_data_dir(2);
     members.pop().unwrap().terminate();
-    fs::write(dir.join(DB), [0; 8192]).unwrap();
-    let waits_for = |text: &str| {
+    fs::write(dir.join(DB_PATH), [0; 8192]).unwrap();
+    let assert_blocked_by = |text: &str| {
         let member = spawn(&cluster, 2);
-        waits_for(&member, text);
+        wait_for_readyz_failure(&member, text);
         assert_eq!(get(member.ports.metrics, "/livez").0, 200);
         assert_eq!(
             member.metric("node_bin_heal_step{step=\"waiting\"}"),
             Some(1.0)
         );
-        assert_eq!(names(&dir), ["member"]);
+        assert_eq!(file_names(&dir), ["member"]);
     };
-    waits_for("healthy, 2 needed");
+    assert_blocked_by("healthy, 2 needed");
     members.push(cluster.restart(1));
-    assert_eq!(id_of_last(&members[0]), old);
+    assert_eq!(fetch_last_id(&members[0]), old_id);
     eventually("removed", || {
-        // The list shows the result.
-        let _ = members[0].call(MemberRemoveRequest { id: old });
-        members.iter().all(|member| listed(member).len() == 2)
+        // Ignore the response; the member list shows whether the removal succeeded.
+        let _ = members[0].call(MemberRemoveRequest { id: old_id });
+        members.iter().all(|member| list_members(member).len() == 2)
     });
-    waits_for("never healed");
-    assert_eq!(listed(&members[0]).len(), 2);
+    assert_blocked_by("never healed");
+    assert_eq!(list_members(&members[0]).len(), 2);
 }
 
 #[test]
-fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root() {
+fn a_wiped_member_whose_flags_list_only_itself_heals_with_the_root_password() {
     let cluster = Cluster::new(3, &FLAGS);
-    let mut members = grow(&cluster);
+    let mut members = grow_cluster(&cluster);
 
     for line in [
         "user add root:secret",
@@ -351,34 +380,34 @@ fn a_wiped_member_whose_flags_name_only_itself_heals_with_the_password_of_root()
         members[1].etcdctl(&format!("--command-timeout=60s {line}"));
     }
     members[0].terminate();
-    fs::remove_dir_all(cluster.path(0)).unwrap();
+    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
     let start = |flags: &[String]| {
-        let mut command = healing(grown(&cluster, 0));
+        let mut command = with_self_heal(kubeadm_command(&cluster, 0));
         command.args(FLAGS).args(flags);
         MemberProcess::spawn(command, cluster.ports[0])
     };
     let member = start(&[]);
-    waits_for(&member, "user name is empty");
+    wait_for_readyz_failure(&member, "user name is empty");
     drop(member);
-    let file = cluster.path(9);
+    let file = cluster.default_data_dir(9);
     fs::write(&file, "root:secret\n").unwrap();
     let mut member = start(&[format!("--self-heal-user-file={}", file.display())]);
-    member.until(JOINING);
-    member.until(HEALED);
+    member.wait_for_log(JOINING);
+    member.wait_for_log(HEALED);
 }
 
 #[test]
-fn a_leader_whose_read_meets_damage_votes_until_the_others_are_a_majority() {
+fn a_leader_that_reads_corrupt_data_keeps_voting_until_the_others_have_a_quorum() {
     use std::os::unix::fs::FileExt;
     let cluster = Cluster::new(3, &FLAGS);
     let mut members = cluster.start();
     members.pop().unwrap().terminate();
     members.push(spawn(&cluster, 2));
-    members[2].until(SERVING);
-    let old = id_of_last(&members[0]);
-    let mark = "MARK".repeat(5000);
-    eventually("put", || members[2].put("old", &mark).is_ok());
-    // Later rows keep commits away from its leaf.
+    members[2].wait_for_log(SERVING);
+    let old_id = fetch_last_id(&members[0]);
+    let marker = "MARK".repeat(5000);
+    eventually("put", || members[2].put("old", &marker).is_ok());
+    // Later rows keep subsequent commits from touching the marker's leaf page.
     for key in 0..20 {
         eventually("put", || {
             members[2]
@@ -388,26 +417,29 @@ fn a_leader_whose_read_meets_damage_votes_until_the_others_are_a_majority() {
     }
     members[2].stream(vec![SnapshotRequest {}]).unwrap();
     eventually("leading", || {
-        let moved = |member: &MemberProcess| member.call(MoveLeaderRequest { target_id: old });
-        members[2].leads() || members.iter().any(|member| moved(member).is_ok())
+        let move_leader =
+            |member: &MemberProcess| member.call(MoveLeaderRequest { target_id: old_id });
+        members[2].is_leader() || members.iter().any(|member| move_leader(member).is_ok())
     });
     members.remove(0).terminate();
-    let path = cluster.path(2).join(DB);
+    let path = cluster.default_data_dir(2).join(DB_PATH);
     let content = fs::read(&path).unwrap();
     let file = fs::File::options().write(true).open(&path).unwrap();
-    for at in (0..content.len()).filter(|at| content[*at..].starts_with(b"MARKMARK")) {
-        file.write_all_at(b"x", at as u64).unwrap();
+    for offset in (0..content.len()).filter(|offset| content[*offset..].starts_with(b"MARKMARK")) {
+        file.write_all_at(b"x", offset as u64).unwrap();
     }
 
-    let [sound, damaged] = &mut members[..] else {
+    let [healthy, corrupted] = &mut members[..] else {
         panic!("two members run");
     };
-    assert!(damaged.stream(vec![SnapshotRequest {}]).is_err());
-    eventually("unwell", || damaged.probes() == [false; 3]);
-    let errors = damaged.call(StatusRequest {}).unwrap().errors;
+    assert!(corrupted.stream(vec![SnapshotRequest {}]).is_err());
+    eventually("unwell", || corrupted.probes() == [false; 3]);
+    let errors = corrupted.call(StatusRequest {}).unwrap().errors;
     assert!(errors.contains(&"etcdserver: the database of this member is damaged".into()));
-    eventually("handed over", || sound.leads());
-    eventually("put with its vote", || sound.put("after", "damage").is_ok());
+    eventually("handed over", || healthy.is_leader());
+    eventually("put with its vote", || {
+        healthy.put("after", "damage").is_ok()
+    });
     let _third = cluster.restart(0);
-    assert_heals(damaged, sound, old);
+    assert_heals(corrupted, healthy, old_id);
 }

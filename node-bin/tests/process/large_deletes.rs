@@ -1,4 +1,4 @@
-//! A delete whose watch events do not fit in the member's memory.
+//! Tests a delete whose watch events do not fit in the member's memory.
 
 use std::{fs, process::Command};
 
@@ -11,18 +11,18 @@ use crate::{
 
 #[test]
 #[ignore = "needs namespaces"]
-fn the_tools_tell_a_delete_that_is_too_large_to_watch_from_a_compaction() {
-    let data = tempfile::tempdir().unwrap();
+fn the_tools_distinguish_a_delete_too_large_to_watch_from_a_compaction() {
+    let temp_dir = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let meminfo = data.path().join("meminfo");
+    let meminfo = temp_dir.path().join("meminfo");
     fs::write(&meminfo, "MemTotal: 49152 kB\n").unwrap();
-    let server = command("m", &data.path().join("m"), ports);
+    let server = command("m", &temp_dir.path().join("m"), ports);
     let script = "mount --bind \"$0\" /proc/meminfo && exec \"$@\"";
-    let mut small = Command::new("unshare");
-    small.args(["--mount", "--map-root-user", "sh", "-c", script]);
-    small.arg(meminfo).arg(server.get_program());
-    small.args(server.get_args());
-    let mut member = MemberProcess::serving(small, ports);
+    let mut low_memory_command = Command::new("unshare");
+    low_memory_command.args(["--mount", "--map-root-user", "sh", "-c", script]);
+    low_memory_command.arg(meminfo).arg(server.get_program());
+    low_memory_command.args(server.get_args());
+    let mut member = MemberProcess::start(low_memory_command, ports);
 
     let padding = "k".repeat(100_000);
     for number in 0..200 {
@@ -35,10 +35,11 @@ fn the_tools_tell_a_delete_that_is_too_large_to_watch_from_a_compaction() {
     let error = String::from_utf8_lossy(&search.stderr);
     let is_explained = !search.status.success() && error.contains("--rev 201");
     assert!(is_explained, "{error}");
-    member.until("canceled watchers because the events of one revision do not fit in memory");
+    member
+        .wait_for_log("canceled watchers because the events of one revision do not fit in memory");
 
-    let narrower = member.etcdctl("undelete --prefix /big/7/");
-    assert!(narrower.contains("--rev 201 --yes"), "{narrower}");
+    let narrow_search = member.etcdctl("undelete --prefix /big/7/");
+    assert!(narrow_search.contains("--rev 201 --yes"), "{narrow_search}");
 
     let writers = member.etcdctl("doctor --writers");
     assert!(writers.contains("contain 200 changes"), "{writers}");

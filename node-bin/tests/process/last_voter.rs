@@ -12,7 +12,7 @@ use transport_core::raftpb::{ConfChangeType, Entry, EntryType, HardState};
 
 use crate::member::MemberProcess;
 
-fn only_member(member: &MemberProcess) -> u64 {
+fn only_member_id(member: &MemberProcess) -> u64 {
     let list = member.call(MemberListRequest::default()).unwrap();
     assert_eq!(list.members.len(), 1);
     list.members[0].id
@@ -22,11 +22,11 @@ fn only_member(member: &MemberProcess) -> u64 {
 fn the_last_voter_is_not_removed_even_without_the_strict_check() {
     let mut member = MemberProcess::fresh(&["--strict-reconfig-check=false"]);
     let remove = MemberRemoveRequest {
-        id: only_member(&member),
+        id: only_member_id(&member),
     };
-    let refused = member.call(remove);
+    let result = member.call(remove);
     assert_eq!(
-        refused.unwrap_err().message(),
+        result.unwrap_err().message(),
         "etcdserver: re-configuration failed due to not enough started members"
     );
     member.put("key", "value").unwrap();
@@ -34,10 +34,10 @@ fn the_last_voter_is_not_removed_even_without_the_strict_check() {
 }
 
 /// Appends the committed removal of the only member to its log, as earlier releases allowed.
-fn log_removal(data: &Path, id: u64) {
+fn append_removal_to_wal(data_dir: &Path, id: u64) {
     let (mut wal, replay) = Wal::open(
         Arc::new(RealDisk),
-        &data.join("member/wal"),
+        &data_dir.join("member/wal"),
         None,
         WalOptions::default(),
     )
@@ -60,14 +60,14 @@ fn log_removal(data: &Path, id: u64) {
 #[test]
 fn a_member_starts_on_a_log_that_removes_its_last_voter() {
     for flags in [&[][..], &["--force-new-cluster"]] {
-        let data = tempfile::tempdir().unwrap();
-        let mut member = MemberProcess::alone(data.path(), &[]);
-        let id = only_member(&member);
+        let data_dir = tempfile::tempdir().unwrap();
+        let mut member = MemberProcess::start_single(data_dir.path(), &[]);
+        let id = only_member_id(&member);
         assert_eq!(member.terminate().code(), Some(0));
-        log_removal(data.path(), id);
+        append_removal_to_wal(data_dir.path(), id);
         for _ in 0..2 {
-            let mut member = MemberProcess::alone(data.path(), flags);
-            assert_eq!(only_member(&member), id);
+            let mut member = MemberProcess::start_single(data_dir.path(), flags);
+            assert_eq!(only_member_id(&member), id);
             member.put("key", "value").unwrap();
             assert_eq!(member.terminate().code(), Some(0));
         }

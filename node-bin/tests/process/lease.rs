@@ -29,13 +29,13 @@ impl MemberProcess {
             .iter()
             .map(|id| LeaseKeepAliveRequest { id: *id })
             .collect();
-        let renewed = self.stream(requests)?;
-        Ok(renewed.iter().map(|renewed| renewed.ttl).collect())
+        let responses = self.stream(requests)?;
+        Ok(responses.iter().map(|response| response.ttl).collect())
     }
 
     /// Renews a lease, and tries again if the stream ends. Returns its time to live.
     #[cfg(feature = "failpoints")]
-    pub(crate) fn renew_again(&self, id: i64) -> i64 {
+    pub(crate) fn renew_with_retry(&self, id: i64) -> i64 {
         self.renew(&[id]).or_else(|_| self.renew(&[id])).unwrap()[0]
     }
 
@@ -44,7 +44,7 @@ impl MemberProcess {
     }
 
     /// Number of keys.
-    fn count(&self) -> i64 {
+    fn key_count(&self) -> i64 {
         self.call(request::all_keys()).unwrap().count
     }
 }
@@ -55,15 +55,16 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
     let mut members = cluster.start_leader_first();
     let ttl = 10;
     // The TTL may fall only by the time that has passed in the test.
-    let is_full_since =
-        |since: Instant, left: i64| left >= ttl - 1 - since.elapsed().as_secs() as i64;
+    let is_full_since = |since: Instant, remaining_ttl: i64| {
+        remaining_ttl >= ttl - 1 - since.elapsed().as_secs() as i64
+    };
     members[1].grant(7, ttl);
     for member in &members {
-        let renewed = Instant::now();
+        let renewed_at = Instant::now();
         assert_eq!(member.renew(&[7, 8]).unwrap(), [ttl, 0]);
         let lease = member.time_to_live(7).unwrap();
         assert!(
-            lease.ttl < ttl && is_full_since(renewed, lease.ttl),
+            lease.ttl < ttl && is_full_since(renewed_at, lease.ttl),
             "{lease:?}"
         );
         assert_eq!(lease.granted_ttl, ttl);
@@ -73,20 +74,20 @@ fn a_lease_is_renewed_through_every_member_and_restarts_under_the_next_leader() 
     eventually("half over", || {
         members[1].time_to_live(7).unwrap().ttl < ttl / 2
     });
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     drop(members.remove(0));
     let lease = members[0].time_to_live(7).unwrap();
     // An etcd leader that was only cut off could have renewed the lease for two more election timeouts.
-    assert!(is_full_since(killed, lease.ttl - 2), "{lease:?}");
-    members[0].until("the leader refuses connections; allowing an early election");
-    eventually("gone", || members[0].count() == 0);
-    assert!(killed.elapsed() > Duration::from_secs(ttl as u64));
+    assert!(is_full_since(killed_at, lease.ttl - 2), "{lease:?}");
+    members[0].wait_for_log("the leader refuses connections; allowing an early election");
+    eventually("gone", || members[0].key_count() == 0);
+    assert!(killed_at.elapsed() > Duration::from_secs(ttl as u64));
     assert_eq!(members[1].renew(&[7]).unwrap(), [0]);
-    let ended: f64 = members
+    let expired_total: f64 = members
         .iter()
         .filter_map(|member| member.metric("etcd_debugging_server_lease_expired_total"))
         .sum();
-    assert_eq!(ended, 1.0);
+    assert_eq!(expired_total, 1.0);
 }
 
 #[test]
@@ -98,25 +99,25 @@ fn a_resumed_leader_does_not_revoke_leases_renewed_by_its_successor() {
     for id in &leases {
         members[1].grant(*id, ttl);
     }
-    let whole = vec![ttl; leases.len()];
-    assert_eq!(members[1].renew(&leases).unwrap(), whole);
+    let full_ttls = vec![ttl; leases.len()];
+    assert_eq!(members[1].renew(&leases).unwrap(), full_ttls);
     members[0].signal(Signal::STOP);
-    let stopped = Instant::now();
-    // Until the leases have expired in the view of the paused leader.
-    while stopped.elapsed() < Duration::from_secs(ttl as u64 + 1) {
-        assert_eq!(members[1].renew(&leases).unwrap(), whole);
+    let paused_at = Instant::now();
+    // Keep renewing until the leases have expired from the paused leader's point of view.
+    while paused_at.elapsed() < Duration::from_secs(ttl as u64 + 1) {
+        assert_eq!(members[1].renew(&leases).unwrap(), full_ttls);
         std::thread::sleep(Duration::from_millis(200));
     }
     members[0].signal(Signal::CONT);
-    let resumed = Instant::now();
-    while resumed.elapsed() < Duration::from_secs(1) {
-        assert_eq!(members[1].renew(&leases).unwrap(), whole);
+    let resumed_at = Instant::now();
+    while resumed_at.elapsed() < Duration::from_secs(1) {
+        assert_eq!(members[1].renew(&leases).unwrap(), full_ttls);
     }
-    assert_eq!(members[0].count(), leases.len() as i64);
+    assert_eq!(members[0].key_count(), leases.len() as i64);
 }
 
 #[test]
-fn a_pause_of_all_members_does_not_end_a_lease() {
+fn a_pause_of_all_members_does_not_expire_a_lease() {
     let cluster = Cluster::new(3, &[]);
     let members = cluster.start();
     let ttl = 8;
@@ -130,5 +131,5 @@ fn a_pause_of_all_members_does_not_end_a_lease() {
         .iter()
         .for_each(|member| member.signal(Signal::CONT));
     assert_eq!(members[1].renew(&[7]).unwrap(), [ttl]);
-    eventually("ended without renewals", || members[0].count() == 0);
+    eventually("ended without renewals", || members[0].key_count() == 0);
 }

@@ -1,4 +1,4 @@
-//! A member whose log cannot be written, and the lines that programs match on because etcd logs them.
+//! Tests of a member whose log output is blocked, and of the etcd log lines that other tools match on.
 
 use std::{
     fs,
@@ -14,31 +14,32 @@ use serde_json::Value;
 use testkit::process::Process;
 
 use crate::member::{
-    DEADLINE, MemberProcess, Ports, SERVING, command, eventually, get, program, try_get, url, wait,
+    MemberProcess, Ports, SERVING, WAIT_TIMEOUT, command, eventually, get, node_bin_command,
+    try_get, url, wait,
 };
 
 /// A process whose standard error is a full socket, as when journald hangs.
-struct Unheard {
+struct BlockedLogProcess {
     process: Process,
     journal: UnixStream,
 }
 
-impl Unheard {
-    fn spawn(mut command: Command) -> Unheard {
+impl BlockedLogProcess {
+    fn spawn(mut command: Command) -> BlockedLogProcess {
         let (mut stderr, journal) = UnixStream::pair().unwrap();
         stderr.set_nonblocking(true).unwrap();
         while stderr.write(b"\n").is_ok() {}
         stderr.set_nonblocking(false).unwrap();
-        journal.set_read_timeout(Some(DEADLINE)).unwrap();
+        journal.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let process = Process::start(command.stderr(OwnedFd::from(stderr))).unwrap();
-        Unheard { process, journal }
+        BlockedLogProcess { process, journal }
     }
 
     /// Starts a member that also logs to a file, and waits until it serves.
-    fn member(data: &Path, ports: Ports) -> Unheard {
+    fn start_member(data: &Path, ports: Ports) -> BlockedLogProcess {
         let mut command = command("m", &data.join("m"), ports);
         command.arg(format!("--log-outputs=stderr,{}/log", data.display()));
-        let member = Unheard::spawn(command);
+        let member = BlockedLogProcess::spawn(command);
         let log = || fs::read_to_string(data.join("log")).unwrap_or_default();
         eventually("serving", || log().contains(SERVING));
         member
@@ -52,10 +53,10 @@ impl Unheard {
 }
 
 #[test]
-fn a_member_whose_log_is_not_read_serves_and_ends_on_a_signal() {
+fn a_member_with_a_blocked_log_serves_and_exits_on_a_signal() {
     let data = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut member = Unheard::member(data.path(), ports);
+    let mut member = BlockedLogProcess::start_member(data.path(), ports);
     ports.put("key", "value").unwrap();
     assert_eq!(get(ports.client, "/livez").0, 200);
     let metrics = get(ports.metrics, "/metrics").1;
@@ -68,50 +69,53 @@ fn a_member_whose_log_is_not_read_serves_and_ends_on_a_signal() {
 }
 
 #[test]
-fn an_output_that_is_read_again_gets_all_lines() {
+fn an_unblocked_log_output_receives_all_lines() {
     let data = tempfile::tempdir().unwrap();
     let ports = Ports::free();
-    let mut member = Unheard::member(data.path(), ports);
+    let mut member = BlockedLogProcess::start_member(data.path(), ports);
     let journal = BufReader::new(member.journal.try_clone().unwrap());
     let lines = journal.lines().map(Result::unwrap);
     let mut lines = lines.filter(|line| !line.is_empty());
-    let mut read: Vec<String> = Vec::new();
-    while !read.last().is_some_and(|line| line.contains(SERVING)) {
-        read.push(lines.next().unwrap());
+    let mut journal_lines: Vec<String> = Vec::new();
+    while !journal_lines
+        .last()
+        .is_some_and(|line| line.contains(SERVING))
+    {
+        journal_lines.push(lines.next().unwrap());
     }
     kill_process(Pid::from_child(&member.process.child), Signal::TERM).unwrap();
-    read.extend(lines);
+    journal_lines.extend(lines);
     assert!(wait(&mut member.process).success());
     let log = fs::read_to_string(data.path().join("log")).unwrap();
-    let mut in_file: Vec<&str> = log.lines().collect();
+    let mut file_lines: Vec<&str> = log.lines().collect();
     // Lines that two threads log at the same time may be in either order.
-    in_file.sort_unstable();
-    read.sort_unstable();
-    assert_eq!(read, in_file);
+    file_lines.sort_unstable();
+    journal_lines.sort_unstable();
+    assert_eq!(journal_lines, file_lines);
 }
 
 #[test]
-fn a_member_that_cannot_start_ends_although_its_log_is_not_read() {
+fn a_failed_start_exits_even_if_the_log_is_blocked() {
     let data = tempfile::NamedTempFile::new().unwrap();
-    let mut member = Unheard::spawn(command("m", data.path(), Ports::free()));
+    let mut member = BlockedLogProcess::spawn(command("m", data.path(), Ports::free()));
     assert_eq!(wait(&mut member.process).code(), Some(1));
 }
 
 #[test]
-fn a_proxy_whose_log_is_not_read_serves_and_ends_on_a_signal() {
+fn a_proxy_with_a_blocked_log_serves_and_exits_on_a_signal() {
     let member = MemberProcess::fresh(&[]);
     let port = testkit::free_port();
-    let mut command = program("gateway start");
+    let mut command = node_bin_command("gateway start");
     command.arg(format!("--endpoints=127.0.0.1:{}", member.ports.client));
     command.arg(format!("--listen-addr=127.0.0.1:{port}"));
-    let mut proxy = Unheard::spawn(command);
+    let mut proxy = BlockedLogProcess::spawn(command);
     eventually("serving", || try_get(port, "/livez").is_some());
     assert_eq!(proxy.terminate(), Some(128 + 15));
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn lines_that_a_full_disk_refuses_are_counted() {
+fn log_lines_dropped_on_a_full_disk_are_counted() {
     let flags = ["--log-outputs=/dev/full,stderr"];
     let member = MemberProcess::fresh(&flags);
     let dropped = || member.metric("node_bin_dropped_log_lines_total");
@@ -129,11 +133,11 @@ fn problems(log: &[Value]) -> Vec<String> {
 
 // The expected lines are those of etcd 3.6.18 with the same flags.
 #[test]
-fn a_failed_start_logs_the_lines_of_etcd_before_its_own() {
+fn a_failed_start_logs_etcd_compatible_lines_before_its_own() {
     const BOOTSTRAP: &str = "error: bootstrap failed";
     const DISCOVERY: &str = "fatal: discovery failed";
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let taken = url(taken.local_addr().unwrap().port());
+    let occupied_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let occupied_url = url(occupied_listener.local_addr().unwrap().port());
     let file = tempfile::NamedTempFile::new().unwrap();
     let ports = Ports::free();
     let with_absent_member = format!(
@@ -143,12 +147,12 @@ fn a_failed_start_logs_the_lines_of_etcd_before_its_own() {
     );
     for (flags, expected) in [
         (
-            format!("--listen-peer-urls={taken}"),
+            format!("--listen-peer-urls={occupied_url}"),
             &["error: creating peer listener failed", DISCOVERY][..],
         ),
-        (format!("--listen-client-urls={taken}"), &[DISCOVERY]),
+        (format!("--listen-client-urls={occupied_url}"), &[DISCOVERY]),
         (
-            format!("--initial-cluster=other={taken}"),
+            format!("--initial-cluster=other={occupied_url}"),
             &[BOOTSTRAP, DISCOVERY],
         ),
         (
@@ -167,7 +171,7 @@ fn a_failed_start_logs_the_lines_of_etcd_before_its_own() {
         let data = tempfile::tempdir().unwrap();
         let mut command = command("m", data.path(), ports);
         command.args(flags.split(' '));
-        let (log, code) = MemberProcess::spawn(command, ports).end();
+        let (log, code) = MemberProcess::spawn(command, ports).wait_for_exit();
         let mut logged = problems(&log);
         assert_eq!(logged.pop().unwrap(), "fatal: failed to start the member");
         let last = &logged[logged.len().saturating_sub(expected.len())..];
@@ -177,7 +181,7 @@ fn a_failed_start_logs_the_lines_of_etcd_before_its_own() {
 }
 
 #[test]
-fn questionable_settings_get_the_warnings_of_etcd() {
+fn questionable_settings_log_the_same_warnings_as_etcd() {
     let data = tempfile::tempdir().unwrap();
     let ports = Ports::free();
     let mut command = command("default", data.path(), ports);
@@ -187,8 +191,8 @@ fn questionable_settings_get_the_warnings_of_etcd() {
         "--feature-gates=LeaseCheckpoint=true",
     ]);
     command.arg(format!("--initial-cluster=default={}", url(ports.peer)));
-    let logged = problems(&MemberProcess::spawn(command, ports).until(SERVING));
-    for start in [
+    let logged = problems(&MemberProcess::spawn(command, ports).wait_for_log(SERVING));
+    for prefix in [
         "warn: it isn't recommended to use default name, please set a value for --name. Note that",
         "warn: this member has the default name",
         "warn: quota exceeds the maximum value",
@@ -196,8 +200,8 @@ fn questionable_settings_get_the_warnings_of_etcd() {
         "warn: Detected that checkpointing is enabled without persistence.",
     ] {
         assert!(
-            logged.iter().any(|line| line.starts_with(start)),
-            "{start}: {logged:#?}"
+            logged.iter().any(|line| line.starts_with(prefix)),
+            "{prefix}: {logged:#?}"
         );
     }
 }
@@ -206,18 +210,18 @@ fn questionable_settings_get_the_warnings_of_etcd() {
 fn members_with_different_peer_lists_log_an_error_with_both_cluster_ids() {
     let data = tempfile::tempdir().unwrap();
     let ports = [(); 3].map(|()| Ports::free());
-    let start = |at: usize, known: usize| {
-        let name = format!("n{at}");
-        let listed: Vec<_> = (0..known)
-            .map(|at| format!("n{at}={}", url(ports[at].peer)))
+    let start = |index: usize, peer_count: usize| {
+        let name = format!("n{index}");
+        let initial_cluster: Vec<_> = (0..peer_count)
+            .map(|index| format!("n{index}={}", url(ports[index].peer)))
             .collect();
-        let mut command = command(&name, &data.path().join(&name), ports[at]);
-        command.arg(format!("--initial-cluster={}", listed.join(",")));
-        MemberProcess::spawn(command, ports[at])
+        let mut command = command(&name, &data.path().join(&name), ports[index]);
+        command.arg(format!("--initial-cluster={}", initial_cluster.join(",")));
+        MemberProcess::spawn(command, ports[index])
     };
     let mut members = [start(0, 2), start(1, 3)];
     let [first, second] = members.each_mut().map(|member| {
-        let mut log = member.until("request sent was ignored due to cluster ID mismatch");
+        let mut log = member.wait_for_log("request sent was ignored due to cluster ID mismatch");
         log.pop().unwrap()
     });
     assert_eq!(first["level"], "error");

@@ -7,40 +7,47 @@ use testkit::request;
 
 use crate::{
     cluster::{Cluster, wait_for_cluster_version},
-    member::{MemberProcess, Ports, SERVING, command, eventually, program, refusal, url},
-    tool::{output, output_of},
+    member::{
+        MemberProcess, Ports, SERVING, command, eventually, node_bin_command, startup_error, url,
+    },
+    tool::{output, tool_output},
 };
 
-const REJECTED_STRANGER: &str = "rejected a member of an earlier cluster with the same cluster ID";
+const REJECTED_STALE_MEMBER: &str =
+    "rejected a member of an earlier cluster with the same cluster ID";
 
 /// The command of a member whose flags name itself and those before it, as kubeadm writes them.
-pub(crate) fn grown(cluster: &Cluster, at: usize) -> Command {
-    let list = cluster.list();
-    let list: Vec<&str> = list.split(',').take(at + 1).collect();
-    let state = if at == 0 { "new" } else { "existing" };
-    let mut command = command(&format!("n{at}"), &cluster.path(at), cluster.ports[at]);
+pub(crate) fn kubeadm_command(cluster: &Cluster, index: usize) -> Command {
+    let list = cluster.initial_cluster();
+    let list: Vec<&str> = list.split(',').take(index + 1).collect();
+    let state = if index == 0 { "new" } else { "existing" };
+    let mut command = command(
+        &format!("n{index}"),
+        &cluster.default_data_dir(index),
+        cluster.ports[index],
+    );
     command.args(["--initial-cluster", &list.join(",")]);
     command.args(["--initial-cluster-state", state]);
     command
 }
 
 /// Starts the first member, and adds the others one by one.
-pub(crate) fn grow(cluster: &Cluster) -> Vec<MemberProcess> {
+pub(crate) fn grow_cluster(cluster: &Cluster) -> Vec<MemberProcess> {
     let mut members: Vec<MemberProcess> = Vec::new();
-    for (at, ports) in cluster.ports.iter().enumerate() {
+    for (index, ports) in cluster.ports.iter().enumerate() {
         if let Some(first) = members.first() {
             wait_for_cluster_version(first.ports);
             eventually("added", || {
                 first.call(request::add_voter(url(ports.peer))).is_ok()
             });
         }
-        let member = MemberProcess::serving(grown(cluster, at), *ports);
+        let member = MemberProcess::start(kubeadm_command(cluster, index), *ports);
         members.push(member);
     }
     members
 }
 
-fn assert_names_the_way_out(reason: &str) {
+fn assert_has_recovery_hint(reason: &str) {
     assert!(reason.contains("this member has lost data"), "{reason}");
     assert!(
         reason.contains("Next step: check that the correct volume is mounted"),
@@ -51,22 +58,26 @@ fn assert_names_the_way_out(reason: &str) {
 
 fn wiped_first_member_stays_down(size: usize) {
     let cluster = Cluster::new(size, &[]);
-    let mut members = grow(&cluster);
+    let mut members = grow_cluster(&cluster);
     assert_eq!(members[0].terminate().code(), Some(0));
-    fs::remove_dir_all(cluster.path(0)).unwrap();
-    assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
+    assert_has_recovery_hint(&startup_error(kubeadm_command(&cluster, 0)));
 
-    // No other member tells it this time.
+    // This time no other member is running to report the data loss.
     drop(members);
-    let (log, code) = MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).end();
-    let serves = |line: &Value| line["msg"] == SERVING;
-    assert!(code == Some(1) && !log.iter().any(serves), "{log:#?}");
+    let (log, code) =
+        MemberProcess::spawn(kubeadm_command(&cluster, 0), cluster.ports[0]).wait_for_exit();
+    let is_serving_line = |line: &Value| line["msg"] == SERVING;
+    assert!(
+        code == Some(1) && !log.iter().any(is_serving_line),
+        "{log:#?}"
+    );
     assert_eq!(log.last().unwrap().get("help"), None);
-    assert_names_the_way_out(log.last().unwrap()["error"].as_str().unwrap());
+    assert_has_recovery_hint(log.last().unwrap()["error"].as_str().unwrap());
 }
 
 #[test]
-fn a_wiped_first_member_does_not_found_a_second_cluster() {
+fn a_wiped_first_member_does_not_bootstrap_a_second_cluster() {
     wiped_first_member_stays_down(3);
 }
 
@@ -78,83 +89,86 @@ fn a_wiped_first_member_notices_a_cluster_without_a_leader() {
 #[test]
 fn a_new_leader_does_not_refill_a_wiped_first_member() {
     let cluster = Cluster::new(3, &[]);
-    let mut members = grow(&cluster);
+    let mut members = grow_cluster(&cluster);
     // The outcome of a wrong implementation depends on timing, so try several times.
     for _ in 0..3 {
         members.clear();
-        fs::remove_dir_all(cluster.path(0)).unwrap();
+        fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
         // A new leader does not know what the member had acknowledged, and sends it the whole log.
-        members
-            .extend([1, 2].map(|at| MemberProcess::spawn(grown(&cluster, at), cluster.ports[at])));
-        members[0].until(SERVING);
-        assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+        members.extend([1, 2].map(|index| {
+            MemberProcess::spawn(kubeadm_command(&cluster, index), cluster.ports[index])
+        }));
+        members[0].wait_for_log(SERVING);
+        assert_has_recovery_hint(&startup_error(kubeadm_command(&cluster, 0)));
     }
 }
 
 #[test]
 fn a_wiped_first_member_notices_its_cluster_after_a_restart_too() {
     let cluster = Cluster::new(2, &[]);
-    drop(grow(&cluster));
-    fs::remove_dir_all(cluster.path(0)).unwrap();
-    let start = |at| MemberProcess::spawn(grown(&cluster, at), cluster.ports[at]);
-    start(0).until(SERVING);
+    drop(grow_cluster(&cluster));
+    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
+    let start =
+        |index| MemberProcess::spawn(kubeadm_command(&cluster, index), cluster.ports[index]);
+    start(0).wait_for_log(SERVING);
     let _other = start(1);
-    assert_names_the_way_out(&refusal(grown(&cluster, 0)));
+    assert_has_recovery_hint(&startup_error(kubeadm_command(&cluster, 0)));
 }
 
 #[test]
-fn the_hash_of_a_wiped_first_member_does_not_end_the_others() {
+fn the_hash_of_a_wiped_first_member_does_not_stop_the_others() {
     let cluster = Cluster::new(2, &[]);
-    let mut members = grow(&cluster);
+    let mut members = grow_cluster(&cluster);
     members[1].put("key", "real").unwrap();
-    // A stop commits the database.
+    // A graceful shutdown commits the database.
     members[1].terminate();
     drop(members);
-    fs::remove_dir_all(cluster.path(0)).unwrap();
-    let wiped = MemberProcess::serving(grown(&cluster, 0), cluster.ports[0]);
+    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
+    let wiped = MemberProcess::start(kubeadm_command(&cluster, 0), cluster.ports[0]);
     wiped.put("key", "stray").unwrap();
-    let mut checking = grown(&cluster, 1);
-    checking.arg("--feature-gates=InitialCorruptCheck=true");
-    let mut other = MemberProcess::spawn(checking, cluster.ports[1]);
-    other.until("initial corruption checking passed; no corruption");
+    let mut corrupt_check_command = kubeadm_command(&cluster, 1);
+    corrupt_check_command.arg("--feature-gates=InitialCorruptCheck=true");
+    let mut other = MemberProcess::spawn(corrupt_check_command, cluster.ports[1]);
+    other.wait_for_log("initial corruption checking passed; no corruption");
 }
 
 #[test]
-fn a_forgotten_machine_does_not_stop_a_member_that_has_data() {
+fn a_stale_peer_does_not_stop_a_member_that_has_data() {
     let cluster = Cluster::new(2, &[]);
-    drop(grow(&cluster));
-    fs::remove_dir_all(cluster.path(0)).unwrap();
-    let start = |at| MemberProcess::spawn(grown(&cluster, at), cluster.ports[at]);
+    drop(grow_cluster(&cluster));
+    fs::remove_dir_all(cluster.default_data_dir(0)).unwrap();
+    let start =
+        |index| MemberProcess::spawn(kubeadm_command(&cluster, index), cluster.ports[index]);
     let mut rebuilt = start(0);
-    rebuilt.until(SERVING);
+    rebuilt.wait_for_log(SERVING);
     rebuilt.put("key", "only copy").unwrap();
     drop(rebuilt);
-    let _forgotten = start(1);
+    let _stale_peer = start(1);
     // After the kill, the write is only in the WAL. The graceful stop then commits it to the database.
     for _ in 0..2 {
         let mut rebuilt = start(0);
-        rebuilt.until(REJECTED_STRANGER);
-        let found = eventually("read", || rebuilt.call(request::get("key")).ok());
-        assert_eq!(found.count, 1);
+        rebuilt.wait_for_log(REJECTED_STALE_MEMBER);
+        let response = eventually("read", || rebuilt.call(request::get("key")).ok());
+        assert_eq!(response.count, 1);
         assert_eq!(rebuilt.terminate().code(), Some(0));
     }
 }
 
 #[test]
-fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_deleted() {
+fn a_restored_member_that_met_its_old_cluster_stays_down_until_its_marker_is_deleted() {
     let cluster = Cluster::new(3, &[]);
-    let mut members = grow(&cluster);
-    let backup = cluster.path(9);
-    let data = cluster.path(0);
+    let mut members = grow_cluster(&cluster);
+    let backup = cluster.default_data_dir(9);
+    let data = cluster.default_data_dir(0);
     let [backup, data] = [&backup, &data].map(|path| path.to_str().unwrap());
     let Ports { client, peer, .. } = cluster.ports[0];
-    output_of(&["snapshot", "save", "--endpoints", &url(client), backup]);
+    tool_output(&["snapshot", "save", "--endpoints", &url(client), backup]);
     assert_eq!(members[0].terminate().code(), Some(0));
     fs::remove_dir_all(data).unwrap();
     let list = format!("--initial-cluster=n0={}", url(peer));
     let peer = url(peer);
     let urls = format!("--initial-advertise-peer-urls={peer}");
-    output_of(&[
+    tool_output(&[
         "snapshot",
         "restore",
         backup,
@@ -164,48 +178,53 @@ fn a_restored_member_that_has_met_its_old_cluster_stays_down_until_its_note_is_d
         &list,
         &urls,
     ]);
-    let reason = refusal(grown(&cluster, 0));
+    let reason = startup_error(kubeadm_command(&cluster, 0));
     assert!(reason.contains("has lost data"), "{reason}");
     assert!(reason.contains("restore this member again"), "{reason}");
     // A new leader of the old cluster would apply its log to the backup.
     drop(members);
-    let reason = refusal(grown(&cluster, 0));
+    let reason = startup_error(kubeadm_command(&cluster, 0));
     assert!(reason.contains("will not start while"), "{reason}");
     assert!(reason.ends_with("runbooks/restored-member.md"), "{reason}");
     assert!(!reason.contains("volume"), "{reason}");
-    let note = reason.split(' ').find(|word| word.ends_with(".lost"));
-    fs::remove_file(note.expect("the file")).unwrap();
-    MemberProcess::spawn(grown(&cluster, 0), cluster.ports[0]).until(SERVING);
+    let marker_file = reason.split(' ').find(|word| word.ends_with(".lost"));
+    fs::remove_file(marker_file.expect("the file")).unwrap();
+    MemberProcess::spawn(kubeadm_command(&cluster, 0), cluster.ports[0]).wait_for_log(SERVING);
 }
 
 /// Restores a snapshot on all but the last member of a cluster.
 fn empty_member_of_a_restored_cluster_stays_down(restore_flags: &[&str]) {
     let cluster = Cluster::new(3, &[]);
-    let backup = cluster.path(9).display().to_string();
+    let backup = cluster.default_data_dir(9).display().to_string();
     let source = MemberProcess::fresh(&[]);
     source.put("key", "restored").unwrap();
     let endpoint = url(source.ports.client);
-    output_of(&["snapshot", "save", "--endpoints", &endpoint, &backup]);
-    for (at, ports) in cluster.ports[..2].iter().enumerate() {
-        let mut restore = program("snapshot restore");
+    tool_output(&["snapshot", "save", "--endpoints", &endpoint, &backup]);
+    for (index, ports) in cluster.ports[..2].iter().enumerate() {
+        let mut restore = node_bin_command("snapshot restore");
         restore.arg(&backup).args(restore_flags);
-        restore.arg("--data-dir").arg(cluster.path(at));
-        restore.args(["--name", &format!("n{at}")]);
-        restore.args(["--initial-cluster", &cluster.list()]);
+        restore
+            .arg("--data-dir")
+            .arg(cluster.default_data_dir(index));
+        restore.args(["--name", &format!("n{index}")]);
+        restore.args(["--initial-cluster", &cluster.initial_cluster()]);
         output(restore.args(["--initial-advertise-peer-urls", &url(ports.peer)]));
     }
     // The empty member starts first, so it cannot ask its peers before it bootstraps.
     let mut empty = cluster.spawn(2);
-    empty.until("starting local member");
-    let mut restored = [0, 1].map(|at| cluster.spawn(at));
-    let (log, code) = empty.end();
-    let serves = |line: &Value| line["msg"] == SERVING;
-    assert!(code == Some(1) && !log.iter().any(serves), "{log:#?}");
-    let reason = refusal(cluster.command(2));
+    empty.wait_for_log("starting local member");
+    let mut restored = [0, 1].map(|index| cluster.spawn(index));
+    let (log, code) = empty.wait_for_exit();
+    let is_serving_line = |line: &Value| line["msg"] == SERVING;
+    assert!(
+        code == Some(1) && !log.iter().any(is_serving_line),
+        "{log:#?}"
+    );
+    let reason = startup_error(cluster.command(2));
     assert!(reason.contains("restored on every member"), "{reason}");
-    restored[0].until(SERVING);
-    let found = eventually("read", || restored[0].call(request::get("key")).ok());
-    assert_eq!(found.count, 1);
+    restored[0].wait_for_log(SERVING);
+    let response = eventually("read", || restored[0].call(request::get("key")).ok());
+    assert_eq!(response.count, 1);
 }
 
 #[test]
@@ -219,29 +238,29 @@ fn a_member_that_was_left_out_of_a_compacted_restore_exits() {
 }
 
 #[test]
-fn a_wiped_member_that_its_peers_know_is_refused_in_both_cluster_states() {
+fn a_wiped_member_known_to_its_peers_is_rejected_in_both_cluster_states() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
     for member in &members {
         eventually("put", || member.put("key", "value").is_ok());
     }
     members.pop();
-    fs::remove_dir_all(cluster.path(2)).unwrap();
+    fs::remove_dir_all(cluster.default_data_dir(2)).unwrap();
     for state in ["new", "existing"] {
         let mut command = cluster.command(2);
         command.args(["--initial-cluster-state", state]);
-        let reason = refusal(command);
+        let reason = startup_error(command);
         assert!(reason.contains("has already been bootstrapped"), "{reason}");
-        assert!(!cluster.path(2).exists(), "{state}");
+        assert!(!cluster.default_data_dir(2).exists(), "{state}");
     }
 }
 
 #[test]
-fn a_late_initial_member_is_not_taken_for_a_partial_restore() {
+fn a_late_initial_member_is_not_mistaken_for_a_partial_restore() {
     for is_compacted in [false, true] {
         let cluster = Cluster::new(3, &[]);
-        let mut early = [0, 1].map(|at| cluster.spawn(at));
-        early[0].until(SERVING);
+        let mut early = [0, 1].map(|index| cluster.spawn(index));
+        early[0].wait_for_log(SERVING);
         for key in ["a", "b", "c"] {
             eventually("put", || early[0].put(key, "value").is_ok());
         }
@@ -249,33 +268,33 @@ fn a_late_initial_member_is_not_taken_for_a_partial_restore() {
             early[0].call(request::physical_compaction(3)).unwrap();
         }
         let late = cluster.restart(2);
-        let found = eventually("read", || late.call(request::get("c")).ok());
-        assert_eq!(found.count, 1);
+        let response = eventually("read", || late.call(request::get("c")).ok());
+        assert_eq!(response.count, 1);
     }
 }
 
-pub(crate) fn copy(from: &Path, to: &Path) {
-    let copied = Command::new("cp").arg("-a").arg(from).arg(to).status();
-    assert!(copied.unwrap().success());
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").arg(from).arg(to).status();
+    assert!(status.unwrap().success());
 }
 
 #[test]
-fn a_member_on_an_old_copy_of_its_directory_ends() {
+fn a_member_on_an_old_copy_of_its_data_dir_exits() {
     let cluster = Cluster::new(3, &["--unsafe-wal-segment-bytes=65536"]);
     let mut members = cluster.start_leader_first();
     let mut follower = members.pop().unwrap();
-    let at = cluster.position(follower.ports);
-    let path = cluster.path(at);
-    let old = cluster.path(9);
+    let index = cluster.position(follower.ports);
+    let path = cluster.default_data_dir(index);
+    let old = cluster.default_data_dir(9);
     assert_eq!(follower.terminate().code(), Some(0));
-    copy(&path, &old);
-    follower = cluster.restart(at);
-    // The answer proves that the follower has the entry.
+    copy_dir(&path, &old);
+    follower = cluster.restart(index);
+    // The response proves that the follower has the entry.
     follower.put("key", "value").unwrap();
     assert_eq!(follower.terminate().code(), Some(0));
     fs::remove_dir_all(&path).unwrap();
     fs::rename(&old, &path).unwrap();
-    assert_names_the_way_out(&refusal(cluster.command(at)));
-    let report = output_of(&["etcdutl", "repair", "--data-dir", path.to_str().unwrap()]);
+    assert_has_recovery_hint(&startup_error(cluster.command(index)));
+    let report = tool_output(&["etcdutl", "repair", "--data-dir", path.to_str().unwrap()]);
     assert!(report.contains("runbooks/lost-data.md"), "{report}");
 }

@@ -22,7 +22,7 @@ use testkit::{
 };
 pub(crate) use testkit::{
     cluster::url,
-    wait::{DEADLINE, eventually, patiently},
+    wait::{WAIT_TIMEOUT, eventually, eventually_slow},
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -47,12 +47,12 @@ impl Ports {
         }
     }
 
-    /// Calls the method of this request.
+    /// Sends the request to its gRPC method.
     pub(crate) fn call<Q: Method>(self, request: Q) -> Result<Q::Response, tonic::Status> {
         self.send(Q::PATH, tonic::Request::new(request))
     }
 
-    /// Calls any method, also with metadata.
+    /// Sends a unary request, which may carry metadata, to any gRPC method.
     pub(crate) fn send<Q, A>(
         self,
         path: &'static str,
@@ -120,29 +120,30 @@ impl Ports {
 }
 
 /// Command-line arguments of a member.
-pub(crate) fn arguments(name: &str, data: &Path, ports: Ports) -> Vec<String> {
-    let mut arguments = cluster::arguments(name, data, &url(ports.peer), &[&url(ports.client)]);
+pub(crate) fn arguments(name: &str, data_dir: &Path, ports: Ports) -> Vec<String> {
+    let mut arguments =
+        cluster::member_flags(name, data_dir, &url(ports.peer), &[&url(ports.client)]);
     arguments.extend(["--listen-metrics-urls".into(), url(ports.metrics)]);
     arguments
 }
 
-/// The server's program with the words of this line.
-pub(crate) fn program(line: &str) -> Command {
+/// A command that runs the node-bin binary with the whitespace-separated arguments in `line`.
+pub(crate) fn node_bin_command(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_node-bin"));
     command.args(line.split_whitespace());
     command
 }
 
 /// The command that starts a member; without further flags, the only one of its cluster.
-pub(crate) fn command(name: &str, data: &Path, ports: Ports) -> Command {
-    let mut command = program("");
-    command.args(arguments(name, data, ports));
+pub(crate) fn command(name: &str, data_dir: &Path, ports: Ports) -> Command {
+    let mut command = node_bin_command("");
+    command.args(arguments(name, data_dir, ports));
     command
 }
 
-/// Runs a member that refuses to start, and returns the reason.
-pub(crate) fn refusal(command: Command) -> String {
-    let (log, code) = MemberProcess::spawn(command, Ports::free()).end();
+/// Runs a member that is expected to fail at startup, and returns the reason.
+pub(crate) fn startup_error(command: Command) -> String {
+    let (log, code) = MemberProcess::spawn(command, Ports::free()).wait_for_exit();
     let fatal = log.last().filter(|line| line["level"] == "fatal");
     let fatal = fatal.unwrap_or_else(|| panic!("no reason given: {log:#?}"));
     assert_eq!(code, Some(1), "{fatal}");
@@ -157,7 +158,7 @@ pub(crate) struct MemberProcess {
     log: mpsc::Receiver<Value>,
     pub ports: Ports,
     /// The directory of a fresh member. It is deleted after the process has ended.
-    _data: Option<TempDir>,
+    _data_dir: Option<TempDir>,
 }
 
 impl MemberProcess {
@@ -180,47 +181,47 @@ impl MemberProcess {
             process,
             log,
             ports,
-            _data: None,
+            _data_dir: None,
         }
     }
 
     /// Starts a member and waits until it serves clients.
-    pub(crate) fn serving(command: Command, ports: Ports) -> MemberProcess {
-        let mut own = MemberProcess::spawn(command, ports);
-        own.until(SERVING);
-        own
+    pub(crate) fn start(command: Command, ports: Ports) -> MemberProcess {
+        let mut member = MemberProcess::spawn(command, ports);
+        member.wait_for_log(SERVING);
+        member
     }
 
-    /// As [`Self::alone`], in a new directory.
+    /// Like [`Self::start_single`], but in a new temporary directory.
     pub(crate) fn fresh(flags: &[&str]) -> MemberProcess {
-        let data = tempfile::tempdir().unwrap();
-        let mut member = MemberProcess::alone(&data.path().join("m"), flags);
-        member._data = Some(data);
+        let data_dir = tempfile::tempdir().unwrap();
+        let mut member = MemberProcess::start_single(&data_dir.path().join("m"), flags);
+        member._data_dir = Some(data_dir);
         member
     }
 
     /// Starts the only member of a cluster and waits until it serves clients.
-    pub(crate) fn alone(data: &Path, flags: &[&str]) -> MemberProcess {
-        let mut member = MemberProcess::spawn_alone(data, flags);
-        member.until(SERVING);
+    pub(crate) fn start_single(data_dir: &Path, flags: &[&str]) -> MemberProcess {
+        let mut member = MemberProcess::spawn_single(data_dir, flags);
+        member.wait_for_log(SERVING);
         member
     }
 
-    /// Like [`Self::alone`], but does not wait.
-    pub(crate) fn spawn_alone(data: &Path, flags: &[&str]) -> MemberProcess {
+    /// Like [`Self::start_single`], but does not wait.
+    pub(crate) fn spawn_single(data_dir: &Path, flags: &[&str]) -> MemberProcess {
         let ports = Ports::free();
-        let mut command = command("m", data, ports);
+        let mut command = command("m", data_dir, ports);
         command.args(flags);
         MemberProcess::spawn(command, ports)
     }
 
     /// Reads log lines up to one with this message. Panics at the deadline.
-    pub(crate) fn until(&mut self, message: &str) -> Vec<Value> {
+    pub(crate) fn wait_for_log(&mut self, message: &str) -> Vec<Value> {
         let mut lines: Vec<Value> = Vec::new();
-        let begun = Instant::now();
+        let started = Instant::now();
         while lines.last().is_none_or(|line| line["msg"] != message) {
-            let left = DEADLINE.saturating_sub(begun.elapsed());
-            match self.log.recv_timeout(left) {
+            let remaining = WAIT_TIMEOUT.saturating_sub(started.elapsed());
+            match self.log.recv_timeout(remaining) {
                 Ok(line) => lines.push(line),
                 Err(error) => panic!("no {message:?} in the log, {error}: {lines:#?}"),
             }
@@ -228,11 +229,11 @@ impl MemberProcess {
         lines
     }
 
-    /// Waits until the process ends by itself. Returns the rest of the log and the exit code.
-    pub(crate) fn end(&mut self) -> (Vec<Value>, Option<i32>) {
+    /// Waits until the process exits by itself. Returns the rest of the log and the exit code.
+    pub(crate) fn wait_for_exit(&mut self) -> (Vec<Value>, Option<i32>) {
         let mut lines = Vec::new();
         loop {
-            match self.log.recv_timeout(DEADLINE) {
+            match self.log.recv_timeout(WAIT_TIMEOUT) {
                 Ok(line) => lines.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => panic!("it does not end: {lines:#?}"),
@@ -242,11 +243,11 @@ impl MemberProcess {
     }
 
     pub(crate) fn terminate(&mut self) -> ExitStatus {
-        self.signal_to_end();
+        self.send_sigterm();
         wait(&mut self.process)
     }
 
-    pub(crate) fn signal_to_end(&self) {
+    pub(crate) fn send_sigterm(&self) {
         self.signal(Signal::TERM);
     }
 
@@ -275,14 +276,14 @@ impl MemberProcess {
         (status == 200).then(|| scrape::value(&text, name))
     }
 
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.metric("etcd_server_is_leader") == Some(1.0)
     }
 
     /// Waits until a linearizable read succeeds.
     pub(crate) fn wait_healthy(&self) {
         let health = url(self.ports.metrics) + "/health";
-        cluster::wait_healthy(&health, DEADLINE, || true).unwrap();
+        cluster::wait_healthy(&health, WAIT_TIMEOUT, || true).unwrap();
     }
 
     pub(crate) fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, tonic::Status> {
@@ -302,32 +303,32 @@ impl MemberProcess {
 
     /// The current revision of the store.
     pub(crate) fn revision(&self) -> i64 {
-        let found = self.call(request::get("key"));
-        found.unwrap().header.unwrap().revision
+        let response = self.call(request::get("key"));
+        response.unwrap().header.unwrap().revision
     }
 }
 
-/// Runs a call. Panics at the deadline.
-fn block_on<T>(call: impl Future<Output = T>) -> T {
+/// Runs a future to completion. Panics at the deadline.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build().unwrap();
-    let ended = runtime.block_on(async { tokio::time::timeout(DEADLINE, call).await });
-    ended.expect("the call is not answered")
+    let result = runtime.block_on(async { tokio::time::timeout(WAIT_TIMEOUT, future).await });
+    result.expect("the call is not answered")
 }
 
-/// Waits until a process ends. Panics at the deadline.
+/// Waits until a process exits. Panics at the deadline.
 pub(crate) fn wait(process: &mut Process) -> ExitStatus {
-    process.wait(DEADLINE).unwrap()
+    process.wait(WAIT_TIMEOUT).unwrap()
 }
 
 /// Sends an HTTP request and returns as soon as the response headers have arrived.
 pub(crate) fn send(port: u16, method: &str, path: &str, headers: Headers, body: &str) -> Response {
-    http_client::open(method, &(url(port) + path), headers, body, DEADLINE).unwrap()
+    http_client::open(method, &(url(port) + path), headers, body, WAIT_TIMEOUT).unwrap()
 }
 
 /// Returns the status and body of the response, or `None` if the connection fails.
 pub(crate) fn try_get(port: u16, path: &str) -> Option<(u16, String)> {
-    http_client::fetch("GET", &(url(port) + path), "", DEADLINE).ok()
+    http_client::fetch("GET", &(url(port) + path), "", WAIT_TIMEOUT).ok()
 }
 
 pub(crate) fn get(port: u16, path: &str) -> (u16, String) {

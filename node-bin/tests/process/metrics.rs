@@ -1,4 +1,4 @@
-//! Tests that the metrics of a cluster with load and faults move, and are as they are declared.
+//! Tests that the metrics of a cluster change under load and faults, and match their declarations.
 
 use std::{
     collections::BTreeMap,
@@ -18,12 +18,14 @@ use testkit::{http_client, request, scrape::Scrape};
 
 use crate::{
     cluster::{Cluster, leader_first},
-    member::{DEADLINE, MemberProcess, Ports, SERVING, get, patiently, send, try_get, url},
+    member::{
+        MemberProcess, Ports, SERVING, WAIT_TIMEOUT, eventually_slow, get, send, try_get, url,
+    },
     tool::{etcdctl, try_output},
 };
 
-/// Metrics that this test cannot move, by the begin of their names, with what would.
-const UNMOVED: [(&str, &str); 29] = [
+/// Name prefixes of the metrics that this test cannot exercise, each with what it would take.
+const UNEXERCISED: [(&str, &str); 29] = [
     ("node_bin_backup_", "--backup-url"),
     ("node_bin_certificate_", "TLS"),
     ("node_bin_members_file_", "--members-file"),
@@ -73,14 +75,14 @@ const UNMOVED: [(&str, &str); 29] = [
     ("etcd_debugging_mvcc_slow_watcher", "a client that hangs"),
 ];
 
-/// Time after which no further round of load and faults begins.
+/// No further round of load and faults starts after this time.
 const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// The declared metrics that have not shown a useful value yet, with what they lack.
-struct Waiting(BTreeMap<&'static str, &'static str>);
+/// The declared metrics that have not shown a useful value yet, each with the reason.
+struct PendingMetrics(BTreeMap<&'static str, &'static str>);
 
-impl Waiting {
-    fn look_at(&mut self, member: &MemberProcess) {
+impl PendingMetrics {
+    fn scrape_and_update(&mut self, member: &MemberProcess) {
         let scrape = Scrape::parse(&get(member.ports.metrics, "/metrics").1).unwrap();
         let declared = declared_metrics();
         for (name, family) in &scrape.families {
@@ -98,38 +100,44 @@ impl Waiting {
                     .unwrap_or_default(),
                 family.bounds
             );
-            match lack(metric, &scrape, &family.bounds) {
-                Some(lack) => drop(self.0.entry(metric.name).and_modify(|known| *known = lack)),
+            match pending_reason(metric, &scrape, &family.bounds) {
+                Some(reason) => drop(
+                    self.0
+                        .entry(metric.name)
+                        .and_modify(|stored| *stored = reason),
+                ),
                 None => drop(self.0.remove(metric.name)),
             }
         }
     }
 }
 
-fn lack(metric: &Metric, scrape: &Scrape, bounds: &[f64]) -> Option<&'static str> {
+fn pending_reason(metric: &Metric, scrape: &Scrape, bounds: &[f64]) -> Option<&'static str> {
     let (Some(first), Some(last)) = (bounds.first(), bounds.last()) else {
         let is_zero = scrape.values(metric.name).all(|sample| sample.value == 0.0);
         return is_zero.then_some("is always 0");
     };
     let name = format!("{}_bucket", metric.name);
-    let up_to = |bound: f64| -> f64 {
+    let count_up_to = |bound: f64| -> f64 {
         let buckets = scrape.values(&name);
         let bucket = buckets.filter(|sample| sample.label("le").unwrap().parse() == Ok(bound));
         bucket.map(|sample| sample.value).sum()
     };
-    let all = up_to(f64::INFINITY);
-    let is_etcds = name.starts_with("etcd_") || name.starts_with("grpc_");
+    let total = count_up_to(f64::INFINITY);
+    let is_etcd_metric = name.starts_with("etcd_") || name.starts_with("grpc_");
     match () {
-        () if all == 0.0 => Some("has no sample"),
-        () if up_to(*last) == 0.0 => Some("has all samples in its last bucket"),
-        // etcd's buckets are given, and we may be faster than the first of them.
-        () if up_to(*first) == all && !is_etcds => Some("has all samples in its first bucket"),
+        () if total == 0.0 => Some("has no sample"),
+        () if count_up_to(*last) == 0.0 => Some("has all samples in its last bucket"),
+        // etcd's buckets are fixed, and node-bin may be faster than the first of them.
+        () if count_up_to(*first) == total && !is_etcd_metric => {
+            Some("has all samples in its first bucket")
+        }
         () => None,
     }
 }
 
-/// Uses every part of the API once. A call may fail because of an election; then the next round repeats it.
-fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
+/// Uses every part of the API once. A request may fail because of an election; then the next round repeats it.
+fn generate_load(cluster: &Cluster, leader: &MemberProcess, pending: &mut PendingMetrics) {
     let ports = leader.ports;
     let run =
         |line: &str| String::from_utf8(etcdctl(ports, line).output().unwrap().stdout).unwrap();
@@ -144,8 +152,8 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     for size in [1, 100, 10_000, 100_000] {
         let _ = leader.put("k", &"v".repeat(size));
     }
-    let twice = r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}"#;
-    post("/v3/kv/txn", twice);
+    let two_puts = r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}"#;
+    post("/v3/kv/txn", two_puts);
     post("/v3/kv/deleterange", r#"{"key":"YQ=="}"#);
     post("/v3/lease/grant", r#"{"ID":7,"TTL":1}"#);
     run("lease keep-alive --once 7");
@@ -156,7 +164,10 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
             .find_map(|line| line.strip_prefix("\"Revision\" : "))
             .unwrap_or("1")
     ));
-    run(&format!("snapshot save {}", cluster.path(9).display()));
+    run(&format!(
+        "snapshot save {}",
+        cluster.default_data_dir(9).display()
+    ));
     run("defrag");
     run("endpoint hashkv");
     let hash = tonic::Request::new(HashRequest {});
@@ -166,9 +177,9 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     let _ = leader.call(alarm);
     get(ports.metrics, "/health");
     get(ports.metrics, "/livez");
-    waiting.look_at(leader);
+    pending.scrape_and_update(leader);
     let mut disarm = etcdctl(ports, "alarm disarm");
-    patiently("without an alarm", || try_output(&mut disarm).is_ok());
+    eventually_slow("without an alarm", || try_output(&mut disarm).is_ok());
 
     let learner = request::add_learner(url(Ports::free().peer));
     if let Ok(MemberAddResponse {
@@ -181,26 +192,31 @@ fn load(cluster: &Cluster, leader: &MemberProcess, waiting: &mut Waiting) {
     }
 }
 
-/// Sends what no client and no member should.
-fn mistakes(member: &MemberProcess) {
+/// Sends requests that no correct client or member would send.
+fn send_malformed_requests(member: &MemberProcess) {
     let ports = member.ports;
-    // Its first field has another type than that of a renewal.
-    let other = request::put("k", "");
-    let renewed = ports
-        .stream::<_, LeaseKeepAliveResponse>("/etcdserverpb.Lease/LeaseKeepAlive", vec![other]);
-    assert!(renewed.is_err());
+    // Its first field has a different type than that of a keep-alive request.
+    let wrong_request = request::put("k", "");
+    let result = ports.stream::<_, LeaseKeepAliveResponse>(
+        "/etcdserverpb.Lease/LeaseKeepAlive",
+        vec![wrong_request],
+    );
+    assert!(result.is_err());
     let mut plain = TcpStream::connect(("127.0.0.1", ports.client)).unwrap();
     plain
         .write_all(b"\x16\x03\x01 begins a handshake of TLS, at a plain port")
         .unwrap();
     try_get(ports.peer, "/raft/stream/message/1");
-    let listed = send(ports.peer, "GET", "/members", &[], "");
-    let cluster = [
-        ("x-etcd-cluster-id", &*listed.headers["x-etcd-cluster-id"]),
+    let members_response = send(ports.peer, "GET", "/members", &[], "");
+    let cluster_headers = [
+        (
+            "x-etcd-cluster-id",
+            &*members_response.headers["x-etcd-cluster-id"],
+        ),
         ("x-server-version", "3.6.0"),
         ("x-min-cluster-version", "3.0.0"),
     ];
-    send(ports.peer, "POST", "/raft", &cluster, "\x0f");
+    send(ports.peer, "POST", "/raft", &cluster_headers, "\x0f");
 
     // An append without a term, from member 1.
     let status = member.call(StatusRequest {});
@@ -212,20 +228,24 @@ fn mistakes(member: &MemberProcess) {
     let mut body = vec![0x08, 3, 0x18, 1, 0x10];
     prost::encoding::encode_varint(to, &mut body);
     let pipeline = url(ports.peer) + "/raft";
-    http_client::open("POST", &pipeline, &cluster, body, DEADLINE).unwrap();
+    http_client::open("POST", &pipeline, &cluster_headers, body, WAIT_TIMEOUT).unwrap();
 }
 
-/// Lets a follower miss more than the log keeps, and takes the majority away for longer than a request waits.
-fn faults(cluster: &Cluster, members: &mut Vec<MemberProcess>, waiting: &mut Waiting) {
-    let gone = members.pop().unwrap().ports;
+/// Makes a follower fall behind the retained log, then takes the quorum away for longer than the request timeout.
+fn inject_faults(
+    cluster: &Cluster,
+    members: &mut Vec<MemberProcess>,
+    pending: &mut PendingMetrics,
+) {
+    let follower_ports = members.pop().unwrap().ports;
     for _ in 0..30 {
         let _ = members[0].put("k", "v");
     }
     members.push(MemberProcess::spawn(
-        cluster.command(cluster.position(gone)),
-        gone,
+        cluster.command(cluster.position(follower_ports)),
+        follower_ports,
     ));
-    members[2].until(SERVING);
+    members[2].wait_for_log(SERVING);
     leader_first(members);
 
     members[0].signal(Signal::STOP);
@@ -242,7 +262,7 @@ fn faults(cluster: &Cluster, members: &mut Vec<MemberProcess>, waiting: &mut Wai
         threads.spawn(move || etcdctl(ports, "get k --command-timeout=10s").output());
         // Several gauges are above 0 only while the put waits.
         while !write.is_finished() {
-            waiting.look_at(&members[0]);
+            pending.scrape_and_update(&members[0]);
             thread::sleep(Duration::from_millis(100));
         }
     });
@@ -252,7 +272,7 @@ fn faults(cluster: &Cluster, members: &mut Vec<MemberProcess>, waiting: &mut Wai
 }
 
 #[test]
-fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
+fn every_metric_changes_and_fits_its_buckets_under_load_and_faults() {
     let flags = [
         "--metrics=extensive",
         "--snapshot-count=10",
@@ -263,28 +283,36 @@ fn with_load_and_faults_every_metric_moves_and_fits_its_buckets() {
     let cluster = Cluster::new(3, &flags);
     let mut members = cluster.start();
     let names = declared_metrics().into_iter().map(|metric| metric.name);
-    let moving = names.filter(|name| !UNMOVED.iter().any(|(begin, _)| name.starts_with(begin)));
-    let mut waiting = Waiting(moving.map(|name| (name, "is missing")).collect());
-    let begun = Instant::now();
-    while !waiting.0.is_empty() {
-        assert!(begun.elapsed() < TIMEOUT, "{:#?}", waiting.0);
+    let exercised = names.filter(|name| {
+        !UNEXERCISED
+            .iter()
+            .any(|(prefix, _)| name.starts_with(prefix))
+    });
+    let mut pending = PendingMetrics(exercised.map(|name| (name, "is missing")).collect());
+    let started = Instant::now();
+    while !pending.0.is_empty() {
+        assert!(started.elapsed() < TIMEOUT, "{:#?}", pending.0);
         leader_first(&mut members);
-        load(&cluster, &members[0], &mut waiting);
-        mistakes(&members[0]);
-        patiently("without the lease", || {
+        generate_load(&cluster, &members[0], &mut pending);
+        send_malformed_requests(&members[0]);
+        eventually_slow("without the lease", || {
             let leases = etcdctl(members[0].ports, "lease list").output().unwrap();
             leases.stdout.starts_with(b"found 0")
         });
-        members.iter().for_each(|member| waiting.look_at(member));
-        faults(&cluster, &mut members, &mut waiting);
+        members
+            .iter()
+            .for_each(|member| pending.scrape_and_update(member));
+        inject_faults(&cluster, &mut members, &mut pending);
         members.iter().for_each(MemberProcess::wait_healthy);
-        members.iter().for_each(|member| waiting.look_at(member));
-        eprintln!("after a round: {:#?}", waiting.0);
+        members
+            .iter()
+            .for_each(|member| pending.scrape_and_update(member));
+        eprintln!("after a round: {:#?}", pending.0);
     }
 }
 
 #[test]
-fn no_text_of_a_client_makes_a_series_appear_twice() {
+fn client_supplied_label_values_never_duplicate_a_series() {
     let member = MemberProcess::fresh(&[]);
     let port = member.ports.client;
     let texts = [
@@ -302,9 +330,9 @@ fn no_text_of_a_client_makes_a_series_appear_twice() {
         assert_eq!(earlier, None, "{sample:?}");
     }
     for text in texts {
-        let mut counted = scrape.values("etcd_server_client_requests_total");
+        let mut samples = scrape.values("etcd_server_client_requests_total");
         assert!(
-            counted.any(|sample| sample.label("client_api_version") == Some(text)),
+            samples.any(|sample| sample.label("client_api_version") == Some(text)),
             "{text}"
         );
     }
@@ -318,7 +346,7 @@ fn the_backlog_is_empty_after_the_last_commit() {
         send(port, "POST", "/v3/kv/put", &[], r#"{"key":"YQ=="}"#).status,
         200
     );
-    patiently("without a backlog", || {
+    eventually_slow("without a backlog", || {
         get(port, "/metrics")
             .1
             .contains("\nkvstore_backlog_bytes 0\n")

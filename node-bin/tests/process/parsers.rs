@@ -15,13 +15,13 @@ use node_bin::{
 use proptest::prelude::*;
 use testkit::scrape::Scrape;
 
-/// Texts that resemble URLs.
+/// Strings that resemble URLs.
 fn url_like() -> impl Strategy<Value = String> {
     "(http|https|unix|HTTP|ftp)?:?/{0,3}(\\[[0-9a-f:]{0,6}\\]?|[a-z0-9.\\-]{0,8})(:[0-9a-z]{0,6})?(/[a-z]{0,3})?"
 }
 
 /// Arguments that resemble those of a command line.
-fn word() -> impl Strategy<Value = String> {
+fn argument() -> impl Strategy<Value = String> {
     prop_oneof![
         "-{0,3}[a-z0-9\\-=.,]{0,20}",
         "--(name|heartbeat-interval|listen-peer-urls|pre-vote|cors|feature-gates|log-outputs)=?.{0,12}",
@@ -39,10 +39,10 @@ proptest! {
 
     #[test]
     fn duration_round_trip(nanos in 0..=i64::MAX as u64, text in any::<String>()) {
-        let given = Duration::from_nanos(nanos);
-        prop_assert_eq!(duration::parse(&duration::format(given)), Some(given));
-        if let Some(read) = duration::parse(&text) {
-            prop_assert_eq!(duration::parse(&duration::format(read)), Some(read));
+        let original = Duration::from_nanos(nanos);
+        prop_assert_eq!(duration::parse(&duration::format(original)), Some(original));
+        if let Some(parsed) = duration::parse(&text) {
+            prop_assert_eq!(duration::parse(&duration::format(parsed)), Some(parsed));
         }
     }
 
@@ -54,11 +54,11 @@ proptest! {
     }
 
     #[test]
-    fn no_command_line_and_no_environment_panics(
-        words in prop::collection::vec(word(), 0..6),
+    fn arbitrary_arguments_and_environment_never_panic(
+        args in prop::collection::vec(argument(), 0..6),
         variables in prop::collection::vec(("(ETCD_[A-Z_]{0,12}|.{0,5})", any::<String>()), 0..4),
     ) {
-        match config::load(&words, &variables, &mut Vec::new()) {
+        match config::load(&args, &variables, &mut Vec::new()) {
             Ok(Outcome::Run(config)) => prop_assert!(config.election_ticks() >= 5),
             Ok(Outcome::Print(text)) => prop_assert!(!text.is_empty()),
             Err(error) => prop_assert!(!error.to_string().is_empty()),
@@ -66,7 +66,7 @@ proptest! {
     }
 
     #[test]
-    fn no_configuration_file_panics(text in prop_oneof![any::<String>(), "([a-z\\-]{1,12}: ?[&*]?[a-z0-9\\[\\]{}\"'|>-]{0,8}\n? {0,3}){0,12}"]) {
+    fn arbitrary_configuration_files_never_panic(text in prop_oneof![any::<String>(), "([a-z\\-]{1,12}: ?[&*]?[a-z0-9\\[\\]{}\"'|>-]{0,8}\n? {0,3}){0,12}"]) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etcd.yaml");
         std::fs::write(&path, text).unwrap();
@@ -93,7 +93,7 @@ proptest! {
     #[test]
     fn client_messages_never_panic_and_are_decoded_from_any_chunks(
         lengths in prop::collection::vec(0..400_usize, 0..6),
-        cuts in prop::collection::vec(1..60_usize, 1..8),
+        chunk_sizes in prop::collection::vec(1..60_usize, 1..8),
         rest in prop::collection::vec(any::<u8>(), 0..20),
     ) {
         let mut bytes = Vec::new();
@@ -103,17 +103,17 @@ proptest! {
             bytes.resize(bytes.len() + length, 9);
         }
         bytes.extend(&rest);
-        let mut pieces = Vec::new();
-        let mut left = &bytes[..];
-        for cut in cuts.iter().cycle().take_while(|_| !bytes.is_empty()) {
-            let (piece, after) = left.split_at((*cut).min(left.len()));
-            pieces.push(Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(piece))));
-            left = after;
-            if left.is_empty() {
+        let mut chunks = Vec::new();
+        let mut remaining = &bytes[..];
+        for chunk_size in chunk_sizes.iter().cycle().take_while(|_| !bytes.is_empty()) {
+            let (chunk, after) = remaining.split_at((*chunk_size).min(remaining.len()));
+            chunks.push(Ok::<_, Infallible>(Frame::data(Bytes::copy_from_slice(chunk))));
+            remaining = after;
+            if remaining.is_empty() {
                 break;
             }
         }
-        let mut reader = FrameReader::new(StreamBody::new(stream::iter(pieces)), 400);
+        let mut reader = FrameReader::new(StreamBody::new(stream::iter(chunks)), 400);
         let mut next = || reader.next().now_or_never().expect("everything is there");
         for length in lengths {
             prop_assert_eq!(next().unwrap().map(|message| message.len()), Some(length));

@@ -10,7 +10,7 @@ use std::{
 use flate2::read::GzDecoder;
 use testkit::http_client::Response;
 
-use crate::member::{DEADLINE, MemberProcess, Ports, command, eventually, get, send};
+use crate::member::{MemberProcess, Ports, WAIT_TIMEOUT, command, eventually, get, send};
 
 /// Returns a response and its decompressed body.
 fn get_gzip(port: u16, path: &str) -> (Response, Vec<u8>) {
@@ -29,7 +29,7 @@ fn a_cpu_profile_names_functions() {
     // As in the container image.
     command.env("TMPDIR", data.path().join("missing"));
     command.arg("--enable-pprof");
-    let member = MemberProcess::serving(command, ports);
+    let member = MemberProcess::start(command, ports);
     let port = ports.client;
     let profile = thread::scope(|scope| {
         let recording = scope.spawn(|| get_gzip(port, "/debug/pprof/profile?seconds=2").1);
@@ -41,10 +41,10 @@ fn a_cpu_profile_names_functions() {
     });
     let text = String::from_utf8_lossy(&profile);
     assert!(text.contains("node_http::"), "{text}");
-    // Scrapers ask for these too.
+    // Profile scrapers request these too.
     assert!(!get_gzip(port, "/debug/pprof/heap").1.is_empty());
     assert_eq!(get(port, "/debug/pprof/trace").0, 404);
-    // The metrics URLs are for everybody.
+    // Profiles are not served on the metrics URLs, which anyone can access.
     assert_eq!(get(member.ports.metrics, "/debug/pprof/heap").0, 404);
 }
 
@@ -61,36 +61,38 @@ fn profiles_leave_little_memory_behind() {
 }
 
 #[test]
-fn one_profile_runs_at_a_time_and_ends_when_its_client_leaves() {
+fn one_profile_runs_at_a_time_and_stops_when_its_client_disconnects() {
     let member = MemberProcess::fresh(&["--enable-pprof"]);
-    let ask = |seconds: u32| {
+    let request_profile = |seconds: u32| {
         let mut stream = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
         let path = format!("/debug/pprof/profile?seconds={seconds}");
         write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
         stream
     };
-    let is_answered = |mut stream: &TcpStream, status: &str, timeout| {
+    let responds_with = |mut stream: &TcpStream, status: &str, timeout| {
         stream.set_read_timeout(Some(timeout)).unwrap();
-        let mut start = [0; 12];
-        stream.read_exact(&mut start).is_ok() && start.ends_with(status.as_bytes())
+        let mut status_line = [0; 12];
+        stream.read_exact(&mut status_line).is_ok() && status_line.ends_with(status.as_bytes())
     };
-    let both = [ask(600), ask(600)];
-    let is_refused = |stream| is_answered(stream, "500", Duration::from_millis(10));
-    eventually("refused", || both.iter().any(is_refused));
-    drop(both);
-    eventually("free again", || is_answered(&ask(1), "200", DEADLINE));
+    let streams = [request_profile(600), request_profile(600)];
+    let is_rejected = |stream| responds_with(stream, "500", Duration::from_millis(10));
+    eventually("refused", || streams.iter().any(is_rejected));
+    drop(streams);
+    eventually("free again", || {
+        responds_with(&request_profile(1), "200", WAIT_TIMEOUT)
+    });
 }
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_member_takes_no_huge_pages() {
+fn a_member_disables_transparent_huge_pages() {
     let member = MemberProcess::fresh(&[]);
     let status = std::fs::read_to_string(format!("/proc/{}/status", member.pid())).unwrap();
     assert!(status.contains("THP_enabled:\t0"), "{status}");
 }
 
 #[test]
-fn metrics_are_compressed_if_the_client_asks_for_it() {
+fn metrics_are_compressed_if_the_client_accepts_gzip() {
     let member = MemberProcess::fresh(&[]);
     let (response, text) = get_gzip(member.ports.metrics, "/metrics");
     assert_eq!(response.headers["content-encoding"], "gzip");

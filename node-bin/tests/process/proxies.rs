@@ -4,22 +4,22 @@ use std::{fs, net::TcpListener, os::unix::process::ExitStatusExt, thread};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest};
 use testkit::{
-    authority::{Authority, Files, LEAF, Leaf},
+    authority::{Authority, LEAF, Leaf, TlsFiles},
     free_port,
 };
 use tonic::Code;
 
 use crate::{
     cluster::Cluster,
-    member::{MemberProcess, Ports, eventually, get, program},
+    member::{MemberProcess, Ports, eventually, get, node_bin_command},
     real_clients::Curl,
-    tool::{error_of, try_output},
+    tool::{tool_error, try_output},
 };
 
 /// Starts a proxy in front of these ports.
-pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
+pub(crate) fn spawn_proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProcess {
     let ports = Ports::free();
-    let mut command = program("");
+    let mut command = node_bin_command("");
     let endpoints: Vec<String> = members
         .iter()
         .map(|port| format!("127.0.0.1:{port}"))
@@ -33,54 +33,57 @@ pub(crate) fn proxy(kind: &str, members: &[u16], flags: &[&str]) -> MemberProces
 }
 
 #[test]
-fn the_gateway_passes_connections_to_a_member_that_runs() {
+fn the_gateway_forwards_connections_to_a_running_member() {
     let member = MemberProcess::fresh(&[]);
-    let mut gateway = proxy("gateway", &[free_port(), member.ports.client], &[]);
-    gateway.until("ready to proxy client requests");
+    let mut gateway = spawn_proxy("gateway", &[free_port(), member.ports.client], &[]);
+    gateway.wait_for_log("ready to proxy client requests");
     for _ in 0..3 {
         gateway.put("key", "value").unwrap();
     }
-    gateway.until("deactivated endpoint");
+    gateway.wait_for_log("deactivated endpoint");
     assert_eq!(member.revision(), 4);
-    let ended = gateway.terminate();
-    assert_eq!((ended.code(), ended.signal()), (Some(143), None));
+    let exit_status = gateway.terminate();
+    assert_eq!(
+        (exit_status.code(), exit_status.signal()),
+        (Some(143), None)
+    );
 }
 
 #[test]
-fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
+fn the_grpc_proxy_forwards_requests_and_serves_metrics_and_health() {
     let mut member = MemberProcess::fresh(&[]);
     let metrics = free_port();
     let url = format!("--metrics-addr=http://127.0.0.1:{metrics}");
-    let mut proxy = proxy("grpc-proxy", &[free_port(), member.ports.client], &[&url]);
-    proxy.until("started gRPC proxy");
+    let mut proxy = spawn_proxy("grpc-proxy", &[free_port(), member.ports.client], &[&url]);
+    proxy.wait_for_log("started gRPC proxy");
 
     proxy.put("key", "value").unwrap();
     assert_eq!(proxy.revision(), 2);
-    let granted = proxy.call(LeaseGrantRequest { ttl: 60, id: 7 });
-    assert_eq!(granted.unwrap().ttl, 60);
-    let renew = vec![LeaseKeepAliveRequest { id: 7 }; 2];
-    let renewed = proxy.stream(renew);
-    let renewed = renewed.unwrap();
-    assert_eq!(renewed.len(), 2);
+    let grant = proxy.call(LeaseGrantRequest { ttl: 60, id: 7 });
+    assert_eq!(grant.unwrap().ttl, 60);
+    let keep_alives = vec![LeaseKeepAliveRequest { id: 7 }; 2];
+    let responses = proxy.stream(keep_alives);
+    let responses = responses.unwrap();
+    assert_eq!(responses.len(), 2);
     let members = proxy.call(MemberListRequest::default()).unwrap();
     assert_eq!(members.members[0].client_urls, ["127.0.0.1:23790"]);
 
-    // The first endpoint does not run, and the metrics are always those of the first.
+    // The first endpoint is down, and the metrics always come from the first endpoint.
     assert_eq!(get(metrics, "/metrics").0, 500);
     for port in [metrics, proxy.ports.client] {
         let healthy = (200, "{\"health\":\"true\",\"reason\":\"\"}".into());
         assert_eq!(get(port, "/health"), healthy);
-        let own = get(port, "/proxy/metrics").1;
+        let proxy_metrics = get(port, "/proxy/metrics").1;
         assert!(
-            own.contains("\netcd_grpc_proxy_cache_hits_total 0\n"),
-            "{own}"
+            proxy_metrics.contains("\netcd_grpc_proxy_cache_hits_total 0\n"),
+            "{proxy_metrics}"
         );
         assert_eq!(get(port, "/version").0, 404);
     }
     member.terminate();
     eventually("unhealthy", || get(metrics, "/health").0 == 503);
-    let refused = proxy.put("key", "value").unwrap_err();
-    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    let error = proxy.put("key", "value").unwrap_err();
+    assert_eq!(error.code(), Code::Unavailable, "{error}");
 }
 
 #[test]
@@ -88,11 +91,11 @@ fn the_grpc_proxy_passes_calls_and_publishes_metrics_and_health() {
 fn the_grpc_proxy_uses_tls_if_it_has_a_certificate() {
     let curl = Curl::find();
     let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
-    let folder = format!("--data-dir={}", data.path().display());
-    let flags = ["--auto-tls", &folder];
-    let mut proxy = proxy("grpc-proxy", &[member.ports.client], &flags);
-    proxy.until("started gRPC proxy");
+    let member = MemberProcess::start_single(&data.path().join("m"), &[]);
+    let data_dir_flag = format!("--data-dir={}", data.path().display());
+    let flags = ["--auto-tls", &data_dir_flag];
+    let mut proxy = spawn_proxy("grpc-proxy", &[member.ports.client], &flags);
+    proxy.wait_for_log("started gRPC proxy");
     let url = format!("https://127.0.0.1:{}/health", proxy.ports.client);
     let response = curl.request(&url, &["--insecure"]).unwrap();
     assert_eq!(
@@ -104,18 +107,21 @@ fn the_grpc_proxy_uses_tls_if_it_has_a_certificate() {
 }
 
 #[test]
-fn the_grpc_proxy_leaves_a_member_that_is_silent() {
+fn the_grpc_proxy_fails_over_from_an_unresponsive_member() {
     let data = tempfile::tempdir().unwrap();
-    let member = MemberProcess::alone(&data.path().join("m"), &[]);
-    let folder = format!("--data-dir={}", data.path().display());
-    let flags = ["--auto-tls", &folder];
-    let mut behind = proxy("grpc-proxy", &[member.ports.client], &flags);
-    behind.until("started gRPC proxy");
+    let member = MemberProcess::start_single(&data.path().join("m"), &[]);
+    let data_dir_flag = format!("--data-dir={}", data.path().display());
+    let flags = ["--auto-tls", &data_dir_flag];
+    let mut upstream = spawn_proxy("grpc-proxy", &[member.ports.client], &flags);
+    upstream.wait_for_log("started gRPC proxy");
     // It accepts connections, but never answers the TLS handshake.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let members = [silent.local_addr().unwrap().port(), behind.ports.client];
-    let mut proxy = proxy("grpc-proxy", &members, &["--insecure-skip-tls-verify"]);
-    proxy.until("started gRPC proxy");
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let members = [
+        unresponsive.local_addr().unwrap().port(),
+        upstream.ports.client,
+    ];
+    let mut proxy = spawn_proxy("grpc-proxy", &members, &["--insecure-skip-tls-verify"]);
+    proxy.wait_for_log("started gRPC proxy");
     eventually("healthy", || get(proxy.ports.client, "/health").0 == 200);
 }
 
@@ -123,19 +129,23 @@ fn the_grpc_proxy_leaves_a_member_that_is_silent() {
 fn the_grpc_proxy_finds_the_other_members() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
-    let known = members.swap_remove(0);
+    let seed_member = members.swap_remove(0);
     let flags = ["--endpoints-auto-sync-interval=100ms"];
-    let mut proxy = proxy("grpc-proxy", &[known.ports.client], &flags);
-    proxy.until("set etcd endpoints by autoSync");
+    let mut proxy = spawn_proxy("grpc-proxy", &[seed_member.ports.client], &flags);
+    proxy.wait_for_log("set etcd endpoints by autoSync");
     proxy.put("key", "value").unwrap();
-    drop(known);
+    drop(seed_member);
     eventually("served by another member", || {
         proxy.put("key", "value").is_ok()
     });
 }
 
 /// Writes one file with a key and then its certificate. Returns the flags for it.
-fn key_first(files: &Files, authority: &Authority, common_name: &'static str) -> [String; 2] {
+fn write_key_then_cert(
+    files: &TlsFiles,
+    authority: &Authority,
+    common_name: &'static str,
+) -> [String; 2] {
     let (certificate, key) = authority.issue(Leaf {
         common_name,
         ..LEAF
@@ -146,41 +156,41 @@ fn key_first(files: &Files, authority: &Authority, common_name: &'static str) ->
 }
 
 #[test]
-fn the_grpc_proxy_refuses_a_certificate_with_a_name_or_one_that_it_cannot_read() {
+fn the_grpc_proxy_rejects_a_certificate_that_has_a_common_name_or_is_unreadable() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let [cert, key] = key_first(&files, &authority, "root");
+    let files = TlsFiles::new(&authority, LEAF);
+    let [cert, key] = write_key_then_cert(&files, &authority, "root");
     let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
     let members = format!("--endpoints=127.0.0.1:{}", free_port());
-    let refusal = || error_of(&["grpc-proxy", "start", &listen, &members, &cert, &key]);
-    assert!(refusal().starts_with("cert has non empty Common Name (root)"));
+    let start_error = || tool_error(&["grpc-proxy", "start", &listen, &members, &cert, &key]);
+    assert!(start_error().starts_with("cert has non empty Common Name (root)"));
     let unreadable = "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n";
     files.write("both.pem", authority.issue(LEAF).1 + unreadable);
-    assert!(refusal().contains("both.pem cannot be used"));
+    assert!(start_error().contains("both.pem cannot be used"));
 }
 
 #[test]
-fn the_grpc_proxy_does_not_reload_a_certificate_with_a_name() {
+fn the_grpc_proxy_does_not_reload_a_certificate_with_a_common_name() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let [cert, key] = key_first(&files, &authority, "");
+    let files = TlsFiles::new(&authority, LEAF);
+    let [cert, key] = write_key_then_cert(&files, &authority, "");
     // Each handshake checks the files first, whether it succeeds or not.
     let member = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = member.local_addr().unwrap().port();
     thread::spawn(move || member.incoming().for_each(drop));
     let flags = [&cert, &key, "--endpoints-auto-sync-interval=100ms"];
-    let mut proxy = proxy("grpc-proxy", &[port], &flags);
-    proxy.until("started gRPC proxy");
-    key_first(&files, &authority, "");
-    proxy.until("reloaded changed TLS files");
-    key_first(&files, &authority, "root");
-    let log = proxy.until("changed TLS files cannot be used; the old ones stay in use");
+    let mut proxy = spawn_proxy("grpc-proxy", &[port], &flags);
+    proxy.wait_for_log("started gRPC proxy");
+    write_key_then_cert(&files, &authority, "");
+    proxy.wait_for_log("reloaded changed TLS files");
+    write_key_then_cert(&files, &authority, "root");
+    let log = proxy.wait_for_log("changed TLS files cannot be used; the old ones stay in use");
     let error = log.last().unwrap()["error"].as_str().unwrap();
     assert!(error.contains("Common Name (root)"), "{error}");
 }
 
 #[test]
-fn a_proxy_says_what_is_wrong_with_its_flags() {
+fn a_proxy_explains_invalid_flags() {
     for (kind, flag, reason) in [
         (
             "gateway",
@@ -226,16 +236,16 @@ fn a_proxy_says_what_is_wrong_with_its_flags() {
         ),
     ] {
         let listen = format!("--listen-addr=127.0.0.1:{}", free_port());
-        let mut command = program(&format!("{kind} start {listen} {flag}"));
+        let mut command = node_bin_command(&format!("{kind} start {listen} {flag}"));
         let text = try_output(&mut command).expect_err(flag);
         assert!(text.contains(reason), "{flag}: {text}");
     }
 }
 
 #[test]
-fn the_proxies_take_the_flags_of_etcds_guides() {
+fn the_proxies_accept_the_flags_used_in_the_etcd_guides() {
     let member = MemberProcess::fresh(&[]);
-    let files = Files::new(&Authority::new("ca"), LEAF);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let authority = format!("--trusted-ca-file={}", files.path("ca.pem").display());
     for line in [
         &format!("gateway {authority} --insecure-discovery --retry-delay=10s"),
@@ -243,31 +253,31 @@ fn the_proxies_take_the_flags_of_etcds_guides() {
         "grpc-proxy --resolver-prefix=proxies --resolver-ttl=60 --advertise-client-url=127.0.0.1:1",
         "grpc-proxy --grpc-keepalive-interval=30s --data-dir=unused",
     ] {
-        let words: Vec<_> = line.split(' ').collect();
-        let proxy = proxy(words[0], &[member.ports.client], &words[1..]);
+        let args: Vec<_> = line.split(' ').collect();
+        let proxy = spawn_proxy(args[0], &[member.ports.client], &args[1..]);
         eventually(line, || proxy.put("key", "value").is_ok());
     }
 }
 
 #[test]
 fn a_proxy_logs_the_flags_without_effect() {
-    let warned = |kind, flags: &str, ready| {
+    let warned_flags = |kind, flags: &str, ready| {
         let flags: Vec<_> = flags.split(' ').collect();
-        let lines = proxy(kind, &[free_port()], &flags).until(ready);
+        let lines = spawn_proxy(kind, &[free_port()], &flags).wait_for_log(ready);
         let names = lines.iter().filter_map(|line| line["flag"].as_str());
         names.collect::<Vec<_>>().join(" ")
     };
     let ready = "started gRPC proxy";
     let flags = "--debug --max-send-bytes=1 --enable-pprof --grpc-keepalive-min-time=1s --client-crl-file=r";
     assert_eq!(
-        warned("grpc-proxy", flags, ready),
+        warned_flags("grpc-proxy", flags, ready),
         "debug max-send-bytes enable-pprof grpc-keepalive-min-time client-crl-file"
     );
     let defaults = "--experimental-leasing-prefix= --experimental-serializable-ordering=false --trusted-ca-file=";
-    assert_eq!(warned("grpc-proxy", defaults, ready), "");
+    assert_eq!(warned_flags("grpc-proxy", defaults, ready), "");
     let ready = "ready to proxy client requests";
     assert_eq!(
-        warned("gateway", "--trusted-ca-file=c", ready),
+        warned_flags("gateway", "--trusted-ca-file=c", ready),
         "trusted-ca-file"
     );
 }
@@ -276,21 +286,21 @@ fn a_proxy_logs_the_flags_without_effect() {
 fn both_proxies_accept_quoted_lists() {
     let member = MemberProcess::fresh(&[]);
     let endpoints = format!("--endpoints=\"127.0.0.1:{}\"", member.ports.client);
-    let mut gateway = proxy("gateway", &[], &[&endpoints]);
-    gateway.until("ready to proxy client requests");
+    let mut gateway = spawn_proxy("gateway", &[], &[&endpoints]);
+    gateway.wait_for_log("ready to proxy client requests");
     gateway.put("key", "value").unwrap();
 
-    // Only the first occurrence has a suite that is left out, so its warning shows that repeated flags add up.
+    // Only the first occurrence has a suite that is ignored, so its warning shows that repeated flags accumulate.
     let suites = [
         "--listen-cipher-suites=\"TLS_RSA_WITH_AES_128_CBC_SHA\"",
         "--listen-cipher-suites=\"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\"",
     ];
-    let mut proxy = proxy("grpc-proxy", &[], &[&endpoints, suites[0], suites[1]]);
-    let log = proxy.until("started gRPC proxy");
-    let left_out: Vec<_> = log
+    let mut proxy = spawn_proxy("grpc-proxy", &[], &[&endpoints, suites[0], suites[1]]);
+    let log = proxy.wait_for_log("started gRPC proxy");
+    let ignored_suites: Vec<_> = log
         .iter()
         .filter_map(|line| line["cipher-suite"].as_str())
         .collect();
-    assert_eq!(left_out, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
+    assert_eq!(ignored_suites, ["TLS_RSA_WITH_AES_128_CBC_SHA"]);
     proxy.put("key", "value").unwrap();
 }

@@ -1,4 +1,5 @@
-//! A client of `grpc-proxy` sees what it sees at a member: with deadlines, with old tokens, and without a quorum.
+//! A client of `grpc-proxy` sees the same behaviour as at a member: with deadlines, with stale tokens, and without a
+//! quorum.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -18,7 +19,7 @@ use crate::{
     client::{client, enable_auth, ports},
     cluster::Cluster,
     member::{MemberProcess, eventually},
-    proxy_watches::{Plain, of_key, started},
+    proxy_watches::{RawWatch, start_grpc_proxy, watch_request},
 };
 
 fn headers(lines: &[(&str, &str)]) -> HeaderMap {
@@ -26,18 +27,18 @@ fn headers(lines: &[(&str, &str)]) -> HeaderMap {
     HeaderMap::from_iter(lines.iter().map(line))
 }
 
-async fn token_of_root(client: &Client) -> String {
+async fn root_token(client: &Client) -> String {
     let login = request::authenticate("root", "secret");
     String::from_utf8(client.call(login).await.unwrap().token.into()).unwrap()
 }
 
-/// A clone that sends a new token in this header.
+/// A clone of the client that sends a new root token in this header.
 pub(crate) async fn as_root(client: &Client, header: &str) -> Client {
-    client.with_metadata(headers(&[(header, &token_of_root(client).await)]))
+    client.with_metadata(headers(&[(header, &root_token(client).await)]))
 }
 
-/// Makes the tokens of root invalid, as their expiry does.
-pub(crate) async fn end_tokens(root: &Client) {
+/// Invalidates the tokens of root, as if they had expired.
+pub(crate) async fn invalidate_tokens(root: &Client) {
     let change = AuthUserChangePasswordRequest {
         name: "root".into(),
         password: "secret".into(),
@@ -47,11 +48,11 @@ pub(crate) async fn end_tokens(root: &Client) {
     root.get("k").await.unwrap_err();
 }
 
-/// A server that refuses each call after the head of the response, as a learner of Go with TLS does.
-async fn late_refusals() -> u16 {
+/// Starts a server that rejects each request after sending the response headers, as an etcd learner with TLS does.
+async fn spawn_late_rejecting_server() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let refuse = async |_| {
+    let reject = async |_| {
         let trailers = headers(&[
             ("grpc-status", "9"),
             ("grpc-message", "etcdserver: rpc not supported for learner"),
@@ -62,123 +63,132 @@ async fn late_refusals() -> u16 {
     tokio::spawn(async move {
         while let Ok((io, _)) = listener.accept().await {
             let server = http2::Builder::new(TokioExecutor::new());
-            tokio::spawn(server.serve_connection(TokioIo::new(io), service_fn(refuse)));
+            tokio::spawn(server.serve_connection(TokioIo::new(io), service_fn(reject)));
         }
     });
     port
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_after_the_head_of_a_response_leads_to_the_next_member() {
+async fn a_rejection_after_the_response_headers_fails_over_to_the_next_member() {
     let member = MemberProcess::fresh(&[]);
-    let members = [late_refusals().await, member.ports.client];
-    // A proxy each, because it stays with the member that has answered.
-    let (_one, writer) = started(&members, &[]);
-    let (_other, watcher) = started(&members, &[]);
+    let members = [spawn_late_rejecting_server().await, member.ports.client];
+    // One proxy each, because a proxy sticks to the member that last responded.
+    let (_writer_proxy, writer) = start_grpc_proxy(&members, &[]);
+    let (_watcher_proxy, watcher) = start_grpc_proxy(&members, &[]);
     let writer = writer.with_metadata(headers(&[("grpc-timeout", "30S")]));
     assert_eq!(writer.put("k", "v").await.unwrap(), 2);
-    Plain::open(&watcher, of_key(2)).await.expect(2, 2).await;
+    RawWatch::open(&watcher, watch_request(2))
+        .await
+        .expect_revisions(2, 2)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_end_at_their_deadline_although_their_client_does_not_cancel_them() {
+async fn requests_time_out_at_their_deadline_even_if_the_client_does_not_cancel() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
-    let (_proxy, client) = started(&ports(&members), &[]);
-    let within = |timeout| client.with_metadata(headers(&[("grpc-timeout", timeout)]));
+    let (_proxy, client) = start_grpc_proxy(&ports(&members), &[]);
+    let with_timeout = |timeout| client.with_metadata(headers(&[("grpc-timeout", timeout)]));
     let code = |error| match error {
         Error::Status { code, .. } => code,
         other => panic!("{other:?}"),
     };
-    let malformed = within("soon").put("k", "v").await;
+    let malformed = with_timeout("soon").put("k", "v").await;
     assert_eq!(code(malformed.unwrap_err()), Code::Internal);
     drop(members);
-    let put = within("300m").put("k", "late").await;
+    let put = with_timeout("300m").put("k", "late").await;
     assert_eq!(code(put.unwrap_err()), Code::DeadlineExceeded);
-    let watch = within("300m").watch_prefix("k").await;
+    let watch = with_timeout("300m").watch_prefix("k").await;
     assert_eq!(code(watch.unwrap_err()), Code::DeadlineExceeded);
     let _member = cluster.restart(0);
-    assert_eq!(within("30S").get("k").await.unwrap(), None);
+    assert_eq!(with_timeout("30S").get("k").await.unwrap(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_watcher_outlasts_its_token() {
     let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
-    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     enable_auth(&client).await;
-    let old = as_root(&client, "authorization").await;
-    let mut fast = Plain::open(&old, of_key(0)).await;
-    let mut slow = Plain::open(&old, of_key(0)).await;
-    end_tokens(&old).await;
+    let stale_client = as_root(&client, "authorization").await;
+    let mut fast = RawWatch::open(&stale_client, watch_request(0)).await;
+    let mut slow = RawWatch::open(&stale_client, watch_request(0)).await;
+    invalidate_tokens(&stale_client).await;
     let root = as_root(&client, "token").await;
     for revision in 2..=17 {
         root.put("k", vec![0; 1 << 20]).await.unwrap();
-        fast.expect(revision, revision).await;
+        fast.expect_revisions(revision, revision).await;
     }
     sleep(Duration::from_millis(500)).await;
-    slow.expect(2, 17).await;
+    slow.expect_revisions(2, 17).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_old_token_is_refused_at_once_in_either_header() {
+async fn a_stale_token_is_rejected_immediately_in_either_header() {
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/auth/tests/fixtures/jwt/rsa.pem"
     );
-    let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
-    let member = MemberProcess::fresh(&["--bcrypt-cost=4", &tokens]);
-    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let token_flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
+    let member = MemberProcess::fresh(&["--bcrypt-cost=4", &token_flag]);
+    let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     enable_auth(&client).await;
-    let token = token_of_root(&client).await;
-    let old = |header| client.with_metadata(headers(&[(header, &token), ("grpc-timeout", "20S")]));
+    let token = root_token(&client).await;
+    let stale_client =
+        |header| client.with_metadata(headers(&[(header, &token), ("grpc-timeout", "20S")]));
     let role = AuthRoleAddRequest { name: "new".into() };
-    old("token").call(role).await.unwrap();
+    stale_client("token").call(role).await.unwrap();
     for header in ["token", "authorization"] {
-        let refused = old(header).put("k", "v").await.unwrap_err().to_string();
-        assert_eq!(refused, "etcdserver: revision of auth store is old");
+        let error = stale_client(header)
+            .put("k", "v")
+            .await
+            .unwrap_err()
+            .to_string();
+        assert_eq!(error, "etcdserver: revision of auth store is old");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_begin_and_stay_without_a_quorum() {
+async fn watches_start_and_stay_open_without_a_quorum() {
     let cluster = Cluster::new(2, &["--bcrypt-cost=4"]);
     let mut members = cluster.start();
     let direct = client([members[0].ports.client]);
-    let (_proxy, client) = started(&[members[0].ports.client, free_port()], &[]);
+    let (_proxy, client) = start_grpc_proxy(&[members[0].ports.client, free_port()], &[]);
     enable_auth(&client).await;
-    let old = as_root(&client, "token").await;
-    let mut early = Plain::open(&old, of_key(0)).await;
-    end_tokens(&old).await;
-    let token = token_of_root(&client).await;
+    let stale_client = as_root(&client, "token").await;
+    let mut early = RawWatch::open(&stale_client, watch_request(0)).await;
+    invalidate_tokens(&stale_client).await;
+    let token = root_token(&client).await;
     let root = client.with_metadata(headers(&[("token", &token)]));
     let strict = direct.with_metadata(headers(&[("token", &token), ("hasleader", "true")]));
-    let mut requires_leader = Plain::open(&strict, request::watch("other", "", 0)).await;
+    let mut requires_leader = RawWatch::open(&strict, request::watch("other", "", 0)).await;
     root.put("k", "1").await.unwrap();
     members.pop();
     let has_leader = || members[0].metric("etcd_server_has_leader") != Some(0.0);
     eventually("without a leader", || !has_leader());
-    let mut late = Plain::open(&root, of_key(2)).await;
-    late.expect(2, 2).await;
+    let mut late = RawWatch::open(&root, watch_request(2)).await;
+    late.expect_revisions(2, 2).await;
     // The other watches must outlast an outage that is long enough to close this one.
-    let closed = requires_leader.next().await.unwrap_err();
-    assert_eq!(closed.to_string(), "etcdserver: no leader");
+    let close_error = requires_leader.next().await.unwrap_err();
+    assert_eq!(close_error.to_string(), "etcdserver: no leader");
     let _second = cluster.restart(1);
     eventually("with a leader", has_leader);
     root.put("k", "2").await.unwrap();
-    early.expect(2, 3).await;
-    late.expect(3, 3).await;
+    early.expect_revisions(2, 3).await;
+    late.expect_revisions(3, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_leaves_a_member_that_is_cut_off() {
+async fn a_watch_fails_over_from_a_partitioned_member() {
     let cluster = Cluster::new(2, &[]);
     let data = tempfile::tempdir().unwrap();
-    let mut alone = cluster.start();
-    alone.pop();
-    // It stands for the majority.
-    let well = MemberProcess::alone(data.path(), &[]);
-    let (_proxy, proxied) = started(&[alone[0].ports.client, well.ports.client], &[]);
-    let mut watch = Plain::open(&proxied, of_key(0)).await;
-    client([well.ports.client]).put("k", "v").await.unwrap();
-    watch.expect(2, 2).await;
+    let mut minority = cluster.start();
+    minority.pop();
+    // This member stands in for the majority.
+    let healthy = MemberProcess::start_single(data.path(), &[]);
+    let (_proxy, proxied) =
+        start_grpc_proxy(&[minority[0].ports.client, healthy.ports.client], &[]);
+    let mut watch = RawWatch::open(&proxied, watch_request(0)).await;
+    client([healthy.ports.client]).put("k", "v").await.unwrap();
+    watch.expect_revisions(2, 2).await;
 }

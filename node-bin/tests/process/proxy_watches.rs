@@ -1,4 +1,4 @@
-//! What `grpc-proxy` does beyond passing calls on: joined watches, namespaces and registration.
+//! What `grpc-proxy` does beyond forwarding requests: watch coalescing, namespaces and registration.
 
 use std::time::Duration;
 
@@ -12,48 +12,48 @@ use kvstore::{
         v3lockpb::LockRequest,
     },
 };
-use node_client::{Call, Client, Error, Watch};
+use node_client::{Client, Error, Rpc, Watch};
 use prost::Message;
 use rustix::process::Signal;
 use testkit::request;
 use tokio::time::timeout;
 
 use crate::{
-    client::{client, client_of, enable_auth, events, ports},
+    client::{client, client_for_user, enable_auth, next_events, ports},
     cluster::Cluster,
-    member::{DEADLINE, MemberProcess, eventually},
-    proxies::proxy,
-    proxy_faults::{as_root, end_tokens},
+    member::{MemberProcess, WAIT_TIMEOUT, eventually},
+    proxies::spawn_proxy,
+    proxy_faults::{as_root, invalidate_tokens},
 };
 
-/// A gRPC proxy, and a client of it.
-pub(crate) fn started(members: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
-    let mut proxy = proxy("grpc-proxy", members, flags);
-    proxy.until("started gRPC proxy");
+/// Starts a gRPC proxy, and returns it with a client.
+pub(crate) fn start_grpc_proxy(members: &[u16], flags: &[&str]) -> (MemberProcess, Client) {
+    let mut proxy = spawn_proxy("grpc-proxy", members, flags);
+    proxy.wait_for_log("started gRPC proxy");
     let client = client([proxy.ports.client]);
     (proxy, client)
 }
 
-fn watchers_of(member: &MemberProcess) -> f64 {
+fn watcher_count(member: &MemberProcess) -> f64 {
     member.metric("etcd_debugging_mvcc_watcher_total").unwrap()
 }
 
-pub(crate) fn of_key(start_revision: i64) -> WatchCreateRequest {
+pub(crate) fn watch_request(start_revision: i64) -> WatchCreateRequest {
     request::watch("k", "", start_revision)
 }
 
-/// A watch stream that nothing opens again.
-pub(crate) struct Plain(Call);
+/// A watch stream that is never reopened automatically.
+pub(crate) struct RawWatch(Rpc);
 
-impl Plain {
-    fn encoded(request: RequestUnion) -> Vec<u8> {
+impl RawWatch {
+    fn encode(request: RequestUnion) -> Vec<u8> {
         let request_union = Some(request);
         WatchRequest { request_union }.encode_to_vec()
     }
 
-    pub(crate) async fn open(client: &Client, request: WatchCreateRequest) -> Plain {
-        let first = Plain::encoded(RequestUnion::CreateRequest(request));
-        let mut stream = Plain(
+    pub(crate) async fn open(client: &Client, request: WatchCreateRequest) -> RawWatch {
+        let first = RawWatch::encode(RequestUnion::CreateRequest(request));
+        let mut stream = RawWatch(
             client
                 .duplex(WatchRequest::PATH, first.into())
                 .await
@@ -63,39 +63,41 @@ impl Plain {
         stream
     }
 
-    async fn ask(&mut self, request: RequestUnion) -> WatchResponse {
+    async fn send_request(&mut self, request: RequestUnion) -> WatchResponse {
         self.0
             .requests
-            .send(&Plain::encoded(request))
+            .send(&RawWatch::encode(request))
             .await
             .unwrap();
         self.next().await.unwrap()
     }
 
     pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
-        let next = timeout(DEADLINE, self.0.responses.next()).await.unwrap();
+        let next = timeout(WAIT_TIMEOUT, self.0.responses.next())
+            .await
+            .unwrap();
         next.map(Option::unwrap)
     }
 
-    /// Reads events up to a revision. They must be those from `first` on, each once.
-    pub(crate) async fn expect(&mut self, first: i64, last: i64) {
-        let mut seen = Vec::new();
-        while seen.last() != Some(&last) {
+    /// Reads events up to revision `last`, and checks that each revision from `first` on arrives exactly once.
+    pub(crate) async fn expect_revisions(&mut self, first: i64, last: i64) {
+        let mut revisions = Vec::new();
+        while revisions.last() != Some(&last) {
             let events = self.next().await.unwrap().events;
-            seen.extend(
+            revisions.extend(
                 events
                     .into_iter()
                     .map(|event| event.kv.unwrap().mod_revision),
             );
         }
-        assert_eq!(seen, Vec::from_iter(first..=last));
+        assert_eq!(revisions, Vec::from_iter(first..=last));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn equal_watches_become_one_and_each_gets_its_own_revisions() {
+async fn identical_watches_are_coalesced_and_each_gets_its_own_revisions() {
     let member = MemberProcess::fresh(&[]);
-    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     let writer = client.clone();
     let writes = tokio::spawn(async move {
         for _ in 2..=200 {
@@ -104,100 +106,100 @@ async fn equal_watches_become_one_and_each_gets_its_own_revisions() {
     });
     let mut streams = Vec::new();
     for first in (2..200).step_by(7) {
-        streams.push((first, Plain::open(&client, of_key(first)).await));
+        streams.push((first, RawWatch::open(&client, watch_request(first)).await));
     }
     writes.await.unwrap();
     client.put("k", "last").await.unwrap();
     for (first, stream) in &mut streams {
-        stream.expect(*first, 201).await;
+        stream.expect_revisions(*first, 201).await;
     }
-    eventually("joined", || watchers_of(&member) == 1.0);
+    eventually("joined", || watcher_count(&member) == 1.0);
     drop(streams);
-    eventually("ended", || watchers_of(&member) == 0.0);
+    eventually("ended", || watcher_count(&member) == 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_has_ids_and_reports_as_at_a_member_and_outlasts_its_restart() {
+async fn watch_ids_and_progress_match_a_member_and_the_stream_survives_its_restart() {
     let cluster = Cluster::new(1, &[]);
     let members = cluster.start();
-    let (_proxy, client) = started(&ports(&members), &[]);
-    let mut stream = Plain::open(&client, of_key(0)).await;
+    let (_proxy, client) = start_grpc_proxy(&ports(&members), &[]);
+    let mut stream = RawWatch::open(&client, watch_request(0)).await;
     let revision = client.put("other", "v").await.unwrap();
-    let mut report = async || {
-        let report = stream.ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-        let report = report.await;
-        (report.watch_id, report.header.unwrap().revision)
+    let mut request_progress = async || {
+        let response = stream.send_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+        let response = response.await;
+        (response.watch_id, response.header.unwrap().revision)
     };
-    // The first may be one that the proxy has asked for before the put.
-    let first = report().await;
-    assert!(first == (-1, revision) || report().await == (-1, revision));
+    // The first response may be to a progress request that the proxy sent before the put.
+    let first = request_progress().await;
+    assert!(first == (-1, revision) || request_progress().await == (-1, revision));
     let create = |watch_id| {
         RequestUnion::CreateRequest(WatchCreateRequest {
             watch_id,
-            ..of_key(0)
+            ..watch_request(0)
         })
     };
-    assert_eq!(stream.ask(create(1)).await.watch_id, 1);
+    assert_eq!(stream.send_request(create(1)).await.watch_id, 1);
     assert!(
         stream
-            .ask(create(1))
+            .send_request(create(1))
             .await
             .cancel_reason
             .contains("duplicate")
     );
-    assert_eq!(stream.ask(create(0)).await.watch_id, 2);
+    assert_eq!(stream.send_request(create(0)).await.watch_id, 2);
     for watch_id in [1, 2] {
-        let ended = stream
-            .ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+        let response = stream
+            .send_request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
             .await;
-        assert!(ended.canceled && ended.watch_id == watch_id);
+        assert!(response.canceled && response.watch_id == watch_id);
     }
     drop(members);
     let _member = cluster.restart(0);
     let revision = client.put("k", "v").await.unwrap();
-    stream.expect(revision, revision).await;
+    stream.expect_revisions(revision, revision).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_reads_nothing_delays_nobody_and_loses_nothing() {
+async fn a_stalled_client_delays_no_other_watcher_and_loses_no_events() {
     let member = MemberProcess::fresh(&[]);
-    let (_proxy, client) = started(&[member.ports.client], &[]);
+    let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
     let [mut fast, mut slow] = [
-        Plain::open(&client, of_key(0)).await,
-        Plain::open(&client, of_key(0)).await,
+        RawWatch::open(&client, watch_request(0)).await,
+        RawWatch::open(&client, watch_request(0)).await,
     ];
-    let own = WatchCreateRequest {
+    let distinct_request = WatchCreateRequest {
         range_end: "l".into(),
-        ..of_key(0)
+        ..watch_request(0)
     };
-    let mut slow_alone = Plain::open(&client, own).await;
+    let mut slow_uncoalesced = RawWatch::open(&client, distinct_request).await;
     for revision in 2..=17 {
         client.put("k", vec![0; 1 << 20]).await.unwrap();
-        fast.expect(revision, revision).await;
+        fast.expect_revisions(revision, revision).await;
     }
-    slow_alone.expect(2, 17).await;
-    slow.expect(2, 17).await;
+    slow_uncoalesced.expect_revisions(2, 17).await;
+    slow.expect_revisions(2, 17).await;
     client.put("k", "v").await.unwrap();
     for watch in [&mut fast, &mut slow] {
-        watch.expect(18, 18).await;
+        watch.expect_revisions(18, 18).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watcher_joins_nothing_that_its_user_may_not_read() {
+async fn a_watcher_is_not_coalesced_into_a_watch_that_its_user_may_not_read() {
     let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
-    let (proxy, anonymous) = started(&[member.ports.client], &[]);
-    // It was allowed when it began, and has the same credentials as later ones without a user.
+    let (proxy, anonymous) = start_grpc_proxy(&[member.ports.client], &[]);
+    // This watch was allowed when it started, and has the same credentials as later anonymous ones.
     let _early = anonymous.watch_prefix("k").await.unwrap();
     enable_auth(&anonymous).await;
-    let [root, nobody] = ["root", "nobody"].map(|name| client_of(name, proxy.ports.client));
+    let [root, nobody] = ["root", "nobody"].map(|name| client_for_user(name, proxy.ports.client));
     let mut allowed = root.watch_prefix("k").await.unwrap();
     for other in [nobody, anonymous] {
-        let refused = other.watch_prefix("k").await.unwrap_err();
-        assert!(refused.to_string().contains("etcdserver: "), "{refused}");
+        let error = other.watch_prefix("k").await.unwrap_err();
+        assert!(error.to_string().contains("etcdserver: "), "{error}");
     }
     root.put("k", "v").await.unwrap();
-    assert_eq!(events(&mut allowed).await, ["k=v"]);
+    assert_eq!(next_events(&mut allowed).await, ["k=v"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -209,74 +211,76 @@ async fn clients_of_a_namespace_see_only_its_keys_and_its_proxies() {
         "--resolver-ttl=60",
         "--advertise-client-url=a:1",
     ];
-    let (mut proxy, inside) = started(&[member.ports.client], &flags);
-    proxy.until("registered session with lease");
-    let listed = inside
+    let (mut proxy, namespaced) = start_grpc_proxy(&[member.ports.client], &flags);
+    proxy.wait_for_log("registered session with lease");
+    let proxies = namespaced
         .call(MemberListRequest::default())
         .await
         .unwrap()
         .members;
-    assert_eq!(listed[0].client_urls, ["a:1"]);
-    let outside = client([member.ports.client]);
-    let mut watch: Watch = inside.watch_prefix("").await.unwrap();
-    for (client, key) in [(&outside, "a"), (&outside, "z"), (&inside, "k")] {
+    assert_eq!(proxies[0].client_urls, ["a:1"]);
+    let direct = client([member.ports.client]);
+    let mut watch: Watch = namespaced.watch_prefix("").await.unwrap();
+    for (client, key) in [(&direct, "a"), (&direct, "z"), (&namespaced, "k")] {
         client.put(key, "v").await.unwrap();
     }
-    assert_eq!(events(&mut watch).await, ["k=v"]);
-    let lease = inside.lease(60).await.unwrap();
+    assert_eq!(next_events(&mut watch).await, ["k=v"]);
+    let lease = namespaced.lease(60).await.unwrap();
     let lock = LockRequest {
         name: "l".into(),
         lease: lease.id(),
     };
-    let held = inside.call(lock).await.unwrap().key;
+    let lock_key = namespaced.call(lock).await.unwrap().key;
     let keys = async |client: &Client| {
-        let found = client.get_prefix("").await.unwrap().into_iter();
-        Vec::from_iter(found.map(|pair| String::from_utf8(pair.key.into()).unwrap()))
+        let kvs = client.get_prefix("").await.unwrap().into_iter();
+        Vec::from_iter(kvs.map(|pair| String::from_utf8(pair.key.into()).unwrap()))
     };
-    let held = String::from_utf8(held.into()).unwrap();
-    assert_eq!(keys(&inside).await, ["k", &held, "proxies/a:1"]);
+    let lock_key = String::from_utf8(lock_key.into()).unwrap();
+    assert_eq!(keys(&namespaced).await, ["k", &lock_key, "proxies/a:1"]);
     assert_eq!(
-        keys(&outside).await,
-        ["a", "n/k", &format!("n/{held}"), "n/proxies/a:1", "z"]
+        keys(&direct).await,
+        ["a", "n/k", &format!("n/{lock_key}"), "n/proxies/a:1", "z"]
     );
-    let nothing = inside
+    let empty_key_result = namespaced
         .with_timeout(Duration::from_secs(9))
         .call(RangeRequest::default())
         .await;
     assert_eq!(
-        nothing.unwrap_err().to_string(),
+        empty_key_result.unwrap_err().to_string(),
         "etcdserver: key is not provided"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_logs_in_again_if_its_watch_cannot_go_on_with_its_token() {
+async fn a_client_reauthenticates_if_its_watch_cannot_resume_with_its_token() {
     let cluster = Cluster::new(1, &["--bcrypt-cost=4"]);
     let members = cluster.start();
-    let (proxy, anonymous) = started(&ports(&members), &[]);
+    let (proxy, anonymous) = start_grpc_proxy(&ports(&members), &[]);
     enable_auth(&anonymous).await;
-    let root = || client_of("root", proxy.ports.client);
+    let root = || client_for_user("root", proxy.ports.client);
     let mut watch = root().watch_prefix("k").await.unwrap();
     drop(members);
     proxy.signal(Signal::STOP);
     let _member = cluster.restart(0);
     // The member has restored the token from its log.
-    end_tokens(&as_root(&client([cluster.ports[0].client]), "token").await).await;
+    invalidate_tokens(&as_root(&client([cluster.ports[0].client]), "token").await).await;
     proxy.signal(Signal::CONT);
     root().put("k", "v").await.unwrap();
-    assert_eq!(events(&mut watch).await, ["k=v"]);
+    assert_eq!(next_events(&mut watch).await, ["k=v"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_watchers_of_one_stream_all_get_a_large_event() {
     let member = MemberProcess::fresh(&[]);
-    let (_proxy, client) = started(&[member.ports.client], &[]);
-    let mut stream = Plain::open(&client, of_key(0)).await;
+    let (_proxy, client) = start_grpc_proxy(&[member.ports.client], &[]);
+    let mut stream = RawWatch::open(&client, watch_request(0)).await;
     for _ in 1..12 {
-        stream.ask(RequestUnion::CreateRequest(of_key(0))).await;
+        stream
+            .send_request(RequestUnion::CreateRequest(watch_request(0)))
+            .await;
     }
     client.put("k", vec![0; 1 << 20]).await.unwrap();
     for _ in 0..12 {
-        stream.expect(2, 2).await;
+        stream.expect_revisions(2, 2).await;
     }
 }

@@ -40,14 +40,14 @@ impl Curl {
     }
 }
 
-/// Go's etcdctl. The first use builds it.
+/// The upstream etcdctl, which is built on first use.
 pub(crate) struct Etcdctl(PathBuf);
 
 impl Etcdctl {
     pub(crate) fn find() -> Etcdctl {
-        static BUILT: OnceLock<PathBuf> = OnceLock::new();
-        let build = || go_etcd::build_etcdctl(go_etcd::COMPARED).unwrap();
-        Etcdctl(BUILT.get_or_init(build).clone())
+        static BINARY_PATH: OnceLock<PathBuf> = OnceLock::new();
+        let build = || go_etcd::build_etcdctl(go_etcd::REFERENCE_RELEASE).unwrap();
+        Etcdctl(BINARY_PATH.get_or_init(build).clone())
     }
 
     /// Runs a command. Returns its output, or its error.

@@ -23,11 +23,11 @@ fn as_root(member: &MemberProcess, line: &str) -> String {
 fn a_members_file_cluster_of_0_1_2_restarts_with_its_ids_and_data() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/members-file-0.1.2/.");
-    let copied = Command::new("cp")
+    let copy_status = Command::new("cp")
         .arg("-R")
         .args([&*fixture, dir.path()])
         .status();
-    assert!(copied.unwrap().success());
+    assert!(copy_status.unwrap().success());
 
     let mut members = [1, 2, 3].map(|number| {
         let name = format!("n{number}");
@@ -43,7 +43,7 @@ fn a_members_file_cluster_of_0_1_2_restarts_with_its_ids_and_data() {
         MemberProcess::spawn(command, ports)
     });
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
 
     as_root(&members[0], "put upgraded 4");

@@ -1,4 +1,4 @@
-//! The example that joins the four crates, as three processes.
+//! Runs the example that combines the four crates, as three processes.
 
 #[allow(dead_code, reason = "its `main`")]
 #[path = "../../examples/replicated_store.rs"]
@@ -12,7 +12,7 @@ use std::{
 
 use testkit::{http_client, wait};
 
-/// With this variable, the test's program runs a member. Each line is an argument.
+/// If this variable is set, the test binary runs a member. Each line is an argument.
 const ARGUMENTS: &str = "REPLICATED_STORE_ARGUMENTS";
 const DEADLINE: Duration = Duration::from_secs(300);
 
@@ -26,9 +26,9 @@ impl Drop for KilledOnDrop {
 }
 
 /// Repeats a request until it succeeds.
-fn call(method: &str, address: &str, path: &str, body: &str) -> String {
+fn send_with_retry(method: &str, address: &str, path: &str, body: &str) -> String {
     let url = format!("http://{address}/{path}");
-    wait::within(DEADLINE, &format!("served {url}"), || {
+    wait::eventually_within(DEADLINE, &format!("served {url}"), || {
         let (status, text) = http_client::fetch(method, &url, body, DEADLINE).ok()?;
         (status == 200).then_some(text)
     })
@@ -37,8 +37,8 @@ fn call(method: &str, address: &str, path: &str, body: &str) -> String {
 #[tokio::test]
 async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     if let Ok(arguments) = env::var(ARGUMENTS) {
-        let ended = example::run(&Vec::from_iter(arguments.lines().map(String::from))).await;
-        panic!("the member has ended: {ended:?}");
+        let result = example::run(&Vec::from_iter(arguments.lines().map(String::from))).await;
+        panic!("the member has ended: {result:?}");
     }
     let dir = tempfile::tempdir().unwrap();
     let addresses = || [(); 3].map(|()| format!("127.0.0.1:{}", testkit::free_port()));
@@ -56,9 +56,9 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     };
 
     let first = [1, 2].map(start);
-    call("PUT", &clients[0], "kv/first", "1");
+    send_with_retry("PUT", &clients[0], "kv/first", "1");
     // The second snapshot shows that the log was compacted for the first one.
-    let snapshots = |id| {
+    let snapshot_count = |id| {
         let files = dir
             .path()
             .join(id)
@@ -71,15 +71,15 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
             .filter(|file| file.path().extension() == Some("snap".as_ref()))
             .count()
     };
-    let begun = std::time::Instant::now();
-    while snapshots("1").min(snapshots("2")) < 2 {
-        assert!(begun.elapsed() < DEADLINE, "no snapshots are taken");
-        call("PUT", &clients[1], "kv/filler", "x");
+    let started = std::time::Instant::now();
+    while snapshot_count("1").min(snapshot_count("2")) < 2 {
+        assert!(started.elapsed() < DEADLINE, "no snapshots are taken");
+        send_with_retry("PUT", &clients[1], "kv/filler", "x");
     }
     let late = start(3);
-    assert_eq!(call("GET", &clients[2], "kv/first", ""), "1");
-    call("PUT", &clients[2], "kv/last", "2");
-    let metrics = call("GET", &clients[2], "metrics", "");
+    assert_eq!(send_with_retry("GET", &clients[2], "kv/first", ""), "1");
+    send_with_retry("PUT", &clients[2], "kv/last", "2");
+    let metrics = send_with_retry("GET", &clients[2], "metrics", "");
     for name in [
         "store_puts_total 1",
         "etcd_network_snapshot_receive_success{",
@@ -90,9 +90,9 @@ async fn a_late_member_gets_a_snapshot_and_all_survive_a_kill() {
     }
 
     drop((first, late));
-    let _again = [1, 2, 3].map(start);
+    let _restarted = [1, 2, 3].map(start);
     for client in &clients {
-        assert_eq!(call("GET", client, "kv/first", ""), "1");
-        assert_eq!(call("GET", client, "kv/last", ""), "2");
+        assert_eq!(send_with_retry("GET", client, "kv/first", ""), "1");
+        assert_eq!(send_with_retry("GET", client, "kv/last", ""), "2");
     }
 }

@@ -10,8 +10,8 @@ use tonic::{Code, Status};
 
 use crate::{
     cluster::Cluster,
-    lost_data::grown,
-    member::{MemberProcess, Ports, SERVING, get, patiently, url},
+    lost_data::kubeadm_command,
+    member::{MemberProcess, Ports, SERVING, eventually_slow, get, url},
 };
 
 const VERSION_SET: &str = "set initial cluster version";
@@ -20,9 +20,9 @@ const VERSION_SET: &str = "set initial cluster version";
 fn start(mut command: Command, ports: Ports, flags: &[&str], message: &str) -> MemberProcess {
     command.args(flags);
     let mut member = MemberProcess::spawn(command, ports);
-    let lines = member.until(message);
+    let lines = member.wait_for_log(message);
     if lines.iter().all(|line| line["msg"] != SERVING) {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
     member
 }
@@ -31,10 +31,10 @@ fn stop(mut member: MemberProcess) {
     assert!(member.terminate().success());
 }
 
-/// Retries a call until it succeeds, because the leader may change at any time.
-fn call<Q: Method>(member: &MemberProcess, request: Q) -> Q::Response {
+/// Retries a request until it succeeds, because the leader may change at any time.
+fn call_with_retry<Q: Method>(member: &MemberProcess, request: Q) -> Q::Response {
     let mut result = Err(Status::unavailable("not sent"));
-    patiently("available", || {
+    eventually_slow("available", || {
         result = member.call(request.clone());
         result.as_ref().err().map(Status::code) != Some(Code::Unavailable)
     });
@@ -42,47 +42,50 @@ fn call<Q: Method>(member: &MemberProcess, request: Q) -> Q::Response {
 }
 
 /// All keys and values.
-fn everything(member: &MemberProcess) -> RangeResponse {
+fn range_all(member: &MemberProcess) -> RangeResponse {
     RangeResponse {
         header: None,
-        ..call(member, request::all_keys())
+        ..call_with_retry(member, request::all_keys())
     }
 }
 
 /// The name of each member, and whether it is a learner.
 fn members(member: &MemberProcess) -> Vec<(String, bool)> {
     let list: Vec<Value> = serde_json::from_str(&get(member.ports.peer, "/members").1).unwrap();
-    let name = |one: &Value| one["name"].as_str().unwrap().to_owned();
-    Vec::from_iter(list.iter().map(|one| (name(one), one["isLearner"] == true)))
+    let name = |entry: &Value| entry["name"].as_str().unwrap().to_owned();
+    Vec::from_iter(
+        list.iter()
+            .map(|entry| (name(entry), entry["isLearner"] == true)),
+    )
 }
 
 #[test]
 fn a_forced_new_cluster_has_every_key() {
     let cluster = Cluster::new(3, &[]);
-    let mut all = cluster.start();
+    let mut processes = cluster.start();
     for n in 0..20 {
-        call(&all[n % 3], request::put(format!("k{n}"), "v"));
+        call_with_retry(&processes[n % 3], request::put(format!("k{n}"), "v"));
     }
     // A linearizable read, so the remaining member has applied everything.
-    let before = everything(&all[0]);
-    assert_eq!((before.count, members(&all[0]).len()), (20, 3));
-    // This member stops regularly, so its log has the commit index; the others are killed.
-    stop(all.remove(0));
-    drop(all);
+    let before = range_all(&processes[0]);
+    assert_eq!((before.count, members(&processes[0]).len()), (20, 3));
+    // This member stops gracefully, so its WAL has the commit index; the others are killed.
+    stop(processes.remove(0));
+    drop(processes);
 
     let start = |flags, message| start(cluster.command(0), cluster.ports[0], flags, message);
-    let alone = start(&["--force-new-cluster"], "forcing restart member");
-    assert_eq!(everything(&alone), before);
-    assert_eq!(members(&alone), [("n0".to_owned(), false)]);
-    call(&alone, request::put("alone", "v"));
-    stop(alone);
+    let survivor = start(&["--force-new-cluster"], "forcing restart member");
+    assert_eq!(range_all(&survivor), before);
+    assert_eq!(members(&survivor), [("n0".to_owned(), false)]);
+    call_with_retry(&survivor, request::put("alone", "v"));
+    stop(survivor);
 
     // Later starts do not need the flag, and the flag does no harm.
     for flags in [&[][..], &["--force-new-cluster"]] {
-        let again = start(flags, SERVING);
-        assert_eq!(everything(&again).count, 21);
-        assert_eq!(members(&again).len(), 1);
-        stop(again);
+        let restarted = start(flags, SERVING);
+        assert_eq!(range_all(&restarted).count, 21);
+        assert_eq!(members(&restarted).len(), 1);
+        stop(restarted);
     }
 }
 
@@ -98,13 +101,13 @@ fn a_member_older_than_its_cluster_does_not_start() {
 
     let mut older = cluster.command(0);
     older.args(["--announced-server-version", "3.5.30"]);
-    let (log, code) = MemberProcess::spawn(older, cluster.ports[0]).end();
+    let (log, code) = MemberProcess::spawn(older, cluster.ports[0]).wait_for_exit();
     let last = log.last().unwrap();
     assert!(code != Some(0) && last["level"] == "fatal", "{last}");
-    // The error occurs at once if the store has the cluster version, or else when the log is replayed.
-    let why = last["error"].as_str().or(last["reason"].as_str()).unwrap();
+    // The error occurs immediately if the store has the cluster version, or else when the WAL is replayed.
+    let reason = last["error"].as_str().or(last["reason"].as_str()).unwrap();
     let text = "invalid downgrade; server version is lower than determined cluster version";
-    assert!(why.contains(text), "{last}");
+    assert!(reason.contains(text), "{last}");
 
     stop(cluster.restart(0));
 }
@@ -112,37 +115,47 @@ fn a_member_older_than_its_cluster_does_not_start() {
 #[test]
 fn a_member_announces_3_7_if_it_restarts_in_or_joins_a_cluster_of_that_version() {
     let cluster = Cluster::new(2, &[]);
-    let announcing = |at: usize| {
-        let member = MemberProcess::serving(grown(&cluster, at), cluster.ports[at]);
+    let start_and_check_version = |index: usize| {
+        let member = MemberProcess::start(kubeadm_command(&cluster, index), cluster.ports[index]);
         let (_, versions) = get(member.ports.client, "/version");
         assert!(versions.contains(r#""etcdserver":"3.7."#), "{versions}");
         member
     };
     let flag = ["--announced-server-version=3.7.5"];
     let ports = &cluster.ports;
-    stop(start(grown(&cluster, 0), ports[0], &flag, VERSION_SET));
-    let first = announcing(0);
+    stop(start(
+        kubeadm_command(&cluster, 0),
+        ports[0],
+        &flag,
+        VERSION_SET,
+    ));
+    let first = start_and_check_version(0);
 
     let peer = url(ports[1].peer);
     first.etcdctl(&format!("member add n1 --learner --peer-urls={peer}"));
-    announcing(1);
+    start_and_check_version(1);
 }
 
 #[test]
-fn a_member_that_is_refused_by_a_3_8_cluster_names_the_flag_that_it_needs() {
+fn a_member_rejected_by_a_3_8_cluster_names_the_flag_that_it_needs() {
     const FLAG: &str = "--announced-server-version=3.8.0";
     let cluster = Cluster::new(2, &[]);
     let ports = &cluster.ports;
-    let assert_names_flag = |at: usize| {
-        let reason = crate::member::refusal(grown(&cluster, at));
+    let assert_names_flag = |index: usize| {
+        let reason = crate::member::startup_error(kubeadm_command(&cluster, index));
         assert!(reason.contains(FLAG), "{reason}");
     };
-    stop(start(grown(&cluster, 0), ports[0], &[FLAG], VERSION_SET));
+    stop(start(
+        kubeadm_command(&cluster, 0),
+        ports[0],
+        &[FLAG],
+        VERSION_SET,
+    ));
     assert_names_flag(0);
-    let first = start(grown(&cluster, 0), ports[0], &[FLAG], SERVING);
+    let first = start(kubeadm_command(&cluster, 0), ports[0], &[FLAG], SERVING);
 
     let peer = url(ports[1].peer);
     first.etcdctl(&format!("member add n1 --learner --peer-urls={peer}"));
     assert_names_flag(1);
-    start(grown(&cluster, 1), ports[1], &[FLAG], SERVING);
+    start(kubeadm_command(&cluster, 1), ports[1], &[FLAG], SERVING);
 }

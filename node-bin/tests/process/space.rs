@@ -1,4 +1,4 @@
-//! Members that free their space by themselves, and limits of prefixes.
+//! Tests of automatic space reclamation and of per-prefix quotas.
 
 use std::time::{Duration, Instant};
 
@@ -14,26 +14,26 @@ use crate::{
 };
 
 const QUOTA: &str = "--quota-backend-bytes=2097152";
-const FAST: &str = "--unsafe-upkeep-speed=50";
+const FAST_MAINTENANCE: &str = "--unsafe-upkeep-speed=50";
 const LARGE_REQUESTS: &str = "--max-request-bytes=2000000";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
-/// Puts values of 50 kB until the quota refuses one.
-fn fill(member: &MemberProcess, key: impl Fn(usize) -> String) {
+/// Puts values of 50 kB until the quota rejects one.
+fn fill_quota(member: &MemberProcess, key: impl Fn(usize) -> String) {
     let value = "v".repeat(50_000);
-    let refused = (0..).find_map(|count| member.put(&key(count), &value).err());
-    assert_eq!(refused.unwrap().message(), NO_SPACE);
-    eventually("alarmed", || !alarmed(member).is_empty());
+    let error = (0..).find_map(|count| member.put(&key(count), &value).err());
+    assert_eq!(error.unwrap().message(), NO_SPACE);
+    eventually("alarmed", || !alarmed_members(member).is_empty());
 }
 
-/// Live data passes 90 % with the first put, so no defragmentation beside the puts can end the alarm.
+/// Live data exceeds 90 % with the first put, so no concurrent defragmentation can clear the alarm.
 fn fill_with_reports(member: &MemberProcess) {
-    let most = "v".repeat(1_900_000);
-    member.put("/registry/reports/most", &most).unwrap();
-    fill(member, |count| format!("/registry/reports/{count}"));
+    let large_value = "v".repeat(1_900_000);
+    member.put("/registry/reports/most", &large_value).unwrap();
+    fill_quota(member, |count| format!("/registry/reports/{count}"));
 }
 
-fn alarmed(member: &MemberProcess) -> Vec<u64> {
+fn alarmed_members(member: &MemberProcess) -> Vec<u64> {
     let alarms = member.call(AlarmRequest::default()).unwrap().alarms;
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
@@ -48,10 +48,13 @@ fn has_revision(member: &MemberProcess, revision: i64) -> bool {
 
 #[test]
 fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
-    let mut member = MemberProcess::fresh(&[QUOTA, FAST, LARGE_REQUESTS]);
+    let mut member = MemberProcess::fresh(&[QUOTA, FAST_MAINTENANCE, LARGE_REQUESTS]);
     member.put("/registry/pods/a", "small").unwrap();
     fill_with_reports(&member);
-    let line = member.until("live data fills the quota").pop().unwrap();
+    let line = member
+        .wait_for_log("live data fills the quota")
+        .pop()
+        .unwrap();
     assert!(line["hint"].as_str().unwrap().contains("etcdctl du"));
     let largest = line["largest"].as_str().unwrap();
     assert!(largest.starts_with("/registry/reports/ "), "{largest}");
@@ -63,7 +66,7 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
     member
         .call(CompactionRequest { revision, physical })
         .unwrap();
-    member.until("cleared the space alarm");
+    member.wait_for_log("cleared the space alarm");
     member.put("key", "value").unwrap();
     assert!(member.call(StatusRequest {}).unwrap().db_size < 1_800_000);
     assert!(member.metric("node_bin_space_freed_bytes_total") > Some(0.0));
@@ -73,20 +76,23 @@ fn live_data_keeps_the_alarm_on_until_it_is_deleted_and_the_log_names_it() {
 fn only_kubernetes_loses_history_by_default() {
     for key in ["other", "compact_rev_key"] {
         let data = tempfile::tempdir().unwrap();
-        let mut member =
-            MemberProcess::alone(data.path(), &[QUOTA, LARGE_REQUESTS, "--auto-defrag=false"]);
+        let mut member = MemberProcess::start_single(
+            data.path(),
+            &[QUOTA, LARGE_REQUESTS, "--auto-defrag=false"],
+        );
         member.put(key, "0").unwrap();
-        // History passes 90 % with this, so no defragmentation can end the alarm.
+        // This takes the history above 90 %, so no defragmentation can clear the alarm.
         member.put("key", &"v".repeat(1_900_000)).unwrap();
-        fill(&member, |_| "key".into());
+        fill_quota(&member, |_| "key".into());
         member.terminate();
-        let mut member = MemberProcess::alone(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
+        let mut member =
+            MemberProcess::start_single(data.path(), &[QUOTA, "--unsafe-upkeep-speed=300"]);
         if key == "other" {
             let line = "key history fills the quota and is not being compacted; set --auto-compaction-retention";
-            // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
-            member.until(line);
-            member.until(line);
-            assert!(has_revision(&member, 2) && !alarmed(&member).is_empty());
+            // The second message comes after ten minutes, which is longer than the history that Kubernetes retains.
+            member.wait_for_log(line);
+            member.wait_for_log(line);
+            assert!(has_revision(&member, 2) && !alarmed_members(&member).is_empty());
         } else {
             eventually("writable", || member.put("key", "value").is_ok());
             assert!(!has_revision(&member, 2));
@@ -95,7 +101,7 @@ fn only_kubernetes_loses_history_by_default() {
 }
 
 #[test]
-fn kubernetes_loses_no_history_that_the_retention_keeps() {
+fn kubernetes_history_within_the_retention_is_not_compacted() {
     for retention in [
         [
             "--auto-compaction-mode=periodic",
@@ -109,10 +115,10 @@ fn kubernetes_loses_no_history_that_the_retention_keeps() {
         let flags = [[QUOTA, "--unsafe-upkeep-speed=300"], retention].concat();
         let mut member = MemberProcess::fresh(&flags);
         member.put("compact_rev_key", "0").unwrap();
-        fill(&member, |_| "key".into());
-        // The second one comes after ten minutes, which is longer than the time that Kubernetes keeps.
+        fill_quota(&member, |_| "key".into());
+        // The second message comes after ten minutes, which is longer than the history that Kubernetes retains.
         for _ in 0..2 {
-            member.until(
+            member.wait_for_log(
                 "key history fills the quota, but is too recent to be compacted automatically",
             );
         }
@@ -121,36 +127,38 @@ fn kubernetes_loses_no_history_that_the_retention_keeps() {
 }
 
 #[test]
-fn a_full_member_knows_the_age_of_its_history_after_a_start() {
+fn a_full_member_remembers_the_age_of_its_history_across_restarts() {
     let data = tempfile::tempdir().unwrap();
-    let note = data.path().join("member/space.ages");
-    let mut member =
-        MemberProcess::alone(data.path(), &[QUOTA, FAST, "--auto-compaction-at-quota=1m"]);
-    fill(&member, |_| "key".into());
-    eventually("noted", || note.exists());
+    let ages_file = data.path().join("member/space.ages");
+    let mut member = MemberProcess::start_single(
+        data.path(),
+        &[QUOTA, FAST_MAINTENANCE, "--auto-compaction-at-quota=1m"],
+    );
+    fill_quota(&member, |_| "key".into());
+    eventually("noted", || ages_file.exists());
     member.terminate();
-    // No run lasts for the kept time.
-    let flags = [QUOTA, FAST, "--auto-compaction-at-quota=3s"];
+    // No single run lasts as long as the retention period.
+    let flags = [QUOTA, FAST_MAINTENANCE, "--auto-compaction-at-quota=3s"];
     let has_compacted = (0..60).any(|_| {
-        let mut member = MemberProcess::alone(data.path(), &flags);
-        let begun = Instant::now();
+        let mut member = MemberProcess::start_single(data.path(), &flags);
+        let started = Instant::now();
         eventually("the probe gives up", || {
-            begun.elapsed() > Duration::from_millis(700)
+            started.elapsed() > Duration::from_millis(700)
         });
         let has_compacted = !has_revision(&member, 2);
         member.terminate();
         has_compacted
     });
     assert!(has_compacted);
-    let mut member = MemberProcess::alone(data.path(), &flags);
+    let mut member = MemberProcess::start_single(data.path(), &flags);
     eventually("writable", || member.put("key", "value").is_ok());
     member.terminate();
-    let _far_from_the_quota = MemberProcess::alone(data.path(), &flags[1..]);
-    eventually("the note is gone", || !note.exists());
+    let _member_below_quota = MemberProcess::start_single(data.path(), &flags[1..]);
+    eventually("the note is gone", || !ages_file.exists());
 }
 
 #[test]
-fn a_cluster_takes_several_times_its_quota_without_a_command() {
+fn a_cluster_accepts_several_times_its_quota_without_manual_maintenance() {
     let cluster = Cluster::new(
         3,
         &[
@@ -168,20 +176,21 @@ fn a_cluster_takes_several_times_its_quota_without_a_command() {
 }
 
 #[test]
-fn an_alarm_of_a_full_file_ends_after_a_restart_with_a_larger_quota() {
+fn a_full_database_alarm_clears_after_a_restart_with_a_larger_quota() {
     let data = tempfile::tempdir().unwrap();
-    let mut member = MemberProcess::alone(data.path(), &[QUOTA, FAST, LARGE_REQUESTS]);
+    let mut member =
+        MemberProcess::start_single(data.path(), &[QUOTA, FAST_MAINTENANCE, LARGE_REQUESTS]);
     fill_with_reports(&member);
-    let mark = data.path().join("member/space.full");
-    eventually("marked", || mark.exists());
+    let marker_file = data.path().join("member/space.full");
+    eventually("marked", || marker_file.exists());
     member.terminate();
-    let member = MemberProcess::alone(data.path(), &[FAST]);
+    let member = MemberProcess::start_single(data.path(), &[FAST_MAINTENANCE]);
     eventually("writable", || member.put("key", "value").is_ok());
-    eventually("unmarked", || !mark.exists());
+    eventually("unmarked", || !marker_file.exists());
 }
 
 #[test]
-fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
+fn an_alarm_from_one_large_put_clears_unless_a_corrupt_alarm_is_active() {
     let mut member = MemberProcess::fresh(&[QUOTA, "--unsafe-upkeep-speed=100"]);
     let large = "v".repeat(1_300_000);
     member.put("key", &large).unwrap();
@@ -189,7 +198,7 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
         member.call(StatusRequest {}).unwrap().db_size > 1_000_000
     });
     assert_eq!(member.put("key", &large).unwrap_err().message(), NO_SPACE);
-    member.until("cleared the space alarm");
+    member.wait_for_log("cleared the space alarm");
 
     let member_id = member
         .call(StatusRequest {})
@@ -198,42 +207,42 @@ fn an_alarm_of_one_large_put_ends_but_not_while_the_data_counts_as_corrupt() {
         .unwrap()
         .member_id;
     for alarm in [AlarmType::Corrupt, AlarmType::Nospace] {
-        let raise = request::alarm(AlarmAction::Activate, member_id, alarm);
-        member.call(raise).unwrap();
+        let activate_request = request::alarm(AlarmAction::Activate, member_id, alarm);
+        member.call(activate_request).unwrap();
     }
-    member.until("not clearing the NOSPACE alarm while a CORRUPT alarm is active");
-    assert_eq!(alarmed(&member).len(), 2);
+    member.wait_for_log("not clearing the NOSPACE alarm while a CORRUPT alarm is active");
+    assert_eq!(alarmed_members(&member).len(), 2);
 }
 
 #[test]
-fn an_alarm_that_a_person_has_raised_stays_unless_its_member_is_removed() {
+fn a_manually_raised_alarm_stays_unless_its_member_is_removed() {
     let mut member = MemberProcess::fresh(&["--unsafe-upkeep-speed=100"]);
     let learner = request::add_learner(url(Ports::free().peer));
-    let added = member.call(learner).unwrap();
-    let own = added.header.unwrap().member_id;
-    let id = added.member.unwrap().id;
-    for member_id in [own, id] {
-        let raise = request::alarm(AlarmAction::Activate, member_id, AlarmType::Nospace);
-        member.call(raise).unwrap();
+    let add_response = member.call(learner).unwrap();
+    let local_id = add_response.header.unwrap().member_id;
+    let id = add_response.member.unwrap().id;
+    for member_id in [local_id, id] {
+        let activate_request = request::alarm(AlarmAction::Activate, member_id, AlarmType::Nospace);
+        member.call(activate_request).unwrap();
     }
-    // It comes long after the time at which an own alarm would end.
-    member.until(
+    // This message comes long after the member would have cleared an alarm that it raised itself.
+    member.wait_for_log(
         "another member's NOSPACE alarm is still active; if that member runs upstream etcd, run `etcdctl defrag` on it, then `etcdctl alarm disarm`",
     );
-    assert_eq!(alarmed(&member).len(), 2);
+    assert_eq!(alarmed_members(&member).len(), 2);
     member.call(MemberRemoveRequest { id }).unwrap();
-    member.until("cleared the space alarm of a removed member");
-    assert_eq!(alarmed(&member), [own]);
+    member.wait_for_log("cleared the space alarm of a removed member");
+    assert_eq!(alarmed_members(&member), [local_id]);
 }
 
 #[test]
-fn a_full_prefix_refuses_only_its_own_new_keys() {
+fn a_full_prefix_rejects_only_its_own_new_keys() {
     let flags = ["--quota-prefix=/wild/=400kB", "--quota-prefix=/a=b/=1GiB"];
     let member = MemberProcess::fresh(&flags);
     let value = "v".repeat(10_000);
     let keys = (0..100).take_while(|count| member.put(&format!("/wild/{count}"), &value).is_ok());
     assert!((39..=44).contains(&keys.count()));
-    // A measurement may miss the put that is under way. So fill it up to where all of them see it full.
+    // A measurement may miss an in-flight put, so fill the prefix far enough that every measurement finds it full.
     member.put("/wild/0", &value.repeat(5)).unwrap();
     let put = request::put("/wild/new", "");
     let metric = "node_bin_prefix_bytes{prefix=\"/wild/\"}";
@@ -244,7 +253,7 @@ fn a_full_prefix_refuses_only_its_own_new_keys() {
     member.put("/wild/1", &value).unwrap();
     member.put("/a=b/key", &value).unwrap();
     member.put("/wild0", &value).unwrap();
-    assert!(alarmed(&member).is_empty());
+    assert!(alarmed_members(&member).is_empty());
     let metrics = get(member.ports.metrics, "/metrics").1;
     assert!(metrics.contains("node_bin_prefix_refusals_total{prefix=\"/wild/\"} 3"));
     delete(&member, "/wild/1", "/wild/3");

@@ -3,42 +3,42 @@
 use std::{io::Write, net::TcpStream};
 
 use testkit::{
-    authority::{Authority, Files, LEAF, Leaf},
+    authority::{Authority, LEAF, Leaf, TlsFiles},
     request,
 };
 
 use crate::{
     cluster::Cluster,
-    member::{MemberProcess, SERVING, refusal},
+    member::{MemberProcess, SERVING, startup_error},
 };
 
-fn secure(members: usize, flags: &[&str]) -> Cluster {
-    Cluster::new(members, flags).with_peers_at("https://127.0.0.1")
+fn tls_cluster(members: usize, flags: &[&str]) -> Cluster {
+    Cluster::new(members, flags).with_peer_origin("https://127.0.0.1")
 }
 
 /// Two members bootstrap a cluster and a third one joins it. Then all three must agree.
-fn found_and_join(flags: &[&str]) -> Cluster {
-    let cluster = secure(3, flags);
-    let start = |at: usize, flag: &str| {
-        let mut command = cluster.command(at);
+fn bootstrap_and_join(flags: &[&str]) -> Cluster {
+    let cluster = tls_cluster(3, flags);
+    let start = |index: usize, flag: &str| {
+        let mut command = cluster.command(index);
         // Allows adding a member before all others have been connected for five seconds.
         command.args(["--strict-reconfig-check=false", flag]);
-        MemberProcess::spawn(command, cluster.ports[at])
+        MemberProcess::spawn(command, cluster.ports[index])
     };
-    let list = cluster.list();
+    let list = cluster.initial_cluster();
     let first_two = format!("--initial-cluster={}", list.rsplit_once(',').unwrap().0);
     let mut members = vec![start(0, &first_two), start(1, &first_two)];
     members.iter().for_each(MemberProcess::wait_healthy);
     let request = request::add_voter(cluster.members[2].peer_url.clone());
     members[0].call(request).unwrap();
     members.push(start(2, "--initial-cluster-state=existing"));
-    members[2].until(SERVING);
-    for (at, member) in members.iter().enumerate() {
-        member.put(&format!("key{at}"), "value").unwrap();
+    members[2].wait_for_log(SERVING);
+    for (index, member) in members.iter().enumerate() {
+        member.put(&format!("key{index}"), "value").unwrap();
     }
     for member in &members {
-        let found = member.call(request::range("key", "kez")).unwrap();
-        assert_eq!(found.count, 3);
+        let response = member.call(request::range("key", "kez")).unwrap();
+        assert_eq!(response.count, 3);
     }
     for member in &mut members {
         assert_eq!(member.terminate().code(), Some(0));
@@ -49,18 +49,18 @@ fn found_and_join(flags: &[&str]) -> Cluster {
 #[test]
 fn members_with_certificate_files_bootstrap_and_join_a_cluster() {
     let common_name = "peer";
-    let files = Files::new(
+    let files = TlsFiles::new(
         &Authority::new("ca"),
         Leaf {
             common_name,
             ..LEAF
         },
     );
-    let file = |flag: &str, name| format!("--peer-{flag}={}", files.path(name).display());
-    found_and_join(&[
-        &file("trusted-ca-file", "ca.pem"),
-        &file("cert-file", "cert.pem"),
-        &file("key-file", "key.pem"),
+    let file_flag = |flag: &str, name| format!("--peer-{flag}={}", files.path(name).display());
+    bootstrap_and_join(&[
+        &file_flag("trusted-ca-file", "ca.pem"),
+        &file_flag("cert-file", "cert.pem"),
+        &file_flag("key-file", "key.pem"),
         "--peer-client-cert-auth",
         "--peer-cert-allowed-cn=other,peer",
     ]);
@@ -68,13 +68,18 @@ fn members_with_certificate_files_bootstrap_and_join_a_cluster() {
 
 #[test]
 fn members_with_auto_tls_bootstrap_and_join_a_cluster() {
-    let cluster = found_and_join(&["--peer-auto-tls"]);
-    assert!(cluster.path(2).join("fixtures/peer/cert.pem").exists());
+    let cluster = bootstrap_and_join(&["--peer-auto-tls"]);
+    assert!(
+        cluster
+            .default_data_dir(2)
+            .join("fixtures/peer/cert.pem")
+            .exists()
+    );
 }
 
 #[test]
 fn peers_with_the_wrong_scheme_are_logged() {
-    let cluster = secure(1, &["--peer-auto-tls"]);
+    let cluster = tls_cluster(1, &["--peer-auto-tls"]);
     let secure = cluster.spawn(0);
     let plain = MemberProcess::fresh(&[]);
     let cases = [
@@ -85,7 +90,7 @@ fn peers_with_the_wrong_scheme_are_logged() {
         member.wait_healthy();
         let mut socket = TcpStream::connect(("127.0.0.1", member.ports.peer)).unwrap();
         socket.write_all(bytes).unwrap();
-        let lines = member.until("rejected connection on peer endpoint");
+        let lines = member.wait_for_log("rejected connection on peer endpoint");
         let line = lines.last().unwrap();
         assert_eq!(line["cause"], "scheme_mismatch", "{line}");
         let error = line["error"].as_str().unwrap();
@@ -101,15 +106,15 @@ fn peers_with_the_wrong_scheme_are_logged() {
 }
 
 #[test]
-fn unusable_tls_files_prevent_the_start() {
+fn unusable_tls_files_prevent_startup() {
     let flags = [
         "--peer-cert-file=/nonexistent/c",
         "--peer-key-file=/nonexistent/k",
     ];
-    let cluster = secure(1, &flags);
+    let cluster = tls_cluster(1, &flags);
     assert_eq!(
-        refusal(cluster.command(0)),
+        startup_error(cluster.command(0)),
         "open /nonexistent/c: No such file or directory (os error 2)"
     );
-    assert!(!cluster.path(0).exists());
+    assert!(!cluster.default_data_dir(0).exists());
 }

@@ -1,8 +1,8 @@
-//! Runs the command-line tools of the server's program.
+//! Runs the command-line tools of the node-bin binary.
 
 use std::process::Command;
 
-use crate::member::{MemberProcess, Ports, program, url};
+use crate::member::{MemberProcess, Ports, node_bin_command, url};
 
 /// Runs a tool. Returns its stdout if it succeeds, and its stderr if it fails.
 pub(crate) fn try_output(tool: &mut Command) -> Result<String, String> {
@@ -15,26 +15,26 @@ pub(crate) fn try_output(tool: &mut Command) -> Result<String, String> {
 
 /// Runs a tool that must succeed, and returns its output.
 pub(crate) fn output(tool: &mut Command) -> String {
-    try_output(tool).unwrap_or_else(|errors| panic!("{tool:?}: {errors}"))
+    try_output(tool).unwrap_or_else(|stderr| panic!("{tool:?}: {stderr}"))
 }
 
 /// The output of the tool with these arguments. It must succeed.
-pub(crate) fn output_of(arguments: &[&str]) -> String {
-    output(program("").args(arguments))
+pub(crate) fn tool_output(arguments: &[&str]) -> String {
+    output(node_bin_command("").args(arguments))
 }
 
 /// Runs a tool that must fail, and returns its error.
-pub(crate) fn error_of(arguments: &[&str]) -> String {
-    let output = program("").args(arguments).output().unwrap();
+pub(crate) fn tool_error(arguments: &[&str]) -> String {
+    let output = node_bin_command("").args(arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{arguments:?}");
-    let errors = String::from_utf8(output.stderr).unwrap();
-    let last = errors.lines().last().unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    let last = stderr.lines().last().unwrap();
     last.strip_prefix("Error: ").unwrap().into()
 }
 
-/// Our `etcdctl` for this member, with the words of a line.
+/// A command that runs node-bin's `etcdctl` against this member, with the arguments in `line`.
 pub(crate) fn etcdctl(ports: Ports, line: &str) -> Command {
-    program(&format!("etcdctl --endpoints {} {line}", url(ports.client)))
+    node_bin_command(&format!("etcdctl --endpoints {} {line}", url(ports.client)))
 }
 
 impl MemberProcess {

@@ -21,11 +21,11 @@ use prost::Message;
 use testkit::request;
 use tokio::net::TcpListener;
 
-use crate::member::{DEADLINE, MemberProcess};
+use crate::member::{MemberProcess, WAIT_TIMEOUT};
 
-const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+const EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
-/// A collector that passes on what it receives.
+/// A collector that forwards the export requests that it receives to a channel.
 struct Collector {
     address: String,
     requests: mpsc::Receiver<ExportTraceServiceRequest>,
@@ -48,24 +48,24 @@ impl Collector {
         Collector { address, requests }
     }
 
-    /// Waits for the spans of these names; each may come in a request of its own.
-    fn spans(&self, names: &[&str]) -> Vec<Span> {
-        let begun = Instant::now();
+    /// Waits for the spans with these names; each may arrive in a separate request.
+    fn wait_for_spans(&self, names: &[&str]) -> Vec<Span> {
+        let started = Instant::now();
         let mut spans = Vec::<Span>::new();
         while !names
             .iter()
             .all(|name| spans.iter().any(|span| span.name == *name))
         {
-            let left = DEADLINE.saturating_sub(begun.elapsed());
-            let Ok(request) = self.requests.recv_timeout(left) else {
+            let remaining = WAIT_TIMEOUT.saturating_sub(started.elapsed());
+            let Ok(request) = self.requests.recv_timeout(remaining) else {
                 panic!("{names:?} did not come: {spans:#?}");
             };
-            for of_member in request.resource_spans {
-                let resource = of_member.resource.unwrap();
+            for resource_spans in request.resource_spans {
+                let resource = resource_spans.resource.unwrap();
                 let resource = attributes(&resource.attributes);
                 assert_eq!(resource["service.name"], "etcd");
                 assert_eq!(resource["service.instance.id"], "m1");
-                let scopes = of_member.scope_spans.into_iter();
+                let scopes = resource_spans.scope_spans.into_iter();
                 spans.extend(scopes.flat_map(|scope| scope.spans));
             }
         }
@@ -77,22 +77,23 @@ impl Collector {
 async fn collect(listener: TcpListener, sender: mpsc::Sender<ExportTraceServiceRequest>) {
     while let Ok((stream, _)) = listener.accept().await {
         let sender = sender.clone();
-        let service = service_fn(move |request| answer(request, sender.clone()));
+        let service = service_fn(move |request| handle_export(request, sender.clone()));
         let connection = http2::Builder::new(TokioExecutor::new());
-        // The member may end while it is connected.
+        // The member may exit while it is connected.
         let _ = connection
             .serve_connection(TokioIo::new(stream), service)
             .await;
     }
 }
 
-type Answer = WithTrailers<Full<Bytes>, std::future::Ready<Option<Result<HeaderMap, Infallible>>>>;
+type ResponseBody =
+    WithTrailers<Full<Bytes>, std::future::Ready<Option<Result<HeaderMap, Infallible>>>>;
 
-async fn answer(
+async fn handle_export(
     request: Request<Incoming>,
     sender: mpsc::Sender<ExportTraceServiceRequest>,
-) -> Result<Response<Answer>, hyper::Error> {
-    assert_eq!(request.uri().path(), EXPORT);
+) -> Result<Response<ResponseBody>, hyper::Error> {
+    assert_eq!(request.uri().path(), EXPORT_PATH);
     let mut body = request.into_body().collect().await?.to_bytes();
     let message = body.split_off(5);
     // The test may have ended.
@@ -105,7 +106,7 @@ async fn answer(
     Ok(response)
 }
 
-fn text_of(pair: &KeyValue) -> String {
+fn value_text(pair: &KeyValue) -> String {
     match pair.value.as_ref().unwrap().value.as_ref().unwrap() {
         Value::StringValue(text) => text.clone(),
         Value::IntValue(number) => number.to_string(),
@@ -114,30 +115,33 @@ fn text_of(pair: &KeyValue) -> String {
     }
 }
 
-fn attributes(of: &[KeyValue]) -> BTreeMap<&str, String> {
-    of.iter().map(|pair| (&*pair.key, text_of(pair))).collect()
+fn attributes(pairs: &[KeyValue]) -> BTreeMap<&str, String> {
+    pairs
+        .iter()
+        .map(|pair| (&*pair.key, value_text(pair)))
+        .collect()
 }
 
-fn traced<Q>(parent: &'static str, request: Q) -> tonic::Request<Q> {
+fn with_traceparent<Q>(parent: &'static str, request: Q) -> tonic::Request<Q> {
     let mut request = tonic::Request::new(request);
     let parent = tonic::metadata::MetadataValue::from_static(parent);
     request.metadata_mut().insert("traceparent", parent);
     request
 }
 
-fn member(collector: &Collector, data: &tempfile::TempDir, rate: u32) -> MemberProcess {
+fn start_member(collector: &Collector, data: &tempfile::TempDir, rate: u32) -> MemberProcess {
     let address = format!("--distributed-tracing-address={}", collector.address);
     let rate = format!("--distributed-tracing-sampling-rate={rate}");
     let instance = "--distributed-tracing-instance-id=m1";
     let flags = ["--enable-distributed-tracing", &address, &rate, instance];
-    MemberProcess::alone(&data.path().join("m"), &flags)
+    MemberProcess::start_single(&data.path().join("m"), &flags)
 }
 
 #[test]
-fn a_call_is_recorded_if_its_caller_records_it() {
+fn an_rpc_is_traced_if_its_parent_span_is_sampled() {
     let collector = Collector::start();
     let data = tempfile::tempdir().unwrap();
-    let mut member = member(&collector, &data, 0);
+    let mut member = start_member(&collector, &data, 0);
     member.put("unrecorded", "").unwrap();
     let path = "/etcdserverpb.KV/Put";
     for (key, parent) in [
@@ -152,27 +156,30 @@ fn a_call_is_recorded_if_its_caller_records_it() {
     ] {
         let put: Result<PutResponse, _> = member
             .ports
-            .send(path, traced(parent, request::put(key, "")));
+            .send(path, with_traceparent(parent, request::put(key, "")));
         put.unwrap();
     }
-    // The last spans are sent before the end.
+    // The last spans are flushed before the member exits.
     assert!(member.terminate().success());
-    let mut spans = collector.spans(&["etcdserverpb.KV/Put"]);
+    let mut spans = collector.wait_for_spans(&["etcdserverpb.KV/Put"]);
     spans.sort_by_key(|span| span.kind);
-    let [step, call] = &spans[..] else {
+    let [inner_span, rpc_span] = &spans[..] else {
         panic!("{spans:#?}");
     };
-    for span in [step, call] {
+    for span in [inner_span, rpc_span] {
         assert_eq!(
             span.trace_id,
             0x0af7651916cd43dd8448eb211c80319c_u128.to_be_bytes()
         );
         assert!(span.start_time_unix_nano < span.end_time_unix_nano);
     }
-    assert_eq!(call.parent_span_id, 0xb7ad6b7169203331_u64.to_be_bytes());
-    assert_eq!(call.kind, SpanKind::Server as i32);
-    let mut of_call = attributes(&call.attributes);
-    assert_ne!(of_call.remove("net.sock.peer.port").unwrap(), "0");
+    assert_eq!(
+        rpc_span.parent_span_id,
+        0xb7ad6b7169203331_u64.to_be_bytes()
+    );
+    assert_eq!(rpc_span.kind, SpanKind::Server as i32);
+    let mut rpc_attributes = attributes(&rpc_span.attributes);
+    assert_ne!(rpc_attributes.remove("net.sock.peer.port").unwrap(), "0");
     let expected = [
         ("net.sock.peer.addr", "127.0.0.1"),
         ("rpc.grpc.status_code", "0"),
@@ -181,29 +188,32 @@ fn a_call_is_recorded_if_its_caller_records_it() {
         ("rpc.system", "grpc"),
     ];
     assert_eq!(
-        of_call,
+        rpc_attributes,
         expected.map(|(key, value)| (key, value.to_owned())).into()
     );
 
-    assert_eq!((&*step.name, step.kind), ("put", SpanKind::Internal as i32));
-    assert_eq!(step.parent_span_id, call.span_id);
-    assert_eq!(attributes(&step.attributes)["key"], "yes");
-    let events: Vec<&str> = step.events.iter().map(|event| &*event.name).collect();
+    assert_eq!(
+        (&*inner_span.name, inner_span.kind),
+        ("put", SpanKind::Internal as i32)
+    );
+    assert_eq!(inner_span.parent_span_id, rpc_span.span_id);
+    assert_eq!(attributes(&inner_span.attributes)["key"], "yes");
+    let events: Vec<&str> = inner_span.events.iter().map(|event| &*event.name).collect();
     assert_eq!(events, ["Send raft proposal", "Receive raft result"]);
 }
 
 #[test]
-fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
+fn rpcs_without_a_parent_span_are_traced_at_the_sampling_rate() {
     let collector = Collector::start();
     let data = tempfile::tempdir().unwrap();
-    let member = member(&collector, &data, 1_000_000);
+    let member = start_member(&collector, &data, 1_000_000);
     member.put("key", "value").unwrap();
-    let future = request::get_at("key", 100);
-    member.call(future).unwrap_err();
+    let future_read = request::get_at("key", 100);
+    member.call(future_read).unwrap_err();
     let unknown = vec![LeaseKeepAliveRequest { id: 7 }];
-    let renewed = member.stream(unknown);
-    let renewed = renewed.unwrap();
-    assert_eq!(renewed[0].ttl, 0);
+    let responses = member.stream(unknown);
+    let responses = responses.unwrap();
+    assert_eq!(responses[0].ttl, 0);
     let unknown: Result<PutResponse, _> = member.ports.send(
         "/etcdserverpb.Maintenance/Downgrade",
         tonic::Request::new(request::put("x", "")),
@@ -216,43 +226,49 @@ fn calls_without_a_trace_are_recorded_at_the_sampling_rate() {
         "lease_renew",
         "etcdserverpb.Lease/LeaseKeepAlive",
     ];
-    let spans = collector.spans(&names);
-    let named = |name: &str| spans.iter().find(|span| span.name == name).unwrap();
-    let failed = named("etcdserverpb.KV/Range");
-    assert_eq!(attributes(&failed.attributes)["rpc.grpc.status_code"], "11");
-    // The client is to blame.
+    let spans = collector.wait_for_spans(&names);
+    let span_named = |name: &str| spans.iter().find(|span| span.name == name).unwrap();
+    let failed_span = span_named("etcdserverpb.KV/Range");
     assert_eq!(
-        failed.status.as_ref().unwrap().code,
+        attributes(&failed_span.attributes)["rpc.grpc.status_code"],
+        "11"
+    );
+    // This is a client error, so the span status stays unset.
+    assert_eq!(
+        failed_span.status.as_ref().unwrap().code,
         StatusCode::Unset as i32
     );
-    assert!(failed.parent_span_id.is_empty());
-    assert_eq!(attributes(&named("range").attributes)["rev"], "100");
-    assert_eq!(attributes(&named("lease_renew").attributes)["id"], "7");
-    assert_eq!(named("put").trace_id, named("etcdserverpb.KV/Put").trace_id);
-    assert_ne!(named("put").trace_id, named("range").trace_id);
+    assert!(failed_span.parent_span_id.is_empty());
+    assert_eq!(attributes(&span_named("range").attributes)["rev"], "100");
+    assert_eq!(attributes(&span_named("lease_renew").attributes)["id"], "7");
+    assert_eq!(
+        span_named("put").trace_id,
+        span_named("etcdserverpb.KV/Put").trace_id
+    );
+    assert_ne!(span_named("put").trace_id, span_named("range").trace_id);
 }
 
 #[test]
-fn a_collector_that_is_missing_stops_neither_calls_nor_the_end() {
+fn an_unreachable_collector_blocks_neither_requests_nor_shutdown() {
     let data = tempfile::tempdir().unwrap();
     let (_, requests) = mpsc::channel();
-    let nobody = Collector {
+    let unreachable_collector = Collector {
         address: format!("127.0.0.1:{}", testkit::free_port()),
         requests,
     };
-    let mut member = member(&nobody, &data, 1_000_000);
+    let mut member = start_member(&unreachable_collector, &data, 1_000_000);
     member.put("key", "value").unwrap();
-    member.until("failed to export traces");
+    member.wait_for_log("failed to export traces");
     member.put("key", "value").unwrap();
     assert!(member.terminate().success());
 }
 
-/// The fixture has the inner spans that etcd 3.7.3 sends for the same calls.
+/// The fixture has the inner spans that etcd 3.7.3 sends for the same requests.
 #[test]
-fn inner_spans_are_those_of_go_s_server() {
+fn inner_spans_match_etcd() {
     let collector = Collector::start();
     let data = tempfile::tempdir().unwrap();
-    let mut member = member(&collector, &data, 1_000_000);
+    let mut member = start_member(&collector, &data, 1_000_000);
     let range = |range_end: &'static str, revision| request::range_at("foo", range_end, revision);
     let get = |key| request::op(request::get(key));
     let compare = Compare {
@@ -283,21 +299,21 @@ fn inner_spans_are_those_of_go_s_server() {
         member.call(txn).unwrap();
     }
     member.call(deletion).unwrap();
-    let watched = member
+    let watch_responses = member
         .ports
         .stream_up_to(WatchRequest::PATH, watch.into(), 2);
-    let watched: Vec<WatchResponse> = watched.unwrap();
-    assert!(watched[1].canceled);
+    let watch_responses: Vec<WatchResponse> = watch_responses.unwrap();
+    assert!(watch_responses[1].canceled);
     member.call(compaction).unwrap();
     assert!(member.terminate().success());
 
-    let spans = collector.spans(&["compact"]);
+    let spans = collector.wait_for_spans(&["compact"]);
     let inner = spans
         .iter()
         .filter(|span| span.kind == SpanKind::Internal as i32);
-    let text = |span: &Span| {
+    let format_span = |span: &Span| {
         let attributes = span.attributes.iter();
-        let attributes = attributes.map(|pair| format!(" {}={}", pair.key, text_of(pair)));
+        let attributes = attributes.map(|pair| format!(" {}={}", pair.key, value_text(pair)));
         let events: Vec<&str> = span.events.iter().map(|event| &*event.name).collect();
         let events = match events.join(", ") {
             events if events.is_empty() => events,
@@ -305,7 +321,7 @@ fn inner_spans_are_those_of_go_s_server() {
         };
         format!("{}{}{events}", span.name, attributes.collect::<String>())
     };
-    let inner: Vec<String> = inner.map(text).collect();
+    let inner: Vec<String> = inner.map(format_span).collect();
     let expected: Vec<&str> = include_str!("../fixtures/spans-3.7.3.txt")
         .lines()
         .collect();

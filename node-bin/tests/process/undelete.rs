@@ -20,15 +20,15 @@ use testkit::{
 };
 
 use crate::{
-    member::{DEADLINE, MemberProcess, Ports},
+    member::{MemberProcess, Ports, WAIT_TIMEOUT},
     tool::etcdctl,
 };
 
 /// The value of the deleted keys. Of the tool's requests, only a write contains it.
 const OLD: &str = "the old value";
 
-/// Puts keys in this order, deletes all keys, and returns the revision between.
-fn deleted(member: &MemberProcess, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> i64 {
+/// Puts the keys in this order, deletes all keys, and returns the revision just before the deletion.
+fn put_then_delete_all(member: &MemberProcess, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> i64 {
     for key in keys {
         member.call(request::put(key, OLD)).unwrap();
     }
@@ -41,16 +41,16 @@ fn deleted(member: &MemberProcess, keys: impl IntoIterator<Item: AsRef<[u8]>>) -
 fn state(member: &MemberProcess) -> Vec<String> {
     let records = member.call(request::all_keys()).unwrap().kvs;
     let pairs = records.iter().map(|record| (&record.key, &record.value));
-    let shown =
+    let formatted =
         pairs.map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii()));
-    shown.map(|pair| pair.replace(OLD, "old")).collect()
+    formatted.map(|pair| pair.replace(OLD, "old")).collect()
 }
 
 /// The counts of a JSON report that are not 0.
 fn counts(report: &[u8]) -> Value {
     let mut counts = serde_json::from_slice::<Value>(report).unwrap()["counts"].take();
-    let all = counts.as_object_mut().unwrap();
-    all.retain(|_, count| *count != 0);
+    let fields = counts.as_object_mut().unwrap();
+    fields.retain(|_, count| *count != 0);
     counts
 }
 
@@ -62,18 +62,21 @@ fn undelete(member: &MemberProcess, line: &str) -> Value {
     )
 }
 
-fn assert_fails(ended: &Output, reason: &str) {
-    let error = String::from_utf8_lossy(&ended.stderr);
-    assert!(!ended.status.success() && error.contains(reason), "{error}");
+fn assert_fails(result: &Output, reason: &str) {
+    let error = String::from_utf8_lossy(&result.stderr);
+    assert!(
+        !result.status.success() && error.contains(reason),
+        "{error}"
+    );
 }
 
-fn run(member: &MemberProcess, line: &str) -> Output {
+fn run_undelete(member: &MemberProcess, line: &str) -> Output {
     let mut tool = etcdctl(member.ports, &format!("undelete {line}"));
     tool.output().unwrap()
 }
 
 #[test]
-fn absent_keys_come_back_from_the_history_and_from_a_file() {
+fn missing_keys_are_restored_from_the_history_and_from_a_file() {
     let member = MemberProcess::fresh(&[]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("later.db").display().to_string();
@@ -82,7 +85,7 @@ fn absent_keys_come_back_from_the_history_and_from_a_file() {
         member.call(request::leased_put(key, OLD, lease)).unwrap();
     }
     member.call(request::put(b"a/\x1b\xff", b"\0")).unwrap();
-    let revision = deleted(&member, ["a/new", "b", "c"]);
+    let revision = put_then_delete_all(&member, ["a/new", "b", "c"]);
     member.etcdctl(&format!("snapshot save {file}"));
     member.etcdctl("lease revoke 2");
     let saved = fs::read(&file).unwrap();
@@ -90,16 +93,16 @@ fn absent_keys_come_back_from_the_history_and_from_a_file() {
         member.call(request::delete("\0", "\0")).unwrap();
         member.put("a/new", "new").unwrap();
         let line = format!("--prefix a/ --prefix b --prefix a/l --rev {revision} {source}");
-        let listed = member.etcdctl(&format!("undelete {line}"));
+        let listing = member.etcdctl(&format!("undelete {line}"));
         assert!(
-            listed.contains("create      \"a/\\x1b\\xff\"\n"),
-            "{listed}"
+            listing.contains("create      \"a/\\x1b\\xff\"\n"),
+            "{listing}"
         );
         assert_eq!(state(&member), ["a/new=new"]);
 
-        let done = undelete(&member, &format!("{line} --yes"));
+        let report = undelete(&member, &format!("{line} --yes"));
         assert_eq!(
-            done,
+            report,
             json!({"create": 3, "changed": 1, "lease_ended": 1, "lock": 1})
         );
         assert_eq!(
@@ -111,9 +114,9 @@ fn absent_keys_come_back_from_the_history_and_from_a_file() {
             1
         );
 
-        let done = undelete(&member, &format!("{line} --yes --overwrite"));
+        let report = undelete(&member, &format!("{line} --yes --overwrite"));
         assert_eq!(
-            done,
+            report,
             json!({"overwrite": 1, "unchanged": 3, "lease_ended": 1, "lock": 1})
         );
         assert_eq!(state(&member)[2], "a/new=old");
@@ -129,46 +132,49 @@ fn overwriting_does_not_take_the_leader_key_from_a_new_leader() {
         member.call(request::grant_lease(lease, 900)).unwrap();
     }
     member.call(request::leased_put("leader", OLD, 1)).unwrap();
-    let revision = deleted(&member, ["config"]);
+    let revision = put_then_delete_all(&member, ["config"]);
     member
         .call(request::leased_put("leader", "new", 2))
         .unwrap();
     member.put("config", "new").unwrap();
-    let done = undelete(
+    let report = undelete(
         &member,
         &format!("--prefix= --rev {revision} --overwrite --yes"),
     );
-    assert_eq!(done, json!({"overwrite": 1, "held": 1}));
+    assert_eq!(report, json!({"overwrite": 1, "held": 1}));
     assert_eq!(state(&member), ["config=old", "leader=new"]);
 }
 
 #[test]
-fn keys_come_in_the_order_of_their_creation_within_any_limits() {
+fn keys_are_restored_in_creation_order_within_the_request_limits() {
     let member = MemberProcess::fresh(&["--max-txn-ops=3", "--max-request-bytes=2000"]);
-    // The put fits, but no transaction that names its key twice.
+    // The put fits, but a transaction that contains its key twice does not.
     member.put(&"k".repeat(600), &"v".repeat(1000)).unwrap();
     member.put("large", &"v".repeat(1800)).unwrap();
     let keys = Vec::from_iter((0..30).rev().map(|number| format!("{number:0>60}")));
-    let revision = deleted(&member, &keys);
+    let revision = put_then_delete_all(&member, &keys);
     let line = format!("--prefix= --rev {revision} --yes -w json --max-recv-bytes=2000");
-    let ended = run(&member, &line);
-    assert_fails(&ended, "--max-request-bytes");
-    assert_eq!(counts(&ended.stdout), json!({"create": 31, "too_large": 1}));
+    let result = run_undelete(&member, &line);
+    assert_fails(&result, "--max-request-bytes");
+    assert_eq!(
+        counts(&result.stdout),
+        json!({"create": 31, "too_large": 1})
+    );
     let records = member.call(request::range("0", "1")).unwrap().kvs;
     assert_eq!(records.len(), keys.len());
     assert!(records.is_sorted_by_key(|record| -record.create_revision));
 }
 
 #[test]
-fn the_printed_command_works_with_rights_on_only_the_prefix() {
+fn the_printed_command_works_with_permissions_on_only_the_prefix() {
     let member = MemberProcess::fresh(&["--bcrypt-cost=4"]);
-    let compacted = deleted(&member, ["a/compacted"]) + 1;
+    let compacted = put_then_delete_all(&member, ["a/compacted"]) + 1;
     member.call(request::compaction(compacted)).unwrap();
     member.call(request::grant_lease(1, 900)).unwrap();
     member
         .call(request::leased_put("a/shared", OLD, 1))
         .unwrap();
-    let revision = deleted(&member, ["a/1", "a/2", "b"]);
+    let revision = put_then_delete_all(&member, ["a/1", "a/2", "b"]);
     member.call(request::leased_put("foreign", "", 1)).unwrap();
     for line in [
         "user add root:root",
@@ -180,12 +186,12 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
     ] {
         member.etcdctl(line);
     }
-    let found = member.etcdctl("undelete --prefix a/ --user alice:secret");
-    let commands = Vec::from_iter(found.lines().filter(|line| line.starts_with("  ")));
-    let end = format!(" --user=alice undelete --prefix a/ --rev {revision} --yes");
+    let report = member.etcdctl("undelete --prefix a/ --user alice:secret");
+    let commands = Vec::from_iter(report.lines().filter(|line| line.starts_with("  ")));
+    let suffix = format!(" --user=alice undelete --prefix a/ --rev {revision} --yes");
     assert!(
-        commands.len() == 1 && commands[0].ends_with(&end),
-        "{found}"
+        commands.len() == 1 && commands[0].ends_with(&suffix),
+        "{report}"
     );
     let mut shell = Command::new("sh");
     shell
@@ -195,10 +201,10 @@ fn the_printed_command_works_with_rights_on_only_the_prefix() {
         &shell.output().unwrap(),
         "all other keys attached to their leases",
     );
-    let refused = run(&member, "--prefix b --user alice:secret");
-    assert_fails(&refused, "permission denied");
-    let refused = run(&member, "--kubernetes-namespace shop --user alice:secret");
-    assert_fails(&refused, "write all keys with the prefix \"/registry/\"");
+    let result = run_undelete(&member, "--prefix b --user alice:secret");
+    assert_fails(&result, "permission denied");
+    let result = run_undelete(&member, "--kubernetes-namespace shop --user alice:secret");
+    assert_fails(&result, "write all keys with the prefix \"/registry/\"");
     member.etcdctl("auth disable --user root:root");
     assert_eq!(state(&member), ["a/1=old", "a/2=old", "foreign="]);
 }
@@ -215,16 +221,16 @@ fn one_printed_command_undoes_all_steps_of_a_script() {
         let delete = request::delete(format!("{step}/"), format!("{step}0"));
         member.call(delete).unwrap();
     }
-    let found = member.etcdctl("undelete --prefix=");
-    let mut lines = found.lines();
+    let report = member.etcdctl("undelete --prefix=");
+    let mut lines = report.lines();
     let burst = lines.find(|line| line.starts_with("Revisions 62 to 91 deleted 60 keys"));
-    let command = burst.and(lines.next()).expect(&found);
-    let ended = Command::new("sh").args(["-c", command]).output().unwrap();
-    assert!(ended.status.success(), "{ended:?}");
+    let command = burst.and(lines.next()).expect(&report);
+    let result = Command::new("sh").args(["-c", command]).output().unwrap();
+    assert!(result.status.success(), "{result:?}");
     assert_eq!(state(&member), before);
 }
 
-/// Relays connections to a member, but like etcd's gRPC proxy, never passes on a progress request.
+/// Relays connections to a member but, like etcd's gRPC proxy, never forwards a progress request.
 fn without_progress_requests(member: Ports) -> Ports {
     /// A gRPC message that consists of an empty field 3, which is `progress_request`.
     const REQUEST: &[u8] = b"\0\0\0\0\x02\x1a\0";
@@ -238,8 +244,11 @@ fn without_progress_requests(member: Ports) -> Ports {
             let mut buffer = vec![0; 1 << 16];
             while let Ok(read @ 1..) = from.read(&mut buffer) {
                 let bytes = &mut buffer[..read];
-                while let Some(at) = bytes.windows(REQUEST.len()).position(|it| it == REQUEST) {
-                    bytes[at + 5] = UNKNOWN_FIELD;
+                while let Some(offset) = bytes
+                    .windows(REQUEST.len())
+                    .position(|window| window == REQUEST)
+                {
+                    bytes[offset + 5] = UNKNOWN_FIELD;
                 }
                 let _ = to.write_all(bytes);
             }
@@ -259,19 +268,19 @@ fn without_progress_requests(member: Ports) -> Ports {
 #[test]
 fn the_search_is_complete_behind_a_proxy_that_ignores_progress_requests() {
     let member = MemberProcess::fresh(&[]);
-    let revision = deleted(&member, ["a/1", "a/2", "b"]);
-    deleted(&member, ["other"]);
+    let revision = put_then_delete_all(&member, ["a/1", "a/2", "b"]);
+    put_then_delete_all(&member, ["other"]);
     for (ports, warns) in [
         (member.ports, false),
         (without_progress_requests(member.ports), true),
     ] {
         let mut tool = etcdctl(ports, "undelete --prefix a/ -w json");
-        let ended = tool.output().unwrap();
-        let errors = String::from_utf8_lossy(&ended.stderr);
-        assert_eq!(errors.contains("progress requests"), warns, "{errors}");
-        let found: Value = serde_json::from_slice(&ended.stdout).unwrap();
-        let [deletion] = &found["deletions"].as_array().unwrap()[..] else {
-            panic!("{found}");
+        let result = tool.output().unwrap();
+        let stderr = String::from_utf8_lossy(&result.stderr);
+        assert_eq!(stderr.contains("progress requests"), warns, "{stderr}");
+        let report: Value = serde_json::from_slice(&result.stdout).unwrap();
+        let [deletion] = &report["deletions"].as_array().unwrap()[..] else {
+            panic!("{report}");
         };
         assert_eq!(deletion["first_revision"], revision + 1);
         assert_eq!(deletion["count"], 2);
@@ -292,17 +301,17 @@ fn the_search_notes_that_a_compaction_may_hide_part_of_a_burst() {
     member
         .call(request::compaction(member.revision() - 1))
         .unwrap();
-    let found = member.etcdctl("undelete --prefix a/");
-    assert!(found.contains("may hide earlier ones"), "{found}");
+    let report = member.etcdctl("undelete --prefix a/");
+    assert!(report.contains("may hide earlier ones"), "{report}");
 }
 
 #[test]
-fn an_error_names_the_way_out() {
+fn errors_suggest_a_fix() {
     let member = MemberProcess::fresh(&[]);
-    let revision = deleted(&member, ["a", "b"]);
+    let revision = put_then_delete_all(&member, ["a", "b"]);
     member.call(request::compaction(revision)).unwrap();
-    let full = request::alarm(AlarmAction::Activate, 1, AlarmType::Nospace);
-    member.call(full).unwrap();
+    let nospace_alarm = request::alarm(AlarmAction::Activate, 1, AlarmType::Nospace);
+    member.call(nospace_alarm).unwrap();
     for (line, reason) in [
         ("--rev 3", "needs --prefix"),
         ("--prefix a --yes", "needs --rev or --from"),
@@ -312,7 +321,7 @@ fn an_error_names_the_way_out() {
         ("--prefix a --rev 4", "before the deletion"),
         ("--prefix a --rev 3 --yes", "alarm disarm"),
     ] {
-        assert_fails(&run(&member, line), reason);
+        assert_fails(&run_undelete(&member, line), reason);
     }
 }
 
@@ -324,26 +333,26 @@ fn nothing_is_written_if_the_keys_would_exceed_the_quota() {
             .put(&format!("{number:02}"), &"v".repeat(100_000))
             .unwrap();
     }
-    let revision = deleted(&member, ["last"]);
-    // The size of the database counts only committed writes, and this commits.
+    let revision = put_then_delete_all(&member, ["last"]);
+    // The database size counts only committed writes, and a defragmentation commits them.
     member.etcdctl("defrag");
-    let all = format!("--prefix= --rev {revision}");
-    let listed = member.etcdctl(&format!("undelete {all}"));
+    let all_keys_args = format!("--prefix= --rev {revision}");
+    let listing = member.etcdctl(&format!("undelete {all_keys_args}"));
     assert!(
-        listed.contains("--yes would fail, because the keys need about 5."),
-        "{listed}"
+        listing.contains("--yes would fail, because the keys need about 5."),
+        "{listing}"
     );
     assert_fails(
-        &run(&member, &format!("{all} --yes")),
+        &run_undelete(&member, &format!("{all_keys_args} --yes")),
         "exceed the space quota",
     );
     assert_eq!(member.revision(), revision + 1);
 
-    let some = format!("--prefix=0 --rev {revision}");
-    let listed = member.etcdctl(&format!("undelete {some}"));
-    assert!(listed.contains("would take about 1.1 MB"), "{listed}");
+    let some_keys_args = format!("--prefix=0 --rev {revision}");
+    let listing = member.etcdctl(&format!("undelete {some_keys_args}"));
+    assert!(listing.contains("would take about 1.1 MB"), "{listing}");
     assert_eq!(
-        undelete(&member, &format!("{some} --yes")),
+        undelete(&member, &format!("{some_keys_args} --yes")),
         json!({"create": 10})
     );
     member.put("another client", "v").unwrap();
@@ -357,18 +366,21 @@ fn force_overrides_an_estimate_that_is_too_high() {
         let put = |number| request::put(format!("{batch}{number:02}"), [0; 2100]);
         member.call(request::txn((0..100).map(put))).unwrap();
     }
-    let line = format!("--prefix= --rev {} --yes", deleted(&member, ["last"]));
-    // The size of the database counts only committed writes, and this commits.
+    let line = format!(
+        "--prefix= --rev {} --yes",
+        put_then_delete_all(&member, ["last"])
+    );
+    // The database size counts only committed writes, and a defragmentation commits them.
     member.etcdctl("defrag");
-    assert_fails(&run(&member, &line), "add --force");
-    let done = undelete(&member, &format!("{line} --force"));
-    assert_eq!(done, json!({"create": 501}));
+    assert_fails(&run_undelete(&member, &line), "add --force");
+    let report = undelete(&member, &format!("{line} --force"));
+    assert_eq!(report, json!({"create": 501}));
     member.etcdctl("defrag");
     member.put("another client", "v").unwrap();
 }
 
 #[test]
-fn a_file_must_be_whole_and_its_leases_must_be_the_clusters() {
+fn a_source_file_must_be_intact_and_its_leases_must_match_the_cluster() {
     let [member, other] = [(); 2].map(|()| MemberProcess::fresh(&[]));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("other.db").display().to_string();
@@ -383,60 +395,66 @@ fn a_file_must_be_whole_and_its_leases_must_be_the_clusters() {
         json!({"create": 1, "lease_ended": 1})
     );
     assert_fails(
-        &run(&member, &format!("{line} --rev 9")),
+        &run_undelete(&member, &format!("{line} --rev 9")),
         "covers revisions 1 to 3",
     );
     let mut bytes = fs::read(&file).unwrap();
-    let value = bytes.windows(OLD.len()).position(|it| it == OLD.as_bytes());
+    let value = bytes
+        .windows(OLD.len())
+        .position(|window| window == OLD.as_bytes());
     bytes[value.unwrap()] ^= 1;
     fs::write(&file, bytes).unwrap();
-    assert_fails(&run(&member, &line), "expected sha256");
+    assert_fails(&run_undelete(&member, &line), "expected sha256");
 }
 
 #[test]
 fn a_closed_output_does_not_stop_the_writes() {
     let member = MemberProcess::fresh(&["--max-txn-ops=1"]);
-    let revision = deleted(&member, ["a", "b"]);
+    let revision = put_then_delete_all(&member, ["a", "b"]);
     let line = format!("undelete --prefix= --rev {revision} --yes");
     let (_, output) = io::pipe().unwrap();
-    let ended = etcdctl(member.ports, &line).stdout(output).output();
-    assert_eq!(ended.unwrap().stderr, b"");
+    let result = etcdctl(member.ports, &line).stdout(output).output();
+    assert_eq!(result.unwrap().stderr, b"");
     assert_eq!(state(&member), ["a=old", "b=old"]);
 }
 
-/// What happens to the answer of the tool's first write.
+/// What happens to the response to the tool's first write.
 #[derive(PartialEq)]
-enum Answer {
-    Arrives,
-    IsLost,
+enum ResponseFate {
+    Delivered,
+    Lost,
 }
 
-/// Runs the tool, and holds its first write back while `meanwhile` runs.
-fn disturbed(
+/// Runs the tool, and holds back its first write while `while_held` runs.
+fn run_with_held_write(
     member: &MemberProcess,
     line: &str,
-    meanwhile: impl FnOnce(&Child) -> Answer,
+    while_held: impl FnOnce(&Child) -> ResponseFate,
 ) -> Output {
-    disturbed_with_tmpdir(member, line, &env::temp_dir(), meanwhile)
+    run_with_held_write_in(member, line, &env::temp_dir(), while_held)
 }
 
-fn disturbed_with_tmpdir(
+fn run_with_held_write_in(
     member: &MemberProcess,
     line: &str,
     tmpdir: &Path,
-    meanwhile: impl FnOnce(&Child) -> Answer,
+    while_held: impl FnOnce(&Child) -> ResponseFate,
 ) -> Output {
-    let (hold, held) = mpsc::channel();
-    let (release, released) = mpsc::channel();
-    let first = Arc::new(Mutex::new(Some((hold, released))));
+    let (held_tx, held_rx) = mpsc::channel();
+    let (release_tx, release_rx) = mpsc::channel();
+    let first_write_channels = Arc::new(Mutex::new(Some((held_tx, release_rx))));
     let relay = Relay::start(0, member.ports.client, move |_| {
-        let first = Arc::clone(&first);
+        let first_write_channels = Arc::clone(&first_write_channels);
         let is_lost = Cell::new(false);
         async move |step: Step<'_>| match step {
-            Step::Request(bytes) if bytes.windows(OLD.len()).any(|it| it == OLD.as_bytes()) => {
-                if let Some((hold, released)) = first.lock().unwrap().take() {
-                    hold.send(()).unwrap();
-                    is_lost.set(released.recv() == Ok(Answer::IsLost));
+            Step::Request(bytes)
+                if bytes
+                    .windows(OLD.len())
+                    .any(|window| window == OLD.as_bytes()) =>
+            {
+                if let Some((held_tx, release_rx)) = first_write_channels.lock().unwrap().take() {
+                    held_tx.send(()).unwrap();
+                    is_lost.set(release_rx.recv() == Ok(ResponseFate::Lost));
                 }
                 true
             }
@@ -453,27 +471,27 @@ fn disturbed_with_tmpdir(
     tool.env("TMPDIR", tmpdir);
     let tool = tool.stdout(Stdio::piped()).stderr(Stdio::piped());
     let tool = tool.spawn().unwrap();
-    let release = release;
-    held.recv_timeout(DEADLINE).unwrap();
-    release.send(meanwhile(&tool)).unwrap();
+    let release_tx = release_tx;
+    held_rx.recv_timeout(WAIT_TIMEOUT).unwrap();
+    release_tx.send(while_held(&tool)).unwrap();
     tool.wait_with_output().unwrap()
 }
 
 #[test]
-fn writes_and_the_end_of_a_lease_between_read_and_write_are_respected() {
+fn writes_and_lease_revocation_between_read_and_write_are_respected() {
     let member = MemberProcess::fresh(&[]);
     member.call(request::grant_lease(1, 900)).unwrap();
     member.call(request::leased_put("leased", OLD, 1)).unwrap();
-    let revision = deleted(&member, ["a", "b", "c", "d"]);
+    let revision = put_then_delete_all(&member, ["a", "b", "c", "d"]);
     member.put("c", "earlier").unwrap();
     member.put("d", "earlier").unwrap();
-    let ended = disturbed(&member, &format!("--rev {revision} --overwrite"), |_| {
+    let result = run_with_held_write(&member, &format!("--rev {revision} --overwrite"), |_| {
         member.put("a", "later").unwrap();
         member.put("c", "later").unwrap();
-        Answer::Arrives
+        ResponseFate::Delivered
     });
     assert_eq!(
-        counts(&ended.stdout),
+        counts(&result.stdout),
         json!({"create": 2, "overwrite": 1, "changed": 2})
     );
     assert_eq!(
@@ -482,22 +500,24 @@ fn writes_and_the_end_of_a_lease_between_read_and_write_are_respected() {
     );
 
     member.call(request::delete("\0", "\0")).unwrap();
-    let ended = disturbed(&member, &format!("--rev {revision}"), |_| {
+    let result = run_with_held_write(&member, &format!("--rev {revision}"), |_| {
         member.etcdctl("lease revoke 1");
-        Answer::Arrives
+        ResponseFate::Delivered
     });
     assert_eq!(
-        counts(&ended.stdout),
+        counts(&result.stdout),
         json!({"create": 4, "lease_ended": 1})
     );
 }
 
 #[test]
-fn a_write_without_an_answer_is_applied_once() {
+fn a_write_whose_response_is_lost_is_applied_once() {
     let member = MemberProcess::fresh(&[]);
-    let revision = deleted(&member, ["a", "b"]);
-    let ended = disturbed(&member, &format!("--rev {revision}"), |_| Answer::IsLost);
-    assert!(ended.status.success(), "{ended:?}");
+    let revision = put_then_delete_all(&member, ["a", "b"]);
+    let result = run_with_held_write(&member, &format!("--rev {revision}"), |_| {
+        ResponseFate::Lost
+    });
+    assert!(result.status.success(), "{result:?}");
     assert_eq!(state(&member), ["a=old", "b=old"]);
     assert_eq!(member.revision(), revision + 2);
 }
@@ -507,21 +527,21 @@ fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
     let member = MemberProcess::fresh(&["--max-txn-ops=1"]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("later.db").display().to_string();
-    let line = format!("--rev {}", deleted(&member, ["a", "b", "c"]));
+    let line = format!("--rev {}", put_then_delete_all(&member, ["a", "b", "c"]));
     member.etcdctl(&format!("snapshot save {file}"));
-    let ended = disturbed(&member, &line, |_| {
+    let result = run_with_held_write(&member, &line, |_| {
         member.call(request::compaction(member.revision())).unwrap();
-        Answer::Arrives
+        ResponseFate::Delivered
     });
-    assert_eq!(counts(&ended.stdout), json!({"create": 3}));
+    assert_eq!(counts(&result.stdout), json!({"create": 3}));
 
     member.call(request::delete("\0", "\0")).unwrap();
     let line = format!("{line} --from {file}");
-    let ended = disturbed(&member, &line, |tool| {
+    let result = run_with_held_write(&member, &line, |tool| {
         kill_process(Pid::from_child(tool), Signal::INT).unwrap();
-        Answer::IsLost
+        ResponseFate::Lost
     });
-    assert_fails(&ended, "interrupted");
+    assert_fails(&result, "interrupted");
     undelete(&member, &format!("--prefix= --yes {line}"));
     assert_eq!(state(&member), ["a=old", "b=old", "c=old"]);
 }
@@ -530,23 +550,23 @@ fn a_run_outlasts_a_compaction_and_can_be_interrupted_and_repeated() {
 fn no_signal_leaves_the_copied_values_behind() {
     let member = MemberProcess::fresh(&[]);
     let dir = tempfile::tempdir().unwrap();
-    let files = || fs::read_dir(&dir).unwrap().count();
+    let file_count = || fs::read_dir(&dir).unwrap().count();
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let key = signal.as_raw().to_string();
-        let line = format!("--rev {}", deleted(&member, [key]));
-        let ended = disturbed_with_tmpdir(&member, &line, dir.path(), |tool| {
+        let line = format!("--rev {}", put_then_delete_all(&member, [key]));
+        let result = run_with_held_write_in(&member, &line, dir.path(), |tool| {
             // The values are in a file in that directory, but the file has no name.
             if cfg!(target_os = "linux") {
-                let open = fs::read_dir(format!("/proc/{}/fd", tool.id())).unwrap();
-                let mut paths = open.flatten().flat_map(|fd| fs::read_link(fd.path()));
+                let open_fds = fs::read_dir(format!("/proc/{}/fd", tool.id())).unwrap();
+                let mut paths = open_fds.flatten().flat_map(|fd| fs::read_link(fd.path()));
                 let dir = dir.path().canonicalize().unwrap();
                 assert!(paths.any(|path| path.starts_with(&dir)));
             }
-            assert_eq!(files(), 0);
+            assert_eq!(file_count(), 0);
             kill_process(Pid::from_child(tool), signal).unwrap();
-            Answer::IsLost
+            ResponseFate::Lost
         });
-        assert!(!ended.status.success(), "{ended:?}");
-        assert_eq!(files(), 0);
+        assert!(!result.status.success(), "{result:?}");
+        assert_eq!(file_count(), 0);
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 
 const ACTIVE: &str = r#"{"metadata":{}}"#;
 const UPDATED: &str = r#"{"metadata":{"generation":2}}"#;
-const MARKED: &str = r#"{"metadata":{"deletionTimestamp":"2026-12-29T06:12:07Z"}}"#;
+const TERMINATING: &str = r#"{"metadata":{"deletionTimestamp":"2026-12-29T06:12:07Z"}}"#;
 const NAMESPACE: &str = "namespaces/shop";
 const OBJECTS: [&str; 3] = [
     "pods/shop/web",
@@ -57,9 +57,9 @@ impl Kubernetes {
 
     /// Marks the namespace and deletes its objects, but leaves it terminating.
     fn empty_namespace(&self) {
-        self.put(&[NAMESPACE], MARKED);
+        self.put(&[NAMESPACE], TERMINATING);
         self.delete(&OBJECTS);
-        self.put(&[NAMESPACE], MARKED);
+        self.put(&[NAMESPACE], TERMINATING);
     }
 
     fn compact(&self) {
@@ -72,7 +72,7 @@ impl Kubernetes {
     fn state(&self) -> BTreeMap<String, String> {
         let records = self.member.call(request::all_keys()).unwrap().kvs;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let pairs = records.iter().map(|it| (text(&it.key), text(&it.value)));
+        let pairs = records.iter().map(|kv| (text(&kv.key), text(&kv.value)));
         pairs.collect()
     }
 
@@ -83,29 +83,32 @@ impl Kubernetes {
 
     /// Runs a command that must succeed, and returns its warnings.
     fn undelete(&self, options: &str) -> String {
-        let ended = self.command(options).output().unwrap();
-        assert!(ended.status.success(), "{ended:?}");
-        String::from_utf8(ended.stderr).unwrap()
+        let result = self.command(options).output().unwrap();
+        assert!(result.status.success(), "{result:?}");
+        String::from_utf8(result.stderr).unwrap()
     }
 
     /// Runs a command that must fail for this reason without writing anything, and returns its error.
-    fn refusal(&self, options: &str, reason: &str) -> String {
+    fn expect_error(&self, options: &str, reason: &str) -> String {
         let revision = self.member.revision();
-        let ended = self.command(options).output().unwrap();
-        let error = String::from_utf8(ended.stderr).unwrap();
-        assert!(!ended.status.success() && error.contains(reason), "{error}");
+        let result = self.command(options).output().unwrap();
+        let error = String::from_utf8(result.stderr).unwrap();
+        assert!(
+            !result.status.success() && error.contains(reason),
+            "{error}"
+        );
         assert_eq!(self.member.revision(), revision);
         error
     }
 }
 
 /// The commands that a message suggests.
-fn commands(message: &str) -> Vec<&str> {
+fn suggested_commands(message: &str) -> Vec<&str> {
     let lines = message.lines();
     lines.filter_map(|line| line.strip_prefix("  ")).collect()
 }
 
-fn paste(command: &str, dir: &Path, variables: &[(&str, &str)]) -> Output {
+fn run_in_shell(command: &str, dir: &Path, variables: &[(&str, &str)]) -> Output {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).current_dir(dir);
     shell.envs(variables.iter().copied()).output().unwrap()
@@ -131,7 +134,7 @@ fn exactly_the_objects_of_the_namespace_are_restored_from_either_source() {
     member.etcdctl("lease revoke 1");
     member.etcdctl(&format!("snapshot save {}", file.display()));
 
-    kubernetes.refusal("--yes", "--kubernetes-prefix matches");
+    kubernetes.expect_error("--yes", "--kubernetes-prefix matches");
     kubernetes.undelete("--kubernetes-prefix /k8s");
     for source in ["", &format!("--from {}", file.display())] {
         assert!(kubernetes.state().is_empty());
@@ -149,9 +152,9 @@ fn a_stuck_namespace_is_unmarked_and_a_partial_restore_can_be_repeated() {
     kubernetes.put(&["configmaps/shop/held"], ACTIVE);
     let expected = kubernetes.state();
     kubernetes.empty_namespace();
-    kubernetes.put(&["configmaps/shop/held"], MARKED);
-    let now = format!("--yes --rev {}", kubernetes.member.revision());
-    kubernetes.refusal(&now, "already being deleted at revision");
+    kubernetes.put(&["configmaps/shop/held"], TERMINATING);
+    let current_revision_args = format!("--yes --rev {}", kubernetes.member.revision());
+    kubernetes.expect_error(&current_revision_args, "already being deleted at revision");
     kubernetes.undelete("--yes");
     assert_eq!(kubernetes.state(), expected);
 
@@ -163,7 +166,7 @@ fn a_stuck_namespace_is_unmarked_and_a_partial_restore_can_be_repeated() {
 #[test]
 fn a_recreated_namespace_keeps_its_new_objects_and_earlier_deletions_are_offered() {
     let kubernetes = Kubernetes::new("/registry", &[]);
-    kubernetes.refusal("--yes", "exists, and was not deleted");
+    kubernetes.expect_error("--yes", "exists, and was not deleted");
     let first = kubernetes.member.revision();
     kubernetes.empty_namespace();
     kubernetes.delete(&[NAMESPACE]);
@@ -174,12 +177,12 @@ fn a_recreated_namespace_keeps_its_new_objects_and_earlier_deletions_are_offered
 
     kubernetes.empty_namespace();
     let notes = kubernetes.undelete("");
-    let end = format!("--kubernetes-namespace shop --rev {first}");
-    assert!(matches!(commands(&notes)[..], [only] if only.ends_with(&end)));
+    let suffix = format!("--kubernetes-namespace shop --rev {first}");
+    assert!(matches!(suggested_commands(&notes)[..], [only] if only.ends_with(&suffix)));
 }
 
 #[test]
-fn encrypted_objects_need_a_revision_and_a_decision() {
+fn encrypted_objects_require_the_rev_and_overwrite_flags() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     let encrypted = [NAMESPACE, "secrets/shop/held"];
     kubernetes.put(&encrypted, "k8s:enc:aescbc:v1:key:active");
@@ -187,13 +190,13 @@ fn encrypted_objects_need_a_revision_and_a_decision() {
     let revision = kubernetes.member.revision();
     kubernetes.put(&encrypted, "k8s:enc:aescbc:v1:key:marked");
     kubernetes.delete(&OBJECTS);
-    let error = kubernetes.refusal("--yes", "pass --rev");
-    let command = commands(&error).pop().unwrap();
+    let error = kubernetes.expect_error("--yes", "pass --rev");
+    let command = suggested_commands(&error).pop().unwrap();
     assert!(command.ends_with(&format!("--rev {revision}")), "{error}");
-    let listed = paste(command, Path::new("/"), &[]).stdout;
+    let listing = run_in_shell(command, Path::new("/"), &[]).stdout;
     let line = "unreadable  \"/registry/secrets/shop/held\"";
-    assert!(String::from_utf8(listed).unwrap().contains(line));
-    kubernetes.refusal(&format!("--rev {revision} --yes"), "Add --overwrite");
+    assert!(String::from_utf8(listing).unwrap().contains(line));
+    kubernetes.expect_error(&format!("--rev {revision} --yes"), "Add --overwrite");
     kubernetes.undelete(&format!("--rev {revision} --yes --overwrite"));
     assert_eq!(kubernetes.state(), expected);
 }
@@ -211,39 +214,40 @@ fn the_commands_printed_after_a_compaction_export_the_right_file() {
             &url,
         ];
         let kubernetes = Kubernetes::new("/registry", &flags);
-        let covered = || {
+        let covered_timestamp = || {
             kubernetes
                 .member
                 .metric("node_bin_backup_covered_timestamp_seconds")
         };
-        eventually("the backup has a base", || covered() > Some(0.0));
+        eventually("the backup has a base", || covered_timestamp() > Some(0.0));
         let expected = kubernetes.state();
         kubernetes.empty_namespace();
         if !is_stuck {
             kubernetes.delete(&[NAMESPACE]);
         }
-        let wanted = kubernetes.member.revision();
+        let target_revision = kubernetes.member.revision();
         kubernetes.compact();
-        let with_revision = kubernetes.refusal("--rev 5", "--revision 5");
-        let error = kubernetes.refusal("--yes", "backup export");
-        let names_it = error.contains(&format!("the line with revision {wanted}."));
-        assert_eq!(names_it, is_stuck, "{error}");
-        let [log, export, undelete] = commands(&error)[..] else {
+        let with_revision = kubernetes.expect_error("--rev 5", "--revision 5");
+        let error = kubernetes.expect_error("--yes", "backup export");
+        let names_revision = error.contains(&format!("the line with revision {target_revision}."));
+        assert_eq!(names_revision, is_stuck, "{error}");
+        let [log, export, undelete] = suggested_commands(&error)[..] else {
             panic!("{error}");
         };
         let line = eventually("the backup has the deletion", || {
-            let listed = paste(log, dir.path(), &[("URL", &url)]).stdout;
-            let listed = String::from_utf8(listed).unwrap();
-            let is_wanted = |line: &&str| line.contains(&format!(" revision {wanted} "));
-            listed.lines().find(is_wanted).map(str::to_owned)
+            let listing = run_in_shell(log, dir.path(), &[("URL", &url)]).stdout;
+            let listing = String::from_utf8(listing).unwrap();
+            let has_target_revision =
+                |line: &&str| line.contains(&format!(" revision {target_revision} "));
+            listing.lines().find(has_target_revision).map(str::to_owned)
         });
-        let words: Vec<_> = line.split_whitespace().collect();
-        let variables = [("URL", &*url), ("HISTORY", words[2]), ("INDEX", words[4])];
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let variables = [("URL", &*url), ("HISTORY", fields[2]), ("INDEX", fields[4])];
         let restore = format!("{undelete} --yes");
-        let pasted = commands(&with_revision).into_iter();
-        for command in pasted.chain([export, restore.as_str()]) {
-            let ended = paste(command, dir.path(), &variables);
-            assert!(ended.status.success(), "{command}: {ended:?}");
+        let suggested = suggested_commands(&with_revision).into_iter();
+        for command in suggested.chain([export, restore.as_str()]) {
+            let result = run_in_shell(command, dir.path(), &variables);
+            assert!(result.status.success(), "{command}: {result:?}");
         }
         assert_eq!(kubernetes.state(), expected);
     }
@@ -259,7 +263,7 @@ fn a_renewed_leader_lease_stops_the_restore_unless_it_is_forced() {
     renew(300);
     let expected = kubernetes.state();
     kubernetes.empty_namespace();
-    let emptied = kubernetes.state();
+    let emptied_state = kubernetes.state();
     for (options, is_forced) in [("--yes", false), ("--yes --force", true)] {
         let mut command = kubernetes.command(options);
         let mut tool = command.stderr(Stdio::piped()).spawn().unwrap();
@@ -267,12 +271,12 @@ fn a_renewed_leader_lease_stops_the_restore_unless_it_is_forced() {
             renew(300);
             tool.try_wait().unwrap().is_some()
         });
-        let ended = tool.wait_with_output().unwrap();
-        let error = String::from_utf8_lossy(&ended.stderr);
+        let result = tool.wait_with_output().unwrap();
+        let error = String::from_utf8_lossy(&result.stderr);
         assert!(error.contains("is being renewed"), "{error}");
-        assert_eq!(ended.status.success(), is_forced);
-        let wanted = if is_forced { &expected } else { &emptied };
-        assert_eq!(&kubernetes.state(), wanted);
+        assert_eq!(result.status.success(), is_forced);
+        let expected_state = if is_forced { &expected } else { &emptied_state };
+        assert_eq!(&kubernetes.state(), expected_state);
     }
 
     renew(0);
@@ -292,22 +296,27 @@ fn with_a_prefix_each_object_gets_its_own_revision_after_a_warning() {
     let revision = member.revision();
     member.call(request::delete("\0", "\0")).unwrap();
     let line = format!("undelete --prefix= --rev {revision} --yes");
-    let ended = etcdctl(member.ports, &line).output().unwrap();
-    assert!(ended.status.success(), "{ended:?}");
-    assert!(String::from_utf8_lossy(&ended.stderr).contains("kube-controller-manager"));
+    let result = etcdctl(member.ports, &line).output().unwrap();
+    assert!(result.status.success(), "{result:?}");
+    assert!(String::from_utf8_lossy(&result.stderr).contains("kube-controller-manager"));
     let records = member.call(request::all_keys()).unwrap().kvs;
     assert_eq!(records.len(), 8);
-    for object in records.iter().filter(|it| it.key.starts_with(b"/")) {
-        let revisions = records.iter().map(|it| it.mod_revision);
-        assert_eq!(revisions.filter(|it| *it == object.mod_revision).count(), 1);
+    for object in records.iter().filter(|kv| kv.key.starts_with(b"/")) {
+        let revisions = records.iter().map(|kv| kv.mod_revision);
+        assert_eq!(
+            revisions
+                .filter(|mod_revision| *mod_revision == object.mod_revision)
+                .count(),
+            1
+        );
     }
 }
 
 #[test]
 fn invalid_selections_are_rejected() {
     let kubernetes = Kubernetes::new("/registry", &[]);
-    kubernetes.refusal("--prefix /registry/", "cannot be combined");
-    kubernetes.refusal("--rev 1", "did not exist at revision 1");
+    kubernetes.expect_error("--prefix /registry/", "cannot be combined");
+    kubernetes.expect_error("--rev 1", "did not exist at revision 1");
     let mut tool = etcdctl(
         kubernetes.member.ports,
         "undelete --kubernetes-namespace ns/shop",
@@ -325,11 +334,11 @@ fn a_file_with_a_recreated_namespace_needs_a_revision() {
     kubernetes.delete(&[NAMESPACE]);
     kubernetes.put(&[NAMESPACE], ACTIVE);
     kubernetes.member.etcdctl(&format!("snapshot save {file}"));
-    let error = kubernetes.refusal(&format!("--from {file} --yes"), "created again");
-    let [before_deletion, _] = commands(&error)[..] else {
+    let error = kubernetes.expect_error(&format!("--from {file} --yes"), "created again");
+    let [before_deletion, _] = suggested_commands(&error)[..] else {
         panic!("{error}");
     };
-    paste(&format!("{before_deletion} --yes"), dir.path(), &[]);
+    run_in_shell(&format!("{before_deletion} --yes"), dir.path(), &[]);
     assert_eq!(kubernetes.state(), expected);
 }
 
@@ -337,12 +346,12 @@ fn a_file_with_a_recreated_namespace_needs_a_revision() {
 fn an_encrypted_namespace_may_have_been_marked_before_the_compaction() {
     let kubernetes = Kubernetes::new("/registry", &[]);
     kubernetes.put(&[NAMESPACE], "k8s:enc:aescbc:v1:key:marked");
-    let marked = kubernetes.member.revision();
+    let marked_revision = kubernetes.member.revision();
     kubernetes.compact();
     kubernetes.put(&[NAMESPACE], "k8s:enc:aescbc:v1:key:status");
     kubernetes.delete(&[NAMESPACE]);
-    let error = kubernetes.refusal("--yes", "backup export");
-    assert!(error.contains(&format!("the line with revision {marked}.")));
+    let error = kubernetes.expect_error("--yes", "backup export");
+    assert!(error.contains(&format!("the line with revision {marked_revision}.")));
 }
 
 #[test]

@@ -9,14 +9,14 @@ use testkit::http_client::exchange;
 
 use crate::{
     cluster::Cluster,
-    member::{DEADLINE, MemberProcess, Ports, SERVING, program},
+    member::{MemberProcess, Ports, SERVING, WAIT_TIMEOUT, node_bin_command},
     tool::{output, try_output},
 };
 
 /// Sends a request without a body to a socket. Returns the response body.
 fn get(socket: &Path, path: &str) -> String {
     let stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let response = exchange(stream, "GET", "x", path, &[], &[]);
     response.unwrap().text()
 }
@@ -27,7 +27,7 @@ fn clients_connect_through_unix_sockets() {
     let path = |name: &str| dir.path().join(name);
     let flag = |flag: &str, name: &str| format!("--{flag}=unix://{}", path(name).display());
     let start = || {
-        let mut member = MemberProcess::spawn_alone(
+        let mut member = MemberProcess::spawn_single(
             &path("m"),
             &[
                 &flag("listen-client-urls", "client.sock"),
@@ -35,8 +35,11 @@ fn clients_connect_through_unix_sockets() {
                 &flag("listen-metrics-urls", "metrics.sock"),
             ],
         );
-        let serving = member.until(SERVING).pop().unwrap();
-        assert_eq!(serving["address"], path("client.sock").to_str().unwrap());
+        let serving_line = member.wait_for_log(SERVING).pop().unwrap();
+        assert_eq!(
+            serving_line["address"],
+            path("client.sock").to_str().unwrap()
+        );
         member
     };
     let member = start();
@@ -48,7 +51,7 @@ fn clients_connect_through_unix_sockets() {
     assert!(path("client.sock").exists());
 
     let mut member = start();
-    let mut save = program("");
+    let mut save = node_bin_command("");
     let endpoint = flag("endpoints", "client.sock");
     save.args(["snapshot", "save", &endpoint]);
     output(save.arg(path("backup")));
@@ -61,12 +64,12 @@ fn clients_connect_through_unix_sockets() {
 fn clients_use_tls_on_unix_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let url = format!("unixs://{}", dir.path().join("client.sock").display());
-    let mut member = MemberProcess::spawn_alone(
+    let mut member = MemberProcess::spawn_single(
         &dir.path().join("m"),
         &["--auto-tls", "--listen-client-urls", &url],
     );
-    member.until("serving client traffic securely");
-    let mut save = program("snapshot save --endpoints");
+    member.wait_for_log("serving client traffic securely");
+    let mut save = node_bin_command("snapshot save --endpoints");
     save.arg(&url).arg(dir.path().join("backup"));
     try_output(&mut save).expect_err("an unknown certificate is accepted");
     output(save.arg("--insecure-skip-tls-verify"));
@@ -74,42 +77,46 @@ fn clients_use_tls_on_unix_sockets() {
 
 #[test]
 fn members_connect_through_unix_sockets_in_their_working_directory() {
-    members_connect("unix", &[]);
+    assert_members_connect("unix", &[]);
 }
 
 #[test]
 fn members_use_tls_on_unix_sockets() {
-    members_connect("unixs", &["--peer-auto-tls"]);
+    assert_members_connect("unixs", &["--peer-auto-tls"]);
 }
 
-fn members_connect(scheme: &str, flags: &[&str]) {
+fn assert_members_connect(scheme: &str, flags: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::new(3, flags).with_peers_at(&format!("{scheme}://localhost"));
+    let cluster = Cluster::new(3, flags).with_peer_origin(&format!("{scheme}://localhost"));
     let ports = &cluster.ports;
     let url = |ports: &Ports| format!("{scheme}://localhost:{}", ports.peer);
-    let start = |at: usize| {
-        let mut command = cluster.command(at);
+    let start = |index: usize| {
+        let mut command = cluster.command(index);
         command.current_dir(&dir);
-        MemberProcess::spawn(command, ports[at])
+        MemberProcess::spawn(command, ports[index])
     };
     let mut members = [0, 1, 2].map(start);
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
     members[0].put("key", "value").unwrap();
     assert_eq!(members[1].terminate().code(), Some(0));
-    let name = |at: usize| dir.path().join(format!("localhost:{}", ports[at].peer));
-    assert!(!name(1).exists() && name(2).exists());
+    let socket_path = |index: usize| dir.path().join(format!("localhost:{}", ports[index].peer));
+    assert!(!socket_path(1).exists() && socket_path(2).exists());
     members[2].put("key", "another").unwrap();
     members[1] = start(1);
-    members[1].until(SERVING);
+    members[1].wait_for_log(SERVING);
     assert_eq!(members[1].revision(), 3);
 
     let request = MemberListRequest { linearizable: true };
-    let found = members[1].call(request).unwrap();
-    let mut found: Vec<_> = found.members.iter().map(|m| m.peer_urls.clone()).collect();
+    let response = members[1].call(request).unwrap();
+    let mut actual: Vec<_> = response
+        .members
+        .iter()
+        .map(|m| m.peer_urls.clone())
+        .collect();
     let mut expected: Vec<_> = ports.iter().map(|ports| vec![url(ports)]).collect();
-    found.sort();
+    actual.sort();
     expected.sort();
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
 }

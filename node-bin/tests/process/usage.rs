@@ -20,18 +20,18 @@ use tokio::{
 use crate::{
     cluster::Cluster,
     member::{MemberProcess, eventually, get, send},
-    tool::{error_of, etcdctl, output_of},
+    tool::{etcdctl, tool_error, tool_output},
 };
 
 const TOP: &str = "top --last=15m --command-timeout=60s";
 /// A gateway request for the key `/json/a`.
 const JSON_RANGE: &str = r#"{"key":"L2pzb24vYQ==","serializable":true}"#;
 
-fn json_of(member: &MemberProcess, line: &str) -> Value {
+fn etcdctl_json(member: &MemberProcess, line: &str) -> Value {
     serde_json::from_str(&member.etcdctl(&format!("{line} -w json"))).unwrap()
 }
 
-fn failure(member: &MemberProcess, line: &str) -> String {
+fn etcdctl_error(member: &MemberProcess, line: &str) -> String {
     let output = etcdctl(member.ports, line).output().unwrap();
     assert!(
         !output.status.success() && output.stdout.is_empty(),
@@ -57,7 +57,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     let dir = tempfile::tempdir().unwrap();
     let [data, file] =
         ["data", "snapshot.db"].map(|name| format!("{}/{name}", dir.path().display()));
-    let mut member = MemberProcess::alone(data.as_ref(), &[]);
+    let mut member = MemberProcess::start_single(data.as_ref(), &[]);
     assert!(member.etcdctl("du").contains("No keys.\n"));
     for key in [
         "/r/a.io/jobs/ci/1",
@@ -73,7 +73,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     member.etcdctl("compact --physical 11");
     member.etcdctl("del /r/pods/ci/1");
 
-    let report = json_of(&member, "du --limit=1");
+    let report = etcdctl_json(&member, "du --limit=1");
     let first = &report["prefixes"][0];
     assert_eq!(
         json!([first["prefix"], first["keys"], first["versions"]]),
@@ -87,7 +87,7 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
         );
     }
     assert_eq!(
-        json_of(&member, "du /r/a.io/jobs/")["prefixes"][1]["prefix"],
+        etcdctl_json(&member, "du /r/a.io/jobs/")["prefixes"][1]["prefix"],
         "/r/a.io/jobs/qa/"
     );
     let text = member.etcdctl("du");
@@ -98,19 +98,22 @@ fn du_adds_up_and_agrees_with_the_snapshot_and_the_stopped_member() {
     assert!(!text.contains("secret") && !text.contains('\x1b'), "{text}");
 
     member.etcdctl(&format!("snapshot save {file}"));
-    assert!(error_of(&["etcdutl", "du", &data]).contains("use `etcdctl du`"));
-    let mistaken = etcdctl(member.ports, &format!("du {file}"))
+    assert!(tool_error(&["etcdutl", "du", &data]).contains("use `etcdctl du`"));
+    let wrong_tool_output = etcdctl(member.ports, &format!("du {file}"))
         .output()
         .unwrap();
-    assert!(String::from_utf8_lossy(&mistaken.stderr).contains("etcdutl du"));
+    assert!(String::from_utf8_lossy(&wrong_tool_output.stderr).contains("etcdutl du"));
     let compressed = format!("{file}.gz");
     std::fs::write(&compressed, [0x1f, 0x8b, 8, 0]).unwrap();
-    assert!(error_of(&["etcdutl", "du", &compressed]).contains("decompress"));
-    let pasted = json_of(&member, r"du --hex --prefix \x1b[*");
-    assert_eq!(pasted["largest_keys"][0]["key"], r"\x1b\x5b\x32\x4a");
+    assert!(tool_error(&["etcdutl", "du", &compressed]).contains("decompress"));
+    let escaped_prefix_report = etcdctl_json(&member, r"du --hex --prefix \x1b[*");
+    assert_eq!(
+        escaped_prefix_report["largest_keys"][0]["key"],
+        r"\x1b\x5b\x32\x4a"
+    );
     member.terminate();
     for path in [&file, &data, &format!("{data}/member/snap")] {
-        let offline: Value = serde_json::from_str(&output_of(&[
+        let offline: Value = serde_json::from_str(&tool_output(&[
             "etcdutl",
             "du",
             path,
@@ -130,9 +133,9 @@ fn requests_of_every_kind_are_counted() {
     let member = MemberProcess::fresh(&[]);
     let put = request::put("/a/1", [0; 5000]);
     let response = member.call(put.clone()).unwrap();
-    let counted = counts(&member, "Put", "/a/");
+    let usage = counts(&member, "Put", "/a/");
     assert_eq!(
-        [counted.received_bytes, counted.sent_bytes],
+        [usage.received_bytes, usage.sent_bytes],
         [put.encoded_len() as u64, response.encoded_len() as u64]
     );
 
@@ -156,9 +159,9 @@ fn requests_of_every_kind_are_counted() {
         ("LeaseKeepAlive", "", (3, 0)),
         ("RangeStream", "/a/", (1, 0)),
     ] {
-        let counted = counts(&member, method, prefix);
+        let usage = counts(&member, method, prefix);
         assert_eq!(
-            (counted.requests, counted.failed),
+            (usage.requests, usage.failed),
             expected,
             "{method} {prefix}"
         );
@@ -168,12 +171,12 @@ fn requests_of_every_kind_are_counted() {
     let watch = r#"{"create_request":{"key":"L2EvMQ==","start_revision":1}}"#.repeat(2);
     let stream = send(member.ports.client, "POST", "/v3/watch", &[], &watch);
     eventually("both watchers have the event", || {
-        let counted = counts(&member, "Watch", "/a/");
+        let usage = counts(&member, "Watch", "/a/");
         (
-            counted.requests,
-            counted.failed,
-            counted.watchers,
-            counted.sent_bytes / 1000,
+            usage.requests,
+            usage.failed,
+            usage.watchers,
+            usage.sent_bytes / 1000,
         ) == (2, 0, 2, 10)
     });
     drop(stream);
@@ -214,14 +217,14 @@ fn rejected_watchers_count_as_failed_and_top_does_not_count_itself() {
 }
 
 #[test]
-fn load_on_many_small_groups_shows_up_through_their_directory() {
+fn load_on_many_small_groups_is_aggregated_under_their_directory() {
     let member = MemberProcess::fresh(&[]);
     for n in 0..600 {
         member
             .call(request::get(format!("/nodes/h{n}.example.com/status")))
             .unwrap();
     }
-    let top = json_of(&member, TOP);
+    let top = etcdctl_json(&member, TOP);
     let first = &top["rows"][0];
     assert!(
         first["client"] == "127.0.0.1" && first["prefix"] == "/nodes/",
@@ -231,7 +234,7 @@ fn load_on_many_small_groups_shows_up_through_their_directory() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs many loopback addresses")]
-fn a_crowd_of_small_clients_shows_up_through_its_prefix() {
+fn many_small_clients_are_aggregated_under_their_prefix() {
     let member = MemberProcess::fresh(&[]);
     member.put("/single/a", &"v".repeat(1_000_000)).unwrap();
     let length = JSON_RANGE.len();
@@ -255,8 +258,9 @@ fn a_crowd_of_small_clients_shows_up_through_its_prefix() {
     let tasks = (0..100).map(|task| hundred_clients(task * 100, post.clone(), member.ports.client));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async { tasks.collect::<JoinSet<_>>().join_all().await });
-    let top = json_of(&member, TOP);
-    let labels = [0, 1].map(|at| json!([top["rows"][at]["client"], top["rows"][at]["prefix"]]));
+    let top = etcdctl_json(&member, TOP);
+    let labels =
+        [0, 1].map(|index| json!([top["rows"][index]["client"], top["rows"][index]["prefix"]]));
     assert_eq!(
         labels,
         [json!([null, "/json/"]), json!(["127.0.0.1", "/single/"])]
@@ -268,9 +272,9 @@ fn a_crowd_of_small_clients_shows_up_through_its_prefix() {
 fn top_combines_members_and_both_commands_work_without_space_or_a_leader() {
     let cluster = Cluster::new(3, &[]);
     let mut members = cluster.start();
-    for (at, member) in members.iter().enumerate().rev() {
+    for (index, member) in members.iter().enumerate().rev() {
         eventually("a put", || {
-            member.put(&format!("/n{at}/a"), "value").is_ok()
+            member.put(&format!("/n{index}/a"), "value").is_ok()
         });
     }
     let alarm = request::alarm(AlarmAction::Activate, 0xabc, AlarmType::Nospace);
@@ -322,16 +326,16 @@ fn only_root_sees_the_reports_and_they_name_only_verified_users() {
     ] {
         member.etcdctl(line);
     }
-    failure(&member, "--user=impostor:secret get /app/a");
-    failure(&member, "--auth-jwt-token=secret get /app/a");
+    etcdctl_error(&member, "--user=impostor:secret get /app/a");
+    etcdctl_error(&member, "--auth-jwt-token=secret get /app/a");
     for command in ["du", TOP] {
         for user in ["", "--user=a\x1bpp:secret"] {
-            let error = failure(&member, &format!("{command} {user}"));
+            let error = etcdctl_error(&member, &format!("{command} {user}"));
             assert!(error.contains("root role"), "{error}");
         }
     }
     assert_eq!(
-        json_of(&member, "du --user=root:secret")["total"]["keys"],
+        etcdctl_json(&member, "du --user=root:secret")["total"]["keys"],
         1
     );
     let text = member.etcdctl(&format!("{TOP} --limit=100 --user=root:secret"));
@@ -368,7 +372,7 @@ fn invalid_options_are_explained() {
         ("du --limit=0", "between 1 and 1000"),
         (&format!("du {}", "x".repeat(2000)), "1024 bytes"),
     ] {
-        assert!(failure(&member, line).contains(reason), "{line}");
+        assert!(etcdctl_error(&member, line).contains(reason), "{line}");
     }
 }
 
@@ -383,7 +387,7 @@ fn only_the_named_prefixes_have_metrics() {
         let metric =
             |name| member.metric(&format!("node_bin_prefix_{name}{{prefix=\"{prefix}\"}}"));
         assert_eq!(metric("requests_total"), Some(requests));
-        let report = json_of(&member, &format!("du {prefix}"));
+        let report = etcdctl_json(&member, &format!("du {prefix}"));
         for name in ["live_bytes", "history_bytes", "keys"] {
             eventually(name, || metric(name) == report["total"][name].as_f64());
         }

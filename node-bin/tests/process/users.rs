@@ -16,7 +16,7 @@ struct Ctl<'a> {
 
 impl Ctl<'_> {
     /// Runs a command as `name:password`. Returns the output of etcdctl, or its error.
-    fn by(&self, user: &str, command: &str) -> Result<String, String> {
+    fn run_as(&self, user: &str, command: &str) -> Result<String, String> {
         let endpoint = url(self.member.ports.client);
         let mut arguments = vec!["--endpoints", &endpoint];
         if !user.is_empty() {
@@ -26,14 +26,14 @@ impl Ctl<'_> {
         self.etcdctl.run(&arguments)
     }
 
-    fn succeeds(&self, user: &str, command: &str, expected: &str) {
-        let printed = self.by(user, command);
-        assert_eq!(printed.as_deref(), Ok(expected), "{command}");
+    fn assert_succeeds(&self, user: &str, command: &str, expected: &str) {
+        let output = self.run_as(user, command);
+        assert_eq!(output.as_deref(), Ok(expected), "{command}");
     }
 
-    fn fails(&self, user: &str, command: &str, expected: &str) {
-        let complaint = self.by(user, command).unwrap_err();
-        assert!(complaint.contains(expected), "{command}: {complaint}");
+    fn assert_fails(&self, user: &str, command: &str, expected: &str) {
+        let error = self.run_as(user, command).unwrap_err();
+        assert!(error.contains(expected), "{command}: {error}");
     }
 
     /// Adds root and ann, who may use the keys from `a` to `c`, and turns auth on.
@@ -56,7 +56,7 @@ impl Ctl<'_> {
             ),
             ("auth enable", "Authentication Enabled\n"),
         ] {
-            self.succeeds("", command, expected);
+            self.assert_succeeds("", command, expected);
         }
     }
 }
@@ -74,57 +74,57 @@ fn etcdctl_manages_users_and_their_permissions() {
         member: &member,
     };
     ctl.enable_auth();
-    ctl.succeeds(ANN, "put a1 x", "OK\n");
-    ctl.succeeds(ANN, "get a1", "a1\nx\n");
-    ctl.succeeds(ANN, "user get ann", "User: ann\nRoles: reader\n");
-    ctl.fails(ANN, "put z x", "etcdserver: permission denied");
-    ctl.fails(ANN, "user list", "etcdserver: permission denied");
-    ctl.fails("", "get a1", "etcdserver: user name is empty");
-    ctl.fails(
+    ctl.assert_succeeds(ANN, "put a1 x", "OK\n");
+    ctl.assert_succeeds(ANN, "get a1", "a1\nx\n");
+    ctl.assert_succeeds(ANN, "user get ann", "User: ann\nRoles: reader\n");
+    ctl.assert_fails(ANN, "put z x", "etcdserver: permission denied");
+    ctl.assert_fails(ANN, "user list", "etcdserver: permission denied");
+    ctl.assert_fails("", "get a1", "etcdserver: user name is empty");
+    ctl.assert_fails(
         "ann:wrong",
         "get a1",
         "authentication failed, invalid user ID or password",
     );
     assert_eq!(get(member.ports.client, "/health").0, 200);
 
-    ctl.succeeds(
+    ctl.assert_succeeds(
         ROOT,
         "auth status",
         "Authentication Status: true\nAuthRevision: 7\n",
     );
-    ctl.succeeds(ROOT, "user list", "ann\nroot\n");
-    ctl.succeeds(ROOT, "role list", "reader\n");
+    ctl.assert_succeeds(ROOT, "user list", "ann\nroot\n");
+    ctl.assert_succeeds(ROOT, "role list", "reader\n");
     let role = "Role reader\nKV Read:\n\t[a, c)\nKV Write:\n\t[a, c)\n";
-    ctl.succeeds(ROOT, "role get reader", role);
+    ctl.assert_succeeds(ROOT, "role get reader", role);
     let revoked = "Permission of range [a, c) is revoked from role reader\n";
-    ctl.succeeds(ROOT, "role revoke-permission reader a c", revoked);
-    ctl.fails(ANN, "get a1", "etcdserver: permission denied");
-    ctl.succeeds(ROOT, "user delete ann", "User ann deleted\n");
-    ctl.succeeds(ROOT, "role delete reader", "Role reader deleted\n");
-    ctl.fails(
+    ctl.assert_succeeds(ROOT, "role revoke-permission reader a c", revoked);
+    ctl.assert_fails(ANN, "get a1", "etcdserver: permission denied");
+    ctl.assert_succeeds(ROOT, "user delete ann", "User ann deleted\n");
+    ctl.assert_succeeds(ROOT, "role delete reader", "Role reader deleted\n");
+    ctl.assert_fails(
         ROOT,
         "user delete root",
         "etcdserver: invalid auth management",
     );
-    ctl.succeeds(ROOT, "auth disable", "Authentication Disabled\n");
-    ctl.succeeds("", "get a1", "a1\nx\n");
+    ctl.assert_succeeds(ROOT, "auth disable", "Authentication Disabled\n");
+    ctl.assert_succeeds("", "get a1", "a1\nx\n");
 }
 
 #[test]
 #[ignore = "needs Go"]
-fn etcdctl_logs_in_where_tokens_are_signed() {
+fn etcdctl_authenticates_with_jwt_tokens() {
     let etcdctl = Etcdctl::find();
     let key = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/auth/tests/fixtures/jwt/rsa.pem"
     );
-    let tokens = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
-    let member = MemberProcess::fresh(&[CHEAP_HASHES, &tokens]);
+    let token_flag = format!("--auth-token=jwt,sign-method=RS256,priv-key={key}");
+    let member = MemberProcess::fresh(&[CHEAP_HASHES, &token_flag]);
     let ctl = Ctl {
         etcdctl,
         member: &member,
     };
     ctl.enable_auth();
-    ctl.succeeds(ANN, "put a1 x", "OK\n");
-    ctl.fails(ANN, "put z x", "etcdserver: permission denied");
+    ctl.assert_succeeds(ANN, "put a1 x", "OK\n");
+    ctl.assert_fails(ANN, "put z x", "etcdserver: permission denied");
 }

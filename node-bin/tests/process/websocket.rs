@@ -11,13 +11,13 @@ use tokio_tungstenite::tungstenite::{
     protocol::{Role, frame::coding::CloseCode},
 };
 
-use crate::member::{DEADLINE, MemberProcess, eventually, send};
+use crate::member::{MemberProcess, WAIT_TIMEOUT, eventually, send};
 
 /// Watches the key `k`.
 const WATCH: &str = r#"{"create_request":{"key":"aw=="}}"#;
 
 struct Socket {
-    /// The head of the response.
+    /// The status line and headers of the handshake response.
     head: String,
     messages: WebSocket<TcpStream>,
 }
@@ -25,7 +25,7 @@ struct Socket {
 impl Socket {
     fn open(member: &MemberProcess, path: &str, headers: &str) -> Socket {
         let mut stream = TcpStream::connect(("127.0.0.1", member.ports.client)).unwrap();
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: member\r\nUpgrade: WebSocket\r\nConnection: keep-alive, Upgrade\r\n\
              Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n{headers}\r\n"
@@ -41,7 +41,7 @@ impl Socket {
         Socket { head, messages }
     }
 
-    fn ask(&mut self, request: &str) -> Value {
+    fn round_trip(&mut self, request: &str) -> Value {
         self.messages.send(request.into()).unwrap();
         self.next()
     }
@@ -52,27 +52,27 @@ impl Socket {
         serde_json::from_str(&text).unwrap()
     }
 
-    fn end(&mut self) -> CloseCode {
+    fn read_close_code(&mut self) -> CloseCode {
         match self.messages.read().unwrap() {
-            Message::Close(Some(end)) => end.code,
+            Message::Close(Some(frame)) => frame.code,
             other => panic!("{other:?}"),
         }
     }
 }
 
 #[test]
-fn a_watch_has_events_of_any_size_and_ends_with_its_client_or_its_member() {
+fn a_watch_delivers_events_of_any_size_and_closes_with_its_client_or_its_member() {
     let mut member = MemberProcess::fresh(&[]);
     let mut socket = Socket::open(&member, "/v3/watch", "");
-    // The example of RFC 6455.
+    // The example from RFC 6455.
     assert!(socket.head.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
-    assert_eq!(socket.ask(WATCH)["result"]["created"], true);
+    assert_eq!(socket.round_trip(WATCH)["result"]["created"], true);
     for bytes in [3, 900_000, 6] {
         member.put("k", &"v".repeat(bytes)).unwrap();
         let value = &socket.next()["result"]["events"][0]["kv"]["value"];
         assert_eq!(value.as_str().unwrap().len(), bytes / 3 * 4);
     }
-    let progress = socket.ask(r#"{"progress_request":{}}"#);
+    let progress = socket.round_trip(r#"{"progress_request":{}}"#);
     assert_eq!(progress["result"]["header"]["revision"], "4");
     socket.messages.send(Message::Ping("?".into())).unwrap();
     assert_eq!(socket.messages.read().unwrap(), Message::Pong("?".into()));
@@ -82,32 +82,32 @@ fn a_watch_has_events_of_any_size_and_ends_with_its_client_or_its_member() {
     eventually("without watchers", || watchers() == Some(0.0));
 
     let mut socket = Socket::open(&member, "/v3/watch", "");
-    socket.ask(WATCH);
+    socket.round_trip(WATCH);
     member.terminate();
     assert_eq!(socket.next()["error"]["code"], 14);
-    assert_eq!(socket.end(), CloseCode::Normal);
+    assert_eq!(socket.read_close_code(), CloseCode::Normal);
 }
 
 #[test]
-fn a_unary_call_is_one_message_each_way_and_a_large_request_is_refused() {
+fn a_unary_rpc_is_one_message_each_way_and_a_large_request_is_rejected() {
     let member = MemberProcess::fresh(&[]);
     for key in ["a", "b", "c", "d"] {
         member.put(key, &"v".repeat(1 << 20)).unwrap();
     }
     let mut socket = Socket::open(&member, "/v3/kv/range", "");
-    let all = socket.ask(r#"{"key":"YQ==","range_end":"eg=="}"#);
-    assert_eq!(all["kvs"].as_array().unwrap().len(), 4);
-    assert_eq!(socket.end(), CloseCode::Normal);
+    let response = socket.round_trip(r#"{"key":"YQ==","range_end":"eg=="}"#);
+    assert_eq!(response["kvs"].as_array().unwrap().len(), 4);
+    assert_eq!(socket.read_close_code(), CloseCode::Normal);
 
     let mut socket = Socket::open(&member, "/v3/kv/put", "");
     socket.messages.send(" ".repeat(70_000).into()).unwrap();
-    assert_eq!(socket.end(), CloseCode::Size);
+    assert_eq!(socket.read_close_code(), CloseCode::Size);
     let mut socket = Socket::open(&member, "/v3/watch", "");
-    assert_eq!(socket.ask("nonsense")["error"]["code"], 3);
+    assert_eq!(socket.round_trip("nonsense")["error"]["code"], 3);
 }
 
 #[test]
-fn tokens_hosts_and_origins_count_as_for_other_requests() {
+fn tokens_hosts_and_origins_are_checked_as_for_other_requests() {
     let flags = ["--bcrypt-cost=4", "--cors=https://page.example:8443"];
     let member = MemberProcess::fresh(&flags);
     member.etcdctl("user add root:secret");
@@ -135,25 +135,25 @@ fn tokens_hosts_and_origins_count_as_for_other_requests() {
         let mut socket = Socket::open(&member, "/v3/kv/range", &format!("{header}\r\n"));
         let names_protocol = socket.head.contains("sec-websocket-protocol: Bearer\r\n");
         assert_eq!(names_protocol, header.contains("Bearer"));
-        let answer = socket.ask(r#"{"key":"aw=="}"#);
+        let response = socket.round_trip(r#"{"key":"aw=="}"#);
         assert_eq!(
-            answer["header"].is_object(),
+            response["header"].is_object(),
             is_allowed,
-            "{header}: {answer}"
+            "{header}: {response}"
         );
     }
     let foreign = Socket::open(&member, "/v3/watch", "Origin: https://other.example\r\n");
     assert!(foreign.head.starts_with("HTTP/1.1 403"));
-    let named = MemberProcess::fresh(&["--host-whitelist=localhost,127.0.0.1"]);
+    let allowlisted_member = MemberProcess::fresh(&["--host-whitelist=localhost,127.0.0.1"]);
     assert!(
-        Socket::open(&named, "/v3/watch", "")
+        Socket::open(&allowlisted_member, "/v3/watch", "")
             .head
             .starts_with("HTTP/1.1 421")
     );
 }
 
 #[test]
-fn a_socket_without_its_request_is_told_that_the_member_stops() {
+fn a_socket_that_has_sent_no_request_is_notified_of_shutdown() {
     let mut member = MemberProcess::fresh(&[]);
     let mut socket = Socket::open(&member, "/v3/kv/range", "");
     member.terminate();

@@ -24,7 +24,7 @@ use std::{
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
-use node_cli::{keep_log, lenient, start_log, unused, words, wrap};
+use node_cli::{check_log_init, init_log, lenient, subcommand, unused, wrap};
 use node_config::LogConfig;
 use node_doctor::Doctor;
 use node_etcdctl::{Defragment, Save};
@@ -78,15 +78,15 @@ pub fn names_program(argument: &OsStr, program: &str) -> bool {
 }
 
 /// Returns the etcd tool selected by the program name or the first argument, and the arguments starting at that name.
-fn tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
-    let named = |word: &OsString| {
+fn select_tool(args: &[OsString]) -> Option<(&'static str, &[OsString])> {
+    let tool_name = |arg: &OsString| {
         ["etcdctl", "etcdutl"]
             .into_iter()
-            .find(|tool| names_program(word, tool))
+            .find(|tool| names_program(arg, tool))
     };
-    let (own, rest) = args.split_first()?;
-    let selected = named(own).map(|name| (name, args));
-    selected.or_else(|| Some((rest.first().and_then(named)?, rest)))
+    let (arg0, rest) = args.split_first()?;
+    let selected = tool_name(arg0).map(|name| (name, args));
+    selected.or_else(|| Some((rest.first().and_then(tool_name)?, rest)))
 }
 
 /// Runs a tool if the arguments name one. Returns `None` if a member should start instead. `args` starts with the
@@ -98,13 +98,13 @@ pub fn run<P: Subcommand, E: ToString>(
     args: &[OsString],
     serve: fn(P) -> Result<(), E>,
 ) -> Option<ExitCode> {
-    match tool(args) {
+    match select_tool(args) {
         Some(("etcdctl", args)) => return Some(node_etcdctl::run(args)),
         Some(("etcdutl", args)) => return Some(node_etcdutl::run(args)),
         _ => {}
     }
     let command = lenient(Tools::<P>::command());
-    let args = words::first(&command, args)?;
+    let args = subcommand::reorder_args(&command, args)?;
     let matches = command.try_get_matches_from(args);
     let parsed = matches.and_then(|matches| Ok((Tools::from_arg_matches(&matches)?, matches)));
     let (tools, matches) = match parsed {
@@ -131,12 +131,12 @@ impl<P: Subcommand> Tools<P> {
         serve: fn(P) -> Result<(), E>,
     ) -> Result<u8, Box<dyn Error>> {
         match self.tool {
-            Tool::Proxy(_) => keep_log(log::start_queued(&LogConfig::default()))?,
+            Tool::Proxy(_) => check_log_init(log::start_queued(&LogConfig::default()))?,
             // `doctor` needs no log, because its findings already cover anything that would be logged.
             Tool::Doctor(_) => {}
             // `backup` does not log, because it replays old Raft entries whose messages would look like current events.
             Tool::Backup(_) => {}
-            _ => start_log()?,
+            _ => init_log()?,
         }
         if !matches!(self.tool, Tool::Proxy(_)) {
             unused::report(matches);
@@ -149,10 +149,10 @@ impl<P: Subcommand> Tools<P> {
             Tool::Defrag(defragment) => defragment.run()?,
             Tool::Hashkv(hash) => hash.run()?,
             Tool::Proxy(proxy) => {
-                let served = unused::check_proxy(matches)
+                let result = unused::check_proxy(matches)
                     .and_then(|()| serve(proxy).map_err(|error| error.to_string()));
                 log::flush();
-                served?
+                result?
             }
             Tool::Completion { shell } => {
                 print!("{}", reference::completions(shell, Self::command()))

@@ -3,27 +3,29 @@
 use clap::Command;
 use clap_complete::Shell;
 use clap_mangen::Man;
-use node_cli::reference::{describe_all, script};
+use node_cli::reference::{completion_script, describe_all};
 use node_config::{help, version};
 
 /// Generates shell completions for the tools and for the server flags that have an effect.
 pub(crate) fn completions(shell: Shell, tools: Command) -> String {
     let flags = help::used_flags().map(help::argument);
-    script(shell, tools.args(flags), "node-bin")
+    completion_script(shell, tools.args(flags), "node-bin")
 }
 
 /// The manual page, for `man` and `groff -man`.
 pub(crate) fn manual(tools: Command) -> String {
     // The synopsis lines of the usage text, without their descriptions.
-    let calls = help::usage().lines().map(str::trim);
-    let calls: Vec<&str> = calls.filter(|line| line.starts_with("node-bin")).collect();
+    let synopsis = help::usage().lines().map(str::trim);
+    let synopsis: Vec<&str> = synopsis
+        .filter(|line| line.starts_with("node-bin"))
+        .collect();
     let mut member = Command::new("node-bin")
         .about("a key-value store compatible with the etcd API and data directory")
         .long_about(
             "Flags can also be set through environment variables, such as ETCD_DATA_DIR for --data-dir.\n\
              Setting both is an error. Flags may start with one or two dashes.",
         )
-        .override_usage(calls.join("\n"))
+        .override_usage(synopsis.join("\n"))
         .disable_help_flag(true);
     for (heading, flags) in help::groups() {
         let flags = flags.into_iter().map(help::argument);
@@ -48,7 +50,7 @@ mod tests {
     use crate::Tools;
 
     #[test]
-    fn every_shell_knows_all_flags_and_commands() {
+    fn completions_for_every_shell_include_all_flags_and_commands() {
         for shell in Shell::value_variants() {
             let script = completions(*shell, Tools::<Proxy>::command());
             let dashes = if *shell == Shell::Fish { " -l " } else { "--" };
@@ -68,7 +70,7 @@ mod tests {
 
     #[test]
     fn bash_completes_commands_flags_and_values() {
-        complete(
+        assert_completions(
             &completions(Shell::Bash, Tools::<Proxy>::command()),
             "node-bin",
             &[
@@ -83,8 +85,8 @@ mod tests {
                 ("--data-dir ''", ""),
             ],
         );
-        let etcdctl = script(Shell::Bash, node_etcdctl::command(), "etcdctl");
-        complete(
+        let etcdctl = completion_script(Shell::Bash, node_etcdctl::command(), "etcdctl");
+        assert_completions(
             &etcdctl,
             "etcdctl",
             &[
@@ -94,8 +96,8 @@ mod tests {
                 ("make-mirror --dest-pre", "--dest-prefix"),
             ],
         );
-        let etcdutl = script(Shell::Bash, node_etcdutl::command(), "etcdutl");
-        complete(
+        let etcdutl = completion_script(Shell::Bash, node_etcdutl::command(), "etcdutl");
+        assert_completions(
             &etcdutl,
             "etcdutl",
             &[
@@ -105,29 +107,29 @@ mod tests {
         );
     }
 
-    /// Checks how bash completes the last of the words.
-    fn complete(script: &str, program: &str, cases: &[(&str, &str)]) {
-        // Values without words of their own are completed as files, of which there are none here.
+    /// Checks how bash completes the last word of each command line.
+    fn assert_completions(script: &str, program: &str, cases: &[(&str, &str)]) {
+        // Values without a fixed set of choices are completed as file names, so run in an empty directory.
         let dir = tempfile::tempdir().unwrap();
         let function = program.replace('-', "__");
-        for (words, expected) in cases {
-            let call = format!(
-                "{script}\nCOMP_WORDS=({program} {words})\nCOMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\
+        for (line, expected) in cases {
+            let test_script = format!(
+                "{script}\nCOMP_WORDS=({program} {line})\nCOMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))\n\
                  _{function} {program} \"${{COMP_WORDS[COMP_CWORD]}}\" \"${{COMP_WORDS[COMP_CWORD-1]}}\"\n\
                  echo \"${{COMPREPLY[*]}}\""
             );
-            // It is too long for an argument.
+            // The script is too long to pass as an argument.
             let file = tempfile::NamedTempFile::new().unwrap();
-            fs::write(&file, call).unwrap();
+            fs::write(&file, test_script).unwrap();
             let mut bash = Command::new("bash");
             let output = bash.arg(file.path()).current_dir(&dir).output().unwrap();
             let completed = String::from_utf8_lossy(&output.stdout);
-            assert_eq!(completed.trim_end(), *expected, "{words}: {output:?}");
+            assert_eq!(completed.trim_end(), *expected, "{line}: {output:?}");
         }
     }
 
     #[test]
-    fn the_page_has_every_flag_and_command() {
+    fn the_man_page_has_every_flag_and_command() {
         let page = manual(Tools::<Proxy>::command());
         for flag in help::groups().flat_map(|(_, flags)| flags) {
             let name = flag.name.replace('-', "\\-");
@@ -147,8 +149,8 @@ mod tests {
     }
 
     #[test]
-    fn the_pages_of_etcds_tools_have_shared_options_once() {
-        let page = reference::page(node_etcdctl::command());
+    fn the_etcdctl_man_page_lists_shared_options_once() {
+        let page = reference::man_page(node_etcdctl::command());
         let section =
             "\n.SH \"etcdctl get\"\n\\fBetcdctl get [OPTIONS] KEY [END]\\fR\n.PP\nPrints a key";
         assert!(page.contains(section), "{page}");
@@ -159,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn text_is_not_taken_for_a_request() {
+    fn help_text_is_not_interpreted_as_a_groff_request() {
         let page = manual(Tools::<Proxy>::command());
-        // The help text begins with a quotation mark, which would begin a request of groff.
+        // The help text starts with an apostrophe, which groff would treat as the start of a request.
         assert!(page.contains("\n\\*(Aqnew\\*(Aq to start a new cluster"));
         let pages = [
             page,
-            reference::page(node_etcdctl::command()),
-            reference::page(node_etcdutl::command()),
+            reference::man_page(node_etcdctl::command()),
+            reference::man_page(node_etcdutl::command()),
         ]
         .concat();
         for line in pages.lines().filter(|line| line.starts_with(['.', '\''])) {

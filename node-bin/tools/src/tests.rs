@@ -1,13 +1,13 @@
 //! Tests the shared argument handling against the real commands.
 
 use clap::Command;
-use node_cli::unused::{check_proxy, given};
+use node_cli::unused::{check_proxy, specified_options};
 use node_proxy::Proxy;
 
 use super::*;
 
-fn parsed(program: Command, line: &str) -> ArgMatches {
-    program.try_get_matches_from(line.split(' ')).unwrap()
+fn parse(command: Command, line: &str) -> ArgMatches {
+    command.try_get_matches_from(line.split(' ')).unwrap()
 }
 
 #[test]
@@ -25,20 +25,20 @@ fn only_options_that_the_command_does_not_use_are_reported() {
         ("x version --debug", &[]),
     ] {
         assert_eq!(
-            given(&parsed(node_etcdctl::command(), line)),
+            specified_options(&parse(node_etcdctl::command(), line)),
             expected,
             "{line}"
         );
     }
-    let matches = parsed(
+    let matches = parse(
         node_etcdutl::command(),
         "x defrag --data-dir=d --endpoints=a:1",
     );
-    assert_eq!(given(&matches), ["endpoints"]);
+    assert_eq!(specified_options(&matches), ["endpoints"]);
 }
 
 #[test]
-fn a_proxy_refuses_the_options_that_promise_security() {
+fn a_proxy_rejects_security_options_that_it_would_ignore() {
     for (line, is_accepted) in [
         ("gateway start --cacert=c", false),
         ("gateway start --cert=c", false),
@@ -49,20 +49,23 @@ fn a_proxy_refuses_the_options_that_promise_security() {
         ("grpc-proxy start --insecure-transport=false", false),
         ("grpc-proxy start --insecure-transport=true", true),
     ] {
-        let matches = parsed(lenient(Tools::<Proxy>::command()), &format!("x {line}"));
+        let matches = parse(lenient(Tools::<Proxy>::command()), &format!("x {line}"));
         assert_eq!(check_proxy(&matches).is_ok(), is_accepted, "{line}");
     }
 }
 
-fn first(line: &str) -> Option<String> {
+fn reorder_args(line: &str) -> Option<String> {
     let args: Vec<OsString> = line.split(' ').map(Into::into).collect();
-    let words = words::first(&lenient(Tools::<Proxy>::command()), &args)?;
-    let words: Vec<_> = words.iter().map(|word| word.to_str().unwrap()).collect();
-    Some(words.join(" "))
+    let reordered = subcommand::reorder_args(&lenient(Tools::<Proxy>::command()), &args)?;
+    let reordered: Vec<_> = reordered
+        .iter()
+        .map(|word| word.to_str().unwrap())
+        .collect();
+    Some(reordered.join(" "))
 }
 
 #[test]
-fn options_may_stand_before_the_command() {
+fn options_may_precede_the_command() {
     for (line, expected) in [
         ("x snapshot save a.db", "x snapshot save a.db"),
         (
@@ -79,12 +82,12 @@ fn options_may_stand_before_the_command() {
         ("x snapshot --help", "x snapshot --help"),
         ("x snapshot s", "x snapshot s"),
     ] {
-        assert_eq!(first(line).as_deref(), Some(expected), "{line}");
+        assert_eq!(reorder_args(line).as_deref(), Some(expected), "{line}");
     }
 }
 
 #[test]
-fn the_last_of_two_equal_options_counts() {
+fn the_last_value_of_a_repeated_option_wins() {
     for (line, name) in [
         ("x grpc-proxy start", "client-crl-file"),
         ("x snapshot restore a.db", "name"),
@@ -99,7 +102,7 @@ fn the_last_of_two_equal_options_counts() {
 }
 
 #[test]
-fn the_flags_of_a_member_name_no_tool() {
+fn server_flags_do_not_select_a_tool() {
     for line in [
         "x",
         "x --name snapshot",
@@ -110,6 +113,6 @@ fn the_flags_of_a_member_name_no_tool() {
         "x --version",
         "x unknown",
     ] {
-        assert_eq!(first(line), None, "{line}");
+        assert_eq!(reorder_args(line), None, "{line}");
     }
 }

@@ -25,7 +25,7 @@ struct Sum {
     bytes: u64,
     has_view: bool,
     /// Padding whose only purpose is to make snapshots large.
-    ballast: Arc<Vec<u8>>,
+    padding: Arc<Vec<u8>>,
 }
 
 impl Replicated for Sum {
@@ -37,42 +37,42 @@ impl Replicated for Sum {
         self.bytes
     }
 
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-        (self.bytes, self.has_view).encode(to)?;
-        to.write_all(&self.ballast)
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+        (self.bytes, self.has_view).encode(writer)?;
+        writer.write_all(&self.padding)
     }
 
-    fn restore(from: &mut dyn Read) -> io::Result<Self> {
-        let (bytes, has_view) = Codec::decode(from)?;
-        let ballast = Arc::new(Raw::decode(from)?.0);
+    fn restore(reader: &mut dyn Read) -> io::Result<Self> {
+        let (bytes, has_view) = Codec::decode(reader)?;
+        let padding = Arc::new(Raw::decode(reader)?.0);
         Ok(Sum {
             bytes,
             has_view,
-            ballast,
+            padding,
         })
     }
 
     fn snapshot_view(&self) -> Option<View> {
         let copy = self.has_view.then(|| self.clone())?;
-        Some(Box::new(move |to| copy.snapshot(to)))
+        Some(Box::new(move |writer| copy.snapshot(writer)))
     }
 }
 
 #[tokio::main]
 async fn main() -> Outcome<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [kind, dir, clients, length, state_bytes, ports @ ..] = &args[..] else {
+    let [kind, dir, clients, duration, state_bytes, ports @ ..] = &args[..] else {
         println!("`cargo xtask bench replica` runs this program");
         return Ok(());
     };
     let clients = clients.parse()?;
-    let length = Duration::from_millis(length.parse()?);
+    let duration = Duration::from_millis(duration.parse()?);
     let urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}"));
     let members: Vec<(u64, String)> = (1..).zip(urls).collect();
     let state = Sum {
         bytes: 0,
         has_view: kind == "view",
-        ballast: Arc::new(vec![1; state_bytes.parse()?]),
+        padding: Arc::new(vec![1; state_bytes.parse()?]),
     };
     let mut replicas = Vec::new();
     for (id, _) in &members {
@@ -86,24 +86,24 @@ async fn main() -> Outcome<()> {
     }
     replicas[0].read(|_| ()).await?;
 
-    let warm_up = load(&replicas, clients, WARM_UP).await?.len();
-    let begun = Instant::now();
+    let warm_up = run_load(&replicas, clients, WARM_UP).await?.len();
+    let started = Instant::now();
     let cpu = cpu_time()?;
-    let mut times = load(&replicas, clients, length).await?;
-    let took = begun.elapsed();
+    let mut latencies = run_load(&replicas, clients, duration).await?;
+    let elapsed = started.elapsed();
     let cpu = cpu_time()? - cpu;
-    let commands = times.len();
+    let commands = latencies.len();
     for replica in &replicas {
         let applied = replica.read(|sum| sum.bytes).await? as usize / COMMAND_BYTES;
         assert_eq!(applied, warm_up + commands);
     }
-    times.sort_unstable();
+    latencies.sort_unstable();
     let [ns, cpu_ns, p50_ns, p99_ns, max_ns] = [
-        took,
+        elapsed,
         cpu,
-        times[commands / 2],
-        times[commands * 99 / 100],
-        times[commands - 1],
+        latencies[commands / 2],
+        latencies[commands * 99 / 100],
+        latencies[commands - 1],
     ]
     .map(|time| time.as_nanos());
     println!(
@@ -113,32 +113,32 @@ async fn main() -> Outcome<()> {
 }
 
 /// Runs closed-loop clients that propose commands on the leader. Returns the latency of each command.
-async fn load(
+async fn run_load(
     replicas: &[Replica<Sum>],
     clients: usize,
-    length: Duration,
+    duration: Duration,
 ) -> Outcome<Vec<Duration>> {
-    let end = Instant::now() + length;
+    let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
         let mut leader = replicas[0].clone();
         let replicas = replicas.to_vec();
         tasks.spawn(async move {
-            let mut times = Vec::new();
-            let mut begun = Instant::now();
-            while begun < end {
+            let mut latencies = Vec::new();
+            let mut started = Instant::now();
+            while started < deadline {
                 if let Some(id) = leader.status().leader.filter(|id| *id != leader.id()) {
                     leader = replicas[id.0 as usize - 1].clone();
                 }
                 leader.propose(Raw(vec![0; COMMAND_BYTES])).await?;
                 let now = Instant::now();
-                times.push(now - std::mem::replace(&mut begun, now));
+                latencies.push(now - std::mem::replace(&mut started, now));
             }
-            Ok::<_, raft_node_replica::Error>(times)
+            Ok::<_, raft_node_replica::Error>(latencies)
         });
     }
-    let times: Result<Vec<_>, _> = tasks.join_all().await.into_iter().collect();
-    Ok(times?.concat())
+    let latencies: Result<Vec<_>, _> = tasks.join_all().await.into_iter().collect();
+    Ok(latencies?.concat())
 }
 
 fn cpu_time() -> Outcome<Duration> {

@@ -33,24 +33,24 @@ impl Replicated for Jobs {
         None
     }
 
-    fn snapshot(&self, to: &mut dyn io::Write) -> io::Result<()> {
-        self.0.encode(to)
+    fn snapshot(&self, writer: &mut dyn io::Write) -> io::Result<()> {
+        self.0.encode(writer)
     }
 
-    fn restore(from: &mut dyn io::Read) -> io::Result<Self> {
-        VecDeque::decode(from).map(Jobs)
+    fn restore(reader: &mut dyn io::Read) -> io::Result<Self> {
+        VecDeque::decode(reader).map(Jobs)
     }
 }
 
-async fn answer(replica: &Replica<Jobs>, line: &str) -> Result<String, Box<dyn Error>> {
+async fn handle_line(replica: &Replica<Jobs>, line: &str) -> Result<String, Box<dyn Error>> {
     let command = match line.split_once(' ').unwrap_or((line, "")) {
         ("push", job) => Command::Push(job.into()),
         ("take", "") => Command::Take,
         ("list", "") => return Ok(replica.read(|jobs| format!("{:?}", jobs.0)).await?),
         _ => return Err("type `push JOB`, `take` or `list`".into()),
     };
-    let taken = replica.propose_once(replica.token(), command).await?;
-    Ok(taken.unwrap_or_else(|| "done".into()))
+    let job = replica.propose_once(replica.token(), command).await?;
+    Ok(job.unwrap_or_else(|| "done".into()))
 }
 
 #[tokio::main]
@@ -62,7 +62,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         .await?;
     println!("ready");
     for line in io::stdin().lines() {
-        match answer(&replica, &line?).await {
+        match handle_line(&replica, &line?).await {
             Ok(text) => println!("{text}"),
             Err(error) => println!("error: {error}"),
         }

@@ -22,10 +22,10 @@ use raft_node_replica::{OnDisk, Persistent, Replica};
 use rusqlite::{Connection, ErrorCode, OptionalExtension, types::Value};
 
 /// The allowed statements, which modify rows and tables. Others, such as `commit`, would end the replica's transaction.
-const VERBS: &str = "alter create delete drop insert replace update with";
+const ALLOWED_VERBS: &str = "alter create delete drop insert replace update with";
 /// Forbidden words, which would end the replica's transaction or give different results on different members or after a
 /// restart.
-const REFUSED: &str = "rollback replica_bookmark temp temporary random randomblob changes total_changes last_insert_rowid \
+const FORBIDDEN_WORDS: &str = "rollback replica_bookmark temp temporary random randomblob changes total_changes last_insert_rowid \
     date time datetime julianday unixepoch strftime timediff current_date current_time current_timestamp";
 
 pub(crate) struct Database {
@@ -47,7 +47,9 @@ impl Database {
         let connection = self.connection.lock();
         let mut statement = connection.prepare(sql)?;
         let columns = statement.column_count();
-        let rows = statement.query_map([], |row| (0..columns).map(|at| row.get(at)).collect())?;
+        let rows = statement.query_map([], |row| {
+            (0..columns).map(|column| row.get(column)).collect()
+        })?;
         rows.collect()
     }
 }
@@ -65,17 +67,20 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
 
 /// Scans a statement's words to catch statements that cannot be replicated. It only guards against mistakes.
 fn check(sql: &str) -> Result<(), String> {
-    let has = |list: &str, word: &str| {
+    let contains = |list: &str, word: &str| {
         list.split(' ')
             .any(|listed| listed.eq_ignore_ascii_case(word))
     };
-    if !has(VERBS, sql.split_whitespace().next().unwrap_or_default()) {
+    if !contains(
+        ALLOWED_VERBS,
+        sql.split_whitespace().next().unwrap_or_default(),
+    ) {
         return Err(format!(
-            "a statement begins with `select`, or with one of: {VERBS}"
+            "a statement begins with `select`, or with one of: {ALLOWED_VERBS}"
         ));
     }
     let mut words = sql.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-    match words.find(|word| has(REFUSED, word)) {
+    match words.find(|word| contains(FORBIDDEN_WORDS, word)) {
         Some(word) => Err(format!("a statement with `{word}` cannot be replicated")),
         None => Ok(()),
     }
@@ -88,8 +93,8 @@ impl Persistent for Database {
 
     fn apply(&mut self, sql: String) -> io::Result<Self::Output> {
         use ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
-        if let Err(refusal) = check(&sql) {
-            return Ok(Err(refusal));
+        if let Err(reason) = check(&sql) {
+            return Ok(Err(reason));
         }
         let connection = self.connection.get_mut();
         let before = connection.total_changes();
@@ -120,14 +125,14 @@ impl Persistent for Database {
     }
 
     /// This is called right after a commit, when the file contains the entire database.
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-        io::copy(&mut File::open(&self.path)?, to).map(drop)
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+        io::copy(&mut File::open(&self.path)?, writer).map(drop)
     }
 
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+    fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()> {
         let next = self.path.with_extension("next");
         let mut file = File::create(&next)?;
-        io::copy(from, &mut file)?;
+        io::copy(reader, &mut file)?;
         file.sync_all()?;
         // Close the old connection first, which also removes its journal.
         let connection = self.connection.get_mut();
@@ -141,7 +146,7 @@ impl Persistent for Database {
     }
 }
 
-async fn answer(
+async fn handle_line(
     replica: &Replica<OnDisk<Database>>,
     sql: String,
 ) -> Result<String, Box<dyn Error>> {
@@ -167,7 +172,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         .await?;
     println!("ready");
     for line in io::stdin().lines() {
-        match answer(&replica, line?.trim().into()).await {
+        match handle_line(&replica, line?.trim().into()).await {
             Ok(text) => println!("{text}"),
             Err(error) => println!("error: {error}"),
         }

@@ -23,7 +23,7 @@ pub(crate) struct Bookmark {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Stored {
+struct StoredBookmark {
     #[prost(fixed64, tag = "1")]
     cluster: u64,
     #[prost(uint64, tag = "2")]
@@ -33,20 +33,20 @@ struct Stored {
     #[prost(message, required, tag = "4")]
     membership: Membership,
     #[prost(message, repeated, tag = "5")]
-    used: Vec<UsedToken>,
+    used_tokens: Vec<UsedToken>,
     #[prost(uint64, tag = "6")]
     horizon: u64,
 }
 
 /// An encoded bookmark, used as the header of a snapshot file.
-pub(crate) struct Head {
+pub(crate) struct SnapshotHeader {
     pub index: u64,
     pub bytes: Vec<u8>,
 }
 
 impl Bookmark {
-    pub(crate) fn head(&self) -> Head {
-        Head {
+    pub(crate) fn header(&self) -> SnapshotHeader {
+        SnapshotHeader {
             index: self.index,
             bytes: self.to_bytes(),
         }
@@ -54,13 +54,13 @@ impl Bookmark {
 
     /// Encodes the bookmark with a trailing checksum, because the application's storage may not have its own.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let (used, horizon) = self.tokens.to_parts();
-        let stored = Stored {
+        let (used_tokens, horizon) = self.tokens.to_parts();
+        let stored = StoredBookmark {
             cluster: self.cluster,
             index: self.index,
             term: self.term,
             membership: self.membership.clone(),
-            used,
+            used_tokens,
             horizon,
         };
         let mut bytes = stored.encode_to_vec();
@@ -69,17 +69,18 @@ impl Bookmark {
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> io::Result<Bookmark> {
-        let whole = bytes.split_last_chunk();
-        let intact = whole.filter(|(rest, sum)| crc32c::crc32c(rest) == u32::from_be_bytes(**sum));
+        let split = bytes.split_last_chunk();
+        let intact =
+            split.filter(|(rest, checksum)| crc32c::crc32c(rest) == u32::from_be_bytes(**checksum));
         let (rest, _) =
             intact.ok_or_else(|| invalid("the stored `Bookmark` is corrupt: checksum mismatch"))?;
-        let stored = Stored::decode(rest)?;
+        let stored = StoredBookmark::decode(rest)?;
         Ok(Bookmark {
             cluster: stored.cluster,
             index: stored.index,
             term: stored.term,
             membership: stored.membership,
-            tokens: Tokens::from_parts(stored.used, stored.horizon),
+            tokens: Tokens::from_parts(stored.used_tokens, stored.horizon),
         })
     }
 

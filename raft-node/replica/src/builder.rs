@@ -16,10 +16,10 @@ use transport_http::net::{Acceptor, Connector};
 use transport_http::tls::{Tls, TlsSettings};
 
 use crate::{
-    error::{Ended, StartError},
+    error::{ShutdownReason, StartError},
     port::{Listener, Network},
     replica::Replica,
-    settings::{FirstState, Origin, Settings},
+    settings::{InitialStateSource, Origin, Settings},
     start,
     state::Application,
 };
@@ -119,7 +119,7 @@ impl<S: Application> Builder<S> {
     /// [`start`](Builder::start). Every initial member needs the file, an empty directory and a new
     /// [`cluster_name`](Builder::cluster_name). The file is not read on later restarts.
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
-        self.settings.first_state = FirstState::Backup(backup.into());
+        self.settings.initial_state = InitialStateSource::Backup(backup.into());
         self
     }
 
@@ -143,7 +143,7 @@ impl<S: Application> Builder<S> {
     /// member at that URL. Members running an older release that predates this method do not shut down, so make sure
     /// that they stay stopped.
     pub fn recover_from(mut self, old_dir: impl Into<PathBuf>) -> Self {
-        self.settings.first_state = FirstState::Survivor(old_dir.into());
+        self.settings.initial_state = InitialStateSource::Survivor(old_dir.into());
         self
     }
 
@@ -151,7 +151,7 @@ impl<S: Application> Builder<S> {
     /// to another cluster. This requires an empty directory and a new [`cluster_name`](Builder::cluster_name). You do
     /// not need this option for an in-memory state, or for storage that has never belonged to a cluster.
     pub fn adopt_state(mut self) -> Self {
-        self.settings.first_state = FirstState::Adopted;
+        self.settings.initial_state = InitialStateSource::Adopted;
         self
     }
 
@@ -217,7 +217,7 @@ impl<S: Application> Builder<S> {
     /// Sets the timeout for requests to the replica, and for joining a cluster at startup. Defaults to 10 s.
     ///
     /// A member that cannot apply any command for this long (but at least 7 s) is reported as
-    /// [stuck](crate::Trouble::Stuck) until it catches up. Choose a timeout that is longer than a snapshot takes, or
+    /// [stuck](crate::Fault::Stuck) until it catches up. Choose a timeout that is longer than a snapshot takes, or
     /// retry after [transient](crate::Error::is_transient) errors.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
@@ -270,7 +270,7 @@ impl<S: Application> Builder<S> {
     /// Defaults to 60 s.
     ///
     /// When states differ, all members log an error and set the `replica_states_differ` metric. A member whose hash
-    /// differs from that of most others reports [`Trouble::Diverged`](crate::Trouble::Diverged) but keeps serving
+    /// differs from that of most others reports [`Fault::Diverged`](crate::Fault::Diverged) but keeps serving
     /// requests. It also gives up leadership, and sends no snapshots until it restarts or the members that disagree
     /// with it are removed. In a tie, the members on all sides report `Diverged`.
     ///
@@ -281,7 +281,7 @@ impl<S: Application> Builder<S> {
     ///
     /// If hashing is slow, the interval is extended to 20 times the time that it takes to compute the hash.
     pub fn compare_states_every(mut self, interval: Duration) -> Self {
-        self.settings.compare_states_every = interval;
+        self.settings.compare_states_interval = interval;
         self
     }
 
@@ -314,7 +314,7 @@ impl<S: Application> Builder<S> {
 
     /// Uses a custom network instead of TCP. The connector and the acceptor both run on the replica's own runtime.
     pub fn network(mut self, connector: Arc<dyn Connector>, acceptor: impl Acceptor) -> Self {
-        self.network.own = Some((connector, Listener::new(acceptor)));
+        self.network.custom = Some((connector, Listener::new(acceptor)));
         self
     }
 
@@ -328,32 +328,32 @@ impl<S: Application> Builder<S> {
         let url = self.settings.check()?;
         let runtime = RaftRuntime::start(self.network.uses_sockets())
             .map_err(StartError::io("start a thread"))?;
-        let starting =
+        let start_task =
             runtime
                 .handle()
                 .spawn(start::start(self.settings, url, self.network, state));
-        let running = match starting
+        let running = match start_task
             .await
             .unwrap_or_else(|panic| Err(StartError::failed(panic)))
         {
             Ok(running) => running,
             Err(error) => {
-                runtime.end().await;
+                runtime.shutdown().await;
                 return Err(error);
             }
         };
-        let ended = running.shared.end_reason();
+        let shutdown_reason = running.shared.shutdown_reason();
         let has_lost_data = running.has_lost_data.load(Relaxed);
         let replica = Replica::new(running, runtime);
-        let Some(ended) = ended else {
+        let Some(shutdown_reason) = shutdown_reason else {
             return Ok(replica);
         };
         // `close` would only return the same failure again.
         let _ = replica.close().await;
-        Err(match ended {
-            Ended::Failed(reason) if has_lost_data => StartError::LostData(reason),
-            Ended::Failed(reason) => StartError::Failed(reason),
-            Ended::Removed | Ended::Stopped => StartError::Removed,
+        Err(match shutdown_reason {
+            ShutdownReason::Failed(reason) if has_lost_data => StartError::LostData(reason),
+            ShutdownReason::Failed(reason) => StartError::Failed(reason),
+            ShutdownReason::Removed | ShutdownReason::Stopped => StartError::Removed,
         })
     }
 }

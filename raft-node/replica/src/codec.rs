@@ -51,10 +51,10 @@ pub trait Codec: Sized + Send + 'static {
     const CHECKS_FIELDS: bool = Self::IS_SERDE;
 
     /// Serializes the value.
-    fn encode(&self, to: &mut dyn Write) -> io::Result<()>;
+    fn encode(&self, writer: &mut dyn Write) -> io::Result<()>;
 
     /// Deserializes a value written by [`encode`](Codec::encode), possibly by an earlier version of the application.
-    fn decode(from: &mut dyn Read) -> io::Result<Self>;
+    fn decode(reader: &mut dyn Read) -> io::Result<Self>;
 }
 
 /// A command or output that consists of plain bytes. Decoding reads to the end of the input.
@@ -62,13 +62,13 @@ pub trait Codec: Sized + Send + 'static {
 pub struct Raw(pub Vec<u8>);
 
 impl Codec for Raw {
-    fn encode(&self, to: &mut dyn Write) -> io::Result<()> {
-        to.write_all(&self.0)
+    fn encode(&self, writer: &mut dyn Write) -> io::Result<()> {
+        writer.write_all(&self.0)
     }
 
-    fn decode(from: &mut dyn Read) -> io::Result<Self> {
+    fn decode(reader: &mut dyn Read) -> io::Result<Self> {
         let mut bytes = Vec::new();
-        from.read_to_end(&mut bytes)?;
+        reader.read_to_end(&mut bytes)?;
         Ok(Raw(bytes))
     }
 }
@@ -77,12 +77,12 @@ impl Codec for Raw {
 impl<T: serde::Serialize + serde::de::DeserializeOwned + Send + 'static> Codec for T {
     const IS_SERDE: bool = true;
 
-    fn encode(&self, to: &mut dyn Write) -> io::Result<()> {
-        rmp_serde::encode::write_named(to, self).map_err(io::Error::other)
+    fn encode(&self, writer: &mut dyn Write) -> io::Result<()> {
+        rmp_serde::encode::write_named(writer, self).map_err(io::Error::other)
     }
 
-    fn decode(from: &mut dyn Read) -> io::Result<Self> {
-        rmp_serde::from_read(from).map_err(|error| invalid(error.to_string()))
+    fn decode(reader: &mut dyn Read) -> io::Result<Self> {
+        rmp_serde::from_read(reader).map_err(|error| invalid(error.to_string()))
     }
 }
 
@@ -104,8 +104,8 @@ pub(crate) fn decode_all<T: Codec>(mut bytes: &[u8]) -> io::Result<T> {
     let value = T::decode(&mut bytes)?;
     match bytes.len() {
         0 => Ok(value),
-        left => Err(invalid(format!(
-            "the application's `Codec::decode` left {left} bytes unread"
+        remaining => Err(invalid(format!(
+            "the application's `Codec::decode` left {remaining} bytes unread"
         ))),
     }
 }

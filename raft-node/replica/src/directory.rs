@@ -6,7 +6,7 @@ use std::{io, path::Path};
 
 use prost::Message;
 use raft_node::{
-    ClusterId, Damage, DurableLog, DurableLogError, DurableLogOptions, Snapshot,
+    ClusterId, Corruption, DurableLog, DurableLogError, DurableLogOptions, Snapshot,
     disk::Access,
     disk::DiskFile,
     wal::{Metadata, WalError},
@@ -14,12 +14,12 @@ use raft_node::{
 use raft_node_runtime::marker::{Marker, MarkerKind};
 
 use crate::{
-    bookmark::Bookmark, error::StartError, machine::Saved, membership::Beginning,
+    bookmark::Bookmark, error::StartError, machine::SnapshotState, membership::BootstrapRecord,
     settings::Settings, snapshots::Snapshots, state::Application,
 };
 
 /// Maximum number of bytes read from a `.beginning` file.
-const BEGINNING_BYTES_MAX: usize = 1024;
+const MAX_BOOTSTRAP_RECORD_BYTES: usize = 1024;
 
 /// Opens this member's log, if it has one. `has_state` indicates that the application's storage holds a bookmark.
 pub(crate) fn open(
@@ -30,16 +30,16 @@ pub(crate) fn open(
     let disk = &settings.disk;
     let dir = settings.dir.display();
     let id = settings.id.0;
-    let unreadable = || StartError::io(format!("read {dir}"));
-    check_note(settings, MarkerKind::Lost)?;
-    check_note(settings, MarkerKind::Replaced)?;
+    let read_error = || StartError::io(format!("read {dir}"));
+    check_marker(settings, MarkerKind::Lost)?;
+    check_marker(settings, MarkerKind::Replaced)?;
     let names = match disk.list(&options.snap_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        names => Some(names.map_err(unreadable())?),
+        names => Some(names.map_err(read_error())?),
     };
-    if !DurableLog::exists(options).map_err(|error| refused(settings, error))? {
+    if !DurableLog::exists(options).map_err(|error| log_start_error(settings, error))? {
         return match has_state || names.iter().flatten().any(|name| name.contains(".snap")) {
-            true => Err(no_log(settings)),
+            true => Err(missing_log_error(settings)),
             false => Ok(None),
         };
     } else if names.is_none() {
@@ -48,16 +48,17 @@ pub(crate) fn open(
             options.snap_dir.display()
         )));
     }
-    let log = DurableLog::open_from_record(options).map_err(|error| refused(settings, error))?;
+    let log =
+        DurableLog::open_from_record(options).map_err(|error| log_start_error(settings, error))?;
     match log.metadata().node_id.0 {
-        found if found == id => Ok(Some(log)),
-        found => Err(StartError::Mismatch(format!(
-            "{dir} belongs to member {found}, not to member {id}; give each member its own directory"
+        owner_id if owner_id == id => Ok(Some(log)),
+        owner_id => Err(StartError::Mismatch(format!(
+            "{dir} belongs to member {owner_id}, not to member {id}; give each member its own directory"
         ))),
     }
 }
 
-pub(crate) fn no_log(settings: &Settings) -> StartError {
+pub(crate) fn missing_log_error(settings: &Settings) -> StartError {
     StartError::Damaged(format!(
         "member {} has a saved state, but no Raft log in {} (to bootstrap a new cluster with an `OnDisk` state, see \
          `adopt_state`)",
@@ -77,20 +78,20 @@ pub(crate) fn create(
         .disk
         .create_dir(&options.snap_dir)
         .map_err(StartError::io(action))?;
-    DurableLog::create(options, owner).map_err(|error| refused(settings, error))
+    DurableLog::create(options, owner).map_err(|error| log_start_error(settings, error))
 }
 
 /// Converts a log error into a startup error.
-pub(crate) fn refused(settings: &Settings, error: DurableLogError) -> StartError {
+pub(crate) fn log_start_error(settings: &Settings, error: DurableLogError) -> StartError {
     match error {
         DurableLogError::Wal(WalError::Locked { .. }) => StartError::InUse(settings.dir.clone()),
-        other => judged(other.damage(), other),
+        other => classify_error(other.corruption(), other),
     }
 }
 
-/// Converts an error into `StartError::Damaged` if `damage` is set, and into `StartError::Failed` otherwise.
-pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError {
-    match damage {
+/// Converts an error into `StartError::Damaged` if `corruption` is set, and into `StartError::Failed` otherwise.
+pub(crate) fn classify_error(corruption: Option<Corruption>, error: impl ToString) -> StartError {
+    match corruption {
         Some(_) => StartError::Damaged(without_advice(error)),
         None => StartError::failed(error),
     }
@@ -98,12 +99,12 @@ pub(crate) fn judged(damage: Option<Damage>, error: impl ToString) -> StartError
 
 /// Returns an error's message without the recovery advice from `raft-node`, which is specific to etcd.
 pub(crate) fn without_advice(error: impl ToString) -> String {
-    let advice = format!("; {}", raft_node::wal::WAY_OUT);
+    let advice = format!("; {}", raft_node::wal::RECOVERY_ADVICE);
     error.to_string().replace(&advice, "")
 }
 
 /// Reads the bookmark from the application's storage.
-pub(crate) fn bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, StartError> {
+pub(crate) fn read_bookmark<S: Application>(state: &S) -> Result<Option<Bookmark>, StartError> {
     let bytes = state
         .stored_bookmark()
         .map_err(StartError::io("read the state machine's `Bookmark`"))?;
@@ -127,7 +128,7 @@ pub(crate) fn load<S: Application>(
     log: &DurableLog,
     state: Box<S>,
     stored: Option<Bookmark>,
-) -> Result<(Box<S>, Bookmark, Saved), StartError> {
+) -> Result<(Box<S>, Bookmark, SnapshotState), StartError> {
     let cluster = snapshots.cluster.0;
     let bookmark = stored.unwrap_or_else(|| Bookmark {
         cluster,
@@ -139,7 +140,7 @@ pub(crate) fn load<S: Application>(
             bookmark.cluster
         )));
     }
-    let mut saved = Saved::new(snapshots.clone(), bookmark.index);
+    let mut saved = SnapshotState::new(snapshots.clone(), bookmark.index);
     let is_newer = |snapshot: &&Snapshot| snapshot.index() > bookmark.index;
     let Some(snapshot) = log.snapshot().filter(is_newer) else {
         return Ok((state, bookmark, saved));
@@ -155,15 +156,15 @@ pub(crate) fn load<S: Application>(
             ),
             _ => format!("the snapshot {} cannot be used: {error}", path.display()),
         };
-        judged(Damage::of_read(&error), reason)
+        classify_error(Corruption::from_read_error(&error), reason)
     })?;
-    let failed = |error| {
+    let restore_error = |error| {
         StartError::Failed(format!(
             "the application cannot restore {}: {error}",
             path.display()
         ))
     };
-    let (state, bookmark) = saved.restore(state, opened).map_err(failed)?;
+    let (state, bookmark) = saved.restore(state, opened).map_err(restore_error)?;
     Ok((state, bookmark, saved))
 }
 
@@ -172,32 +173,32 @@ fn marker(settings: &Settings, kind: MarkerKind) -> Marker<'_> {
 }
 
 /// Writes a marker file that prevents this member from restarting.
-pub(crate) fn keep_down(settings: &Settings, kind: MarkerKind, reason: &str) {
+pub(crate) fn prevent_restart(settings: &Settings, kind: MarkerKind, reason: &str) {
     if let Err(error) = marker(settings, kind).write(reason) {
         tracing::error!(%error, dir = %settings.dir.display(), reason, "failed to mark a directory as outdated; do not start a member from it again");
     }
 }
 
-/// Saves the bootstrap record ([`Beginning`]) of a restored or recovered cluster to a file, or reloads it from that
+/// Saves the bootstrap record ([`BootstrapRecord`]) of a restored or recovered cluster to a file, or reloads it from that
 /// file. The file is needed because snapshots sent by earlier releases do not include the record.
-pub(crate) fn keep_beginning(
+pub(crate) fn sync_bootstrap_record(
     settings: &Settings,
     cluster: ClusterId,
-    beginning: &mut Beginning,
+    record: &mut BootstrapRecord,
 ) -> io::Result<()> {
     let path = settings.dir.join(format!("{cluster}.beginning"));
     let read = |file: Box<dyn DiskFile>| {
-        let mut bytes = [0; BEGINNING_BYTES_MAX];
+        let mut bytes = [0; MAX_BOOTSTRAP_RECORD_BYTES];
         let length = file.read_at(&mut bytes, 0).ok()?;
-        Beginning::decode(&bytes[..length]).ok()
+        BootstrapRecord::decode(&bytes[..length]).ok()
     };
-    let noted = settings.disk.open(&path, Access::Read).ok().and_then(read);
-    match noted {
-        Some(noted) if !beginning.is_continued => *beginning = noted,
-        _ if !beginning.is_continued || noted.as_ref() == Some(beginning) => {}
+    let stored = settings.disk.open(&path, Access::Read).ok().and_then(read);
+    match stored {
+        Some(stored) if !record.has_inherited_state => *record = stored,
+        _ if !record.has_inherited_state || stored.as_ref() == Some(record) => {}
         _ => {
             let file = settings.disk.create(&path)?;
-            file.write_at(&beginning.encode_to_vec(), 0)?;
+            file.write_at(&record.encode_to_vec(), 0)?;
             file.sync_data()?;
             settings.disk.sync_dir(&settings.dir)?;
         }
@@ -218,23 +219,23 @@ pub(crate) fn retire(settings: &Settings, old_dir: &Path) {
             "it was recovered as a new cluster in {}",
             settings.dir.display()
         );
-        keep_down(&old, MarkerKind::Replaced, &reason);
+        prevent_restart(&old, MarkerKind::Replaced, &reason);
     }
 }
 
-fn check_note(settings: &Settings, kind: MarkerKind) -> Result<(), StartError> {
+fn check_marker(settings: &Settings, kind: MarkerKind) -> Result<(), StartError> {
     let marker = marker(settings, kind);
-    let unreadable = StartError::io(format!("read {}", settings.dir.display()));
-    let Some(reason) = marker.read().map_err(unreadable)? else {
+    let read_error = StartError::io(format!("read {}", settings.dir.display()));
+    let Some(reason) = marker.read().map_err(read_error)? else {
         return Ok(());
     };
     let id = settings.id.0;
     let path = marker.path().display();
-    let text = format!("member {id} will not start while {path} exists ({reason})");
+    let message = format!("member {id} will not start while {path} exists ({reason})");
     Err(match kind {
         MarkerKind::Replaced => StartError::Replaced(format!(
-            "{text}. Delete that file only if you have permanently abandoned the new cluster"
+            "{message}. Delete that file only if you have permanently abandoned the new cluster"
         )),
-        _ => StartError::LostData(text),
+        _ => StartError::LostData(message),
     })
 }

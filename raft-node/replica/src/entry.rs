@@ -38,32 +38,32 @@ pub(crate) enum Mark {
 /// Encodes the entry for a command. The command is test-decoded here, because an undecodable entry would shut down
 /// every member.
 pub(crate) fn command<C: Codec>(
-    request: u64,
+    request_id: u64,
     token: Option<Token>,
     command: &C,
 ) -> io::Result<Bytes> {
     let mut data = Vec::with_capacity(64);
     data.put_u8(token.map_or(COMMAND, |_| COMMAND_WITH_TOKEN));
-    data.put_u64(request);
+    data.put_u64(request_id);
     if let Some(token) = token {
         data.put_u128(token.key);
-        data.put_u64(token.born);
+        data.put_u64(token.created_index);
     }
-    let head = data.len();
+    let header_len = data.len();
     command.encode(&mut data)?;
-    let bytes = data.len() - head;
+    let bytes = data.len() - header_len;
     if bytes > COMMAND_BYTES_MAX {
         return Err(invalid(format!(
             "the command's size of {bytes} bytes exceeds the limit of {COMMAND_BYTES_MAX}"
         )));
     }
     #[cfg_attr(not(feature = "serde"), expect(unused_variables))]
-    let read = decode_all::<C>(&data[head..])
+    let decoded = decode_all::<C>(&data[header_len..])
         .map_err(|error| invalid(format!("it cannot be decoded after encoding: {error}")))?;
     #[cfg(feature = "serde")]
     {
-        crate::fields::require_message_pack::<C>(&data[head..])?;
-        crate::fields::mark(&mut data, head, &read);
+        crate::fields::require_message_pack::<C>(&data[header_len..])?;
+        crate::fields::mark(&mut data, header_len, &decoded);
     }
     // Release spare capacity, because the log keeps the entry in memory but accounts only for its length.
     Ok(data.into_boxed_slice().into())
@@ -78,10 +78,10 @@ pub(crate) fn read_command<C: Codec>(bytes: &[u8], dropped: &[String]) -> io::Re
     Ok(command)
 }
 
-pub(crate) fn started(request: u64, member: MemberId) -> Bytes {
+pub(crate) fn encode_started(request_id: u64, member: MemberId) -> Bytes {
     [
         &[STARTED][..],
-        &request.to_be_bytes(),
+        &request_id.to_be_bytes(),
         &member.0.to_be_bytes(),
         &rand::random_range(1..=u64::MAX).to_be_bytes(),
     ]
@@ -89,8 +89,8 @@ pub(crate) fn started(request: u64, member: MemberId) -> Bytes {
     .into()
 }
 
-pub(crate) fn mark(request: u64, member: MemberId, mark: Mark) -> Bytes {
-    [&started(request, member)[..], &[mark as u8]]
+pub(crate) fn mark(request_id: u64, member: MemberId, mark: Mark) -> Bytes {
+    [&encode_started(request_id, member)[..], &[mark as u8]]
         .concat()
         .into()
 }
@@ -103,8 +103,8 @@ pub(crate) fn parse(mut data: &[u8]) -> io::Result<(u64, Request<'_>)> {
         COMMAND => Request::Command(None, data),
         COMMAND_WITH_TOKEN => {
             let key = data.try_get_u128()?;
-            let born = data.try_get_u64()?;
-            Request::Command(Some(Token { key, born }), data)
+            let created_index = data.try_get_u64()?;
+            Request::Command(Some(Token { key, created_index }), data)
         }
         STARTED => {
             let member = MemberId(data.try_get_u64()?);

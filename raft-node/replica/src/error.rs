@@ -2,12 +2,12 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use raft_node::{MemberId, Trouble};
+use raft_node::{Fault, MemberId};
 
-use crate::membership::Refusal;
+use crate::membership::Rejection;
 
 /// Recovery advice for a member whose directory is unusable.
-pub(crate) const REPLACE: &str = "If the data is gone and the other members have a quorum, remove this member and add \
+pub(crate) const REPLACE_MEMBER_ADVICE: &str = "If the data is gone and the other members have a quorum, remove this member and add \
     a learner with a new ID and an empty directory";
 
 /// An error from a [`Replica`](crate::Replica) request, which also tells whether the request may still take effect.
@@ -60,8 +60,8 @@ impl Error {
                 | LeaderLost
                 | Timeout
                 | Busy
-                | Unwell(Trouble::Stuck | Trouble::DiskStalled | Trouble::NoCommits)
-                | Refused(Refusal::LearnerBehind(_))
+                | Unwell(Fault::Stuck | Fault::DiskStalled | Fault::NoCommits)
+                | Refused(Rejection::LearnerBehind(_))
         )
     }
 }
@@ -107,7 +107,7 @@ macro_rules! debug_as_display {
     )*};
 }
 
-debug_as_display!(Error, Ended, StartError, Refusal);
+debug_as_display!(Error, ShutdownReason, StartError, Rejection);
 
 impl std::error::Error for Error {}
 
@@ -132,10 +132,10 @@ pub enum ErrorKind {
     /// large snapshot. The member recovers once the cause is resolved. A full disk and a diverged state are not
     /// [transient](Error::is_transient).
     #[error("{0}; try again later, or use another member")]
-    Unwell(Trouble),
+    Unwell(Fault),
     /// This member has shut down.
     #[error(transparent)]
-    Ended(Ended),
+    Ended(ShutdownReason),
     /// The command is too large, or its [`Codec`](crate::Codec) failed.
     #[error("invalid command: {0}")]
     InvalidCommand(String),
@@ -152,7 +152,7 @@ pub enum ErrorKind {
     OutputLost,
     /// The membership change is invalid or unsafe.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     /// The backup file cannot be written.
     #[error("cannot save the backup {0}")]
     Backup(String),
@@ -164,7 +164,7 @@ pub enum ErrorKind {
 /// The reason why a member has shut down.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Ended {
+pub enum ShutdownReason {
     /// It was [stopped](crate::Replica::stop).
     #[error("this member is stopped")]
     Stopped,
@@ -206,10 +206,12 @@ pub enum StartError {
     Replaced(String),
     /// The directory is empty, or older than the cluster expects. The member has lost votes and commands that it had
     /// stored, so starting it could make the cluster lose data.
-    #[error("{0}. Check that the correct volume is mounted. {REPLACE}")]
+    #[error("{0}. Check that the correct volume is mounted. {REPLACE_MEMBER_ADVICE}")]
     LostData(String),
     /// A file is corrupt or missing, or the application's storage is inconsistent with the log.
-    #[error("{0}. Check that the member's files were not moved or replaced. {REPLACE}")]
+    #[error(
+        "{0}. Check that the member's files were not moved or replaced. {REPLACE_MEMBER_ADVICE}"
+    )]
     Damaged(String),
     /// No member of the cluster being joined responded in time.
     #[error("cannot reach the cluster to join: {0}")]

@@ -17,7 +17,7 @@ use crate::codec::{Codec, decode_all, invalid};
 
 const MAP32: u8 = 0xdf;
 const ARRAY32: u8 = 0xdd;
-/// Maximum number of distinct fields in one command that `Search::is_skipped` probes. Each probe decodes the entire
+/// Maximum number of distinct fields in one command that `FieldSearch::is_skipped` probes. Each probe decodes the entire
 /// command.
 const PROBES_MAX: usize = 64;
 
@@ -34,10 +34,10 @@ pub(crate) fn require_message_pack<C: Codec>(bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Marks the encoded command at `data[start..]`, so that members check it for unknown fields. `read` is the decoded
+/// Marks the encoded command at `data[start..]`, so that members check it for unknown fields. `decoded` is the decoded
 /// command. The command stays unmarked if even this version loses fields when it decodes and re-encodes it.
-pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
-    let (kind, length, head) = match data[start..] {
+pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, decoded: &C) {
+    let (kind, length, header_len) = match data[start..] {
         _ if !C::CHECKS_FIELDS => return,
         [byte @ 0x80..=0x8f, ..] => (MAP32, [0, byte & 0xf], 1),
         [byte @ 0x90..=0x9f, ..] => (ARRAY32, [0, byte & 0xf], 1),
@@ -45,18 +45,21 @@ pub(crate) fn mark<C: Codec>(data: &mut Vec<u8>, start: usize, read: &C) {
         [0xdc, high, low, ..] => (ARRAY32, [high, low], 3),
         _ => return,
     };
-    if matches!(unknown(&data[start..], read, &[]), Ok(None)) {
-        data.splice(start..start + head, [kind, 0, 0, length[0], length[1]]);
+    if matches!(find_unknown_field(&data[start..], decoded, &[]), Ok(None)) {
+        data.splice(
+            start..start + header_len,
+            [kind, 0, 0, length[0], length[1]],
+        );
     }
 }
 
-/// Fails if the encoded command `bytes` is marked and has a field that was lost when it was decoded into `read`. Fields
+/// Fails if the encoded command `bytes` is marked and has a field that was lost when it was decoded into `decoded`. Fields
 /// listed in `dropped` are exempt.
-pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<()> {
+pub(crate) fn check<C: Codec>(bytes: &[u8], decoded: &C, dropped: &[String]) -> io::Result<()> {
     if !C::CHECKS_FIELDS || !matches!(bytes, [MAP32 | ARRAY32, 0, 0, ..]) {
         return Ok(());
     }
-    match unknown(bytes, read, dropped)? {
+    match find_unknown_field(bytes, decoded, dropped)? {
         None => Ok(()),
         Some(path) => Err(invalid(format!(
             "the field {path:?} is unknown to this version of the application (if you removed the field on purpose, \
@@ -66,93 +69,109 @@ pub(crate) fn check<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io:
 }
 
 /// Returns the path of a non-nil field in `bytes` that the type ignores, if there is one.
-fn unknown<C: Codec>(bytes: &[u8], read: &C, dropped: &[String]) -> io::Result<Option<String>> {
-    let mut again = Vec::with_capacity(bytes.len());
-    read.encode(&mut again)?;
-    if without_head(bytes) == without_head(&again) {
+fn find_unknown_field<C: Codec>(
+    bytes: &[u8],
+    decoded: &C,
+    dropped: &[String],
+) -> io::Result<Option<String>> {
+    let mut reencoded = Vec::with_capacity(bytes.len());
+    decoded.encode(&mut reencoded)?;
+    if strip_header(bytes) == strip_header(&reencoded) {
         return Ok(None);
     }
     let parse = |mut bytes: &[u8]| rmpv::decode::read_value(&mut bytes).map_err(io::Error::from);
-    let sent = parse(bytes)?;
-    let again = parse(&again)?;
-    let mut search = Search {
-        sent: &sent,
+    let original = parse(bytes)?;
+    let reencoded = parse(&reencoded)?;
+    let mut search = FieldSearch {
+        original: &original,
         decodes: |bytes| decode_all::<C>(bytes).is_ok(),
         dropped,
         known: HashSet::new(),
         positions: Vec::new(),
     };
-    Ok(search.walk(&sent, Some(&again), 0))
+    Ok(search.walk(&original, Some(&reencoded), 0))
 }
 
 /// Walks a command alongside its re-encoded form, to find fields that were lost in decoding.
-struct Search<'a> {
-    sent: &'a Value,
+struct FieldSearch<'a> {
+    original: &'a Value,
     decodes: fn(&[u8]) -> bool,
     dropped: &'a [String],
     /// The fields that a probe has shown the command type to recognize. Each field is identified by a hash of its own
     /// name and the names of its ancestors and siblings.
     known: HashSet<u64>,
-    /// The path from `sent` to the current value.
+    /// The path from `original` to the current value.
     positions: Vec<usize>,
 }
 
-impl Search<'_> {
+impl FieldSearch<'_> {
     /// Returns the dotted path from `value` to an ignored field. The recursion depth is bounded by rmpv's decoder.
-    fn walk(&mut self, value: &Value, kept: Option<&Value>, above: u64) -> Option<String> {
-        if kept == Some(value) {
+    fn walk(
+        &mut self,
+        value: &Value,
+        reencoded: Option<&Value>,
+        parent_hash: u64,
+    ) -> Option<String> {
+        if reencoded == Some(value) {
             return None;
         } else if let Value::Array(items) = value {
-            return items.iter().enumerate().find_map(|(at, item)| {
-                let kept = kept
+            return items.iter().enumerate().find_map(|(index, item)| {
+                let reencoded = reencoded
                     .and_then(Value::as_array)
-                    .and_then(|items| items.get(at));
-                self.at(at, |search| search.walk(item, kept, above))
+                    .and_then(|items| items.get(index));
+                self.with_position(index, |search| search.walk(item, reencoded, parent_hash))
             });
         }
         let pairs = value.as_map()?;
-        let kept = kept.and_then(Value::as_map).into_iter().flatten();
-        let kept: HashMap<_, _> = kept.map(|(key, value)| (encoded(key), value)).collect();
-        let beside = hash((
-            above,
+        let reencoded = reencoded.and_then(Value::as_map).into_iter().flatten();
+        let reencoded: HashMap<_, _> = reencoded
+            .map(|(key, value)| (encoded(key), value))
+            .collect();
+        let siblings_hash = hash((
+            parent_hash,
             Vec::from_iter(pairs.iter().map(|(key, _)| key.as_str())),
         ));
-        pairs.iter().enumerate().find_map(|(at, (key, value))| {
+        pairs.iter().enumerate().find_map(|(index, (key, value))| {
             let name = key.as_str();
-            let kept = kept.get(&encoded(key)).copied();
+            let reencoded = reencoded.get(&encoded(key)).copied();
             if value.is_nil() || self.dropped.iter().any(|dropped| Some(&**dropped) == name) {
                 return None;
             }
-            let kind = hash((beside, name));
-            self.at(at, |search| match name {
-                Some(name) if kept.is_none() && search.is_skipped(kind) => Some(name.into()),
-                Some(name) => Some(format!("{name}.{}", search.walk(value, kept, kind)?)),
-                None => search.walk(value, kept, kind),
+            let field_id = hash((siblings_hash, name));
+            self.with_position(index, |search| match name {
+                Some(name) if reencoded.is_none() && search.is_skipped(field_id) => {
+                    Some(name.into())
+                }
+                Some(name) => Some(format!(
+                    "{name}.{}",
+                    search.walk(value, reencoded, field_id)?
+                )),
+                None => search.walk(value, reencoded, field_id),
             })
         })
     }
 
-    fn at<T>(&mut self, position: usize, look: impl FnOnce(&mut Self) -> T) -> T {
+    fn with_position<T>(&mut self, position: usize, visit: impl FnOnce(&mut Self) -> T) -> T {
         self.positions.push(position);
-        let found = look(self);
+        let result = visit(self);
         self.positions.pop();
-        found
+        result
     }
 
     /// Tests whether the command type really ignores the current field. A field that the type recognizes can also be
     /// missing after re-encoding, because it has an alias or is omitted when empty. To tell the two cases apart, this
     /// replaces the field's value with one that no type accepts. Decoding then succeeds only if the field is ignored.
-    fn is_skipped(&mut self, kind: u64) -> bool {
-        if self.known.len() >= PROBES_MAX || !self.known.insert(kind) {
+    fn is_skipped(&mut self, field_id: u64) -> bool {
+        if self.known.len() >= PROBES_MAX || !self.known.insert(field_id) {
             return false;
         }
-        let mut probe = self.sent.clone();
+        let mut probe = self.original.clone();
         let field = self
             .positions
             .iter()
-            .fold(&mut probe, |value, at| match value {
-                Value::Array(items) => &mut items[*at],
-                Value::Map(pairs) => &mut pairs[*at].1,
+            .fold(&mut probe, |value, index| match value {
+                Value::Array(items) => &mut items[*index],
+                Value::Map(pairs) => &mut pairs[*index].1,
                 other => other,
             });
         *field = Value::Ext(0, Vec::new());
@@ -173,7 +192,7 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 /// Strips the length header of the outermost map or array.
-fn without_head(bytes: &[u8]) -> &[u8] {
+fn strip_header(bytes: &[u8]) -> &[u8] {
     match bytes {
         [MAP32 | ARRAY32, _, _, _, _, rest @ ..]
         | [0xde | 0xdc, _, _, rest @ ..]
@@ -201,18 +220,18 @@ mod tests {
     fn marked<C: Codec>(command: &C) -> Vec<u8> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes).unwrap();
-        let read = decode_all::<C>(&bytes).unwrap();
-        mark(&mut bytes, 0, &read);
+        let decoded = decode_all::<C>(&bytes).unwrap();
+        mark(&mut bytes, 0, &decoded);
         bytes
     }
 
     fn read_as<C: Codec>(bytes: &[u8], dropped: &[String]) -> Result<(), String> {
-        let read = decode_all::<C>(bytes).unwrap();
-        check(bytes, &read, dropped).map_err(|error| error.to_string())
+        let decoded = decode_all::<C>(bytes).unwrap();
+        check(bytes, &decoded, dropped).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_new_field_is_found_unless_it_is_empty_dropped_or_of_an_earlier_release() {
+    fn an_unknown_field_is_detected_unless_nil_dropped_or_from_an_earlier_release() {
         let pay = |fee| New::Pay { amount: 5, fee };
         let error = read_as::<Old>(&marked(&pay(Some(1))), &[]).unwrap_err();
         assert!(error.contains("\"Pay.fee\""), "{error}");
@@ -225,29 +244,29 @@ mod tests {
     }
 
     #[test]
-    fn an_implementation_of_the_user_can_ask_for_the_check() {
-        struct Own<T>(T);
-        impl<T: Codec> Codec for Own<T> {
+    fn a_custom_codec_can_enable_the_unknown_field_check() {
+        struct CustomCodec<T>(T);
+        impl<T: Codec> Codec for CustomCodec<T> {
             const CHECKS_FIELDS: bool = true;
 
-            fn encode(&self, to: &mut dyn io::Write) -> io::Result<()> {
-                self.0.encode(to)
+            fn encode(&self, writer: &mut dyn io::Write) -> io::Result<()> {
+                self.0.encode(writer)
             }
 
-            fn decode(from: &mut dyn io::Read) -> io::Result<Self> {
-                T::decode(from).map(Own)
+            fn decode(reader: &mut dyn io::Read) -> io::Result<Self> {
+                T::decode(reader).map(CustomCodec)
             }
         }
-        let pay = |fee| marked(&Own(New::Pay { amount: 5, fee }));
-        read_as::<Own<Old>>(&pay(None), &[]).unwrap();
-        let error = read_as::<Own<Old>>(&pay(Some(1)), &[]).unwrap_err();
+        let pay = |fee| marked(&CustomCodec(New::Pay { amount: 5, fee }));
+        read_as::<CustomCodec<Old>>(&pay(None), &[]).unwrap();
+        let error = read_as::<CustomCodec<Old>>(&pay(Some(1)), &[]).unwrap_err();
         assert!(error.contains("Pay.fee"), "{error}");
-        require_message_pack::<Own<Old>>(&pay(None)).unwrap();
-        require_message_pack::<Own<Old>>(br#"{"amount":5}"#).unwrap_err();
+        require_message_pack::<CustomCodec<Old>>(&pay(None)).unwrap();
+        require_message_pack::<CustomCodec<Old>>(br#"{"amount":5}"#).unwrap_err();
     }
 
     #[test]
-    fn an_alias_an_unwritten_field_and_the_order_of_a_map_are_no_loss() {
+    fn aliases_skipped_fields_and_map_order_are_not_reported_as_unknown_fields() {
         #[derive(Serialize, Deserialize)]
         enum Renamed {
             #[serde(alias = "Pay")]
@@ -270,14 +289,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_field_is_found_in_types_that_serde_buffers() {
+    fn an_unknown_field_is_detected_in_types_that_serde_buffers() {
         #[derive(Serialize, Deserialize)]
         #[serde(tag = "kind")]
         enum Tagged {
             Pay { amount: String },
         }
         let fields = [("kind", "Pay"), ("amount", "5"), ("fee", "1")];
-        let sent = HashMap::from(fields.map(|(key, value)| (key.to_owned(), value.to_owned())));
-        read_as::<Tagged>(&marked(&sent), &[]).unwrap_err();
+        let original = HashMap::from(fields.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        read_as::<Tagged>(&marked(&original), &[]).unwrap_err();
     }
 }

@@ -18,14 +18,15 @@
 
 mod bookmark;
 mod boot;
+mod bootstrap;
 mod builder;
 mod codec;
+mod compat;
 mod directory;
 mod entry;
 mod error;
 #[cfg(feature = "serde")]
 mod fields;
-mod founding;
 #[cfg(doc)]
 #[doc = include_str!("../GUIDE.md")]
 pub mod guide {}
@@ -37,6 +38,7 @@ mod port;
 mod replica;
 mod settings;
 mod shared;
+mod snapshot_slot;
 mod snapshots;
 mod start;
 mod state;
@@ -45,19 +47,20 @@ mod supervisor;
 #[cfg(feature = "test-util")]
 pub mod testing;
 mod token;
-mod turn;
 mod watches;
 mod wire;
 
 pub use self::metrics::declared_metrics;
+#[doc(hidden)]
+pub use crate::compat::{Damage, Ended, Refusal, TOKENS_KEPT, Trouble};
 pub use builder::Builder;
 pub use codec::{Codec, Raw};
 pub use entry::COMMAND_BYTES_MAX;
-pub use error::{Ended, Error, ErrorKind, StartError};
-pub use membership::{Member, Refusal};
+pub use error::{Error, ErrorKind, ShutdownReason, StartError};
+pub use membership::{Member, Rejection};
 pub use node_transport::{NodeReceiver, NodeTransport};
 pub use raft_node::{
-    Damage, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status, Trouble,
+    Corruption, Fault, Health, Leadership, MemberId, Metric, Role, SharedRecorder, Status,
 };
 #[doc(hidden)]
 pub use raft_node_runtime as join;
@@ -65,6 +68,6 @@ pub use raft_node_runtime::RaftRuntime;
 pub use replica::Replica;
 pub use state::{Application, OnDisk, Persistent, Replicated, View};
 pub use subscription::{Gap, Subscription};
-pub use token::{InvalidToken, TOKENS_KEPT, Token};
+pub use token::{InvalidToken, MAX_RETAINED_TOKENS, Token};
 #[cfg(feature = "tls-light")]
 pub use transport_http::tls::TlsSettings;

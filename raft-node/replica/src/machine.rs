@@ -16,26 +16,26 @@ use std::{
 };
 
 use raft_node::{
-    ConfChange, ConfChangeVerdict, ConfState, Damage, Entry, MemberId, Snapshot, SnapshotError,
+    ConfChange, ConfChangeVerdict, ConfState, Corruption, Entry, MemberId, Snapshot, SnapshotError,
     StateMachine,
 };
 
-pub(crate) use self::saving::Saved;
+pub(crate) use self::saving::SnapshotState;
 use crate::{
     bookmark::Bookmark,
     entry::{self, Mark, Request},
-    error::{Ended, ErrorKind},
+    error::{ErrorKind, ShutdownReason},
     membership::{Change, Membership},
-    shared::{Answer, Hash, Shared},
+    shared::{Hash, ProposalResult, Shared},
     snapshots::SnapshotFile,
     state::Application,
     wire::Peers,
 };
 
 /// How long to pause after a command that kept readers waiting, so that they can take the lock.
-const READERS_TURN: Duration = Duration::from_millis(1);
+const READER_YIELD_DELAY: Duration = Duration::from_millis(1);
 /// Number of recent state hashes kept for other members, which may be at different positions in the log.
-const HASHES_KEPT: usize = 4;
+const MAX_RETAINED_HASHES: usize = 4;
 
 pub(crate) struct Machine<S: Application> {
     shared: Arc<Shared<S>>,
@@ -43,18 +43,18 @@ pub(crate) struct Machine<S: Application> {
     bookmark: Bookmark,
     /// An accepted membership change and the resulting membership. The change takes effect when raft returns the new
     /// configuration. By then, the fact that the change is committed has been made durable.
-    changing: Option<(MemberId, Change, Membership)>,
-    saved: Saved,
+    pending_change: Option<(MemberId, Change, Membership)>,
+    snapshot_state: SnapshotState,
     dropped_fields: Vec<String>,
     /// Index of the last command that the application had made durable itself before startup, without a commit from the
     /// replica.
-    ahead: u64,
-    next_hash: Instant,
+    app_applied_index: u64,
+    next_hash_at: Instant,
 }
 
 /// Unwinds the apply thread, which shuts the member down. This avoids `panic!`, because the node already reports the
 /// reason and a panic would print it a second time.
-fn give_up(reason: impl Display) -> ! {
+fn fail_fatally(reason: impl Display) -> ! {
     if cfg!(panic = "abort") {
         // The process aborts here and may have no tracing subscriber, so put the reason in the panic as well.
         tracing::error!(%reason, "the replica has failed");
@@ -69,58 +69,60 @@ impl<S: Application> Machine<S> {
         shared: Arc<Shared<S>>,
         peers: Peers<S>,
         bookmark: Bookmark,
-        saved: Saved,
+        snapshot_state: SnapshotState,
         dropped_fields: Vec<String>,
-        ahead: u64,
+        app_applied_index: u64,
     ) -> Self {
         let machine = Machine {
             shared,
             peers,
             bookmark,
-            changing: None,
-            saved,
+            pending_change: None,
+            snapshot_state,
             dropped_fields,
-            ahead,
-            next_hash: Instant::now(),
+            app_applied_index,
+            next_hash_at: Instant::now(),
         };
-        machine.show_members();
+        machine.publish_membership();
         machine
     }
 
-    fn request(&mut self, data: &[u8]) -> io::Result<(u64, Answer<S>)> {
-        let (id, request) = entry::parse(data).map_err(unreadable)?;
+    fn apply_request(&mut self, data: &[u8]) -> io::Result<(u64, ProposalResult<S>)> {
+        let (id, request) = entry::parse(data).map_err(unreadable_entry_error)?;
         let index = self.bookmark.index;
         let shared = &self.shared;
-        let answer = match request {
-            Request::Command(token, bytes) => self.bookmark.tokens.once(token, index, || {
-                shared.has_applied_command.store(true, Relaxed);
-                if index <= self.ahead {
-                    return Ok(None);
-                }
-                let command =
-                    entry::read_command(bytes, &self.dropped_fields).map_err(unreadable)?;
-                let started = Instant::now();
-                change_state(shared, |state| {
-                    let output = state.execute_at(index, command)?;
-                    shared.latencies.apply.record(started.elapsed());
-                    // Publish under the lock, so that a subscription created inside a read neither misses nor repeats a
-                    // command.
-                    shared.subscribers.publish(index, bytes);
-                    Ok(Some(output))
-                })
-            })?,
+        let response = match request {
+            Request::Command(token, bytes) => {
+                self.bookmark.tokens.apply_once(token, index, || {
+                    shared.has_applied_command.store(true, Relaxed);
+                    if index <= self.app_applied_index {
+                        return Ok(None);
+                    }
+                    let command = entry::read_command(bytes, &self.dropped_fields)
+                        .map_err(unreadable_entry_error)?;
+                    let started = Instant::now();
+                    change_state(shared, |state| {
+                        let output = state.execute_at(index, command)?;
+                        shared.latencies.apply.record(started.elapsed());
+                        // Publish under the lock, so that a subscription created inside a read neither misses nor repeats a
+                        // command.
+                        shared.subscribers.publish(index, bytes);
+                        Ok(Some(output))
+                    })
+                })?
+            }
             Request::Started(member, history, mark) => {
-                self.bookmark.membership.started(member, history);
-                self.show_members();
+                self.bookmark.membership.mark_started(member, history);
+                self.publish_membership();
                 match mark {
                     Some(Mark::Compare) => {
                         self.hash_state()?;
-                        self.keep_if_different();
+                        self.back_up_if_diverged();
                     }
                     Some(Mark::Backup) => {
-                        let wish = self.shared.backups.lock().remove(&id);
-                        if let Some(wish) = wish {
-                            self.back_up(wish);
+                        let backup_request = self.shared.backups.lock().remove(&id);
+                        if let Some(backup_request) = backup_request {
+                            self.back_up(backup_request);
                         }
                     }
                     None => {}
@@ -128,20 +130,20 @@ impl<S: Application> Machine<S> {
                 Ok(None)
             }
         };
-        Ok((id, answer))
+        Ok((id, response))
     }
 
     /// Returns whether the state already contains commands that come after the bookmark.
     fn is_ahead(&self) -> bool {
-        self.bookmark.index < self.ahead
+        self.bookmark.index < self.app_applied_index
     }
 
     /// Hashes the state. The hash is skipped if needed to keep hashing below a tenth of the elapsed time, even during
     /// log replay.
     fn hash_state(&mut self) -> io::Result<()> {
         let index = self.bookmark.index;
-        let begun = Instant::now();
-        if self.is_ahead() || begun < self.next_hash {
+        let started = Instant::now();
+        if self.is_ahead() || started < self.next_hash_at {
             return Ok(());
         }
         let state = self.shared.state.read();
@@ -149,13 +151,13 @@ impl<S: Application> Machine<S> {
             .as_ref()
             .ok_or(io::ErrorKind::NotFound)?
             .hash_to_compare()?;
-        let pause = begun.elapsed() * 10;
-        self.next_hash = begun + pause;
-        *self.shared.hash_pause.lock() = pause;
-        self.shared.offers_hash.store(hash.is_some(), Relaxed);
+        let interval = started.elapsed() * 10;
+        self.next_hash_at = started + interval;
+        *self.shared.hash_interval.lock() = interval;
+        self.shared.provides_hash.store(hash.is_some(), Relaxed);
         let mut hashes = self.shared.hashes.lock();
         hashes.extend(hash.map(|hash| Hash { index, hash }));
-        if hashes.len() > HASHES_KEPT {
+        if hashes.len() > MAX_RETAINED_HASHES {
             hashes.remove(0);
         }
         Ok(())
@@ -165,11 +167,11 @@ impl<S: Application> Machine<S> {
     ///
     /// The transport keeps peers that are not in this membership, because a joining member knows about peers that are
     /// not yet in its log.
-    fn show_members(&self) {
+    fn publish_membership(&self) {
         let membership = &self.bookmark.membership;
         self.shared.membership.write().clone_from(membership);
         for member in membership.members() {
-            self.warn_of_url(
+            self.log_invalid_url(
                 member.id,
                 self.peers
                     .add_peer(member.id, &[self.shared.url_of(member.id, member.url)]),
@@ -181,19 +183,19 @@ impl<S: Application> Machine<S> {
             }
         }
         if membership.is_removed(self.shared.id) {
-            self.shared.end(Ended::Removed);
+            self.shared.shut_down(ShutdownReason::Removed);
         }
     }
 
-    fn move_peer(&self, id: MemberId, url: String) {
-        self.warn_of_url(
+    fn update_peer_url(&self, id: MemberId, url: String) {
+        self.log_invalid_url(
             id,
             self.peers.update_peer(id, &[self.shared.url_of(id, url)]),
         );
     }
 
-    fn warn_of_url(&self, id: MemberId, taken: Result<(), impl Display>) {
-        if let Err(error) = taken {
+    fn log_invalid_url(&self, id: MemberId, result: Result<(), impl Display>) {
+        if let Err(error) = result {
             tracing::error!(local_member_id = %self.shared.id, remote_peer_id = %id, %error, "a member has an invalid URL");
         }
     }
@@ -210,42 +212,46 @@ fn change_state<S: Application, T>(
     *slot = Some(state);
     drop(slot);
     // Without a pause, the next command would take the lock before the readers wake up.
-    if shared.state_is_free.receiver_count() > 0 {
-        shared.state_is_free.send_replace(());
-        thread::sleep(READERS_TURN);
+    if shared.state_unlocked.receiver_count() > 0 {
+        shared.state_unlocked.send_replace(());
+        thread::sleep(READER_YIELD_DELAY);
     }
     Ok(result)
 }
 
-fn unreadable(error: io::Error) -> io::Error {
+fn unreadable_entry_error(error: io::Error) -> io::Error {
     io::Error::other(format!(
         "{error}; start this member with a version of the program that can read it"
     ))
 }
 
 impl<S: Application> StateMachine for Machine<S> {
-    type Response = Answer<S>;
+    type Response = ProposalResult<S>;
     type Image = Arc<SnapshotFile>;
 
-    fn apply(&mut self, entry: Entry) -> Option<(u64, Answer<S>)> {
+    fn apply(&mut self, entry: Entry) -> Option<(u64, ProposalResult<S>)> {
         let index = entry.index;
         self.bookmark.index = index;
         self.bookmark.term = entry.term;
         if entry.data.is_empty() {
             return None;
         }
-        if let Some(bytes) = &mut self.saved.overdue {
+        if let Some(bytes) = &mut self.snapshot_state.overdue_bytes {
             *bytes += entry.data.len();
         }
-        let done = self.request(&entry.data);
-        let (id, answer) =
-            done.unwrap_or_else(|error| give_up(format!("cannot apply entry {index}: {error}")));
-        self.shared.is_own(id).then_some((id, answer))
+        let result = self.apply_request(&entry.data);
+        let (id, response) = result
+            .unwrap_or_else(|error| fail_fatally(format!("cannot apply entry {index}: {error}")));
+        self.shared.is_local_request(id).then_some((id, response))
     }
 
-    fn conf_change(&mut self, entry: &Entry, raw: &ConfChange) -> ConfChangeVerdict<Answer<S>> {
+    fn conf_change(
+        &mut self,
+        entry: &Entry,
+        raw: &ConfChange,
+    ) -> ConfChangeVerdict<ProposalResult<S>> {
         let Some((change, version)) = Change::decode(raw) else {
-            give_up(format!(
+            fail_fatally(format!(
                 "entry {} is not a valid replica membership change",
                 entry.index
             ));
@@ -255,10 +261,10 @@ impl<S: Application> StateMachine for Machine<S> {
         let next = match version {
             // Another change was applied first, so the proposer has to revalidate this one.
             Some(version) if version != membership.version => Err(ErrorKind::Busy),
-            _ => membership.after(id, &change).map_err(ErrorKind::from),
+            _ => membership.with_change(id, &change).map_err(ErrorKind::from),
         };
         let response = next.map(|next| {
-            self.changing = Some((id, change, next));
+            self.pending_change = Some((id, change, next));
             None
         });
         ConfChangeVerdict {
@@ -270,17 +276,17 @@ impl<S: Application> StateMachine for Machine<S> {
     fn set_conf_state(&mut self, index: u64, term: u64, _: ConfState) {
         self.bookmark.index = index;
         self.bookmark.term = term;
-        let Some((id, change, next)) = self.changing.take() else {
+        let Some((id, change, next)) = self.pending_change.take() else {
             return;
         };
         self.bookmark.membership = next;
-        self.show_members();
+        self.publish_membership();
         let event = match change {
-            Change::Found(_) | Change::AddLearner(_) => "added member",
+            Change::Bootstrap(_) | Change::AddLearner(_) => "added member",
             Change::Promote => "promote member",
             Change::Remove => "removed member",
-            Change::Move(url) => {
-                self.move_peer(id, url);
+            Change::UpdateUrl(url) => {
+                self.update_peer_url(id, url);
                 "updated a member's URL"
             }
         };
@@ -308,7 +314,7 @@ impl<S: Application> StateMachine for Machine<S> {
     }
 
     fn image_bytes(&self) -> Option<u64> {
-        self.saved.file_bytes()
+        self.snapshot_state.file_bytes()
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
@@ -316,23 +322,23 @@ impl<S: Application> StateMachine for Machine<S> {
         let index = snapshot.index();
         tracing::info!(local_member_id = %id, index, "applying snapshot");
         self.replace_state(snapshot)?;
-        self.show_members();
+        self.publish_membership();
         for member in self.bookmark.membership.members() {
-            self.move_peer(member.id, member.url);
+            self.update_peer_url(member.id, member.url);
         }
         tracing::info!(local_member_id = %id, index, "applied snapshot");
         Ok(())
     }
 
-    fn install_damage(&self) -> Option<Damage> {
-        self.saved.damage
+    fn install_damage(&self) -> Option<Corruption> {
+        self.snapshot_state.corruption
     }
 }
 
 impl<S: Application> Drop for Machine<S> {
     fn drop(&mut self) {
-        self.saved.cancel();
-        self.commit_at_stop();
+        self.snapshot_state.cancel();
+        self.commit_on_shutdown();
         let state = self.shared.state.write().take();
         drop(state);
     }

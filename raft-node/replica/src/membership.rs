@@ -45,7 +45,7 @@ impl fmt::Debug for Member {
 /// The reason why a membership change was rejected.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refusal {
+pub enum Rejection {
     /// The cluster has no such member.
     #[error("the cluster has no member {}", .0.0)]
     Unknown(MemberId),
@@ -81,10 +81,10 @@ pub enum Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// Adds one of the initial voters at bootstrap.
-    Found(String),
+    Bootstrap(String),
     AddLearner(String),
     Promote,
-    Move(String),
+    UpdateUrl(String),
     Remove,
 }
 
@@ -100,16 +100,16 @@ struct Context {
 impl Change {
     /// Encodes this as a raft configuration change. If `version` is set, the change applies only to that membership
     /// version.
-    pub(crate) fn encode(&self, request: u64, id: MemberId, version: Option<u64>) -> ConfChange {
+    pub(crate) fn encode(&self, request_id: u64, id: MemberId, version: Option<u64>) -> ConfChange {
         let (kind, url) = match self.clone() {
-            Change::Found(url) => (ConfChangeType::AddNode, url),
+            Change::Bootstrap(url) => (ConfChangeType::AddNode, url),
             Change::AddLearner(url) => (ConfChangeType::AddLearnerNode, url),
             Change::Promote => (ConfChangeType::AddNode, String::new()),
-            Change::Move(url) => (ConfChangeType::UpdateNode, url),
+            Change::UpdateUrl(url) => (ConfChangeType::UpdateNode, url),
             Change::Remove => (ConfChangeType::RemoveNode, String::new()),
         };
         ConfChange {
-            id: request,
+            id: request_id,
             change_type: kind as i32,
             node_id: id.0,
             context: Bytes::from(Context { url, version }.encode_to_vec()),
@@ -121,9 +121,9 @@ impl Change {
         let Context { url, version } = Context::decode(&change.context[..]).ok()?;
         let change = match change.kind()? {
             ConfChangeType::AddNode if url.is_empty() => Change::Promote,
-            ConfChangeType::AddNode => Change::Found(url),
+            ConfChangeType::AddNode => Change::Bootstrap(url),
             ConfChangeType::AddLearnerNode => Change::AddLearner(url),
-            ConfChangeType::UpdateNode => Change::Move(url),
+            ConfChangeType::UpdateNode => Change::UpdateUrl(url),
             ConfChangeType::RemoveNode => Change::Remove,
         };
         Some((change, version))
@@ -144,14 +144,14 @@ pub(crate) struct Membership {
     /// A random history ID that distinguishes this cluster from an earlier one with the same cluster ID. It is 0 until
     /// a member has started.
     #[prost(fixed64, tag = "4")]
-    pub history: u64,
+    pub history_id: u64,
     #[prost(message, required, tag = "5")]
-    pub beginning: Beginning,
+    pub bootstrap_record: BootstrapRecord,
 }
 
 /// How the cluster was bootstrapped. Empty for clusters bootstrapped by an earlier release.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Beginning {
+pub(crate) struct BootstrapRecord {
     /// Fingerprint of the initial state. Equal states have the same fingerprint. It is 0 if there was only one initial
     /// member.
     #[prost(fixed64, tag = "1")]
@@ -161,10 +161,10 @@ pub(crate) struct Beginning {
     pub checksum: u32,
     /// Whether the initial state came from a backup, a surviving member or an earlier cluster's storage.
     #[prost(bool, tag = "3")]
-    pub is_continued: bool,
+    pub has_inherited_state: bool,
     /// IDs of the clusters that lost quorum and that this cluster replaces.
     #[prost(fixed64, repeated, tag = "4")]
-    pub replaced: Vec<u64>,
+    pub replaced_clusters: Vec<u64>,
 }
 
 /// The stored form of a [`Member`].
@@ -182,11 +182,11 @@ struct MemberRecord {
 
 impl Membership {
     pub(crate) fn members(&self) -> impl Iterator<Item = Member> {
-        self.members.iter().map(|seat| Member {
-            id: MemberId(seat.id),
-            url: seat.url.clone(),
-            is_learner: seat.is_learner,
-            has_started: seat.has_started,
+        self.members.iter().map(|record| Member {
+            id: MemberId(record.id),
+            url: record.url.clone(),
+            is_learner: record.is_learner,
+            has_started: record.has_started,
         })
     }
 
@@ -204,11 +204,11 @@ impl Membership {
 
     pub(crate) fn conf_state(&self) -> ConfState {
         let ids = |are_learners| {
-            let seats = self
+            let records = self
                 .members
                 .iter()
-                .filter(|seat| seat.is_learner == are_learners);
-            seats.map(|seat| seat.id).collect()
+                .filter(|record| record.is_learner == are_learners);
+            records.map(|record| record.id).collect()
         };
         ConfState {
             voters: ids(false),
@@ -218,70 +218,75 @@ impl Membership {
     }
 
     /// Records that a member has run. This is not a membership change, so the version stays the same.
-    pub(crate) fn started(&mut self, id: MemberId, history: u64) {
-        if self.history == 0 {
-            self.history = history;
+    pub(crate) fn mark_started(&mut self, id: MemberId, history_id: u64) {
+        if self.history_id == 0 {
+            self.history_id = history_id;
         }
-        if let Ok(seat) = self.seat(id) {
-            seat.has_started = true;
+        if let Ok(record) = self.record_mut(id) {
+            record.has_started = true;
         }
     }
 
     /// Returns whether the membership already reflects this change.
-    pub(crate) fn has(&self, id: MemberId, change: &Change) -> bool {
+    pub(crate) fn reflects(&self, id: MemberId, change: &Change) -> bool {
         match (change, self.member(id)) {
             (Change::Remove, _) => self.is_removed(id),
             (Change::Promote, Some(member)) => !member.is_learner,
-            (Change::Found(url) | Change::AddLearner(url) | Change::Move(url), Some(member)) => {
-                member.url == *url
-            }
+            (
+                Change::Bootstrap(url) | Change::AddLearner(url) | Change::UpdateUrl(url),
+                Some(member),
+            ) => member.url == *url,
             (_, None) => false,
         }
     }
 
     /// Validates a change and returns the resulting membership.
-    pub(crate) fn after(&self, id: MemberId, change: &Change) -> Result<Membership, Refusal> {
+    pub(crate) fn with_change(
+        &self,
+        id: MemberId,
+        change: &Change,
+    ) -> Result<Membership, Rejection> {
         let mut next = self.clone();
         next.version += 1;
         match change {
-            Change::Found(url) | Change::AddLearner(url) => {
+            Change::Bootstrap(url) | Change::AddLearner(url) => {
                 if id.0 == 0 || self.is_removed(id) || self.member(id).is_some() {
-                    return Err(Refusal::IdTaken(id));
+                    return Err(Rejection::IdTaken(id));
                 } else if self.members.len() >= MEMBERS_MAX {
-                    return Err(Refusal::TooMany);
+                    return Err(Rejection::TooMany);
                 }
-                self.check_free(url)?;
+                self.check_url_unused(url)?;
                 next.members.push(MemberRecord {
                     id: id.0,
                     url: url.clone(),
                     is_learner: matches!(change, Change::AddLearner(_)),
                     has_started: false,
                 });
-                next.members.sort_by_key(|seat| seat.id);
+                next.members.sort_by_key(|record| record.id);
             }
-            Change::Promote => next.seat(id)?.is_learner = false,
-            Change::Move(url) => {
-                next.seat(id)?.url.clone_from(url);
-                self.check_free(url)?;
+            Change::Promote => next.record_mut(id)?.is_learner = false,
+            Change::UpdateUrl(url) => {
+                next.record_mut(id)?.url.clone_from(url);
+                self.check_url_unused(url)?;
             }
             Change::Remove => {
-                next.seat(id)?;
-                next.members.retain(|seat| seat.id != id.0);
+                next.record_mut(id)?;
+                next.members.retain(|record| record.id != id.0);
                 next.removed.push(id.0);
-                next.voters().next().ok_or(Refusal::LastVoter)?;
+                next.voters().next().ok_or(Rejection::LastVoter)?;
             }
         }
         Ok(next)
     }
 
-    fn seat(&mut self, id: MemberId) -> Result<&mut MemberRecord, Refusal> {
-        let found = self.members.iter_mut().find(|seat| seat.id == id.0);
-        found.ok_or(Refusal::Unknown(id))
+    fn record_mut(&mut self, id: MemberId) -> Result<&mut MemberRecord, Rejection> {
+        let found = self.members.iter_mut().find(|record| record.id == id.0);
+        found.ok_or(Rejection::Unknown(id))
     }
 
-    fn check_free(&self, url: &str) -> Result<(), Refusal> {
+    fn check_url_unused(&self, url: &str) -> Result<(), Rejection> {
         match self.members().find(|member| member.url == url) {
-            Some(owner) => Err(Refusal::Url(format!(
+            Some(owner) => Err(Rejection::Url(format!(
                 "{url} is already the URL of member {}",
                 owner.id.0
             ))),
@@ -291,25 +296,25 @@ impl Membership {
 }
 
 /// Checks that other members could connect to this URL, given whether the cluster uses TLS.
-pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Refusal> {
+pub(crate) fn check_url(url: &str, has_tls: bool) -> Result<PeerUrl, Rejection> {
     if url.len() > URL_BYTES_MAX {
-        return Err(Refusal::Url(format!(
+        return Err(Rejection::Url(format!(
             "a URL must not exceed {URL_BYTES_MAX} bytes"
         )));
     }
-    let parsed = PeerUrl::parse(url).map_err(|error| Refusal::Url(error.to_string()))?;
-    let is_any = parsed
+    let parsed = PeerUrl::parse(url).map_err(|error| Rejection::Url(error.to_string()))?;
+    let is_unspecified = parsed
         .host()
         .parse()
         .is_ok_and(|ip: std::net::IpAddr| ip.is_unspecified());
     let problem = match (parsed.is_https(), has_tls) {
         _ if parsed.socket().is_some() => "names a Unix socket; members use TCP",
-        _ if is_any || parsed.port() == 0 => {
+        _ if is_unspecified || parsed.port() == 0 => {
             "is not an address that other members can connect to; to listen on all addresses, use `bind`"
         }
         (true, false) => "needs TLS, and this member has no certificate",
         (false, true) => "does not use TLS, but this member does; use https",
         _ => return Ok(parsed),
     };
-    Err(Refusal::Url(format!("{url} {problem}")))
+    Err(Rejection::Url(format!("{url} {problem}")))
 }

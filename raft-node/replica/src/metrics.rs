@@ -75,8 +75,8 @@ pub(crate) struct Metrics {
 
 #[cfg(feature = "prometheus")]
 impl Metrics {
-    pub(crate) fn new(given: Option<SharedRecorder>) -> Metrics {
-        if let Some(recorder) = given {
+    pub(crate) fn new(custom_recorder: Option<SharedRecorder>) -> Metrics {
+        if let Some(recorder) = custom_recorder {
             return Metrics {
                 recorder,
                 exporter: None,
@@ -86,8 +86,8 @@ impl Metrics {
         for metric in declared_metrics() {
             if let Some(buckets) = metric.buckets {
                 let name = Matcher::Full(metric.name.into());
-                let set = builder.set_buckets_for_metric(name, &buckets.bounds());
-                builder = set.expect("a declared histogram has a bucket");
+                let result = builder.set_buckets_for_metric(name, &buckets.bounds());
+                builder = result.expect("a declared histogram has a bucket");
             }
         }
         let recorder = builder.build_recorder();
@@ -99,7 +99,7 @@ impl Metrics {
 
     /// Periodically drains histogram samples into their buckets. Otherwise, memory would grow without bound if nothing
     /// scrapes the metrics.
-    pub(crate) async fn keep_up(&self) {
+    pub(crate) async fn run_upkeep(&self) {
         while let Some(exporter) = self.exporter.clone() {
             tokio::time::sleep(std::time::Duration::from_secs(5)).await;
             // Fails only if the runtime is shutting down.

@@ -11,7 +11,7 @@ use raft_node::{
 use raft_node_runtime::{NodeAdapter, send_snapshot};
 use transport_core::handshake::Membership;
 use transport_http::{
-    ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, TransportConfig, Tried,
+    ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, TransportConfig, TryProcess,
 };
 
 /// Runs a `raft-node` [`Node`] on a `transport-http` [`Transport`]. `R` is the state machine's response type.
@@ -58,10 +58,10 @@ impl<R: Send + 'static> NodeTransport<R> {
         check: impl Fn(&Snapshot) -> Result<(), E> + Send + Sync + 'static,
     ) -> Result<Self, transport_http::StartError> {
         config.merges_posted_appends = true;
-        let refused = |error: E| ProcessError::Dropped(error.to_string());
+        let to_process_error = |error: E| ProcessError::Dropped(error.to_string());
         let receiver = Arc::new(NodeReceiver {
             node: OnceLock::new(),
-            check: Arc::new(move |snapshot| check(snapshot).map_err(refused)),
+            check: Arc::new(move |snapshot| check(snapshot).map_err(to_process_error)),
         });
         let peers = Transport::start(config, Arc::clone(&receiver))?;
         Ok(NodeTransport { peers, receiver })
@@ -107,7 +107,7 @@ impl<R: Send + 'static> Raft for NodeReceiver<R> {
             .await
     }
 
-    fn try_process(&self, message: Message) -> Tried {
+    fn try_process(&self, message: Message) -> TryProcess {
         NodeAdapter(&self.node).try_process(message)
     }
 
@@ -140,8 +140,8 @@ impl<R: Send + 'static, I: SnapshotSource> raft_node::Transport<I> for NodeSende
         send_snapshot(&self.0, message, image);
     }
 
-    fn leadership(&self, now: Leadership) {
-        self.0.set_leader(now.term, now.leader);
+    fn leadership(&self, leadership: Leadership) {
+        self.0.set_leader(leadership.term, leadership.leader);
     }
 
     fn carries_commit_term(&self) -> bool {

@@ -21,8 +21,8 @@ use crate::{
     error::StartError,
     membership::Membership,
     shared::{Hash, Shared},
+    snapshot_slot::SlotStage,
     state::Application,
-    turn::Stage,
     wire::Peers,
 };
 
@@ -32,7 +32,7 @@ const REPORT_BYTES_MAX: usize = 4 << 20;
 
 /// A member's status report, which other members fetch.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Report {
+pub(crate) struct StatusReport {
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
     #[prost(uint64, tag = "2")]
@@ -41,22 +41,22 @@ pub(crate) struct Report {
     pub applied: u64,
     /// Whether the member is running and healthy.
     #[prost(bool, tag = "4")]
-    pub is_well: bool,
+    pub is_healthy: bool,
     #[prost(message, required, tag = "5")]
     pub membership: Membership,
-    /// Like [`Membership::history`], but also available while the member replays its log after a restart.
+    /// Like [`Membership::history_id`], but also available while the member replays its log after a restart.
     #[prost(fixed64, tag = "6")]
-    pub history: u64,
+    pub history_id: u64,
     /// The members known to have run, according to the log at startup. Members that started later are recorded in
     /// `membership`.
     #[prost(uint64, repeated, tag = "7")]
-    pub started: Vec<u64>,
+    pub started_members: Vec<u64>,
     /// Index of the member's last log entry.
     #[prost(uint64, tag = "8")]
     pub last_index: u64,
     #[prost(uint64, tag = "9")]
     pub last_term: u64,
-    #[prost(enumeration = "Stage", tag = "10")]
+    #[prost(enumeration = "SlotStage", tag = "10")]
     pub stage: i32,
     /// How long the member's last snapshot blocked commands.
     #[prost(uint64, tag = "11")]
@@ -73,57 +73,57 @@ pub(crate) enum ReportError {
     #[error(transparent)]
     Request(#[from] ClientError),
     #[error("{0} is not a replica: it responded with {1}")]
-    NoReplica(String, StatusCode),
+    NotReplica(String, StatusCode),
 }
 
 /// Fetches reports from the members at these URLs concurrently.
-pub(crate) async fn ask(
+pub(crate) async fn fetch_reports(
     client: &Client,
     urls: &[String],
-    within: Duration,
-) -> Vec<Result<Report, ReportError>> {
-    let ask_one = async |url: String| {
+    timeout: Duration,
+) -> Vec<Result<StatusReport, ReportError>> {
+    let fetch_one = async |url: String| {
         let path = format!("{url}{REPORT_PATH}");
-        let answer = client
-            .get(&path, HeaderMap::new(), within, REPORT_BYTES_MAX)
+        let response = client
+            .get(&path, HeaderMap::new(), timeout, REPORT_BYTES_MAX)
             .await;
-        let (status, _, body) = answer?;
-        let report = Report::decode(body)
+        let (status, _, body) = response?;
+        let report = StatusReport::decode(body)
             .ok()
             .filter(|report| status == StatusCode::OK && report.id != 0);
-        report.ok_or(ReportError::NoReplica(url, status))
+        report.ok_or(ReportError::NotReplica(url, status))
     };
-    let asked: Vec<_> = urls.iter().cloned().map(ask_one).collect();
-    join_all(asked).await
+    let requests: Vec<_> = urls.iter().cloned().map(fetch_one).collect();
+    join_all(requests).await
 }
 
 /// Returns this member's report, or `None` if its node is not running.
-pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<Report> {
+pub(crate) fn report<S: Application>(shared: &Shared<S>) -> Option<StatusReport> {
     let node = shared.node()?;
-    let trouble = node.health().borrow().trouble();
+    let fault = node.health().borrow().fault();
     let status = node.status();
     let membership = shared.membership();
-    Some(Report {
+    Some(StatusReport {
         cluster: shared.cluster.0,
         id: shared.id.0,
         applied: status.applied,
-        is_well: shared.end_reason().is_none() && trouble.is_none(),
+        is_healthy: shared.shutdown_reason().is_none() && fault.is_none(),
         is_diverged: shared.is_diverged(),
-        history: match membership.history {
-            0 => shared.past.history,
+        history_id: match membership.history_id {
+            0 => shared.startup.history_id,
             history => history,
         },
-        started: shared.past.started.clone(),
+        started_members: shared.startup.started_members.clone(),
         membership,
         last_index: status.last_index,
         last_term: node.last_term(),
-        stage: (*shared.turn.stage.borrow()).into(),
-        snapshot_ms: shared.turn.last_ms(),
+        stage: (*shared.snapshot_slot.stage.borrow()).into(),
+        snapshot_ms: shared.snapshot_slot.last_duration_ms(),
         hashes: shared.hashes.lock().clone(),
     })
 }
 
-fn answer<S: Application>(shared: &Shared<S>, path: &str) -> Response<PeerBody> {
+fn respond<S: Application>(shared: &Shared<S>, path: &str) -> Response<PeerBody> {
     if path == REPORT_PATH
         && let Some(report) = report(shared)
     {
@@ -142,14 +142,14 @@ pub(crate) type LoadTls = Box<dyn FnOnce(&SharedRecorder) -> Result<Tls, TlsErro
 #[derive(Default)]
 pub(crate) struct Network {
     /// A custom network to use instead of TCP.
-    pub own: Option<(Arc<dyn Connector>, Listener)>,
+    pub custom: Option<(Arc<dyn Connector>, Listener)>,
     #[cfg(feature = "tls-light")]
     pub tls: Option<LoadTls>,
 }
 
 impl Network {
     pub(crate) fn uses_sockets(&self) -> bool {
-        self.own
+        self.custom
             .as_ref()
             .is_none_or(|(connector, _)| connector.uses_sockets())
     }
@@ -162,8 +162,8 @@ impl Network {
         bind: Option<SocketAddr>,
         recorder: &SharedRecorder,
     ) -> Result<(Arc<dyn Connector>, Listener), StartError> {
-        let (connector, listener) = match self.own {
-            Some(own) => own,
+        let (connector, listener) = match self.custom {
+            Some(custom) => custom,
             None => {
                 let address = bind.map_or(url.authority().into(), |address| address.to_string());
                 let listener =
@@ -194,7 +194,7 @@ fn listen(address: &str) -> io::Result<TcpListener> {
 }
 
 /// A type-erased acceptor.
-pub(crate) struct Listener(Box<dyn Accept>);
+pub(crate) struct Listener(Box<dyn DynAcceptor>);
 
 impl Listener {
     pub(crate) fn new(acceptor: impl Acceptor) -> Listener {
@@ -209,13 +209,13 @@ impl Listener {
         stop: CancellationToken,
     ) {
         let report =
-            move |request: Request<_>| std::future::ready(answer(&shared, request.uri().path()));
+            move |request: Request<_>| std::future::ready(respond(&shared, request.uri().path()));
         serve_peers(self, peers, report, stop).await;
     }
 }
 
 /// A dyn-compatible version of [`Acceptor`].
-trait Accept: Send {
+trait DynAcceptor: Send {
     fn next(
         &mut self,
         user_timeout: Duration,
@@ -223,7 +223,7 @@ trait Accept: Send {
     ) -> BoxFuture<'_, io::Result<Accepted>>;
 }
 
-impl<A: Acceptor> Accept for A {
+impl<A: Acceptor> DynAcceptor for A {
     fn next(
         &mut self,
         user_timeout: Duration,

@@ -2,7 +2,7 @@
 //!
 //! Invariant: an error claims that a request will never be applied only if the request cannot be in any member's log.
 
-mod copies;
+mod backup;
 mod members;
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use raft_node::{
-    Damage, Health, Leadership, MemberId, ProposeError, ReadError, Role, Status, Trouble,
+    Corruption, Fault, Health, Leadership, MemberId, ProposeError, ReadError, Role, Status,
 };
 use raft_node_runtime::RaftRuntime;
 use tokio::{
@@ -24,19 +24,19 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
     entry,
-    error::{Ended, Error, ErrorKind},
+    error::{Error, ErrorKind, ShutdownReason},
     membership::Member,
     metrics::subscription_bytes,
-    shared::Answer,
+    shared::ProposalResult,
     state::Application,
     subscription::Subscription,
-    supervisor::Running,
+    supervisor::Supervisor,
     token::Token,
-    watches::from_now,
+    watches::clone_unchanged,
 };
 
 /// Delay before retrying a request.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a read may block its thread while the state is being modified. Most commands finish sooner.
 const LOCK_WAIT: Duration = Duration::from_millis(1);
 
@@ -64,13 +64,13 @@ const LOCK_WAIT: Duration = Duration::from_millis(1);
 /// }
 /// ```
 pub struct Replica<S: Application> {
-    running: Arc<Running<S>>,
+    running: Arc<Supervisor<S>>,
     /// Taken by the first call to `stop`.
     runtime: Arc<Mutex<Option<RaftRuntime>>>,
 }
 
 impl<S: Application> Replica<S> {
-    pub(crate) fn new(running: Arc<Running<S>>, runtime: RaftRuntime) -> Self {
+    pub(crate) fn new(running: Arc<Supervisor<S>>, runtime: RaftRuntime) -> Self {
         Replica {
             running,
             runtime: Arc::new(Mutex::new(Some(runtime))),
@@ -102,12 +102,12 @@ impl<S: Application> Replica<S> {
     /// Creates a token for [`propose_once`](Replica::propose_once). Use a new token for each command.
     ///
     /// A token's age is based on this member's commit index. If the cluster has used
-    /// [`TOKENS_KEPT`](crate::TOKENS_KEPT) tokens since that index, the tokens that this member creates are already
+    /// [`MAX_RETAINED_TOKENS`](crate::MAX_RETAINED_TOKENS) tokens since that index, the tokens that this member creates are already
     /// expired. To avoid this, call [`read`](Replica::read) once after startup, which waits for the member to catch up.
     pub fn token(&self) -> Token {
         Token {
             key: rand::random(),
-            born: self.status().committed,
+            created_index: self.status().committed,
         }
     }
 
@@ -116,17 +116,17 @@ impl<S: Application> Replica<S> {
     ///
     /// Commands are blocked while `read` runs, so keep it short.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
-        let _request = self.begin_request()?;
+        let _request = self.track_request()?;
         let deadline = self.deadline();
         while let Err(kind) = self.catch_up(deadline).await {
-            self.pause_after(kind.into(), deadline).await?;
+            self.wait_before_retry(kind.into(), deadline).await?;
         }
-        self.read_by(deadline, read).await
+        self.read_with_deadline(deadline, read).await
     }
 
     /// Reads this member's local state. This does not contact other members, so the result may be arbitrarily stale.
     pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
-        self.read_by(self.deadline(), read).await
+        self.read_with_deadline(self.deadline(), read).await
     }
 
     /// Subscribes to the commands that this member applies from now on. If you call this inside a read, the
@@ -148,8 +148,8 @@ impl<S: Application> Replica<S> {
     /// }
     /// ```
     pub fn subscribe(&self) -> Subscription<S::Command> {
-        let waiting = subscription_bytes(&self.running.metrics.recorder);
-        self.running.shared.subscribers.subscribe(waiting)
+        let backlog_gauge = subscription_bytes(&self.running.metrics.recorder);
+        self.running.shared.subscribers.subscribe(backlog_gauge)
     }
 
     /// Returns this member's ID.
@@ -164,19 +164,19 @@ impl<S: Application> Replica<S> {
     /// that they are the leader. If something must happen only once, decide it with a command instead of relying on
     /// leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        from_now(&self.running.shared.watches.leadership)
+        clone_unchanged(&self.running.shared.watches.leadership)
     }
 
     /// Subscribes to this member's health, which shows whether its disk is full or stalled or the application is stuck.
-    /// When the member shuts down, it sends a final value with [`Trouble::Ended`] and closes the channel.
+    /// When the member shuts down, it sends a final value with [`Fault::Ended`] and closes the channel.
     pub fn health(&self) -> watch::Receiver<Health> {
-        from_now(&self.running.shared.watches.health)
+        clone_unchanged(&self.running.shared.watches.health)
     }
 
     /// Returns this member's role and its position in the log.
     pub fn status(&self) -> Status {
         let mut status = self.running.node.status();
-        if self.running.shared.end_reason().is_some() {
+        if self.running.shared.shutdown_reason().is_some() {
             status.leader = None;
             status.role = Role::Follower;
         }
@@ -195,20 +195,20 @@ impl<S: Application> Replica<S> {
             .map(|exporter| exporter.render());
         self.running
             .peers
-            .ended_series()
+            .stale_series()
             .strip(text.unwrap_or_default())
     }
 
     /// Waits until this member shuts down because it was stopped, was removed or has failed. All later requests fail.
-    pub async fn ended(&self) -> Ended {
-        self.running.shared.ended().await
+    pub async fn wait_for_shutdown(&self) -> ShutdownReason {
+        self.running.shared.wait_for_shutdown().await
     }
 
     /// Returns the damage to this member's files, if that is why it [failed](Ended::Failed).
-    pub fn damage(&self) -> Option<Damage> {
+    pub fn corruption(&self) -> Option<Corruption> {
         match self.running.has_lost_data.load(Relaxed) {
-            true => Some(Damage::Mismatch),
-            false => self.running.node.damage(),
+            true => Some(Corruption::Mismatch),
+            false => self.running.node.corruption(),
         }
     }
 
@@ -229,7 +229,7 @@ impl<S: Application> Replica<S> {
                 .catch_up(Instant::now() + self.running.settings.election_timeout)
                 .await;
         }
-        // The supervisor takes it from here, so that the stop completes even if this future is dropped.
+        // The supervisor completes the shutdown, so that it finishes even if this future is dropped.
         self.running.requests.close();
         self.running.stopping.cancel();
         self.running.closed.cancelled().await;
@@ -238,37 +238,38 @@ impl<S: Application> Replica<S> {
 
     /// Stops the member without transferring leadership.
     pub(crate) async fn close(&self) -> Result<(), Error> {
-        self.running.shared.end(Ended::Stopped);
+        self.running.shared.shut_down(ShutdownReason::Stopped);
         self.running.closed.cancelled().await;
         let runtime = self.runtime.lock().take();
         if let Some(runtime) = runtime {
-            runtime.end().await;
+            runtime.shutdown().await;
         }
-        match self.ended().await {
-            Ended::Stopped | Ended::Removed => Ok(()),
-            failed => Err(ErrorKind::Ended(failed).into()),
+        match self.wait_for_shutdown().await {
+            ShutdownReason::Stopped | ShutdownReason::Removed => Ok(()),
+            reason => Err(ErrorKind::Ended(reason).into()),
         }
     }
 
     async fn submit(&self, token: Option<Token>, command: S::Command) -> Result<S::Output, Error> {
-        let _request = self.begin_request()?;
+        let _request = self.track_request()?;
         let node = &self.running.node;
         let started = Instant::now();
         let deadline = started + self.running.settings.timeout;
         // All attempts use the same request ID, so that a response to any attempt completes the call.
-        let request = self.running.shared.request_id();
-        let data = entry::command(request, token, &command);
+        let request_id = self.running.shared.request_id();
+        let data = entry::command(request_id, token, &command);
         let data = data.map_err(|error| ErrorKind::InvalidCommand(error.to_string()))?;
         drop(command);
         let mut may_still_apply = false;
         loop {
             let mut error = match self.await_leader(deadline).await {
                 Err(kind) => kind.into(),
-                Ok(()) if node.disk_is_full() => ErrorKind::Unwell(Trouble::DiskFull).into(),
+                Ok(()) if node.disk_is_full() => ErrorKind::Unwell(Fault::DiskFull).into(),
                 Ok(()) => {
-                    let until = token.map_or(deadline, |_| self.end_of_try(deadline));
+                    let attempt_deadline =
+                        token.map_or(deadline, |_| self.attempt_deadline(deadline));
                     match self
-                        .outcome(until, node.propose(request, data.clone()))
+                        .await_outcome(attempt_deadline, node.propose(request_id, data.clone()))
                         .await
                     {
                         Ok(Some(output)) => {
@@ -289,31 +290,31 @@ impl<S: Application> Replica<S> {
             if may_still_apply && token.is_none() {
                 return Err(error);
             }
-            self.pause_after(error, deadline).await?;
+            self.wait_before_retry(error, deadline).await?;
         }
     }
 
     /// Waits for the outcome of a proposal.
-    async fn outcome(
+    async fn await_outcome(
         &self,
-        until: Instant,
-        proposal: impl Future<Output = Result<Answer<S>, ProposeError>>,
+        attempt_deadline: Instant,
+        proposal: impl Future<Output = Result<ProposalResult<S>, ProposeError>>,
     ) -> Result<Option<S::Output>, Error> {
-        let (kind, may_still_apply) = match timeout_at(until, proposal).await {
+        let (kind, may_still_apply) = match timeout_at(attempt_deadline, proposal).await {
             Ok(Ok(Ok(output))) => return Ok(output),
             Ok(Ok(Err(kind @ (ErrorKind::TokenExpired | ErrorKind::OutputLost)))) => (kind, true),
-            Ok(Ok(Err(refusal))) => (refusal, false),
+            Ok(Ok(Err(rejection))) => (rejection, false),
             Ok(Err(error)) => match error {
                 ProposeError::NoLeader => (ErrorKind::NoLeader, false),
                 ProposeError::TooManyRequests | ProposeError::ConfChangePending => {
                     (ErrorKind::Busy, false)
                 }
                 ProposeError::Superseded => (ErrorKind::LeaderLost, false),
-                ProposeError::Removed => (ErrorKind::Ended(Ended::Removed), false),
-                ProposeError::DiskFull => (ErrorKind::Unwell(Trouble::DiskFull), true),
-                ProposeError::Behind(trouble) => (ErrorKind::Unwell(trouble), true),
+                ProposeError::Removed => (ErrorKind::Ended(ShutdownReason::Removed), false),
+                ProposeError::DiskFull => (ErrorKind::Unwell(Fault::DiskFull), true),
+                ProposeError::Behind(fault) => (ErrorKind::Unwell(fault), true),
                 ProposeError::Timeout => (ErrorKind::Timeout, true),
-                ProposeError::Stopped => (self.why_stopped(until).await, true),
+                ProposeError::Stopped => (self.stop_reason(attempt_deadline).await, true),
                 _ => (ErrorKind::LeaderLost, true),
             },
             Err(_) => (ErrorKind::Timeout, true),
@@ -328,10 +329,16 @@ impl<S: Application> Replica<S> {
             return Ok(());
         }
         let mut leadership = self.leadership();
-        let elected = async { drop(leadership.wait_for(|now| now.leader.is_some()).await) };
+        let elected = async {
+            drop(
+                leadership
+                    .wait_for(|current| current.leader.is_some())
+                    .await,
+            )
+        };
         tokio::select! {
             biased;
-            ended = self.ended() => Err(ErrorKind::Ended(ended)),
+            reason = self.wait_for_shutdown() => Err(ErrorKind::Ended(reason)),
             elected = timeout_at(deadline, elected) => {
                 self.check_running()?;
                 elected.map_err(|_| ErrorKind::NoLeader)
@@ -345,37 +352,41 @@ impl<S: Application> Replica<S> {
         Err(
             match timeout_at(deadline, self.running.node.read_index()).await {
                 Ok(Ok(index)) => return Ok(index),
-                Ok(Err(ReadError::Behind(trouble))) => ErrorKind::Unwell(trouble),
+                Ok(Err(ReadError::Behind(fault))) => ErrorKind::Unwell(fault),
                 Ok(Err(ReadError::TooManyRequests)) => ErrorKind::Busy,
-                Ok(Err(ReadError::Stopped)) => self.why_stopped(deadline).await,
+                Ok(Err(ReadError::Stopped)) => self.stop_reason(deadline).await,
                 _ if self.status().leader.is_none() => ErrorKind::NoLeader,
                 _ => ErrorKind::Timeout,
             },
         )
     }
 
-    async fn read_by<T>(&self, deadline: Instant, read: impl FnOnce(&S) -> T) -> Result<T, Error> {
+    async fn read_with_deadline<T>(
+        &self,
+        deadline: Instant,
+        read: impl FnOnce(&S) -> T,
+    ) -> Result<T, Error> {
         let shared = &self.running.shared;
-        let mut waiting = None;
+        let mut unlocked_rx = None;
         loop {
             self.check_running()?;
             // If other readers are already waiting, the current update is slow, so do not block the thread on it.
-            if let Some(slot) = match shared.state_is_free.receiver_count() {
+            if let Some(slot) = match shared.state_unlocked.receiver_count() {
                 0 => shared.state.try_read_for(LOCK_WAIT),
                 _ => shared.state.try_read(),
             } && let Some(state) = &*slot
             {
-                drop(waiting);
+                drop(unlocked_rx);
                 return Ok(read(state));
             }
             if Instant::now() >= deadline {
                 return Err(ErrorKind::Timeout.into());
             }
-            let is_free = waiting.get_or_insert_with(|| shared.state_is_free.subscribe());
+            let is_free = unlocked_rx.get_or_insert_with(|| shared.state_unlocked.subscribe());
             // Wait with a timeout rather than relying on the notification. Only commands notify readers, and the
             // command may have finished just before we subscribed.
             let _ = timeout_at(
-                deadline.min(Instant::now() + RETRY_PAUSE),
+                deadline.min(Instant::now() + RETRY_DELAY),
                 is_free.changed(),
             )
             .await;
@@ -383,26 +394,26 @@ impl<S: Application> Replica<S> {
     }
 
     /// Waits before the next attempt, or returns the error if retrying is pointless.
-    async fn pause_after(&self, mut error: Error, deadline: Instant) -> Result<(), Error> {
+    async fn wait_before_retry(&self, mut error: Error, deadline: Instant) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
         }
         // Wait for the member to recover, because every attempt fails immediately while it is behind.
         let mut health = self.health();
-        let recovered = async { drop(health.wait_for(|now| now.behind().is_none()).await) };
+        let recovered = async { drop(health.wait_for(|current| current.behind().is_none()).await) };
         tokio::select! {
             biased;
             _ = timeout_at(deadline, recovered) => {}
-            _ = self.ended() => {}
+            _ = self.wait_for_shutdown() => {}
         }
-        if Instant::now() + RETRY_PAUSE * 2 >= deadline {
+        if Instant::now() + RETRY_DELAY * 2 >= deadline {
             if error.kind == ErrorKind::LeaderLost && error.may_still_apply {
-                // That kind promises that nothing is committed later, but an earlier attempt may still be on its way.
+                // `LeaderLost` promises that nothing is committed later, but an earlier attempt may still be in flight.
                 error.kind = ErrorKind::Timeout;
             }
             return Err(self.with_cause(error));
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
         Ok(())
     }
 
@@ -427,24 +438,24 @@ impl<S: Application> Replica<S> {
     }
 
     /// Registers a request that a graceful stop must wait for.
-    fn begin_request(&self) -> Result<TaskTrackerToken, ErrorKind> {
+    fn track_request(&self) -> Result<TaskTrackerToken, ErrorKind> {
         // Register before checking, so that a concurrent stop either waits for the request or rejects it.
         let request = self.running.requests.token();
         if self.running.requests.is_closed() {
             self.check_running()?;
-            return Err(ErrorKind::Ended(Ended::Stopped));
+            return Err(ErrorKind::Ended(ShutdownReason::Stopped));
         }
         Ok(request)
     }
 
     fn check_running(&self) -> Result<(), ErrorKind> {
-        let ended = self.running.shared.end_reason();
-        ended.map_or(Ok(()), |ended| Err(ErrorKind::Ended(ended)))
+        let reason = self.running.shared.shutdown_reason();
+        reason.map_or(Ok(()), |reason| Err(ErrorKind::Ended(reason)))
     }
 
     /// Waits for the reason why the node stopped, which is published shortly after it stops.
-    async fn why_stopped(&self, deadline: Instant) -> ErrorKind {
-        timeout_at(deadline, self.ended())
+    async fn stop_reason(&self, deadline: Instant) -> ErrorKind {
+        timeout_at(deadline, self.wait_for_shutdown())
             .await
             .map_or(ErrorKind::Timeout, ErrorKind::Ended)
     }
@@ -455,7 +466,7 @@ impl<S: Application> Replica<S> {
 
     /// Returns the time after which an attempt at an idempotent request is presumed lost. A timeout is needed because
     /// raft does not report proposals that a leader dropped.
-    fn end_of_try(&self, deadline: Instant) -> Instant {
+    fn attempt_deadline(&self, deadline: Instant) -> Instant {
         deadline.min(Instant::now() + self.running.settings.election_timeout * 2)
     }
 }

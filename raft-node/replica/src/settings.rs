@@ -31,9 +31,9 @@ pub(crate) enum Origin {
 
 /// The source of a new cluster's initial state.
 #[derive(Clone, PartialEq)]
-pub(crate) enum FirstState {
+pub(crate) enum InitialStateSource {
     /// The state passed to `start`. Its storage must not have belonged to a cluster.
-    Given,
+    Provided,
     /// The state passed to `start`, even if its storage belonged to another cluster.
     Adopted,
     Backup(PathBuf),
@@ -48,7 +48,7 @@ pub(crate) struct Settings {
     pub url: Option<String>,
     pub bind: Option<SocketAddr>,
     pub origin: Origin,
-    pub first_state: FirstState,
+    pub initial_state: InitialStateSource,
     pub addresses: BTreeMap<MemberId, String>,
     pub cluster_name: String,
     pub dropped_fields: Vec<String>,
@@ -64,7 +64,7 @@ pub(crate) struct Settings {
     pub catch_up_bytes: u64,
     /// 0 means unlimited.
     pub snapshot_bytes_per_second: u64,
-    pub compare_states_every: Duration,
+    pub compare_states_interval: Duration,
     pub segment_bytes: u64,
     pub disk: Arc<dyn Disk>,
     pub recorder: Option<SharedRecorder>,
@@ -78,7 +78,7 @@ impl Settings {
             url: None,
             bind: None,
             origin: Origin::Restart,
-            first_state: FirstState::Given,
+            initial_state: InitialStateSource::Provided,
             addresses: BTreeMap::new(),
             cluster_name: String::new(),
             dropped_fields: Vec::new(),
@@ -91,7 +91,7 @@ impl Settings {
             catch_up_commands: None,
             catch_up_bytes: 64 << 20,
             snapshot_bytes_per_second: 0,
-            compare_states_every: Duration::from_secs(60),
+            compare_states_interval: Duration::from_secs(60),
             segment_bytes: wal::SEGMENT_BYTES,
             disk: Arc::new(RealDisk),
             recorder: None,
@@ -100,71 +100,74 @@ impl Settings {
 
     /// Validates all settings, and returns this member's URL.
     pub(crate) fn check(&self) -> Result<PeerUrl, StartError> {
-        let wrong = |text: &str| Err(StartError::Settings(text.into()));
+        let invalid = |message: &str| Err(StartError::Settings(message.into()));
         if self.id.0 == 0 {
-            return wrong("the id of a member cannot be 0");
+            return invalid("the id of a member cannot be 0");
         } else if !(Duration::from_millis(10)..=DAY).contains(&self.election_timeout) {
-            return wrong("`election_timeout` must be between 10 ms and a day");
+            return invalid("`election_timeout` must be between 10 ms and a day");
         } else if self.timeout.is_zero() || self.timeout > DAY {
-            return wrong("`timeout` must be above zero, and at most a day");
+            return invalid("`timeout` must be above zero, and at most a day");
         } else if !(64 << 10..=1 << 30).contains(&self.segment_bytes) {
-            return wrong("`segment_bytes` must be between 64 KiB and 1 GiB");
+            return invalid("`segment_bytes` must be between 64 KiB and 1 GiB");
         } else if (1..64 << 10).contains(&self.snapshot_bytes_per_second) {
-            return wrong("`snapshot_bytes_per_second` must be 0, or at least 64 KiB");
-        } else if !(Duration::from_millis(10)..=DAY * 365).contains(&self.compare_states_every) {
-            return wrong("`compare_states_every` must be between 10 ms and a year");
+            return invalid("`snapshot_bytes_per_second` must be 0, or at least 64 KiB");
+        } else if !(Duration::from_millis(10)..=DAY * 365).contains(&self.compare_states_interval) {
+            return invalid("`compare_states_every` must be between 10 ms and a year");
         }
-        match (&self.first_state, &self.origin) {
-            (FirstState::Survivor(old), _) if *old == self.dir => {
-                return wrong(
+        match (&self.initial_state, &self.origin) {
+            (InitialStateSource::Survivor(old), _) if *old == self.dir => {
+                return invalid(
                     "`recover_from` needs a new directory that is separate from the old one",
                 );
             }
-            (FirstState::Survivor(_), Origin::Bootstrap(members)) if members.len() > 1 => {
-                return wrong(
+            (InitialStateSource::Survivor(_), Origin::Bootstrap(members)) if members.len() > 1 => {
+                return invalid(
                     "with `recover_from`, `bootstrap` must list only this member; add the others as learners",
                 );
             }
-            (FirstState::Given, _) | (_, Origin::Bootstrap(_)) => {}
+            (InitialStateSource::Provided, _) | (_, Origin::Bootstrap(_)) => {}
             _ => {
-                return wrong(
+                return invalid(
                     "`restore_from`, `recover_from` and `adopt_state` create a new cluster, so they need `bootstrap`",
                 );
             }
         }
-        let refused =
-            |refusal: crate::membership::Refusal| StartError::Settings(refusal.to_string());
-        let checked = |url: &str| check_url(url, self.has_tls).map_err(refused);
+        let to_start_error =
+            |rejection: crate::membership::Rejection| StartError::Settings(rejection.to_string());
+        let validate_url = |url: &str| check_url(url, self.has_tls).map_err(to_start_error);
         self.addresses
             .values()
-            .try_for_each(|url| checked(url).map(drop))?;
-        let mut own = match (&self.url, self.addresses.get(&self.id)) {
+            .try_for_each(|url| validate_url(url).map(drop))?;
+        let mut local_url = match (&self.url, self.addresses.get(&self.id)) {
             (Some(url), Some(new)) if url != new => {
-                return wrong("`listen` and `addresses` give this member different URLs");
+                return invalid("`listen` and `addresses` give this member different URLs");
             }
             (url, new) => url.as_ref().or(new).cloned(),
         };
         match &self.origin {
             Origin::Restart => {}
-            Origin::Join(urls) => urls.iter().try_for_each(|url| checked(url).map(drop))?,
+            Origin::Join(urls) => urls
+                .iter()
+                .try_for_each(|url| validate_url(url).map(drop))?,
             Origin::Bootstrap(members) => {
-                let mut first = Membership::default();
+                let mut initial_membership = Membership::default();
                 for (id, url) in members {
-                    checked(url)?;
-                    first = first
-                        .after(*id, &Change::Found(url.clone()))
-                        .map_err(refused)?;
+                    validate_url(url)?;
+                    initial_membership = initial_membership
+                        .with_change(*id, &Change::Bootstrap(url.clone()))
+                        .map_err(to_start_error)?;
                 }
-                own = own.or(first.member(self.id).map(|member| member.url));
+                local_url =
+                    local_url.or(initial_membership.member(self.id).map(|member| member.url));
             }
         }
-        match own {
-            Some(url) => checked(&url),
-            None => wrong("this member has no URL; call `listen`, or list it in `bootstrap`"),
+        match local_url {
+            Some(url) => validate_url(&url),
+            None => invalid("this member has no URL; call `listen`, or list it in `bootstrap`"),
         }
     }
 
-    pub(crate) fn log(&self, recorder: &SharedRecorder) -> DurableLogOptions {
+    pub(crate) fn log_options(&self, recorder: &SharedRecorder) -> DurableLogOptions {
         DurableLogOptions {
             segment_bytes: self.segment_bytes,
             // The application's state is stored only for the newest snapshot, so older WAL segments cannot be replayed.
@@ -179,25 +182,25 @@ impl Settings {
         }
     }
 
-    pub(crate) fn node(&self, owner: Metadata, recorder: &SharedRecorder) -> NodeConfig {
-        let usual = NodeConfig::new(owner.node_id, owner.cluster_id);
+    pub(crate) fn node_config(&self, owner: Metadata, recorder: &SharedRecorder) -> NodeConfig {
+        let defaults = NodeConfig::new(owner.node_id, owner.cluster_id);
         NodeConfig {
             tick: self.election_timeout / ELECTION_TICKS,
             election_ticks: ELECTION_TICKS as usize,
             snapshot_count: self.snapshot_commands,
             snapshot_bytes: self.snapshot_bytes,
-            catch_up_entries: self.catch_up_commands.unwrap_or(usual.catch_up_entries),
+            catch_up_entries: self.catch_up_commands.unwrap_or(defaults.catch_up_entries),
             catch_up_bytes: self.catch_up_bytes,
             disk_stall_max: self.disk_stall_max.max(self.election_timeout),
             // The node also reports a fault if the application is blocked for this long. Never go below the node's
             // default, so that a short request timeout does not turn a normal pause into a fault.
-            request_timeout: usual.request_timeout.max(self.timeout),
+            request_timeout: defaults.request_timeout.max(self.timeout),
             recorder: recorder.clone(),
-            ..usual
+            ..defaults
         }
     }
 
-    pub(crate) fn is_founder(&self) -> bool {
+    pub(crate) fn is_initial_member(&self) -> bool {
         matches!(&self.origin, Origin::Bootstrap(members) if members.iter().any(|(id, _)| *id == self.id))
     }
 

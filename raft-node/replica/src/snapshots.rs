@@ -21,15 +21,15 @@ use raft_node::{
 };
 use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
 
-use self::file::{CHECKSUM_BYTES, Temporary};
+use self::file::{CHECKSUM_BYTES, TempFile};
 pub(crate) use self::file::{Reader, SnapshotFile};
 use crate::{
-    bookmark::{Bookmark, Head},
+    bookmark::{Bookmark, SnapshotHeader},
     codec::invalid,
 };
 
 /// The magic number at the start of a file. Its last byte is the format version.
-const MARK: &[u8; 8] = b"replica1";
+const MAGIC: &[u8; 8] = b"replica1";
 /// Buffer size for reads and writes.
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -46,18 +46,18 @@ impl Snapshots {
         self.dir.join(SnapDir::file_name(index))
     }
 
-    /// Writes a snapshot. Unless `is_kept` is set, the file is unlinked and not durable, and its space is freed when
+    /// Writes a snapshot. Unless `is_durable` is set, the file is unlinked and not durable, and its space is freed when
     /// the result is dropped.
     pub(crate) fn write(
         &self,
-        head: &Head,
-        is_kept: bool,
-        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+        header: &SnapshotHeader,
+        is_durable: bool,
+        write_state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<Arc<SnapshotFile>> {
-        let temporary = write(&self.disk, &self.dir, head, state)?;
-        let file = temporary.open()?;
-        if is_kept {
-            temporary.keep_as(&self.path(head.index))?;
+        let temp_file = write(&self.disk, &self.dir, header, write_state)?;
+        let file = temp_file.open()?;
+        if is_durable {
+            temp_file.persist(&self.path(header.index))?;
         }
         Ok(file)
     }
@@ -73,23 +73,30 @@ impl Snapshots {
 
     pub(crate) fn write_diverged(
         &self,
-        head: &Head,
-        state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+        header: &SnapshotHeader,
+        write_state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        write(&self.disk, &self.dir, head, state)?.keep_as(&self.diverged_path())
+        write(&self.disk, &self.dir, header, write_state)?.persist(&self.diverged_path())
     }
 
     /// Opens a snapshot's file and verifies all of it.
-    pub(crate) fn open(&self, snapshot: &Snapshot) -> io::Result<Opened> {
+    pub(crate) fn open(&self, snapshot: &Snapshot) -> io::Result<OpenedSnapshot> {
         let file = self.disk.open(&self.path(snapshot.index()), Access::Read)?;
         self.check(SnapshotFile::new(file)?, snapshot)
     }
 
-    fn check(&self, file: Arc<SnapshotFile>, snapshot: &Snapshot) -> io::Result<Opened> {
+    fn check(&self, file: Arc<SnapshotFile>, snapshot: &Snapshot) -> io::Result<OpenedSnapshot> {
         let opened = read(file)?;
         let bookmark = &opened.bookmark;
-        let place = |snapshot: &Snapshot| snapshot.metadata.as_ref().map(|at| (at.index, at.term));
-        if bookmark.cluster != self.cluster.0 || place(&bookmark.snapshot()) != place(snapshot) {
+        let position = |snapshot: &Snapshot| {
+            snapshot
+                .metadata
+                .as_ref()
+                .map(|metadata| (metadata.index, metadata.term))
+        };
+        if bookmark.cluster != self.cluster.0
+            || position(&bookmark.snapshot()) != position(snapshot)
+        {
             return Err(invalid(
                 "the snapshot belongs to a different cluster or log position",
             ));
@@ -101,53 +108,53 @@ impl Snapshots {
 /// Writes a snapshot file to any path on the operating system's file system. Returns the snapshot's index.
 pub(crate) fn write_backup(
     path: &Path,
-    head: &Head,
-    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    header: &SnapshotHeader,
+    write_state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<u64> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let path = path::absolute(path)?;
     let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
-    write(&disk, dir, head, state)?.keep_as(&path)?;
-    Ok(head.index)
+    write(&disk, dir, header, write_state)?.persist(&path)?;
+    Ok(header.index)
 }
 
-pub(crate) fn open_backup(path: &Path) -> io::Result<Opened> {
+pub(crate) fn open_backup(path: &Path) -> io::Result<OpenedSnapshot> {
     read(SnapshotFile::new(RealDisk.open(path, Access::Read)?)?)
 }
 
 fn write(
     disk: &Arc<dyn Disk>,
     dir: &Path,
-    head: &Head,
-    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<Temporary> {
-    let mut temporary = Temporary::create(disk, dir)?;
-    let mut to = BufWriter::with_capacity(BUFFER_BYTES, &mut temporary);
+    header: &SnapshotHeader,
+    write_state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<TempFile> {
+    let mut temp_file = TempFile::create(disk, dir)?;
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, &mut temp_file);
     let written = (|| {
-        to.write_all(MARK)?;
-        to.write_all(&(head.bytes.len() as u64).to_be_bytes())?;
-        to.write_all(&head.bytes)?;
-        state(&mut to)?;
-        to.flush()
+        writer.write_all(MAGIC)?;
+        writer.write_all(&(header.bytes.len() as u64).to_be_bytes())?;
+        writer.write_all(&header.bytes)?;
+        write_state(&mut writer)?;
+        writer.flush()
     })();
-    drop(to);
+    drop(writer);
     // The application may have wrapped or ignored an I/O error.
-    temporary.check().and(written)?;
-    temporary.add_checksum()?;
-    Ok(temporary)
+    temp_file.check().and(written)?;
+    temp_file.add_checksum()?;
+    Ok(temp_file)
 }
 
 /// Verifies an entire file and reads its bookmark.
-fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
+fn read(file: Arc<SnapshotFile>) -> io::Result<OpenedSnapshot> {
     let buffered = || BufReader::with_capacity(BUFFER_BYTES, Reader::new(file.clone()));
     io::copy(&mut buffered(), &mut io::sink())?;
 
     let mut state = buffered().take(file.bytes - CHECKSUM_BYTES);
-    let mut mark = [0; 8];
+    let mut magic = [0; 8];
     let mut length = [0; 8];
-    let mut head = Vec::new();
-    state.read_exact(&mut mark)?;
-    if mark != *MARK {
+    let mut header = Vec::new();
+    state.read_exact(&mut magic)?;
+    if magic != *MAGIC {
         return Err(invalid(
             "the file is not a replica snapshot that this version can read",
         ));
@@ -156,9 +163,9 @@ fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
     state
         .by_ref()
         .take(u64::from_be_bytes(length))
-        .read_to_end(&mut head)?;
-    let bookmark = Bookmark::from_bytes(&head)?;
-    Ok(Opened {
+        .read_to_end(&mut header)?;
+    let bookmark = Bookmark::from_bytes(&header)?;
+    Ok(OpenedSnapshot {
         file,
         bookmark,
         state,
@@ -166,7 +173,7 @@ fn read(file: Arc<SnapshotFile>) -> io::Result<Opened> {
 }
 
 /// An open snapshot that has been verified.
-pub(crate) struct Opened {
+pub(crate) struct OpenedSnapshot {
     pub file: Arc<SnapshotFile>,
     pub bookmark: Bookmark,
     /// The part of the file that the application wrote.
@@ -175,34 +182,34 @@ pub(crate) struct Opened {
 
 impl SnapshotSink for Snapshots {
     fn create(&self, message: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
-        Ok(Box::new(Received {
+        Ok(Box::new(IncomingSnapshot {
             snapshots: self.clone(),
             snapshot: *message.snapshot.clone().unwrap_or_default(),
-            temporary: Temporary::create(&self.disk, &self.dir)?,
+            temp_file: TempFile::create(&self.disk, &self.dir)?,
         }))
     }
 }
 
 /// A snapshot that is being received from the leader.
-struct Received {
+struct IncomingSnapshot {
     snapshots: Snapshots,
     snapshot: Snapshot,
-    temporary: Temporary,
+    temp_file: TempFile,
 }
 
-impl SnapshotWriter for Received {
+impl SnapshotWriter for IncomingSnapshot {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
-        self.temporary.write_all(chunk)
+        self.temp_file.write_all(chunk)
     }
 
     /// Verifies the file before raft sees the snapshot. Once the WAL has recorded the snapshot, this member cannot
     /// start without a valid file.
     fn commit(self: Box<Self>) -> io::Result<u64> {
-        let checked = self
+        let verified = self
             .snapshots
-            .check(self.temporary.open()?, &self.snapshot)?;
-        self.temporary
-            .keep_as(&self.snapshots.path(self.snapshot.index()))?;
-        Ok(checked.file.bytes)
+            .check(self.temp_file.open()?, &self.snapshot)?;
+        self.temp_file
+            .persist(&self.snapshots.path(self.snapshot.index()))?;
+        Ok(verified.file.bytes)
     }
 }

@@ -18,17 +18,17 @@ use transport_http::{
 use crate::{
     bookmark::Bookmark,
     boot::{self, BootPlan},
+    bootstrap::{self, Survivor},
     directory,
     error::StartError,
-    founding::{self, Survivor},
-    machine::{Machine, Saved},
+    machine::{Machine, SnapshotState},
     metrics::Metrics,
     port::Network,
-    settings::{FirstState, Settings},
+    settings::{InitialStateSource, Settings},
     shared::Shared,
     snapshots::Snapshots,
     state::Application,
-    supervisor::Running,
+    supervisor::Supervisor,
     wire::{Inbound, Outbound},
 };
 
@@ -38,17 +38,17 @@ pub(crate) async fn start<S: Application>(
     url: PeerUrl,
     network: Network,
     state: S,
-) -> Result<Arc<Running<S>>, StartError> {
+) -> Result<Arc<Supervisor<S>>, StartError> {
     let (listener, opened) = blocking(move || {
         let metrics = Metrics::new(settings.recorder.clone());
         let (connector, listener) = network.open(&url, settings.bind, &metrics.recorder)?;
-        let options = settings.log(&metrics.recorder);
-        let stored = directory::bookmark(&state)?;
-        let needs_log = stored.is_some() && settings.first_state == FirstState::Given;
+        let options = settings.log_options(&metrics.recorder);
+        let stored = directory::read_bookmark(&state)?;
+        let needs_log = stored.is_some() && settings.initial_state == InitialStateSource::Provided;
         let log = directory::open(&settings, &options, needs_log)?;
         Ok((
             listener,
-            Opened {
+            OpenedMember {
                 settings,
                 url,
                 metrics,
@@ -62,62 +62,70 @@ pub(crate) async fn start<S: Application>(
         ))
     })
     .await?;
-    let client = Client::over(opened.connector.clone(), opened.settings.report_timeout());
-    let logged = opened.log.as_ref().map(|log| log.metadata().cluster_id);
-    let place = match boot::place(&opened.settings, opened.url.as_str(), logged, &client).await {
+    let client = Client::with_connector(opened.connector.clone(), opened.settings.report_timeout());
+    let logged_cluster = opened.log.as_ref().map(|log| log.metadata().cluster_id);
+    let plan = match boot::plan(
+        &opened.settings,
+        opened.url.as_str(),
+        logged_cluster,
+        &client,
+    )
+    .await
+    {
         // Write a marker file, because the cluster that replaced this one may be unreachable the next time this member
         // starts.
-        Err(StartError::Replaced(reason)) if logged.is_some() => {
+        Err(StartError::Replaced(reason)) if logged_cluster.is_some() => {
             return blocking(move || {
-                directory::keep_down(&opened.settings, MarkerKind::Replaced, &reason);
+                directory::prevent_restart(&opened.settings, MarkerKind::Replaced, &reason);
                 Err(StartError::Replaced(reason))
             })
             .await;
         }
-        place => place?,
+        plan => plan?,
     };
-    let cluster = place.cluster;
+    let cluster = plan.cluster;
     let opened = blocking(move || opened.with_survivor(cluster)).await?;
     if let Some(survivor) = &opened.survivor {
         survivor.check(&client).await?;
     }
     let url = opened.url.to_string();
-    let known = place.known();
-    let running = Arc::new(blocking(move || opened.run(place)).await?);
+    let known_membership = plan.newest_membership();
+    let running = Arc::new(blocking(move || opened.run(plan)).await?);
     let member = running.clone();
-    let own_url = url.clone();
-    let refused = async move {
+    let local_url = url.clone();
+    let rejected = async move {
         let settings = &member.settings;
         let shared = &member.shared;
-        if !shared.takes_part.load(Relaxed)
-            && let Err(refusal) = boot::ask_on(settings, &own_url, shared, &client).await
+        if !shared.is_participating.load(Relaxed)
+            && let Err(rejection) =
+                boot::query_until_checked(settings, &local_url, shared, &client).await
         {
-            return refusal;
+            return rejection;
         }
         // Keep checking whether a recovery has replaced this cluster. This requires polling, because members of the new
         // cluster never contact members of the old one.
         loop {
             tokio::time::sleep(settings.election_timeout * 3).await;
             let unconnected = member
-                .ask(|id| member.peers.active_since(id).is_none())
+                .fetch_reports(|id| member.peers.active_since(id).is_none())
                 .await;
-            if let Err(refusal) = boot::check_not_replaced(shared.cluster, &unconnected) {
-                return refusal;
+            if let Err(rejection) = boot::check_not_replaced(shared.cluster, &unconnected) {
+                return rejection;
             }
         }
     };
-    tokio::spawn(running.clone().supervise(listener, refused));
-    running.settle().await;
-    let members = std::cmp::max_by_key(known, running.shared.membership(), |members| {
+    tokio::spawn(running.clone().supervise(listener, rejected));
+    running.wait_ready().await;
+    let members = std::cmp::max_by_key(known_membership, running.shared.membership(), |members| {
         members.version
     });
     // Only warn, because the log may not have the URL change yet, or the member may be reachable at both URLs.
-    if let Some(own) = members
+    if let Some(local) = members
         .member(running.shared.id)
-        .filter(|own| own.url != url && !running.settings.addresses.contains_key(&own.id))
+        .filter(|local| local.url != url && !running.settings.addresses.contains_key(&local.id))
     {
         tracing::warn!(
-            local_member_id = %own.id, listen_url = url, member_url = own.url,
+            local_member_id = %local.id, listen_url = url, member_url = local.url,
             "the cluster lists a different URL for this member, so it may never catch up; correct `listen`, or call \
              `set_url` if the member has moved"
         );
@@ -141,7 +149,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// A member whose directory has been read but not yet modified.
-struct Opened<S> {
+struct OpenedMember<S> {
     settings: Settings,
     url: PeerUrl,
     metrics: Metrics,
@@ -154,12 +162,12 @@ struct Opened<S> {
     survivor: Option<Survivor>,
 }
 
-impl<S: Application> Opened<S> {
+impl<S: Application> OpenedMember<S> {
     /// Opens the old directory if `cluster` is to be recovered from it. This function blocks.
     fn with_survivor(mut self, cluster: ClusterId) -> Result<Self, StartError> {
-        if let FirstState::Survivor(dir) = &self.settings.first_state
+        if let InitialStateSource::Survivor(dir) = &self.settings.initial_state
             && self.log.as_ref().is_none_or(DurableLog::is_empty)
-            && !founding::is_resumed(self.stored.as_ref(), cluster)
+            && !bootstrap::is_resumed(self.stored.as_ref(), cluster)
         {
             self.survivor = Some(Survivor::open(&self.settings, dir, self.stored.as_ref())?);
         }
@@ -167,16 +175,16 @@ impl<S: Application> Opened<S> {
     }
 
     /// Starts the transport and the node. This function blocks.
-    fn run(self, place: BootPlan) -> Result<Running<S>, StartError> {
-        let Opened {
+    fn run(self, plan: BootPlan) -> Result<Supervisor<S>, StartError> {
+        let OpenedMember {
             settings,
             options,
             metrics,
             ..
         } = self;
-        let known = place.known();
+        let known_membership = plan.newest_membership();
         let id = settings.id;
-        let cluster = place.cluster;
+        let cluster = plan.cluster;
         let owner = Metadata {
             node_id: id,
             cluster_id: cluster,
@@ -186,63 +194,69 @@ impl<S: Application> Opened<S> {
             dir: options.snap_dir.clone(),
             cluster,
         };
-        let is_continued = settings.first_state != FirstState::Given;
+        let has_inherited_state = settings.initial_state != InitialStateSource::Provided;
         let is_empty = self.log.as_ref().is_none_or(DurableLog::is_empty);
-        if self.log.is_none() && founding::is_resumed(self.stored.as_ref(), cluster) {
+        if self.log.is_none() && bootstrap::is_resumed(self.stored.as_ref(), cluster) {
             // The application's storage has a commit, and the log is always created before the first commit, so the log
             // must have been lost.
-            return Err(directory::no_log(&settings));
-        } else if is_empty && place.founders.is_empty() && settings.is_founder() {
-            return Err(boot::not_continued(&settings));
+            return Err(directory::missing_log_error(&settings));
+        } else if is_empty && plan.initial_members.is_empty() && settings.is_initial_member() {
+            return Err(boot::cluster_mismatch_error(&settings));
         }
-        let founds = !place.founders.is_empty()
+        let is_bootstrapping = !plan.initial_members.is_empty()
             && is_empty
             && (self.stored.is_none()
-                || is_continued
-                || founding::is_resumed(self.stored.as_ref(), cluster));
+                || has_inherited_state
+                || bootstrap::is_resumed(self.stored.as_ref(), cluster));
         let open = || {
             self.log
                 .map_or_else(|| directory::create(&settings, &options, owner), Ok)
         };
-        let (log, state, mut bookmark, saved) = if founds {
-            let first =
-                founding::prepare(&settings, &place, self.state, self.stored, self.survivor)?;
+        let (log, state, mut bookmark, snapshot_state) = if is_bootstrapping {
+            let initial =
+                bootstrap::prepare(&settings, &plan, self.state, self.stored, self.survivor)?;
             let mut log = open()?;
-            let (state, bookmark) = first.found(&settings, &place, &snapshots, &mut log)?;
-            let saved = Saved::new(snapshots.clone(), bookmark.index);
-            (log, state, bookmark, saved)
+            let (state, bookmark) = initial.bootstrap(&settings, &plan, &snapshots, &mut log)?;
+            let snapshot_state = SnapshotState::new(snapshots.clone(), bookmark.index);
+            (log, state, bookmark, snapshot_state)
         } else {
             let log = open()?;
-            let (state, bookmark, saved) =
+            let (state, bookmark, snapshot_state) =
                 directory::load(&snapshots, &log, self.state, self.stored)?;
-            (log, state, bookmark, saved)
+            (log, state, bookmark, snapshot_state)
         };
-        directory::keep_beginning(&settings, cluster, &mut bookmark.membership.beginning).map_err(
-            StartError::io(format!("write in {}", settings.dir.display())),
-        )?;
-        let ahead = directory::applied_index(&*state)?;
-        if is_continued && !bookmark.membership.beginning.is_continued {
-            return Err(boot::not_continued(&settings));
-        } else if ahead > log.last_index() {
+        directory::sync_bootstrap_record(
+            &settings,
+            cluster,
+            &mut bookmark.membership.bootstrap_record,
+        )
+        .map_err(StartError::io(format!(
+            "write in {}",
+            settings.dir.display()
+        )))?;
+        let app_applied_index = directory::applied_index(&*state)?;
+        if has_inherited_state && !bookmark.membership.bootstrap_record.has_inherited_state {
+            return Err(boot::cluster_mismatch_error(&settings));
+        } else if app_applied_index > log.last_index() {
             return Err(StartError::Damaged(format!(
-                "the state machine's storage has applied index {ahead}, but the Raft log ends at {}; a member that \
+                "the state machine's storage has applied index {app_applied_index}, but the Raft log ends at {}; a member that \
                  joins needs an empty state",
                 log.last_index()
             )));
         }
-        if let FirstState::Survivor(old_dir) = &settings.first_state {
+        if let InitialStateSource::Survivor(old_dir) = &settings.initial_state {
             directory::retire(&settings, old_dir);
         }
-        let past = boot::past(&settings, &bookmark, &log);
-        let is_checked = boot::compare(&settings, &past, &place.reports)?;
+        let startup = boot::startup_state(&settings, &bookmark, &log);
+        let is_checked = boot::check_reports(&settings, &startup, &plan.reports)?;
         let shared = Arc::new(Shared::new(
             id,
             cluster,
-            past,
+            startup,
             settings.addresses.clone(),
             &metrics.recorder,
         ));
-        shared.takes_part.store(is_checked, Relaxed);
+        shared.is_participating.store(is_checked, Relaxed);
         *shared.state.write() = Some(state);
 
         let mut config = TransportConfig::new(id, cluster);
@@ -258,41 +272,41 @@ impl<S: Application> Opened<S> {
         };
         let peers = Transport::start(config, Arc::new(inbound)).map_err(StartError::failed)?;
         // The other member may be lagging, so use its membership only if it is newer than the local one.
-        if known.version > bookmark.membership.version {
-            for member in known.members() {
+        if known_membership.version > bookmark.membership.version {
+            for member in known_membership.members() {
                 peers
                     .add_peer(member.id, &[shared.url_of(member.id, member.url)])
                     .map_err(StartError::failed)?;
             }
         }
 
-        let dropped = settings.dropped_fields.clone();
+        let dropped_fields = settings.dropped_fields.clone();
         let machine = Machine::new(
             shared.clone(),
             peers.clone(),
             bookmark,
-            saved,
-            dropped,
-            ahead,
+            snapshot_state,
+            dropped_fields,
+            app_applied_index,
         );
         let outbound = Arc::new(Outbound {
             shared: shared.clone(),
             peers: peers.clone(),
         });
         let node = Node::start(
-            settings.node(owner, &metrics.recorder),
+            settings.node_config(owner, &metrics.recorder),
             log.catch_up_by_size(settings.catch_up_commands.is_none()),
             machine,
             outbound,
         );
         let node = Arc::new(node.map_err(|error| match error {
-            raft_node::StartError::Storage(error) => directory::refused(&settings, error),
-            other => directory::judged(other.damage(), other),
+            raft_node::StartError::Storage(error) => directory::log_start_error(&settings, error),
+            other => directory::classify_error(other.corruption(), other),
         })?);
         // This is the only place that sets the node, so it cannot fail.
         let _ = shared.node.set(Arc::downgrade(&node));
         tracing::info!(local_member_id = %id, cluster_id = %cluster, url = %self.url, "started the replica");
-        Ok(Running {
+        Ok(Supervisor {
             settings,
             shared,
             node,

@@ -51,17 +51,17 @@ pub trait Replicated: Send + Sync + Sized + 'static {
     /// again on every restart.
     fn apply(&mut self, command: Self::Command) -> Self::Output;
 
-    /// Writes the entire state to `to`, which is a buffered file.
+    /// Writes the entire state to `writer`, which is a buffered file.
     ///
     /// While this runs, commands are blocked, and so is any [`read`](crate::Replica::read) that has to wait for a
     /// blocked command. [`read_local`](crate::Replica::read_local) is not blocked. To limit the impact, members take
     /// snapshots one at a time, and a leader transfers leadership first. Provide a [view](Replicated::snapshot_view) to
     /// avoid blocking altogether.
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()>;
 
-    /// Restores the state from a snapshot written by any member. `from` is a buffered file whose checksum has been
+    /// Restores the state from a snapshot written by any member. `reader` is a buffered file whose checksum has been
     /// verified. The old state is dropped first, so all reads wait until this returns.
-    fn restore(from: &mut dyn Read) -> io::Result<Self>;
+    fn restore(reader: &mut dyn Read) -> io::Result<Self>;
 
     /// Returns a cheap point-in-time copy of the state, such as a cloned `Arc` or persistent map. The view must write
     /// what [`snapshot`](Replicated::snapshot) would write now. It runs on another thread while commands continue.
@@ -165,13 +165,13 @@ pub trait Persistent: Send + Sync + 'static {
 
     /// Writes the entire state, either for a member that is too far behind to catch up from the log or for a backup.
     /// This is always called right after a commit.
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()>;
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()>;
 
     /// Replaces the entire state with another member's snapshot. This is always followed by a commit.
     ///
     /// It does not have to be atomic, because it is called again after a crash. However, if the snapshot contains the
     /// other member's bookmark, that bookmark must not become durable before the rest of the state.
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()>;
+    fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()>;
 
     /// Returns a cheap point-in-time copy of the state, such as a read transaction. The view must write what
     /// [`snapshot`](Persistent::snapshot) would write now. It runs on another thread while commands continue. Defaults
@@ -245,9 +245,9 @@ pub(crate) mod sealed {
     pub trait Stored {
         const HAS_DISK: bool;
 
-        fn save_to(&self, to: &mut dyn Write) -> io::Result<()>;
+        fn save_to(&self, writer: &mut dyn Write) -> io::Result<()>;
 
-        fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>>;
+        fn load_from(self: Box<Self>, reader: &mut dyn Read) -> io::Result<Box<Self>>;
 
         fn view_to_save(&self) -> Option<View> {
             None
@@ -285,14 +285,14 @@ impl<S: Replicated> Application for S {
 impl<S: Replicated> sealed::Stored for S {
     const HAS_DISK: bool = false;
 
-    fn save_to(&self, to: &mut dyn Write) -> io::Result<()> {
-        self.snapshot(to)
+    fn save_to(&self, writer: &mut dyn Write) -> io::Result<()> {
+        self.snapshot(writer)
     }
 
-    fn load_from(self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>> {
+    fn load_from(self: Box<Self>, reader: &mut dyn Read) -> io::Result<Box<Self>> {
         // Drop the old state first, because two large states may not fit in memory.
         drop(self);
-        S::restore(from).map(Box::new)
+        S::restore(reader).map(Box::new)
     }
 
     fn view_to_save(&self) -> Option<View> {
@@ -320,12 +320,12 @@ impl<P: Persistent> Application for OnDisk<P> {
 impl<P: Persistent> sealed::Stored for OnDisk<P> {
     const HAS_DISK: bool = true;
 
-    fn save_to(&self, to: &mut dyn Write) -> io::Result<()> {
-        self.0.snapshot(to)
+    fn save_to(&self, writer: &mut dyn Write) -> io::Result<()> {
+        self.0.snapshot(writer)
     }
 
-    fn load_from(mut self: Box<Self>, from: &mut dyn Read) -> io::Result<Box<Self>> {
-        self.0.restore(from)?;
+    fn load_from(mut self: Box<Self>, reader: &mut dyn Read) -> io::Result<Box<Self>> {
+        self.0.restore(reader)?;
         Ok(self)
     }
 

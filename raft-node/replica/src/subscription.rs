@@ -20,14 +20,14 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::codec::{Codec, decode_all};
 
 /// Maximum number of bytes queued for one subscription.
-const BYTES_MAX: usize = 16 << 20;
+const MAX_BACKLOG_BYTES: usize = 16 << 20;
 /// Per-command overhead that is counted in addition to the payload.
-const OVERHEAD: usize = 64;
+const COMMAND_OVERHEAD_BYTES: usize = 64;
 
 /// A stream of the commands that a member applies. Create one with [`Replica::subscribe`](crate::Replica::subscribe).
 #[must_use = "commands wait here until they are taken"]
 pub struct Subscription<C> {
-    items: UnboundedReceiver<Result<Waiting, Gap>>,
+    items: UnboundedReceiver<Result<QueuedCommand, Gap>>,
     gap: Gap,
     command: PhantomData<fn() -> C>,
 }
@@ -42,7 +42,7 @@ pub enum Gap {
     /// The member received a snapshot instead of the next commands.
     #[error("a snapshot has replaced the state; read the state, and subscribe again")]
     Snapshot,
-    /// The member has [shut down](crate::Replica::ended).
+    /// The member has [shut down](crate::Replica::wait_for_shutdown).
     #[error("the replica has shut down")]
     Ended,
 }
@@ -74,7 +74,7 @@ impl<C> fmt::Debug for Subscription<C> {
 }
 
 /// A queued command, which counts against the subscription's limit until it is dropped.
-struct Waiting {
+struct QueuedCommand {
     index: u64,
     command: Bytes,
     backlog: Arc<Backlog>,
@@ -82,19 +82,19 @@ struct Waiting {
 
 struct Backlog {
     bytes: AtomicUsize,
-    of_all: Gauge,
+    total_bytes_gauge: Gauge,
 }
 
-impl Drop for Waiting {
+impl Drop for QueuedCommand {
     fn drop(&mut self) {
-        let bytes = self.command.len() + OVERHEAD;
+        let bytes = self.command.len() + COMMAND_OVERHEAD_BYTES;
         self.backlog.bytes.fetch_sub(bytes, Relaxed);
-        self.backlog.of_all.decrement(bytes as f64);
+        self.backlog.total_bytes_gauge.decrement(bytes as f64);
     }
 }
 
 struct Subscriber {
-    items: UnboundedSender<Result<Waiting, Gap>>,
+    items: UnboundedSender<Result<QueuedCommand, Gap>>,
     backlog: Arc<Backlog>,
 }
 
@@ -106,16 +106,16 @@ impl Subscribers {
         Subscribers(Mutex::new(Some(Vec::new())))
     }
 
-    pub(crate) fn subscribe<C>(&self, of_all: Gauge) -> Subscription<C> {
+    pub(crate) fn subscribe<C>(&self, total_bytes_gauge: Gauge) -> Subscription<C> {
         // The channel is not really unbounded, because `publish` limits its size in bytes.
         let (sender, items) = unbounded_channel();
-        if let Some(all) = &mut *self.0.lock() {
-            all.retain(|subscriber| !subscriber.items.is_closed());
+        if let Some(subscribers) = &mut *self.0.lock() {
+            subscribers.retain(|subscriber| !subscriber.items.is_closed());
             let backlog = Arc::new(Backlog {
                 bytes: 0.into(),
-                of_all,
+                total_bytes_gauge,
             });
-            all.push(Subscriber {
+            subscribers.push(Subscriber {
                 items: sender,
                 backlog,
             });
@@ -128,24 +128,27 @@ impl Subscribers {
     }
 
     pub(crate) fn publish(&self, index: u64, command: &[u8]) {
-        let mut all = self.0.lock();
-        let Some(all) = all.as_mut().filter(|all| !all.is_empty()) else {
+        let mut subscribers = self.0.lock();
+        let Some(subscribers) = subscribers
+            .as_mut()
+            .filter(|subscribers| !subscribers.is_empty())
+        else {
             return;
         };
         // Copy the command, because a slice would keep its entire message buffer alive.
-        let bytes = command.len() + OVERHEAD;
+        let bytes = command.len() + COMMAND_OVERHEAD_BYTES;
         let command = Bytes::copy_from_slice(command);
-        all.retain(|Subscriber { items, backlog }| {
-            if backlog.bytes.load(Relaxed) + bytes > BYTES_MAX {
+        subscribers.retain(|Subscriber { items, backlog }| {
+            if backlog.bytes.load(Relaxed) + bytes > MAX_BACKLOG_BYTES {
                 let _ = items.send(Err(Gap::FellBehind));
                 return false;
             }
             backlog.bytes.fetch_add(bytes, Relaxed);
-            backlog.of_all.increment(bytes as f64);
+            backlog.total_bytes_gauge.increment(bytes as f64);
             let command = command.clone();
             let backlog = backlog.clone();
             items
-                .send(Ok(Waiting {
+                .send(Ok(QueuedCommand {
                     index,
                     command,
                     backlog,

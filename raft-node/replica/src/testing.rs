@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 pub use self::check::check_snapshots;
 use self::network::Network;
 use crate::{
+    bootstrap,
     builder::Builder,
     error::{Error, ErrorKind},
-    founding,
     replica::Replica,
     settings::Origin,
     state::Application,
@@ -22,7 +22,7 @@ use crate::{
 
 /// How long the cluster waits for a leader or a membership change.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An in-process cluster of real members with an in-memory network and in-memory disks. Member IDs start at 1.
 ///
@@ -97,13 +97,13 @@ impl<S: Application> Cluster<S> {
             network: Network::default(),
             machines: BTreeMap::new(),
         };
-        let founders: Vec<_> = (1..=voters)
+        let initial_members: Vec<_> = (1..=voters)
             .map(MemberId)
             .map(|id| (id, network::url(id)))
             .collect();
-        for (id, _) in &founders {
+        for (id, _) in &initial_members {
             cluster
-                .add_machine(*id, Origin::Bootstrap(founders.clone()))
+                .add_machine(*id, Origin::Bootstrap(initial_members.clone()))
                 .await;
         }
         cluster.leader().await;
@@ -129,14 +129,14 @@ impl<S: Application> Cluster<S> {
                 .values()
                 .filter_map(|machine| machine.replica.as_ref())
             {
-                let leads = || replica.status().leader == Some(replica.id());
-                let confirmed = tokio::time::timeout(POLL * 20, replica.read(|_| ()));
-                if leads() && confirmed.await == Ok(Ok(())) && leads() {
+                let is_leader = || replica.status().leader == Some(replica.id());
+                let confirmed = tokio::time::timeout(POLL_INTERVAL * 20, replica.read(|_| ()));
+                if is_leader() && confirmed.await == Ok(Ok(())) && is_leader() {
                     return replica.clone();
                 }
             }
             assert!(Instant::now() < deadline, "no leader within {TIMEOUT:?}");
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -148,7 +148,7 @@ impl<S: Application> Cluster<S> {
             "member {} does not exist",
             id.0
         );
-        self.network.cut(id);
+        self.network.isolate(id);
     }
 
     /// Heals all partitions.
@@ -160,12 +160,12 @@ impl<S: Application> Cluster<S> {
     /// [`restart`](Cluster::restart). The storage of an `OnDisk` state is not affected.
     pub async fn power_loss(&mut self, id: impl Into<MemberId>) {
         let id = id.into();
-        let was_cut = self.network.cut(id);
+        let was_isolated = self.network.isolate(id);
         let machine = self.machine(id);
         machine.disk = machine.disk.crash();
         self.shut_down(id).await;
-        if !was_cut {
-            self.network.mend(id);
+        if !was_isolated {
+            self.network.reconnect(id);
         }
     }
 
@@ -197,7 +197,7 @@ impl<S: Application> Cluster<S> {
         let id = MemberId(self.machines.len() as u64 + 1);
         let deadline = Instant::now() + TIMEOUT;
         while let Err(error) = self.leader().await.add_learner(id, network::url(id)).await {
-            let is_refused = matches!(
+            let is_rejected = matches!(
                 error,
                 Error {
                     kind: ErrorKind::Refused(_),
@@ -205,7 +205,7 @@ impl<S: Application> Cluster<S> {
                 }
             );
             assert!(
-                !is_refused && Instant::now() < deadline,
+                !is_rejected && Instant::now() < deadline,
                 "member {} is not added: {error}",
                 id.0
             );
@@ -224,15 +224,17 @@ impl<S: Application> Cluster<S> {
         let deadline = Instant::now() + TIMEOUT;
         self.leader().await;
         loop {
-            let sums = self
-                .sums(|state| Some(founding::fingerprint(state, 0).ok()?.0))
+            let checksums = self
+                .checksums(|state| Some(bootstrap::fingerprint(state, 0).ok()?.0))
                 .await;
-            if sums.len() == self.running().count() && sums.is_sorted_by(|a, b| a.1 == b.1) {
-                return check_equal(&sums);
+            if checksums.len() == self.running().count()
+                && checksums.is_sorted_by(|a, b| a.1 == b.1)
+            {
+                return check_equal(&checksums);
             } else if Instant::now() > deadline {
                 return Err("the members do not get to the same index, or `snapshot` fails".into());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -241,27 +243,27 @@ impl<S: Application> Cluster<S> {
             .machines
             .values()
             .filter_map(|machine| machine.replica.clone());
-        replicas.filter(|replica| replica.ended().now_or_never().is_none())
+        replicas.filter(|replica| replica.wait_for_shutdown().now_or_never().is_none())
     }
 
     /// Returns the ID, applied index and state checksum of each member that has applied its entire log.
-    async fn sums(&self, sum: impl Fn(&S) -> Option<u64>) -> Vec<(u64, u64, u64)> {
-        let mut sums = Vec::new();
+    async fn checksums(&self, checksum: impl Fn(&S) -> Option<u64>) -> Vec<(u64, u64, u64)> {
+        let mut checksums = Vec::new();
         for replica in self.running() {
             let applied = replica.status().applied;
-            if let Ok(Some(sum)) = replica.read_local(&sum).await
+            if let Ok(Some(checksum)) = replica.read_local(&checksum).await
                 && (replica.status().applied, replica.status().last_index) == (applied, applied)
             {
-                sums.push((replica.id().0, applied, sum));
+                checksums.push((replica.id().0, applied, checksum));
             }
         }
-        sums
+        checksums
     }
 
     /// Stops all members. Panics if a member has failed, for example because the application panicked, or if two
     /// members have different [hashes](crate::Replicated::state_hash) at the same index.
     pub async fn stop(self) {
-        let hashes = self.sums(|state| state.hash_to_compare().ok()?).await;
+        let hashes = self.checksums(|state| state.hash_to_compare().ok()?).await;
         check_equal(&hashes).unwrap_or_else(|difference| panic!("{difference}"));
         for (id, machine) in self.machines {
             if let Some(replica) = machine.replica
@@ -298,11 +300,11 @@ impl<S: Application> Cluster<S> {
     }
 }
 
-fn check_equal(sums: &[(u64, u64, u64)]) -> Result<(), String> {
-    for (id, index, sum) in sums {
-        if let Some((other, ..)) = sums
+fn check_equal(checksums: &[(u64, u64, u64)]) -> Result<(), String> {
+    for (id, index, checksum) in checksums {
+        if let Some((other, ..)) = checksums
             .iter()
-            .find(|other| other.1 == *index && other.2 != *sum)
+            .find(|other| other.1 == *index && other.2 != *checksum)
         {
             return Err(format!(
                 "the states of members {id} and {other} differ at index {index}: `apply` is not deterministic, or `restore` loses data"

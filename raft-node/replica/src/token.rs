@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The number of most recently used tokens that the cluster remembers.
-pub const TOKENS_KEPT: usize = 100_000;
+pub const MAX_RETAINED_TOKENS: usize = 100_000;
 
 /// Maximum total size of the outputs retained with tokens. If exceeded, the oldest outputs are dropped, but their
 /// tokens are kept.
@@ -27,7 +27,7 @@ const OUTPUT_BYTES_MAX: usize = 32 << 20;
 /// [proposed](crate::Replica::propose_once).
 ///
 /// A token from [`Replica::token`](crate::Replica::token) records when it was created. It is rejected once it is so old
-/// that the cluster may have [forgotten](TOKENS_KEPT) it, so its command is never applied twice. A token created from a
+/// that the cluster may have [forgotten](MAX_RETAINED_TOKENS) it, so its command is never applied twice. A token created from a
 /// number, such as a client's request ID, does not record when it was created. If such a token is retried after the
 /// cluster has forgotten it, the command is applied again.
 ///
@@ -42,21 +42,21 @@ const OUTPUT_BYTES_MAX: usize = 32 << 20;
 pub struct Token {
     pub(crate) key: u128,
     /// An index that was already committed when the token was created.
-    pub(crate) born: u64,
+    pub(crate) created_index: u64,
 }
 
 impl From<u128> for Token {
     fn from(key: u128) -> Self {
         Token {
             key,
-            born: u64::MAX,
+            created_index: u64::MAX,
         }
     }
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{:x}", self.key, self.born)
+        write!(f, "{:x}-{:x}", self.key, self.created_index)
     }
 }
 
@@ -69,10 +69,10 @@ impl FromStr for Token {
     type Err = InvalidToken;
 
     fn from_str(text: &str) -> Result<Self, InvalidToken> {
-        let (key, born) = text.split_once('-').ok_or(InvalidToken)?;
+        let (key, created_index) = text.split_once('-').ok_or(InvalidToken)?;
         Ok(Token {
             key: u128::from_str_radix(key, 16).map_err(|_| InvalidToken)?,
-            born: u64::from_str_radix(born, 16).map_err(|_| InvalidToken)?,
+            created_index: u64::from_str_radix(created_index, 16).map_err(|_| InvalidToken)?,
         })
     }
 }
@@ -112,9 +112,9 @@ impl UsedToken {
 /// What the cluster knows about a token.
 #[derive(Debug, PartialEq, Eq)]
 enum TokenStatus<'a> {
-    Never,
+    Unused,
     /// The token was used before. Holds the encoded output, if it was retained.
-    Before(Option<&'a [u8]>),
+    Used(Option<&'a [u8]>),
     /// The token is old enough that it may have been forgotten.
     Unknown,
 }
@@ -125,11 +125,11 @@ pub(crate) struct Tokens {
     /// Ordered from oldest to newest.
     used: VecDeque<UsedToken>,
     /// Each token's sequence number, which is the number of tokens added before it.
-    numbers: HashMap<u128, usize>,
+    sequence_numbers: HashMap<u128, usize>,
     /// Sequence number of the oldest token.
-    first: usize,
+    first_sequence: usize,
     /// Tokens with a lower sequence number no longer have their outputs.
-    first_output: usize,
+    first_output_sequence: usize,
     output_bytes: usize,
     /// Log index of the last command whose token was forgotten.
     horizon: u64,
@@ -151,7 +151,7 @@ impl Tokens {
 
     /// Runs the command at `index`, unless its token was already used. `run` returns no output if the state already
     /// contains the command.
-    pub(crate) fn once<O: Codec>(
+    pub(crate) fn apply_once<O: Codec>(
         &mut self,
         token: Option<Token>,
         index: u64,
@@ -160,55 +160,59 @@ impl Tokens {
         let Some(token) = token else {
             return run().map(Ok);
         };
-        Ok(match self.seen(token) {
+        Ok(match self.status(token) {
             TokenStatus::Unknown => Err(ErrorKind::TokenExpired),
-            TokenStatus::Before(kept) => {
-                let output = kept.and_then(|kept| decode_all(kept).ok());
+            TokenStatus::Used(retained) => {
+                let output = retained.and_then(|bytes| decode_all(bytes).ok());
                 output.map(Some).ok_or(ErrorKind::OutputLost)
             }
-            TokenStatus::Never => {
+            TokenStatus::Unused => {
                 let output = run()?;
-                let mut kept = Vec::new();
+                let mut encoded = Vec::new();
                 let is_encoded = output
                     .as_ref()
-                    .is_some_and(|output| output.encode(&mut kept).is_ok());
-                let kept = is_encoded.then(|| Bytes::from(kept.into_boxed_slice()));
-                self.add(UsedToken::new(token, index, kept));
+                    .is_some_and(|output| output.encode(&mut encoded).is_ok());
+                let retained = is_encoded.then(|| Bytes::from(encoded.into_boxed_slice()));
+                self.add(UsedToken::new(token, index, retained));
                 Ok(output)
             }
         })
     }
 
-    fn seen(&self, token: Token) -> TokenStatus<'_> {
-        match self.numbers.get(&token.key) {
-            Some(number) => TokenStatus::Before(self.used[number - self.first].output.as_deref()),
-            // A command's index is always greater than its token's `born` index. A token with `born >= horizon`
+    fn status(&self, token: Token) -> TokenStatus<'_> {
+        match self.sequence_numbers.get(&token.key) {
+            Some(number) => {
+                TokenStatus::Used(self.used[number - self.first_sequence].output.as_deref())
+            }
+            // A command's index is always greater than its token's `created_index` index. A token with `born >= horizon`
             // therefore cannot be one of the forgotten tokens.
-            None if token.born < self.horizon => TokenStatus::Unknown,
-            None => TokenStatus::Never,
+            None if token.created_index < self.horizon => TokenStatus::Unknown,
+            None => TokenStatus::Unused,
         }
     }
 
-    /// Adds a token that has not been [seen](Tokens::seen) before.
+    /// Adds a token that has not been [used](Tokens::status) before.
     fn add(&mut self, used: UsedToken) {
-        let bytes = |output: Option<&Bytes>| output.map_or(0, Bytes::len);
-        self.output_bytes += bytes(used.output.as_ref());
-        self.numbers
-            .insert(used.key(), self.first + self.used.len());
+        let output_len = |output: Option<&Bytes>| output.map_or(0, Bytes::len);
+        self.output_bytes += output_len(used.output.as_ref());
+        self.sequence_numbers
+            .insert(used.key(), self.first_sequence + self.used.len());
         self.used.push_back(used);
-        if self.used.len() > TOKENS_KEPT
+        if self.used.len() > MAX_RETAINED_TOKENS
             && let Some(oldest) = self.used.pop_front()
         {
-            self.numbers.remove(&oldest.key());
-            self.output_bytes -= bytes(oldest.output.as_ref());
-            self.first = self.first + 1;
+            self.sequence_numbers.remove(&oldest.key());
+            self.output_bytes -= output_len(oldest.output.as_ref());
+            self.first_sequence = self.first_sequence + 1;
             self.horizon = oldest.index;
-            self.first_output = self.first_output.max(self.first);
+            self.first_output_sequence = self.first_output_sequence.max(self.first_sequence);
         }
         while self.output_bytes > OUTPUT_BYTES_MAX {
-            let dropped = self.used[self.first_output - self.first].output.take();
-            self.output_bytes -= bytes(dropped.as_ref());
-            self.first_output += 1;
+            let dropped = self.used[self.first_output_sequence - self.first_sequence]
+                .output
+                .take();
+            self.output_bytes -= output_len(dropped.as_ref());
+            self.first_output_sequence += 1;
         }
     }
 }
@@ -221,32 +225,41 @@ mod tests {
     fn token(index: u64) -> Token {
         Token {
             key: u128::from(index) << 60,
-            born: index - 1,
+            created_index: index - 1,
         }
     }
 
     #[test]
-    fn a_forgotten_token_is_never_taken_for_a_new_one() {
+    fn an_evicted_token_is_never_mistaken_for_a_new_one() {
         let mut tokens = Tokens::default();
-        let last = TOKENS_KEPT as u64 + 2;
+        let last = MAX_RETAINED_TOKENS as u64 + 2;
         for index in 1..=last {
-            assert_eq!(tokens.seen(token(index)), TokenStatus::Never);
+            assert_eq!(tokens.status(token(index)), TokenStatus::Unused);
             tokens.add(UsedToken::new(
                 token(index),
                 index,
                 Some(Bytes::from_static(b"out")),
             ));
         }
-        assert_eq!(tokens.seen(token(2)), TokenStatus::Unknown);
-        assert_eq!(tokens.seen(token(3)), TokenStatus::Before(Some(b"out")));
-        assert_eq!(tokens.seen(Token { key: 7, born: 2 }), TokenStatus::Never);
-        assert_eq!(tokens.seen(Token::from(token(2).key)), TokenStatus::Never);
+        assert_eq!(tokens.status(token(2)), TokenStatus::Unknown);
+        assert_eq!(tokens.status(token(3)), TokenStatus::Used(Some(b"out")));
+        assert_eq!(
+            tokens.status(Token {
+                key: 7,
+                created_index: 2
+            }),
+            TokenStatus::Unused
+        );
+        assert_eq!(
+            tokens.status(Token::from(token(2).key)),
+            TokenStatus::Unused
+        );
         let (used, horizon) = tokens.to_parts();
-        assert_eq!((used.len(), horizon), (TOKENS_KEPT, 2));
+        assert_eq!((used.len(), horizon), (MAX_RETAINED_TOKENS, 2));
     }
 
     #[test]
-    fn large_outputs_are_dropped_and_their_tokens_stay() {
+    fn large_outputs_are_dropped_but_their_tokens_are_retained() {
         let large = Bytes::from(vec![0; OUTPUT_BYTES_MAX / 8 + 1]);
         let mut tokens = Tokens::default();
         for index in 1..=9 {
@@ -256,7 +269,7 @@ mod tests {
         let (used, horizon) = tokens.to_parts();
         let tokens = Tokens::from_parts(used, horizon);
         for index in 1..=10 {
-            let is_lost = tokens.seen(token(index)) == TokenStatus::Before(None);
+            let is_lost = tokens.status(token(index)) == TokenStatus::Used(None);
             assert_eq!(is_lost, index == 1 || index == 10, "{index}");
         }
     }

@@ -4,7 +4,7 @@
 //! not published.
 
 use parking_lot::Mutex;
-use raft_node::{Health, Leadership, Trouble};
+use raft_node::{Fault, Health, Leadership};
 use tokio::sync::watch;
 
 pub(crate) struct Watches {
@@ -16,36 +16,36 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub(crate) fn new() -> Watches {
-        let (leads, leadership) = watch::channel(Leadership::default());
-        let (ails, health) = watch::channel(Health::Well);
+        let (leadership_tx, leadership) = watch::channel(Leadership::default());
+        let (health_tx, health) = watch::channel(Health::Well);
         Watches {
             leadership,
             health,
-            senders: Mutex::new(Some((leads, ails))),
+            senders: Mutex::new(Some((leadership_tx, health_tx))),
         }
     }
 
-    pub(crate) fn show(&self, leadership: Leadership, health: Health) {
+    pub(crate) fn publish(&self, leadership: Leadership, health: Health) {
         if let Some(senders) = &*self.senders.lock() {
             senders
                 .0
-                .send_if_modified(|now| std::mem::replace(now, leadership) != leadership);
+                .send_if_modified(|current| std::mem::replace(current, leadership) != leadership);
             senders
                 .1
-                .send_if_modified(|now| std::mem::replace(now, health) != health);
+                .send_if_modified(|current| std::mem::replace(current, health) != health);
         }
     }
 
     pub(crate) fn close(&self) {
         if let Some((leadership, health)) = self.senders.lock().take() {
             leadership.send_modify(|last| (last.leader, last.is_self) = (None, false));
-            health.send_replace(Health::Behind(Trouble::Ended));
+            health.send_replace(Health::Behind(Fault::Ended));
         }
     }
 }
 
 /// Clones a receiver with its current value marked as seen.
-pub(crate) fn from_now<T>(watch: &watch::Receiver<T>) -> watch::Receiver<T> {
+pub(crate) fn clone_unchanged<T>(watch: &watch::Receiver<T>) -> watch::Receiver<T> {
     let mut watch = watch.clone();
     watch.mark_unchanged();
     watch

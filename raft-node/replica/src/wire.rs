@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raft_node::{Leadership, MemberId, Message, Snapshot};
 use raft_node_runtime::{NodeAdapter, send_snapshot};
 use transport_core::raftpb::MessageType;
-use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, Tried};
+use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, TryProcess};
 
 use crate::{
     shared::Shared,
@@ -24,7 +24,7 @@ pub(crate) struct Inbound<S: Application> {
 
 impl<S: Application> Raft for Inbound<S> {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        if !self.shared.hears(&message) {
+        if !self.shared.accepts_message(&message) {
             return Err(ProcessError::Dropped(
                 "this member is still verifying its data directory".into(),
             ));
@@ -42,10 +42,10 @@ impl<S: Application> Raft for Inbound<S> {
         node.process(message, &self.snapshots, check).await
     }
 
-    fn try_process(&self, message: Message) -> Tried {
-        if !self.shared.hears(&message) && message.kind() != Some(MessageType::Snapshot) {
+    fn try_process(&self, message: Message) -> TryProcess {
+        if !self.shared.accepts_message(&message) && message.kind() != Some(MessageType::Snapshot) {
             // Drop the message. Raft retransmits whatever is lost.
-            return Tried::Done(Ok(()));
+            return TryProcess::Done(Ok(()));
         }
         NodeAdapter(&self.shared.node).try_process(message)
     }
@@ -82,8 +82,8 @@ impl<S: Application> raft_node::Transport<Arc<SnapshotFile>> for Outbound<S> {
         send_snapshot(&self.peers, message, Reader::new(file));
     }
 
-    fn leadership(&self, now: Leadership) {
-        self.peers.set_leader(now.term, now.leader);
+    fn leadership(&self, leadership: Leadership) {
+        self.peers.set_leader(leadership.term, leadership.leader);
     }
 
     fn carries_commit_term(&self) -> bool {

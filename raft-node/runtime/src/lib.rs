@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-pub mod founder;
+pub mod bootstrap_guard;
 pub mod marker;
 mod raft_runtime;
 
@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use raft_node::{MemberId, Message, Node, Snapshot, StepError};
 use transport_core::raftpb::MessageType;
 use transport_http::{
-    OutgoingSnapshot, ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, Tried,
+    OutgoingSnapshot, ProcessError, Raft, SnapshotSource, SnapshotStatus, Transport, TryProcess,
 };
 
 pub use crate::raft_runtime::RaftRuntime;
@@ -43,8 +43,9 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
             let applied = node.status().applied;
             // An old snapshot needs no check, because raft ignores it and replies with this member's log position.
             if snapshot.index() > applied {
-                let checked = tokio::task::spawn_blocking(move || check(files, &snapshot, applied));
-                checked.await.map_err(|error| {
+                let check_task =
+                    tokio::task::spawn_blocking(move || check(files, &snapshot, applied));
+                check_task.await.map_err(|error| {
                     ProcessError::Dropped(format!(
                         "the check of a received snapshot panicked: {error}"
                     ))
@@ -55,7 +56,7 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
     }
 
     /// Implements [`Raft::try_process`].
-    pub fn try_process(self, message: Message) -> Tried {
+    pub fn try_process(self, message: Message) -> TryProcess {
         try_step(self.node().as_deref(), message)
     }
 
@@ -69,7 +70,7 @@ impl<R: Send + 'static> NodeAdapter<'_, R> {
     /// Implements [`Raft::report_refused`].
     pub fn report_refused(self, id: MemberId) {
         if let Some(node) = self.node() {
-            node.report_refused(id);
+            node.report_connection_refused(id);
         }
     }
 
@@ -92,26 +93,26 @@ pub fn send_snapshot<R: Raft>(
 
 /// Implements [`Raft::process`] for a node. The caller must validate a snapshot's file first.
 pub async fn step<R: Send + 'static>(node: &Node<R>, message: Message) -> Result<(), ProcessError> {
-    node.step(message).await.map_err(refused)
+    node.step(message).await.map_err(to_process_error)
 }
 
 /// Implements [`Raft::try_process`] for a node that may not be running. Snapshots return `Busy`, because they have to
 /// be validated first.
-pub fn try_step<R: Send + 'static>(node: Option<&Node<R>>, message: Message) -> Tried {
+pub fn try_step<R: Send + 'static>(node: Option<&Node<R>>, message: Message) -> TryProcess {
     if message.kind() == Some(MessageType::Snapshot) {
-        return Tried::Busy(message);
+        return TryProcess::Busy(message);
     }
     let Some(node) = node else {
-        return Tried::Done(Err(ProcessError::Stopped));
+        return TryProcess::Done(Err(ProcessError::Stopped));
     };
     let mut message = Some(message);
     match (node.step_now(&mut message), message) {
-        (Err(StepError::Full), Some(message)) => Tried::Busy(message),
-        (outcome, _) => Tried::Done(outcome.map_err(refused)),
+        (Err(StepError::Full), Some(message)) => TryProcess::Busy(message),
+        (outcome, _) => TryProcess::Done(outcome.map_err(to_process_error)),
     }
 }
 
-fn refused(error: StepError) -> ProcessError {
+fn to_process_error(error: StepError) -> ProcessError {
     match error {
         StepError::Removed(id) => ProcessError::Removed(id),
         StepError::NotForUs(id) => ProcessError::NotForUs(id),

@@ -61,10 +61,10 @@ impl<'d> Marker<'d> {
         let file = self.disk.create(&self.path)?;
         // Sync the directory even if the write fails. Only the file's existence matters, and an empty file may still
         // fit on a full disk.
-        let written = file
+        let write_result = file
             .write_at(text.as_bytes(), 0)
             .and_then(|()| file.sync_data());
-        self.disk.sync_dir(&self.dir).and(written)
+        self.disk.sync_dir(&self.dir).and(write_result)
     }
 
     /// Returns whether the marker exists.

@@ -15,9 +15,9 @@ pub struct RaftRuntime {
     handle: Handle,
     thread: thread::JoinHandle<()>,
     /// Dropping this sender makes the thread exit.
-    runs: oneshot::Sender<()>,
+    shutdown_tx: oneshot::Sender<()>,
     /// Closed when the thread has dropped its tasks.
-    ended: oneshot::Receiver<()>,
+    exited_rx: oneshot::Receiver<()>,
 }
 
 impl RaftRuntime {
@@ -28,27 +28,27 @@ impl RaftRuntime {
         if uses_sockets {
             runtime.enable_io();
         }
-        let (runs, dropped) = oneshot::channel();
-        let (ends, ended) = oneshot::channel();
-        let (built, handle) = std::sync::mpsc::sync_channel(1);
+        let (shutdown_tx, shutdown_rx) = oneshot::channel();
+        let (exited_tx, exited_rx) = oneshot::channel();
+        let (handle_tx, handle_rx) = std::sync::mpsc::sync_channel(1);
         let thread = thread::Builder::new().name("raft".into()).spawn(move || {
             // Build the runtime on this thread, because a runtime must not be dropped inside another runtime.
             let runtime = match runtime.build() {
                 Ok(runtime) => runtime,
-                Err(error) => return drop(built.send(Err(error))),
+                Err(error) => return drop(handle_tx.send(Err(error))),
             };
-            let _ = built.send(Ok(runtime.handle().clone()));
-            let _ = runtime.block_on(dropped);
+            let _ = handle_tx.send(Ok(runtime.handle().clone()));
+            let _ = runtime.block_on(shutdown_rx);
             // Do not wait for blocking tasks, because a DNS lookup cannot be cancelled.
             runtime.shutdown_background();
-            drop(ends);
+            drop(exited_tx);
         })?;
-        let handle = handle.recv().map_err(io::Error::other)??;
+        let handle = handle_rx.recv().map_err(io::Error::other)??;
         Ok(RaftRuntime {
             handle,
             thread,
-            runs,
-            ended,
+            shutdown_tx,
+            exited_rx,
         })
     }
 
@@ -58,9 +58,9 @@ impl RaftRuntime {
     }
 
     /// Stops the thread and waits for it to exit.
-    pub async fn end(self) {
-        drop(self.runs);
-        let _ = self.ended.await;
+    pub async fn shutdown(self) {
+        drop(self.shutdown_tx);
+        let _ = self.exited_rx.await;
         // The thread has already finished its work, so this blocks only briefly.
         let _ = self.thread.join();
     }

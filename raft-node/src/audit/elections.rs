@@ -7,7 +7,7 @@ use transport_core::{
     raftpb::{Entry, Message, MessageType},
 };
 
-use super::{Checked, Violation};
+use super::{CheckResult, Violation};
 use crate::{
     Role, Status,
     log::Log,
@@ -40,7 +40,7 @@ struct Configuration {
 }
 
 impl Elections {
-    pub(super) fn sending(&mut self, message: &Message) {
+    pub(super) fn on_send(&mut self, message: &Message) {
         if message.kind() == Some(MessageType::RequestVoteResponse) && !message.reject {
             let votes = self.votes.entry((message.term, message.to));
             votes.or_default().insert(message.from);
@@ -48,13 +48,13 @@ impl Elections {
     }
 
     /// Returns the term of the entry that the leader of `term` has at `index`, if it is known.
-    pub(super) fn leaders_term_at(&self, term: u64, index: u64) -> Option<u64> {
+    pub(super) fn leader_term_at(&self, term: u64, index: u64) -> Option<u64> {
         let inherited = &self.winners.get(&term)?.inherited;
-        let is_own = index > inherited.last().1;
-        inherited.get(index).or(is_own.then_some(term))
+        let is_from_leader_term = index > inherited.last().1;
+        inherited.get(index).or(is_from_leader_term.then_some(term))
     }
 
-    pub(super) fn configured(&mut self, entry: &Entry, voters: &[u64]) {
+    pub(super) fn on_conf_change(&mut self, entry: &Entry, voters: &[u64]) {
         let configuration = Configuration {
             voters: voters.to_vec(),
             is_proposed: has_request_id(&entry.data),
@@ -62,7 +62,7 @@ impl Elections {
         self.configurations.insert(entry.index, configuration);
     }
 
-    pub(super) fn advanced(&mut self, status: &Status, log: &Log) -> Checked {
+    pub(super) fn on_advance(&mut self, status: &Status, log: &Log) -> CheckResult {
         let term = status.term;
         if self.configurations.is_empty() && status.applied > 0 {
             // The cluster has started from a snapshot.
@@ -73,37 +73,40 @@ impl Elections {
             self.configurations.insert(status.applied, configuration);
         }
         if status.role == Role::Leader
-            && self.winners.get(&term).is_none_or(|it| it.id != status.id)
+            && self
+                .winners
+                .get(&term)
+                .is_none_or(|winner| winner.id != status.id)
         {
-            self.elected(status, log)?;
+            self.on_elected(status, log)?;
         }
         if log.term_at(status.committed) == Some(term) {
             let commit = self.commits.entry(term).or_default();
             *commit = status.committed.max(*commit);
             // A deposed leader may still be committing.
-            for (later, winner) in self.winners.range(term + 1..) {
-                winner.check_has(*later, (term, status.committed))?;
+            for (later_term, winner) in self.winners.range(term + 1..) {
+                winner.check_has_committed(*later_term, (term, status.committed))?;
             }
         }
         Ok(())
     }
 
-    fn elected(&mut self, status: &Status, log: &Log) -> Checked {
+    fn on_elected(&mut self, status: &Status, log: &Log) -> CheckResult {
         let term = status.term;
         let mut winner = Winner {
             id: status.id,
             inherited: Terms::default(),
         };
         for index in log.base().0..=log.last() {
-            if let Some(earlier) = log.term_at(index).filter(|it| *it < term) {
-                winner.inherited.push(index, earlier);
+            if let Some(earlier_term) = log.term_at(index).filter(|entry_term| *entry_term < term) {
+                winner.inherited.push(index, earlier_term);
             }
         }
         self.winners.insert(term, winner.clone());
         let Some((&commit_term, &commit)) = self.commits.range(..term).next_back() else {
             return Ok(());
         };
-        winner.check_has(term, (commit_term, commit))?;
+        winner.check_has_committed(term, (commit_term, commit))?;
 
         let mut votes = self.votes.remove(&(term, winner.id.0)).unwrap_or_default();
         votes.insert(winner.id.0);
@@ -127,8 +130,8 @@ impl Elections {
     /// Returns the voters at `index`, before the last change up to it, and after the next change.
     fn configurations_around(&self, index: u64) -> Vec<&[u64]> {
         // The changes of a bootstrap take effect together.
-        let is_complete = |(at, _): &(&u64, &Configuration)| {
-            let next = self.configurations.get(&(**at + 1));
+        let is_complete = |(entry_index, _): &(&u64, &Configuration)| {
+            let next = self.configurations.get(&(**entry_index + 1));
             next.is_none_or(|next| next.is_proposed)
         };
         let earlier = self
@@ -137,15 +140,17 @@ impl Elections {
             .rev()
             .filter(is_complete);
         let later = self.configurations.range(index + 1..).filter(is_complete);
-        let around = earlier.take(2).chain(later.take(1));
-        around.map(|(_, it)| &it.voters[..]).collect()
+        let adjacent = earlier.take(2).chain(later.take(1));
+        adjacent
+            .map(|(_, configuration)| &configuration.voters[..])
+            .collect()
     }
 }
 
 impl Winner {
     /// Checks that the winner of `term` had the committed entry with this term and index. Comparing the ends is enough:
     /// if its last entry is from a later term, then the winner of that term has had to pass the same check.
-    fn check_has(&self, term: u64, committed: (u64, u64)) -> Checked {
+    fn check_has_committed(&self, term: u64, committed: (u64, u64)) -> CheckResult {
         let log_end = self.inherited.last();
         if log_end >= committed {
             return Ok(());

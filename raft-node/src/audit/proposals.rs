@@ -7,7 +7,7 @@ use std::{
 
 use transport_core::{MemberId, raftpb::Entry};
 
-use super::{Checked, Violation};
+use super::{CheckResult, Violation};
 
 /// The proposals of one cluster. Only the state machine can read an entry's request ID, so entries are recognized by a
 /// hash of their payload.
@@ -32,11 +32,11 @@ enum State {
 }
 
 impl Proposals {
-    pub(super) fn committed(&mut self, index: u64) {
+    pub(super) fn on_commit(&mut self, index: u64) {
         self.committed = self.committed.max(index);
     }
 
-    pub(super) fn proposing(&mut self, id: u64, data: &[u8]) {
+    pub(super) fn on_propose(&mut self, id: u64, data: &[u8]) {
         let hash = hash(data);
         self.hashes.insert(id, hash);
         let state = self.states.entry(hash);
@@ -45,7 +45,7 @@ impl Proposals {
             .or_insert(State::Proposed);
     }
 
-    pub(super) fn failed(&mut self, id: u64, member: MemberId) {
+    pub(super) fn on_failure(&mut self, id: u64, member: MemberId) {
         if let Some(hash) = self.hashes.get(&id)
             && let Some(state @ State::Proposed) = self.states.get_mut(hash)
         {
@@ -54,7 +54,7 @@ impl Proposals {
         }
     }
 
-    pub(super) fn applying(&self, entry: &Entry) -> Checked {
+    pub(super) fn on_apply(&self, entry: &Entry) -> CheckResult {
         match self.states.get(&hash(&entry.data)) {
             Some(State::Failed { member, committed }) if entry.index > *committed => {
                 Err(Violation {

@@ -8,7 +8,7 @@ use raft::{StateRole, eraftpb};
 use transport_core::MemberId;
 
 use super::{context::Context, leader_commit::LeaderCommit, logger};
-use crate::{Leadership, exchange::ApplyTask, log::entry_bytes};
+use crate::{Leadership, log::entry_bytes, messages::ApplyTask};
 
 /// The driver's view of the apply loop.
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(super) struct ApplyProgress {
     pending_bytes: usize,
     leadership: Leadership,
     /// Whether the state machine has yet to be told that this member leads.
-    unannounced: bool,
+    is_announcement_pending: bool,
 }
 
 impl ApplyProgress {
@@ -59,7 +59,7 @@ impl ApplyProgress {
             bytes,
             are_late,
         });
-        if is_current_term && mem::take(&mut self.unannounced) {
+        if is_current_term && mem::take(&mut self.is_announcement_pending) {
             self.announce(cx, true);
         }
     }
@@ -76,7 +76,7 @@ impl ApplyProgress {
             return false;
         }
         if index > log.applied {
-            cx.raw.advance_apply_to(index);
+            cx.raw_node.advance_apply_to(index);
         }
         let has_advanced = index > self.index;
         self.index = self.index.max(index);
@@ -89,27 +89,29 @@ impl ApplyProgress {
         cx: &mut Context,
         leader: Option<MemberId>,
     ) -> bool {
-        let raft = &cx.raw.raft;
+        let raft = &cx.raw_node.raft;
         let is_self = raft.state == StateRole::Leader;
-        let now = Leadership {
+        let current = Leadership {
             leader,
             term: raft.term,
             is_self,
         };
-        let before = mem::replace(&mut self.leadership, now);
-        if before == now {
+        let before = mem::replace(&mut self.leadership, current);
+        if before == current {
             return false;
         }
-        if now.leader.is_some() && now.leader != before.leader {
+        if current.leader.is_some() && current.leader != before.leader {
             cx.metrics.leader_changes.increment(1);
         }
-        let flag = |is_set| if is_set { 1.0 } else { 0.0 };
-        cx.metrics.has_leader.set(flag(now.leader.is_some()));
-        cx.metrics.is_leader.set(flag(is_self));
-        logger::leadership(cx.id(), raft.state, before, now);
-        cx.effects.leadership = Some(now);
-        let was_announced = before.is_self && !self.unannounced;
-        self.unannounced = is_self;
+        let to_gauge = |is_set| if is_set { 1.0 } else { 0.0 };
+        cx.metrics
+            .has_leader
+            .set(to_gauge(current.leader.is_some()));
+        cx.metrics.is_leader.set(to_gauge(is_self));
+        logger::log_leadership(cx.id(), raft.state, before, current);
+        cx.effects.leadership = Some(current);
+        let was_announced = before.is_self && !self.is_announcement_pending;
+        self.is_announcement_pending = is_self;
         if was_announced {
             self.announce(cx, false);
         }

@@ -32,12 +32,12 @@ use super::{
     wal_reads::{Fetched, WalReads},
 };
 use crate::{
-    exchange::WalTask,
+    messages::WalTask,
     wal::{Retention, reader::Start},
 };
 
 /// A follower that stores nothing for this long counts as absent, unless it may be installing a snapshot.
-const STALLED_AFTER: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Followers do not report the progress of an installation, so it is assumed to be at least this fast.
 const INSTALL_BYTES_PER_SECOND: u64 = 4 << 20;
 /// A follower that restarts is assumed to open its database at least this fast.
@@ -49,7 +49,7 @@ const RETAINED_BYTES: u64 = 512 << 20;
 /// the entries that are written during each transfer could cause the next one.
 const SNAPSHOTS_BEFORE_REPEAT: u64 = 4;
 /// A follower that is catching up is always sent this much. A snapshot could not overtake the appends in flight.
-const PRESENT_BYTES_MIN: u64 = 4 << 20;
+const MIN_CATCH_UP_BYTES: u64 = 4 << 20;
 
 /// Tracks the entries that lagging followers still need.
 #[derive(Default)]
@@ -59,41 +59,41 @@ pub(crate) struct CatchUp {
     /// The approximate size of a snapshot, or 0 if it is unknown.
     pub image_bytes: Arc<AtomicU64>,
     pub(super) reads: WalReads,
-    needs: BTreeMap<MemberId, Need>,
+    needs: BTreeMap<MemberId, FollowerNeed>,
     /// The snapshot index that each follower may be installing, and until when. It accepts entries until its apply
     /// backlog is full, so it can appear to have caught up before it stalls.
     installs: BTreeMap<MemberId, (u64, Duration)>,
-    sample: Sample,
+    sample: ProgressSample,
     /// Index of the last local snapshot that was passed to the WAL.
-    recorded: u64,
+    recorded_snapshot_index: u64,
     /// The retention that was last passed to the WAL.
     retention: Retention,
 }
 
 /// What one follower needs.
-struct Need {
-    /// The entries after this one.
+struct FollowerNeed {
+    /// The follower needs the entries after this index.
     index: u64,
     /// When it last advanced, or is expected to have restarted. `None` while its snapshot is on the way.
     advanced_at: Option<Duration>,
 }
 
-/// The progress an election timeout ago. A follower lags if it lacks what was committed then.
+/// The followers' progress one election timeout ago. A follower lags if it is missing entries that were committed then.
 #[derive(Default)]
-struct Sample {
-    at: Duration,
+struct ProgressSample {
+    taken_at: Duration,
     committed: u64,
     matched: BTreeMap<MemberId, u64>,
 }
 
 impl CatchUp {
     /// Whether this follower is catching up.
-    pub(super) fn has(&self, id: MemberId) -> bool {
+    pub(super) fn contains(&self, id: MemberId) -> bool {
         self.needs.contains_key(&id)
     }
 
-    /// The members whose snapshots are on the way.
-    pub(super) fn receivers(&self) -> impl Iterator<Item = MemberId> {
+    /// Returns the members whose snapshots are in flight.
+    pub(super) fn snapshot_receivers(&self) -> impl Iterator<Item = MemberId> {
         let receiving = self
             .needs
             .iter()
@@ -101,36 +101,36 @@ impl CatchUp {
         receiving.map(|(id, _)| *id)
     }
 
-    /// A snapshot that reaches at least `index` is on the way.
-    pub(super) fn sending(&mut self, to: MemberId, index: u64) {
+    /// Records that a snapshot that reaches at least `index` is in flight.
+    pub(super) fn on_snapshot_sent(&mut self, to: MemberId, index: u64) {
         let advanced_at = None;
-        self.needs.insert(to, Need { index, advanced_at });
+        self.needs.insert(to, FollowerNeed { index, advanced_at });
     }
 
-    /// The snapshot has arrived. Returns its index.
-    pub(super) fn arrived(&mut self, now: Duration, to: MemberId) -> Option<u64> {
+    /// Records that the snapshot has arrived, and returns its index.
+    pub(super) fn on_snapshot_delivered(&mut self, now: Duration, to: MemberId) -> Option<u64> {
         let need = self.needs.get_mut(&to)?;
         need.advanced_at = Some(now);
         let seconds = self.image_bytes.load(Ordering::Relaxed) / INSTALL_BYTES_PER_SECOND;
-        let until = now + STALLED_AFTER + Duration::from_secs(seconds);
-        self.installs.insert(to, (need.index, until));
+        let deadline = now + STALL_TIMEOUT + Duration::from_secs(seconds);
+        self.installs.insert(to, (need.index, deadline));
         Some(need.index)
     }
 
-    /// The follower's process has exited, so it is not installing a snapshot. It has [`STALLED_AFTER`] to return, plus
+    /// The follower's process has exited, so it is not installing a snapshot. It has [`STALL_TIMEOUT`] to return, plus
     /// the time to open the database. Otherwise, a follower that runs out of memory during an installation could need one
     /// snapshot after another.
-    pub(super) fn exited(&mut self, now: Duration, id: MemberId) {
+    pub(super) fn on_follower_exit(&mut self, now: Duration, id: MemberId) {
         if self.installs.remove(&id).is_some()
             && let Some(need) = self.needs.get_mut(&id)
         {
             let seconds = self.image_bytes.load(Ordering::Relaxed) / OPEN_BYTES_PER_SECOND;
-            let opened = now + Duration::from_secs(seconds);
-            need.advanced_at = need.advanced_at.and(Some(opened));
+            let opened_at = now + Duration::from_secs(seconds);
+            need.advanced_at = need.advanced_at.and(Some(opened_at));
         }
     }
 
-    pub(super) fn failed(&mut self, to: MemberId) {
+    pub(super) fn on_snapshot_failed(&mut self, to: MemberId) {
         self.needs.remove(&to);
     }
 
@@ -158,7 +158,10 @@ impl CatchUp {
             if chunk.after.1 <= 1 && self.needs.get(&to).is_none_or(|need| index < need.index) {
                 return Fetched::Snapshot;
             }
-            let need = self.needs.entry(to).or_insert(Need { index, advanced_at });
+            let need = self
+                .needs
+                .entry(to)
+                .or_insert(FollowerNeed { index, advanced_at });
             need.index = need.index.min(index);
         }
         fetched
@@ -170,7 +173,10 @@ impl CatchUp {
         if need.is_some_and(|need| need.advanced_at.is_none()) {
             return None;
         }
-        let has_snapshot = self.installs.get(&to).is_some_and(|it| index >= it.0);
+        let has_snapshot = self
+            .installs
+            .get(&to)
+            .is_some_and(|install| index >= install.0);
         let is_present = has_snapshot || need.is_some_and(|need| index >= need.index);
         if !is_present && index < self.absent_index_min(cx) {
             return None;
@@ -179,8 +185,8 @@ impl CatchUp {
             _ if !self.chooses_by_size => u64::MAX,
             0 if is_present => u64::MAX,
             0 => RETAINED_BYTES,
-            bytes if has_snapshot => (SNAPSHOTS_BEFORE_REPEAT * bytes).max(PRESENT_BYTES_MIN),
-            bytes if is_present => bytes.max(PRESENT_BYTES_MIN),
+            bytes if has_snapshot => (SNAPSHOTS_BEFORE_REPEAT * bytes).max(MIN_CATCH_UP_BYTES),
+            bytes if is_present => bytes.max(MIN_CATCH_UP_BYTES),
             bytes => bytes,
         })
     }
@@ -197,24 +203,25 @@ impl CatchUp {
 
     fn snapshot_index(&self, cx: &Context) -> u64 {
         // After a restart or a received snapshot, the in-memory log starts at the snapshot.
-        self.recorded.max(cx.raw.store().base().0)
+        self.recorded_snapshot_index
+            .max(cx.raw_node.store().base().0)
     }
 
-    /// Finds the followers that have begun to catch up, have advanced, or are done.
-    fn observe(&mut self, sample: Sample, compacted: u64) {
+    /// Finds the followers that have started to catch up, have advanced, or are done.
+    fn observe(&mut self, sample: ProgressSample, compacted: u64) {
         let before = mem::replace(&mut self.sample, sample);
         for (&id, &index) in &self.sample.matched {
             let need = self.needs.get(&id);
             if need.is_some_and(|need| need.advanced_at.is_none() || index < need.index) {
                 continue;
             }
-            let lags = index < before.committed || (need.is_some() && index < compacted);
+            let is_lagging = index < before.committed || (need.is_some() && index < compacted);
             let has_advanced = index > before.matched.get(&id).copied().unwrap_or(0);
-            if !lags {
+            if !is_lagging {
                 self.needs.remove(&id);
             } else if has_advanced || (need.is_none() && self.installs.contains_key(&id)) {
-                let advanced_at = Some(self.sample.at);
-                self.needs.insert(id, Need { index, advanced_at });
+                let advanced_at = Some(self.sample.taken_at);
+                self.needs.insert(id, FollowerNeed { index, advanced_at });
             }
         }
     }
@@ -227,35 +234,36 @@ impl CatchUp {
         is_quiet: impl Fn(&Context, MemberId) -> bool,
     ) {
         self.needs.retain(|id, need| {
-            let is_advancing = |at| now < at + STALLED_AFTER || self.installs.contains_key(id);
+            let is_advancing =
+                |advanced_at| now < advanced_at + STALL_TIMEOUT || self.installs.contains_key(id);
             need.advanced_at
-                .is_none_or(|at| !cx.is_following() && is_advancing(at))
+                .is_none_or(|advanced_at| !cx.is_following() && is_advancing(advanced_at))
         });
-        if now < self.sample.at + cx.config.election_timeout() {
+        if now < self.sample.taken_at + cx.config.election_timeout() {
             return;
         }
-        self.installs.retain(|id, (_, until)| {
+        self.installs.retain(|id, (_, deadline)| {
             // An etcd member may be silent while it installs, but then it does not appear to catch up first.
             let is_present = self.needs.contains_key(id) || !is_quiet(cx, *id);
-            now < *until
+            now < *deadline
                 && is_present
                 && !cx.is_following()
-                && cx.raw.raft.prs().get(id.0).is_some()
+                && cx.raw_node.raft.prs().get(id.0).is_some()
         });
         let followers = cx.progress().into_iter().filter(|(id, _)| *id != cx.id());
-        let sample = Sample {
-            at: now,
+        let sample = ProgressSample {
+            taken_at: now,
             committed: cx.log().committed,
             matched: followers.collect(),
         };
-        self.observe(sample, cx.raw.store().base().0);
+        self.observe(sample, cx.raw_node.store().base().0);
         self.reads.tick(now);
         self.update_retention(cx);
     }
 
     /// Call this before the WAL records a local snapshot, which makes it purge segments.
     pub(super) fn before_snapshot(&mut self, cx: &mut Context, index: u64) {
-        self.recorded = self.recorded.max(index);
+        self.recorded_snapshot_index = self.recorded_snapshot_index.max(index);
         self.update_retention(cx);
     }
 

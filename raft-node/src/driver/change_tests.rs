@@ -1,19 +1,19 @@
-//! Changes of the configuration: members that are added or removed.
+//! Tests of configuration changes that add or remove members.
 
 use testkit::raftpb;
 use transport_core::raftpb::{Entry, Message, MessageType};
 
 use super::{
-    harness::{Harness, append, change, from, proposal},
+    harness::{Harness, append, conf_change, message_from, proposal},
     *,
 };
 use crate::ProposeError;
 
 #[test]
 fn a_leader_survives_its_own_removal() {
-    let mut harness = Harness::new(3).lead();
+    let mut harness = Harness::new(3).become_leader();
     harness.propose(1);
-    harness.event(Event::ConfChange(change(1, 1)));
+    harness.event(Event::ConfChange(conf_change(1, 1)));
     assert_eq!(harness.conf_states[0].voters, [2, 3]);
     // Its entry becomes durable, and is then committed by the others. raft-rs needs the leader's own progress both
     // times.
@@ -24,93 +24,95 @@ fn a_leader_survives_its_own_removal() {
     harness.propose(2);
     assert_eq!(harness.failed, [(2, ProposeError::Removed)]);
     harness.driver.read(harness.now, 1);
-    harness.settle();
+    harness.run_until_idle();
     assert!(harness.reads.is_empty(), "it can no longer answer alone");
     assert!(harness.driver.progress().iter().all(|(id, _)| id.0 != 1));
 }
 
-/// The leader of two members. The removal of `node` is committed, but that is not durable.
-fn removing(node: u64) -> Harness {
-    let mut harness = Harness::new(2).lead();
+/// Returns the leader of a two-member cluster. The removal of `node` is committed, but the commit index is not yet
+/// durable.
+fn leader_removing(node: u64) -> Harness {
+    let mut harness = Harness::new(2).become_leader();
     let removal = Proposal {
         kind: transport_core::raftpb::EntryType::ConfChange,
-        data: change(1, node).encode_gogo(),
+        data: conf_change(1, node).encode_gogo(),
         ..proposal(9)
     };
     harness.driver.propose(harness.now, vec![removal]);
-    harness.settle();
+    harness.run_until_idle();
     harness.persist();
     let term = harness.driver.status().term;
     harness.receive(Message {
         index: 3,
         commit: 2,
-        ..from(2, MessageType::AppendResponse, term)
+        ..message_from(2, MessageType::AppendResponse, term)
     });
-    harness.event(Event::ConfChange(change(1, node)));
+    harness.event(Event::ConfChange(conf_change(1, node)));
     harness
 }
 
 #[test]
 fn a_configuration_change_waits_until_its_commit_is_durable() {
-    let mut harness = removing(2);
+    let mut harness = leader_removing(2);
     let commit = harness.jobs[0].hard_state.map(|state| state.commit);
     assert_eq!((harness.jobs[0].sync, commit), (true, Some(3)));
     assert!(harness.conf_states.is_empty(), "member 2 is still needed");
     assert!(harness.driver.awaits_disk());
     harness.tick();
-    let tells = |harness: &Harness| harness.sent.iter().any(|message| message.commit == 3);
-    assert!(!tells(&harness), "member 2 would leave");
+    let has_sent_commit =
+        |harness: &Harness| harness.sent.iter().any(|message| message.commit == 3);
+    assert!(!has_sent_commit(&harness), "member 2 would leave");
     harness.persist();
-    assert!(tells(&harness));
+    assert!(has_sent_commit(&harness));
     assert_eq!(harness.conf_states[0].voters, [1]);
 }
 
 #[test]
 fn a_leader_leaves_a_cluster_of_two_only_after_the_other_member_knows() {
-    let leaving = || {
-        let mut harness = removing(1);
+    let departing_leader = || {
+        let mut harness = leader_removing(1);
         harness.persist();
         assert!(harness.conf_states.is_empty(), "member 2 cannot lead alone");
         harness
     };
-    let mut known = leaving();
-    let term = known.driver.status().term;
-    known.receive(from(2, MessageType::HeartbeatResponse, term));
-    assert!(known.conf_states.is_empty());
-    known.receive(Message {
+    let mut confirmed = departing_leader();
+    let term = confirmed.driver.status().term;
+    confirmed.receive(message_from(2, MessageType::HeartbeatResponse, term));
+    assert!(confirmed.conf_states.is_empty());
+    confirmed.receive(Message {
         index: 3,
         commit: 3,
-        ..from(2, MessageType::AppendResponse, term)
+        ..message_from(2, MessageType::AppendResponse, term)
     });
-    assert_eq!(known.conf_states[0].voters, [2]);
+    assert_eq!(confirmed.conf_states[0].voters, [2]);
 
-    let mut beside_go = leaving();
-    beside_go.acknowledge(2, 3);
-    assert_eq!(beside_go.conf_states[0].voters, [2]);
+    let mut with_etcd_peer = departing_leader();
+    with_etcd_peer.acknowledge(2, 3);
+    assert_eq!(with_etcd_peer.conf_states[0].voters, [2]);
 
-    let mut alone = leaving();
-    alone.receive(from(2, MessageType::AppendResponse, term));
-    for _ in 0..10 * alone.driver.cx.config.election_ticks {
-        alone.tick();
+    let mut unconfirmed = departing_leader();
+    unconfirmed.receive(message_from(2, MessageType::AppendResponse, term));
+    for _ in 0..10 * unconfirmed.driver.cx.config.election_ticks {
+        unconfirmed.tick();
     }
-    assert!(alone.conf_states.is_empty() && !alone.driver.is_leader());
-    let mut again = alone.elect();
-    again.persist();
-    again.tick();
-    assert_eq!(again.sent(MessageType::Heartbeat).len(), 1);
+    assert!(unconfirmed.conf_states.is_empty() && !unconfirmed.driver.is_leader());
+    let mut reelected = unconfirmed.elect();
+    reelected.persist();
+    reelected.tick();
+    assert_eq!(reelected.take_sent(MessageType::Heartbeat).len(), 1);
 }
 
 #[test]
-fn configuration_changes_have_etcds_numbers() {
-    let mut harness = Harness::new(3).lead();
-    let learner = change(3, 4);
+fn conf_change_type_numbers_match_etcd() {
+    let mut harness = Harness::new(3).become_leader();
+    let learner = conf_change(3, 4);
     harness.receive(Message {
         entries: vec![Entry {
             entry_type: 1,
             data: learner.encode_gogo(),
             ..Entry::default()
         }],
-        ..from(2, MessageType::Propose, 0)
+        ..message_from(2, MessageType::Propose, 0)
     });
     let appended = &harness.jobs[0].entries[0];
     assert_eq!(
@@ -118,31 +120,31 @@ fn configuration_changes_have_etcds_numbers() {
         (1, &learner.encode_gogo())
     );
     harness.event(Event::ConfChange(learner));
-    harness.event(Event::ConfChange(change(2, 3)));
+    harness.event(Event::ConfChange(conf_change(2, 3)));
     let state = harness.conf_states.last().expect("two answers");
     assert_eq!(
         (&state.voters[..], &state.learners[..]),
         (&[1, 2, 3][..], &[4][..])
     );
 
-    // A second change before the first is applied: a local one is refused, a remote one is replaced by an empty
-    // entry.
-    let another = Proposal {
+    // A second change before the first is applied is rejected if it is local, and replaced by an empty entry if it is
+    // remote.
+    let second_change = Proposal {
         kind: transport_core::raftpb::EntryType::ConfChange,
-        data: change(1, 2).encode_gogo(),
+        data: conf_change(1, 2).encode_gogo(),
         ..proposal(5)
     };
-    harness.driver.propose(harness.now, vec![another]);
-    harness.settle();
+    harness.driver.propose(harness.now, vec![second_change]);
+    harness.run_until_idle();
     assert_eq!(harness.failed, [(5, ProposeError::ConfChangePending)]);
     harness.jobs.clear();
     harness.receive(Message {
         entries: vec![Entry {
             entry_type: 1,
-            data: change(1, 2).encode_gogo(),
+            data: conf_change(1, 2).encode_gogo(),
             ..Entry::default()
         }],
-        ..from(2, MessageType::Propose, 0)
+        ..message_from(2, MessageType::Propose, 0)
     });
     assert_eq!(harness.jobs[0].entries[0], raftpb::entry(4, 2, ""));
 }
@@ -158,25 +160,45 @@ fn a_change_before_a_snapshot_does_not_alter_its_configuration() {
     let conf_state = raftpb::voters(&[1, 2]);
     harness.receive(Message {
         snapshot: Some(Box::new(raftpb::snapshot(50, 2, conf_state, ""))),
-        ..from(2, MessageType::Snapshot, 2)
+        ..message_from(2, MessageType::Snapshot, 2)
     });
     // The state machine applies the change at index 3 only now; the snapshot is already past it.
-    harness.event(Event::ConfChange(change(0, 4)));
+    harness.event(Event::ConfChange(conf_change(0, 4)));
     assert_eq!(
         harness.conf_states[0].voters,
         [1, 2, 3, 4],
         "the configuration at that index"
     );
-    assert!(!harness.driver.cx.raw.raft.prs().conf().voters().contains(4));
+    assert!(
+        !harness
+            .driver
+            .cx
+            .raw_node
+            .raft
+            .prs()
+            .conf()
+            .voters()
+            .contains(4)
+    );
     harness.persist();
     harness.event(Event::Applied { index: 3, bytes: 0 });
     harness.event(Event::Applied {
         index: 50,
         bytes: 0,
     });
-    harness.event(Event::ConfChange(change(0, 5)));
+    harness.event(Event::ConfChange(conf_change(0, 5)));
     assert_eq!(harness.conf_states[1].voters, [1, 2, 5]);
-    assert!(harness.driver.cx.raw.raft.prs().conf().voters().contains(5));
+    assert!(
+        harness
+            .driver
+            .cx
+            .raw_node
+            .raft
+            .prs()
+            .conf()
+            .voters()
+            .contains(5)
+    );
 }
 
 /// Without this, a learner could never find out that its promotion was committed just before the leader died.
@@ -194,7 +216,7 @@ fn a_vote_request_carries_the_commit_index_while_there_is_no_leader() {
         harness.persist();
         harness
     });
-    let request = candidate.sent(MessageType::RequestPreVote).remove(0);
+    let request = candidate.take_sent(MessageType::RequestPreVote).remove(0);
     voter.receive(Message { from: 3, ..request });
     assert_eq!(voter.driver.status().committed, 2);
 }
@@ -206,9 +228,12 @@ fn a_follower_commits_a_change_when_it_receives_the_next_one() {
     let mut message = append(2, 1, 1, 2);
     for entry in &mut message.entries {
         entry.entry_type = 1;
-        entry.data = change(0, entry.index + 2).encode_gogo();
+        entry.data = conf_change(0, entry.index + 2).encode_gogo();
     }
     follower.receive(message);
     assert_eq!(follower.driver.status().committed, 2);
-    assert_eq!(follower.jobs[0].hard_state.map(|it| it.commit), Some(2));
+    assert_eq!(
+        follower.jobs[0].hard_state.map(|state| state.commit),
+        Some(2)
+    );
 }

@@ -18,18 +18,21 @@ use crate::{bootstrap::BOOTSTRAP_TERM, log::Log, wal::commit::proven_by_changes}
 /// This is needed at startup, because a torn write can lose the commit index. It is also needed after an append, because
 /// the leader may be an etcd member that has lost its own.
 pub(super) fn commit_proven(cx: &mut Context) {
-    let log = &mut cx.raw.raft.raft_log;
+    let log = &mut cx.raw_node.raft.raft_log;
     let uncommitted = log.entries(log.committed + 1, None, GetEntriesContext::empty(false));
-    let changes = uncommitted.iter().flatten().filter(|it| is_change(it));
-    let proven = proven_by_changes(changes.map(|entry| (entry.index, &entry.data)));
-    if proven > log.committed {
+    let changes = uncommitted
+        .iter()
+        .flatten()
+        .filter(|entry| is_conf_change(entry));
+    let proven_index = proven_by_changes(changes.map(|entry| (entry.index, &entry.data)));
+    if proven_index > log.committed {
         tracing::info!(
             local_member_id = %cx.config.id,
             previous_commit_index = log.committed,
-            commit_index = proven,
+            commit_index = proven_index,
             "raised the commit index, because a later membership change proves that these entries are committed"
         );
-        log.commit_to(proven);
+        log.commit_to(proven_index);
     }
 }
 
@@ -39,7 +42,7 @@ pub(super) fn commit_proven(cx: &mut Context) {
 /// The commit is only delayed, because every leader has an entry of its own term after them.
 pub(super) fn keep_bootstrap_together(cx: &mut Context, before: u64) {
     let term = cx.term();
-    let log = &mut cx.raw.raft.raft_log;
+    let log = &mut cx.raw_node.raft.raft_log;
     if log.committed > before && term > BOOTSTRAP_TERM && may_split_bootstrap(log) {
         log.committed = before;
     }
@@ -47,16 +50,14 @@ pub(super) fn keep_bootstrap_together(cx: &mut Context, before: u64) {
 
 fn may_split_bootstrap(log: &RaftLog<Log>) -> bool {
     let index = log.committed;
-    let is_of_bootstrap_term = |index| log.match_term(index, BOOTSTRAP_TERM);
-    if !is_of_bootstrap_term(index)
-        || !(index == log.last_index() || is_of_bootstrap_term(index + 1))
-    {
+    let has_bootstrap_term = |index| log.match_term(index, BOOTSTRAP_TERM);
+    if !has_bootstrap_term(index) || !(index == log.last_index() || has_bootstrap_term(index + 1)) {
         return false;
     }
     let entry = log.slice(index, index + 1, None, GetEntriesContext::empty(false));
-    entry.iter().flatten().any(is_change)
+    entry.iter().flatten().any(is_conf_change)
 }
 
-pub(super) fn is_change(entry: &eraftpb::Entry) -> bool {
+pub(super) fn is_conf_change(entry: &eraftpb::Entry) -> bool {
     entry.get_entry_type() == eraftpb::EntryType::EntryConfChange
 }

@@ -11,8 +11,8 @@ use transport_core::{
 use super::logger::logger;
 use crate::{
     Health, Leadership, NodeConfig, ProposeError, ReadError,
-    exchange::{ApplyTask, Caller, FileTask, WalTask},
     log::Log,
+    messages::{ApplyTask, FileTask, Requester, WalTask},
     metrics::Metrics,
     transport::IsRemoved,
 };
@@ -27,7 +27,7 @@ pub(crate) struct Effects {
     pub wal: Vec<WalTask>,
     pub apply: Vec<ApplyTask>,
     pub files: Vec<FileTask>,
-    pub failed_proposals: Vec<(Caller, ProposeError)>,
+    pub failed_proposals: Vec<(Requester, ProposeError)>,
     /// Tickets of reads, with their index.
     pub confirmed_reads: Vec<(u64, u64)>,
     pub failed_reads: Vec<(u64, ReadError)>,
@@ -39,7 +39,7 @@ pub(crate) struct Effects {
 
 /// The argument through which a component queries and changes raft, and emits effects.
 pub(super) struct Context {
-    pub raw: RawNode<Log>,
+    pub raw_node: RawNode<Log>,
     pub config: NodeConfig,
     pub is_removed: IsRemoved,
     pub metrics: Arc<Metrics>,
@@ -55,7 +55,7 @@ impl Context {
         metrics: Arc<Metrics>,
     ) -> raft::Result<Self> {
         Ok(Context {
-            raw: RawNode::new(&raft_config(&config, applied), log, &logger(config.id))?,
+            raw_node: RawNode::new(&raft_config(&config, applied), log, &logger(config.id))?,
             config,
             is_removed,
             metrics,
@@ -68,19 +68,19 @@ impl Context {
     }
 
     pub(super) fn term(&self) -> u64 {
-        self.raw.raft.term
+        self.raw_node.raft.term
     }
 
     pub(super) fn log(&self) -> &RaftLog<Log> {
-        &self.raw.raft.raft_log
+        &self.raw_node.raft.raft_log
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
+        self.raw_node.raft.state == StateRole::Leader
     }
 
     pub(super) fn leader(&self) -> Option<MemberId> {
-        let leader = self.raw.raft.leader_id;
+        let leader = self.raw_node.raft.leader_id;
         (leader != raft::INVALID_ID).then_some(MemberId(leader))
     }
 
@@ -91,7 +91,7 @@ impl Context {
 
     /// Returns whether raft would append or forward a proposal. It drops them without a leader and during a transfer.
     pub(super) fn accepts_proposals(&self) -> bool {
-        self.leader().is_some() && self.raw.raft.lead_transferee.is_none()
+        self.leader().is_some() && self.raw_node.raft.lead_transferee.is_none()
     }
 
     /// Returns each member's match index, or nothing if this member is not the leader.
@@ -99,10 +99,11 @@ impl Context {
         if !self.is_leader() {
             return Vec::new();
         }
-        let prs = self.raw.raft.prs();
-        let member = |id| prs.conf().voters().contains(id) || prs.conf().learners().contains(&id);
-        let known = prs.iter().filter(|(id, _)| member(**id));
-        known.map(|(id, p)| (MemberId(*id), p.matched)).collect()
+        let prs = self.raw_node.raft.prs();
+        let is_member =
+            |id| prs.conf().voters().contains(id) || prs.conf().learners().contains(&id);
+        let members = prs.iter().filter(|(id, _)| is_member(**id));
+        members.map(|(id, p)| (MemberId(*id), p.matched)).collect()
     }
 
     /// Drops the messages that are addressed to removed members.
@@ -115,9 +116,9 @@ impl Context {
     /// members diverge. This crate never sets such a field.
     pub(super) fn convert<T, U: TryFrom<T, Error = UnsupportedField>>(
         &mut self,
-        from: Vec<T>,
+        items: Vec<T>,
     ) -> Vec<U> {
-        let converted: Result<_, _> = from.into_iter().map(U::try_from).collect();
+        let converted: Result<_, _> = items.into_iter().map(U::try_from).collect();
         converted.unwrap_or_else(|error| {
             self.fatal(error);
             Vec::new()

@@ -17,7 +17,7 @@ pub(super) struct DropLog {
 
 impl DropLog {
     /// Counts and logs a message that failed validation.
-    pub(super) fn dropped(
+    pub(super) fn log_dropped(
         &mut self,
         cx: &Context,
         now: Duration,
@@ -50,7 +50,7 @@ impl DropLog {
     }
 
     /// Logs when this member starts to drop incoming entries, and when it accepts them again.
-    pub(super) fn backlog(
+    pub(super) fn log_backlog(
         &mut self,
         cx: &Context,
         backlog: Option<DropReason>,

@@ -9,18 +9,18 @@ use raft::{Raft, StateRole, eraftpb};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{context::Context, persistence::Persistence};
-use crate::{Health, Trouble, log::Log};
+use crate::{Fault, Health, log::Log};
 
 /// Number of election timeouts without a leader after which a member with corrupt data campaigns. Healthy members start
 /// within two, so they are preferred.
-const DAMAGED_TIMEOUTS: usize = 3;
+const CORRUPT_MEMBER_TIMEOUTS: usize = 3;
 
 /// The election timer.
 pub(crate) struct Election {
     rng: SmallRng,
-    ticks: usize,
+    election_ticks: usize,
     timeout: usize,
-    seen: Option<(u64, StateRole)>,
+    last_term_and_role: Option<(u64, StateRole)>,
     /// Ticks since the last message from a leader.
     leaderless_ticks: usize,
     deferred: Option<DeferredTimeoutNow>,
@@ -36,9 +36,9 @@ pub(crate) struct Election {
 struct DeferredTimeoutNow {
     message: eraftpb::Message,
     last_index: u64,
-    until: Duration,
+    deadline: Duration,
     /// The applied index at which raft last ignored the request.
-    ignored_at: Option<u64>,
+    ignored_at_index: Option<u64>,
 }
 
 impl Election {
@@ -50,9 +50,9 @@ impl Election {
         };
         Election {
             rng,
-            ticks,
+            election_ticks: ticks,
             timeout: ticks,
-            seen: None,
+            last_term_and_role: None,
             leaderless_ticks: 0,
             deferred: None,
             may_campaign_alone: Box::new(|| true),
@@ -61,34 +61,36 @@ impl Election {
 
     /// Ticks raft, unless that could start an election that this member must not start now.
     pub(super) fn tick(&mut self, cx: &mut Context, health: Health, persistence: &Persistence) {
-        let raft = &cx.raw.raft;
+        let raft = &cx.raw_node.raft;
         // raft's own counter restarts with each vote request for a higher term.
-        self.leaderless_ticks = if cx.leader().is_some() && raft.election_elapsed < self.ticks {
-            raft.election_elapsed
-        } else {
-            self.leaderless_ticks.saturating_add(1)
-        };
+        self.leaderless_ticks =
+            if cx.leader().is_some() && raft.election_elapsed < self.election_ticks {
+                raft.election_elapsed
+            } else {
+                self.leaderless_ticks.saturating_add(1)
+            };
         let is_follower = raft.state == StateRole::Follower;
-        let abstains = is_follower
-            && health == Health::Unwell(Trouble::Damaged)
-            && self.leaderless_ticks < DAMAGED_TIMEOUTS * self.ticks;
-        let abstains = abstains || (raft.prs().is_singleton() && !(self.may_campaign_alone)());
-        if cx.is_leader() || (persistence.is_all_durable(cx) && !abstains) {
+        let should_abstain = is_follower
+            && health == Health::Unwell(Fault::Damaged)
+            && self.leaderless_ticks < CORRUPT_MEMBER_TIMEOUTS * self.election_ticks;
+        let should_abstain =
+            should_abstain || (raft.prs().is_singleton() && !(self.may_campaign_alone)());
+        if cx.is_leader() || (persistence.is_all_durable(cx) && !should_abstain) {
             // A member that replays an old configuration, or has lost its log, must not depose a working leader.
             if cx.leader().is_none_or(|leader| (cx.is_removed)(leader)) {
-                self.advance_alone(&mut cx.raw.raft);
+                self.advance_if_sole_voter(&mut cx.raw_node.raft);
             }
-            cx.raw.tick();
-            self.restore_timeout(&mut cx.raw.raft);
+            cx.raw_node.tick();
+            self.restore_timeout(&mut cx.raw_node.raft);
         } else if is_follower {
             // A lost leader's lease must still expire, or this member would not vote for anyone else.
-            cx.raw.raft.election_elapsed += 1;
+            cx.raw_node.raft.election_elapsed += 1;
         }
     }
 
     /// Whether this member is the only voter, and is free to elect itself.
     pub(super) fn needs_no_votes(&self, cx: &Context) -> bool {
-        let raft = &cx.raw.raft;
+        let raft = &cx.raw_node.raft;
         raft.prs().is_singleton() && raft.promotable() && (self.may_campaign_alone)()
     }
 
@@ -103,8 +105,8 @@ impl Election {
         self.deferred = Some(DeferredTimeoutNow {
             message,
             last_index: cx.log().last_index(),
-            until: now + cx.config.election_timeout(),
-            ignored_at: None,
+            deadline: now + cx.config.election_timeout(),
+            ignored_at_index: None,
         });
         self.step_deferred(cx, persistence);
     }
@@ -116,7 +118,7 @@ impl Election {
     /// Retries a deferred `MsgTimeoutNow`, or drops it if it has expired.
     pub(super) fn resume(&mut self, cx: &mut Context, now: Duration, persistence: &Persistence) {
         self.deferred.take_if(|request| {
-            now >= request.until
+            now >= request.deadline
                 || cx.term() != request.message.term
                 || cx.log().last_index() != request.last_index
         });
@@ -125,16 +127,16 @@ impl Election {
 
     fn step_deferred(&mut self, cx: &mut Context, persistence: &Persistence) {
         if let Some(request) = &mut self.deferred
-            && request.ignored_at != Some(cx.log().applied)
+            && request.ignored_at_index != Some(cx.log().applied)
             && persistence.is_all_durable(cx)
         {
-            request.ignored_at = Some(cx.log().applied);
+            request.ignored_at_index = Some(cx.log().applied);
             // raft returns no error for a message that was admitted.
-            let _ = cx.raw.step(request.message.clone());
-            if cx.raw.raft.state != StateRole::Follower {
+            let _ = cx.raw_node.step(request.message.clone());
+            if cx.raw_node.raft.state != StateRole::Follower {
                 self.deferred = None;
             }
-            self.restore_timeout(&mut cx.raw.raft);
+            self.restore_timeout(&mut cx.raw_node.raft);
         }
     }
 
@@ -145,10 +147,12 @@ impl Election {
 
     /// Replaces raft's timeout. Call it after anything that may reset raft; each reset changes the term or the role.
     pub(super) fn restore_timeout(&mut self, raft: &mut Raft<Log>) {
-        let now = Some((raft.term, raft.state));
-        if self.seen != now {
-            self.seen = now;
-            self.timeout = self.rng.random_range(self.ticks..2 * self.ticks);
+        let current = Some((raft.term, raft.state));
+        if self.last_term_and_role != current {
+            self.last_term_and_role = current;
+            self.timeout = self
+                .rng
+                .random_range(self.election_ticks..2 * self.election_ticks);
         }
         raft.set_randomized_election_timeout(self.timeout);
     }
@@ -159,15 +163,15 @@ impl Election {
     /// etcd: server/etcdserver/raft.go, `advanceTicks`.
     pub(super) fn advance(&self, raft: &mut Raft<Log>, ticks: usize) {
         if raft.leader_id == raft::INVALID_ID && raft.state == StateRole::Follower {
-            let latest = self.ticks.saturating_sub(1);
+            let max_elapsed = self.election_ticks.saturating_sub(1);
             raft.election_elapsed = raft
                 .election_elapsed
-                .max(raft.election_elapsed.saturating_add(ticks).min(latest));
+                .max(raft.election_elapsed.saturating_add(ticks).min(max_elapsed));
         }
     }
 
     /// Lets the only voter start an election with the next tick.
-    fn advance_alone(&self, raft: &mut Raft<Log>) {
+    fn advance_if_sole_voter(&self, raft: &mut Raft<Log>) {
         if raft.state == StateRole::Follower && raft.promotable() && raft.prs().is_singleton() {
             raft.election_elapsed = raft.election_elapsed.max(self.timeout);
         }

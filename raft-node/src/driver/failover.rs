@@ -5,7 +5,7 @@
 //! new requests, and starts an ordinary pre-vote. The suspicion ends with the next message from any leader.
 //!
 //! A suspected leader may still be running and renewing leases, so its successor must know that the election was early.
-//! A suspecting candidate therefore sets [`EARLY`] as the context of its vote requests, and only such requests are
+//! A suspecting candidate therefore sets [`CAMPAIGN_EARLY`] as the context of its vote requests, and only such requests are
 //! granted early. etcd and older releases ignore this context and never send it.
 //!
 //! Invariants:
@@ -31,11 +31,11 @@ use transport_core::{
 use super::context::Context;
 
 /// The context of a suspecting candidate's vote requests.
-const EARLY: &[u8] = b"CampaignEarly";
+const CAMPAIGN_EARLY: &[u8] = b"CampaignEarly";
 /// Followers campaign in the order of their IDs, this many per tick.
 const SLOTS_PER_TICK: u32 = 10;
 /// How long a member that grants a pre-vote postpones its own. A tick is meant to cover a round trip.
-const SUPPORT_TICKS: u32 = 2;
+const POSTPONE_TICKS: u32 = 2;
 /// Number of election timeouts that a deposed leader can take to step down.
 const OVERLAP_TIMEOUTS: usize = 2;
 /// Maximum interval between two suspicions while refusals continue, in election timeouts.
@@ -64,21 +64,26 @@ struct Suspicion {
 
 impl Failover {
     /// Handles the report that `peer` refuses connections.
-    pub(super) fn refused(&mut self, cx: &mut Context, now: Duration, peer: MemberId) {
+    pub(super) fn on_connection_refused(
+        &mut self,
+        cx: &mut Context,
+        now: Duration,
+        peer: MemberId,
+    ) {
         let remaining_ticks =
-            (cx.config.election_ticks).saturating_sub(cx.raw.raft.election_elapsed);
+            (cx.config.election_ticks).saturating_sub(cx.raw_node.raft.election_elapsed);
         if cx.config.pre_vote
             && cx.leader() == Some(peer)
             && remaining_ticks > 0
             && let Some(delay) = campaign_delay(cx, peer)
-            && self.backoff.admits(cx, now)
+            && self.backoff.allows_suspicion(cx, now)
         {
             tracing::info!(
                 local_member_id = %cx.id(),
                 remote_peer_id = %peer,
                 "the leader refuses connections; allowing an early election"
             );
-            cx.raw.raft.leader_id = INVALID_ID;
+            cx.raw_node.raft.leader_id = INVALID_ID;
             self.suspicion = Some(Suspicion {
                 leader: peer,
                 term: cx.term(),
@@ -95,7 +100,7 @@ impl Failover {
     }
 
     /// Returns when [`campaign`](Self::campaign) must be called next.
-    pub(super) fn due(&self, cx: &Context) -> Option<Duration> {
+    pub(super) fn next_campaign_at(&self, cx: &Context) -> Option<Duration> {
         self.current(cx)?.campaign_at
     }
 
@@ -108,29 +113,31 @@ impl Failover {
     /// Starts a pre-vote if one is due and this member `is_fit` to lead. Attempts repeat at doubling intervals, because
     /// the other followers may notice the crash later.
     pub(super) fn campaign(&mut self, cx: &mut Context, now: Duration, is_fit: bool) {
-        if self.due(cx).is_some_and(|due| due <= now)
+        if self
+            .next_campaign_at(cx)
+            .is_some_and(|campaign_at| campaign_at <= now)
             && let Some(suspicion) = &mut self.suspicion
         {
-            let waited = now.saturating_sub(suspicion.since);
-            suspicion.campaign_at = campaign_delay(cx, suspicion.leader).map(|_| now + waited);
+            let elapsed = now.saturating_sub(suspicion.since);
+            suspicion.campaign_at = campaign_delay(cx, suspicion.leader).map(|_| now + elapsed);
             if is_fit && suspicion.campaign_at.is_some() {
                 // raft returns no error for a local campaign.
-                let _ = cx.raw.campaign();
+                let _ = cx.raw_node.campaign();
             }
         }
     }
 
-    /// Adds [`EARLY`] to the vote requests that raft is about to send.
+    /// Adds [`CAMPAIGN_EARLY`] to the vote requests that raft is about to send.
     pub(super) fn mark_requests(&self, cx: &mut Context) {
         use eraftpb::MessageType::{MsgRequestPreVote, MsgRequestVote};
         if self.suspicion.is_none() {
             return;
         }
-        for message in &mut cx.raw.raft.msgs {
+        for message in &mut cx.raw_node.raft.msgs {
             if matches!(message.get_msg_type(), MsgRequestPreVote | MsgRequestVote)
                 && message.context.is_empty()
             {
-                message.context = Bytes::from_static(EARLY);
+                message.context = Bytes::from_static(CAMPAIGN_EARLY);
             }
         }
     }
@@ -142,29 +149,31 @@ impl Failover {
         now: Duration,
         request: &Message,
     ) -> bool {
-        let is_early = request.context == EARLY;
+        let is_early = request.context == CAMPAIGN_EARLY;
         let is_pre_vote = request.kind() == Some(MessageType::RequestPreVote);
         if is_early && !is_pre_vote {
             // The winner could transfer its leadership to this member.
             self.overlap_ticks = OVERLAP_TIMEOUTS * cx.config.election_ticks;
         }
-        let applies = |it: &&mut Suspicion| it.remaining_ticks > 0 && request.term > it.term;
-        let Some(suspicion) = self.suspicion.as_mut().filter(applies) else {
+        let is_applicable = |suspicion: &&mut Suspicion| {
+            suspicion.remaining_ticks > 0 && request.term > suspicion.term
+        };
+        let Some(suspicion) = self.suspicion.as_mut().filter(is_applicable) else {
             return true;
         };
         if !is_early {
             return request.context == CAMPAIGN_TRANSFER;
         }
-        let raft = &mut cx.raw.raft;
-        let own = (raft.raft_log.last_term(), raft.raft_log.last_index());
-        let other = (request.log_term, request.index);
-        if !is_pre_vote || other < own {
+        let raft = &mut cx.raw_node.raft;
+        let local_log_end = (raft.raft_log.last_term(), raft.raft_log.last_index());
+        let remote_log_end = (request.log_term, request.index);
+        if !is_pre_vote || remote_log_end < local_log_end {
             return true;
         }
         // On a slow network, pre-votes cross. If both succeeded, the real vote would be split, so only the candidate
         // with the longer log, or else the lower ID, continues.
         if raft.state == StateRole::PreCandidate {
-            if (other, Reverse(request.from)) < (own, Reverse(raft.id)) {
+            if (remote_log_end, Reverse(request.from)) < (local_log_end, Reverse(raft.id)) {
                 return false;
             }
             let term = raft.term;
@@ -172,7 +181,7 @@ impl Failover {
             raft.become_follower(term, INVALID_ID);
             raft.election_elapsed = elapsed;
         }
-        suspicion.campaign_at = Some(now + cx.config.tick * SUPPORT_TICKS);
+        suspicion.campaign_at = Some(now + cx.config.tick * POSTPONE_TICKS);
         true
     }
 
@@ -208,7 +217,7 @@ impl Failover {
 /// Returns how long this member waits before its first pre-vote, or `None` if it is not one of at least two voters
 /// other than `leader`.
 fn campaign_delay(cx: &Context, leader: MemberId) -> Option<Duration> {
-    let voters = cx.raw.raft.prs().conf().voters().ids();
+    let voters = cx.raw_node.raft.prs().conf().voters().ids();
     let mut others: Vec<u64> = voters.iter().filter(|id| *id != leader.0).collect();
     others.sort_unstable();
     let rank = others.iter().position(|id| *id == cx.id().0)?;
@@ -225,7 +234,7 @@ struct Backoff {
 
 impl Backoff {
     /// Records a refusal by the leader, and returns whether it may start a suspicion.
-    fn admits(&mut self, cx: &Context, now: Duration) -> bool {
+    fn allows_suspicion(&mut self, cx: &Context, now: Duration) -> bool {
         let timeout = cx.config.election_timeout();
         if now >= self.refused_at + timeout * BACKOFF_RESET_TIMEOUTS {
             self.interval = Duration::ZERO;

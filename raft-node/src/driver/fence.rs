@@ -21,7 +21,7 @@
 //! transit.
 
 use raft::{Raft, eraftpb};
-use transport_core::{MemberId, lane::TRANSFER_ANNOUNCEMENT, raftpb::Message};
+use transport_core::{MemberId, priority_queue::TRANSFER_ANNOUNCEMENT, raftpb::Message};
 
 use crate::log::Log;
 
@@ -35,7 +35,7 @@ pub(super) struct Fence {
 
 impl Fence {
     /// Returns a proposal's fence, if it has one.
-    pub(super) fn of(proposal: &Message) -> Option<Fence> {
+    pub(super) fn from_proposal(proposal: &Message) -> Option<Fence> {
         (proposal.log_term != 0).then_some(Fence {
             term: proposal.log_term,
             token: proposal.index,

@@ -8,10 +8,11 @@
 //!
 //! Invariants:
 //!
-//! * The unacknowledged entries of a follower exceed the window by at most one append.
-//! * An entry is sent again only after a rejection, or in another term. The entries of a probe count as lost if the
-//!   empty probe after it is answered first; etcd members send only the last of several responses.
-//! * A follower that lacks entries and answers heartbeats gets an append in each tick. So a loss ends in a rejection.
+//! * A follower's unacknowledged entries exceed the window by at most one append.
+//! * An entry is resent only after a rejection, or in another term. The entries of a probe count as lost if the
+//! response to the following empty probe arrives first; etcd members send only the last of several responses.
+//! * A follower that is missing entries and responds to heartbeats gets an append in each tick, so a loss results in a
+//! rejection.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,12 +33,12 @@ use crate::{
     wal::reader::Start,
 };
 
-/// After a probe, the window has room for this many full appends.
-const FIRST_APPENDS: u64 = 4;
-/// The smoothed time of an acknowledgement covers about this many of them.
-const SMOOTHING: u32 = 8;
+/// After a probe, the window has capacity for this many full appends.
+const INITIAL_WINDOW_APPENDS: u64 = 4;
+/// The smoothed acknowledgement latency averages over about this many samples.
+const LATENCY_SMOOTHING: u32 = 8;
 /// A follower that has missed more heartbeats than this may have just crashed.
-const MISSED_HEARTBEATS: usize = 3;
+const MAX_MISSED_HEARTBEATS: usize = 3;
 
 /// The leader's flow control state for the current term.
 #[derive(Default)]
@@ -52,48 +53,48 @@ pub(super) struct Flows {
 #[derive(Default)]
 struct Flow {
     /// Unacknowledged appends, oldest first.
-    appends: VecDeque<Sent>,
+    appends: VecDeque<InflightAppend>,
     bytes: usize,
     /// Bytes acknowledged since the last probe. The window grows by them, so a follower that drops entries wastes little.
-    acknowledged: usize,
+    acked_bytes: usize,
     /// The commit index in the last append.
     commit: u64,
     /// The position of the last probe.
-    probed: Option<u64>,
+    probed_index: Option<u64>,
     /// Index and term of the last probe or the last entry sent. An empty append needs them even after a compaction.
     position: Option<(u64, u64)>,
     /// The index and term hinted by the last rejection. The follower has no higher term up to that index.
     hint: Option<(u64, u64)>,
-    /// The transport has lost a message, and no answer has shown since where the follower's log ends. It gets no entries,
-    /// because it would reject those after a gap.
+    /// The transport has lost a message, and no response since then has shown where the follower's log ends. It gets no
+    /// entries, because it would reject those after a gap.
     is_unreachable: bool,
     /// Ticks since the follower's last response, or `usize::MAX` after a lost message.
     silent_ticks: usize,
     /// Whether its last heartbeat response reported entries that are waiting for its disk.
     is_syncing: bool,
     /// Whether it got an append in this tick.
-    is_served: bool,
+    has_sent_this_tick: bool,
     /// Whether it needs an append even if there are no entries for it.
     is_due: bool,
     /// Smoothed time until an append is acknowledged.
     latency: Option<Duration>,
 }
 
-struct Sent {
+struct InflightAppend {
     last_index: u64,
     bytes: usize,
-    at: Duration,
+    sent_at: Duration,
 }
 
 impl Flows {
-    fn of(&mut self, term: u64, id: u64) -> &mut Flow {
+    fn flow_mut(&mut self, term: u64, id: u64) -> &mut Flow {
         if mem::replace(&mut self.term, term) != term {
             self.by_id.clear();
         }
         self.by_id.entry(id).or_default()
     }
 
-    /// Ticks since a follower has answered.
+    /// Returns the number of ticks since a follower last responded.
     pub(super) fn silent_ticks(&self, id: u64) -> usize {
         self.by_id.get(&id).map_or(0, |flow| flow.silent_ticks)
     }
@@ -110,7 +111,8 @@ impl Flows {
         self.by_id.get(&id).is_some_and(|flow| flow.is_syncing)
     }
 
-    /// How long a follower takes to store entries, with the round trip. Without a measurement it comes last.
+    /// Returns how long a follower takes to store entries, including the round trip. Without a measurement, it ranks
+    /// last.
     pub(super) fn latency(&self, id: u64) -> Duration {
         let latency = self.by_id.get(&id).and_then(|flow| flow.latency);
         latency.unwrap_or(Duration::MAX)
@@ -118,20 +120,20 @@ impl Flows {
 
     /// Updates the sender's flow. Call this before the leader steps a message.
     pub(super) fn observe(&mut self, cx: &mut Context, kind: MessageType, message: &Message) {
-        let raft = &mut cx.raw.raft;
+        let raft = &mut cx.raw_node.raft;
         let term = raft.term;
         let last_index = raft.raft_log.last_index();
         let progress = raft.mut_prs().get_mut(message.from);
         let Some(progress) = progress.filter(|_| message.term == term) else {
             return;
         };
-        let flow = self.of(term, message.from);
+        let flow = self.flow_mut(term, message.from);
         flow.silent_ticks = 0;
         match kind {
             MessageType::HeartbeatResponse => {
                 flow.is_syncing = message.index > progress.matched;
-                let is_in_doubt = progress.matched < last_index || flow.is_unreachable;
-                flow.is_due |= is_in_doubt && !flow.is_served;
+                let may_be_behind = progress.matched < last_index || flow.is_unreachable;
+                flow.is_due |= may_be_behind && !flow.has_sent_this_tick;
             }
             MessageType::AppendResponse => {
                 flow.is_unreachable &=
@@ -139,27 +141,28 @@ impl Flows {
                 let has_hint = message.reject && message.log_term > 0;
                 flow.hint = has_hint.then_some((message.reject_hint, message.log_term));
                 progress.ins.set_cap(0);
-                use_response(progress, message);
+                apply_response(progress, message);
             }
             _ => {}
         }
     }
 
     /// Handles a lost message. Appends that are in flight may still arrive, so the follower is probed with an empty one.
-    pub(super) fn unreachable(&mut self, cx: &Context, id: u64) {
-        let raft = &cx.raw.raft;
+    pub(super) fn on_unreachable(&mut self, cx: &Context, id: u64) {
+        let raft = &cx.raw_node.raft;
         if cx.is_leader() && raft.prs().get(id).is_some() {
-            let flow = self.of(raft.term, id);
+            let flow = self.flow_mut(raft.term, id);
             flow.silent_ticks = usize::MAX;
-            flow.is_due |= !mem::replace(&mut flow.is_unreachable, true) && !flow.is_served;
+            flow.is_due |=
+                !mem::replace(&mut flow.is_unreachable, true) && !flow.has_sent_this_tick;
         }
     }
 
     pub(super) fn tick(&mut self, cx: &Context) {
         let is_leader = cx.is_leader();
-        let members = cx.raw.raft.prs();
+        let members = cx.raw_node.raft.prs();
         self.by_id.retain(|id, flow| {
-            flow.is_served = false;
+            flow.has_sent_this_tick = false;
             flow.silent_ticks = flow.silent_ticks.saturating_add(1);
             is_leader && members.get(*id).is_some()
         });
@@ -177,36 +180,36 @@ impl Flows {
         if !cx.is_leader() {
             return;
         }
-        let raft = &cx.raw.raft;
-        let own = raft.id;
+        let raft = &cx.raw_node.raft;
+        let local_id = raft.id;
         let term = raft.term;
         let mut appends = Vec::new();
         let mut followers = mem::take(&mut self.followers);
         followers.extend(raft.prs().iter().map(|(id, _)| *id));
-        for to in followers.drain(..).filter(|id| *id != own) {
-            let flow = self.of(term, to);
+        for to in followers.drain(..).filter(|id| *id != local_id) {
+            let flow = self.flow_mut(term, to);
             while let Some(mut append) = flow.next_append(cx, now, to, announced, catch_up) {
-                append.from = own;
+                append.from = local_id;
                 append.to = to;
                 append.term = term;
                 appends.push(append);
             }
         }
         self.followers = followers;
-        let raft = &mut cx.raw.raft;
+        let raft = &mut cx.raw_node.raft;
         let mut messages = mem::take(&mut raft.msgs);
         messages.retain_mut(|message| {
             if message.get_msg_type() != eraftpb::MessageType::MsgAppend || message.term != term {
                 return true;
             }
-            // A later response of the same batch may have made it needless.
+            // A later response in the same batch may have made this probe unnecessary.
             let is_current = raft.prs().get(message.to).is_some_and(|progress| {
                 progress.state == ProgressState::Probe && progress.next_idx == message.index + 1
             });
-            let flow = self.of(term, message.to);
+            let flow = self.flow_mut(term, message.to);
             is_current && flow.admit_probe(message, &raft.raft_log, cx.config.append_bytes_max)
         });
-        // First, so that a successor has the commit index before it is told to campaign.
+        // Send the appends first, so that a successor has the commit index before it is told to campaign.
         messages.splice(..0, appends);
         raft.msgs = messages;
     }
@@ -222,21 +225,21 @@ impl Flow {
         announced: u64,
         catch_up: &mut CatchUp,
     ) -> Option<eraftpb::Message> {
-        let progress = cx.raw.raft.prs().get(to)?;
+        let progress = cx.raw_node.raft.prs().get(to)?;
         let log = cx.log();
         self.update(now, progress);
         let next = progress.next_idx;
         let is_probe = progress.state == ProgressState::Probe;
-        let (is_due, has_room) = match progress.state {
+        let (is_due, has_capacity) = match progress.state {
             ProgressState::Replicate => {
-                let has_room = self.has_room(&cx.config);
-                let has_news = next <= log.last_index() || self.commit < announced;
-                (self.is_due || has_room && has_news, has_room)
+                let has_capacity = self.has_capacity(&cx.config);
+                let has_updates = next <= log.last_index() || self.commit < announced;
+                (self.is_due || has_capacity && has_updates, has_capacity)
             }
             // These probes follow the same rules as those in `admit_probe`.
             ProgressState::Probe if next < log.first_index() && !progress.paused => {
-                let is_first = self.probed != Some(next - 1);
-                (is_first || !self.is_served, is_first)
+                let is_first = self.probed_index != Some(next - 1);
+                (is_first || !self.has_sent_this_tick, is_first)
             }
             _ => return None,
         };
@@ -244,17 +247,23 @@ impl Flow {
             return None;
         }
         let append = match self.position {
-            Some(position) if !has_room && position.0 + 1 == next => empty_append(log, position),
-            _ if next < log.first_index() => self.fetch(cx, now, to, has_room, catch_up)?,
-            _ => append_at(log, next, has_room.then_some(cx.config.append_bytes_max))?,
+            Some(position) if !has_capacity && position.0 + 1 == next => {
+                empty_append(log, position)
+            }
+            _ if next < log.first_index() => self.fetch(cx, now, to, has_capacity, catch_up)?,
+            _ => append_at(
+                log,
+                next,
+                has_capacity.then_some(cx.config.append_bytes_max),
+            )?,
         };
-        let progress = cx.raw.raft.mut_prs().get_mut(to)?;
+        let progress = cx.raw_node.raft.mut_prs().get_mut(to)?;
         if is_probe {
             progress.next_idx = append.index + 1;
             progress.pause();
-            self.add_probe(&append);
+            self.record_probe(&append);
         } else {
-            self.add(now, &append, progress);
+            self.record_append(now, &append, progress);
         }
         Some(append)
     }
@@ -265,10 +274,10 @@ impl Flow {
         cx: &mut Context,
         now: Duration,
         to: u64,
-        has_room: bool,
+        has_capacity: bool,
         catch_up: &mut CatchUp,
     ) -> Option<eraftpb::Message> {
-        let progress = cx.raw.raft.prs().get(to)?;
+        let progress = cx.raw_node.raft.prs().get(to)?;
         if !progress.recent_active || self.is_quiet(&cx.config) {
             return None;
         }
@@ -276,8 +285,8 @@ impl Flow {
         let is_probe = progress.state == ProgressState::Probe;
         let start = match self.hint {
             // Skip a divergent tail in one step, as raft does in memory.
-            Some((hinted, term_max))
-                if is_probe && (progress.matched..=hinted).contains(&index) =>
+            Some((hint_index, term_max))
+                if is_probe && (progress.matched..=hint_index).contains(&index) =>
             {
                 Start {
                     after: progress.matched..=index,
@@ -289,7 +298,7 @@ impl Flow {
         match catch_up.fetch(cx, now, MemberId(to), start) {
             Fetched::Entries(chunk) => {
                 let mut append = empty_append(cx.log(), chunk.after);
-                if has_room {
+                if has_capacity {
                     let entries = chunk.entries.into_iter().map(eraftpb::Entry::try_from);
                     let entries: Result<Vec<_>, _> = entries.collect();
                     append.set_entries(entries.map_err(|error| cx.fatal(error)).ok()?.into());
@@ -299,82 +308,85 @@ impl Flow {
             Fetched::Pending => None,
             Fetched::Snapshot => {
                 self.hint = None;
-                self.probed = None;
+                self.probed_index = None;
                 if !is_probe {
-                    cx.raw.raft.mut_prs().get_mut(to)?.become_probe();
+                    cx.raw_node.raft.mut_prs().get_mut(to)?.become_probe();
                 }
-                cx.raw.mut_store().snapshot_receiver = Some(to);
-                cx.raw.raft.send_append(to);
-                cx.raw.mut_store().snapshot_receiver = None;
+                cx.raw_node.mut_store().snapshot_receiver = Some(to);
+                cx.raw_node.raft.send_append(to);
+                cx.raw_node.mut_store().snapshot_receiver = None;
                 None
             }
         }
     }
 
     fn is_quiet(&self, config: &NodeConfig) -> bool {
-        self.silent_ticks > MISSED_HEARTBEATS * config.heartbeat_ticks
+        self.silent_ticks > MAX_MISSED_HEARTBEATS * config.heartbeat_ticks
     }
 
-    /// Forgets the appends that are acknowledged, and those that raft takes for lost.
+    /// Removes the appends that are acknowledged, and those that raft considers lost.
     fn update(&mut self, now: Duration, progress: &Progress) {
-        let is_stored = |sent: &mut Sent| sent.last_index <= progress.matched;
-        while let Some(sent) = self.appends.pop_front_if(is_stored) {
-            self.bytes -= sent.bytes;
-            self.acknowledged = self.acknowledged.saturating_add(sent.bytes);
-            let took = now.saturating_sub(sent.at);
-            let before = self.latency.unwrap_or(took);
-            self.latency = Some((before * (SMOOTHING - 1) + took) / SMOOTHING);
+        let is_stored = |inflight: &mut InflightAppend| inflight.last_index <= progress.matched;
+        while let Some(inflight) = self.appends.pop_front_if(is_stored) {
+            self.bytes -= inflight.bytes;
+            self.acked_bytes = self.acked_bytes.saturating_add(inflight.bytes);
+            let elapsed = now.saturating_sub(inflight.sent_at);
+            let previous_latency = self.latency.unwrap_or(elapsed);
+            self.latency =
+                Some((previous_latency * (LATENCY_SMOOTHING - 1) + elapsed) / LATENCY_SMOOTHING);
         }
-        let is_lost = |sent: &mut Sent| sent.last_index >= progress.next_idx;
-        while let Some(sent) = self.appends.pop_back_if(is_lost) {
-            self.bytes -= sent.bytes;
+        let is_lost = |inflight: &mut InflightAppend| inflight.last_index >= progress.next_idx;
+        while let Some(inflight) = self.appends.pop_back_if(is_lost) {
+            self.bytes -= inflight.bytes;
         }
     }
 
-    fn has_room(&self, config: &NodeConfig) -> bool {
-        let first = config.append_bytes_max.saturating_mul(FIRST_APPENDS);
-        let first = usize::try_from(first).unwrap_or(usize::MAX);
-        let window = first.saturating_add(self.acknowledged);
+    fn has_capacity(&self, config: &NodeConfig) -> bool {
+        let initial_window = config
+            .append_bytes_max
+            .saturating_mul(INITIAL_WINDOW_APPENDS);
+        let initial_window = usize::try_from(initial_window).unwrap_or(usize::MAX);
+        let window = initial_window.saturating_add(self.acked_bytes);
         let fits = self.bytes < window.min(config.inbox_bytes_max / 2)
             && self.appends.len() < config.appends_in_flight_max;
         !self.is_unreachable && (fits || self.appends.is_empty())
     }
 
-    /// Whether raft's probe may leave. The first one at a position takes a full append. A repeated one leaves once per tick,
-    /// and without entries.
+    /// Returns whether raft's probe may be sent. The first probe at a position carries a full append. A repeated probe
+    /// is sent once per tick, without entries.
     fn admit_probe(
         &mut self,
         probe: &mut eraftpb::Message,
         log: &RaftLog<Log>,
-        bytes: u64,
+        max_bytes: u64,
     ) -> bool {
-        if self.probed != Some(probe.index) {
-            if let Some(mut full) = append_at(log, probe.index + 1, Some(bytes)) {
+        if self.probed_index != Some(probe.index) {
+            if let Some(mut full) = append_at(log, probe.index + 1, Some(max_bytes)) {
                 probe.set_entries(full.take_entries());
             }
-        } else if self.is_served {
+        } else if self.has_sent_this_tick {
             return false;
         } else {
             probe.clear_entries();
         }
-        self.add_probe(probe);
+        self.record_probe(probe);
         true
     }
 
     /// Records an outgoing probe.
-    fn add_probe(&mut self, probe: &eraftpb::Message) {
-        self.probed = Some(probe.index);
+    fn record_probe(&mut self, probe: &eraftpb::Message) {
+        self.probed_index = Some(probe.index);
         self.position = Some((probe.index, probe.log_term));
-        self.acknowledged = 0;
+        self.acked_bytes = 0;
         self.commit = probe.commit;
-        self.is_served = true;
+        self.has_sent_this_tick = true;
     }
 
     /// Records an outgoing append.
-    fn add(&mut self, now: Duration, append: &eraftpb::Message, progress: &mut Progress) {
+    fn record_append(&mut self, now: Duration, append: &eraftpb::Message, progress: &mut Progress) {
         self.commit = append.commit;
-        self.probed = None;
-        self.is_served = true;
+        self.probed_index = None;
+        self.has_sent_this_tick = true;
         self.is_due = false;
         self.position = Some((append.index, append.log_term));
         if let Some(last) = append.entries.last() {
@@ -383,19 +395,19 @@ impl Flow {
             let bytes = append.entries.iter().map(entry_bytes).sum();
             progress.optimistic_update(last_index);
             self.bytes += bytes;
-            self.appends.push_back(Sent {
+            self.appends.push_back(InflightAppend {
                 last_index,
                 bytes,
-                at: now,
+                sent_at: now,
             });
         }
     }
 }
 
-/// Takes from an append response what raft-rs would ignore.
-fn use_response(progress: &mut Progress, response: &Message) {
+/// Applies the information in an append response that raft-rs would ignore.
+fn apply_response(progress: &mut Progress, response: &Message) {
     match (progress.state, response.reject) {
-        // The answer to an empty probe brings no new index.
+        // The response to an empty probe carries no new index.
         (ProgressState::Probe, false)
             if response.index == progress.matched && response.index + 1 == progress.next_idx =>
         {
@@ -413,7 +425,8 @@ fn use_response(progress: &mut Progress, response: &Message) {
     }
 }
 
-/// An append with up to `bytes` of the entries from `next` on, or with none. `None` if its position is compacted.
+/// Builds an append with up to `bytes` of entries starting at `next`, or an empty one. Returns `None` if its position
+/// is compacted.
 fn append_at(log: &RaftLog<Log>, next: u64, bytes: Option<u64>) -> Option<eraftpb::Message> {
     if next < log.first_index() {
         return None;

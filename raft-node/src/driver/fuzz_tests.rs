@@ -1,7 +1,7 @@
-//! Random messages against a running driver: raft must survive every message that the rules admit.
+//! Sends random messages to a running driver. Raft must survive every message that passes validation.
 //!
-//! Terms and indexes are close to the driver's own, so that most messages pass the rules. Disk and state machine make
-//! progress at random times.
+//! Terms and indexes are close to the driver's own, so that most messages pass validation. The disk and the state
+//! machine make progress at random times.
 
 use std::sync::atomic::Ordering;
 
@@ -19,7 +19,7 @@ use transport_core::{
 use super::*;
 use crate::{
     admit,
-    exchange::Caller,
+    messages::Requester,
     sim::{
         machine::{Machine, MachineDisk, Outbox},
         store::LogDisk,
@@ -30,7 +30,7 @@ use crate::{
 
 const MEMBERS: u64 = 5;
 
-struct Fuzz {
+struct Fuzzer {
     rng: SmallRng,
     now: Duration,
     loops: Loops<Machine, Outbox>,
@@ -40,10 +40,10 @@ struct Fuzz {
     roles: [usize; 4],
 }
 
-impl Fuzz {
+impl Fuzzer {
     fn new(seed: u64) -> Self {
         let machine = MachineDisk {
-            any_snapshot: true,
+            accepts_any_snapshot: true,
             ..MachineDisk::default()
         };
         let members: Vec<_> = (1..=3).map(|id| (MemberId(id), Bytes::new())).collect();
@@ -63,7 +63,7 @@ impl Fuzz {
             Arc::new(outbox),
             Duration::ZERO,
         );
-        Fuzz {
+        Fuzzer {
             rng: SmallRng::seed_from_u64(seed),
             now: Duration::ZERO,
             loops: assembled.expect("a new log"),
@@ -79,10 +79,10 @@ impl Fuzz {
     }
 
     fn event(&self, event: Event) {
-        self.loops.raft.shared().inbox.event(event);
+        self.loops.raft.shared().inbox.push_event(event);
     }
 
-    fn near(&mut self, center: u64) -> u64 {
+    fn random_near(&mut self, center: u64) -> u64 {
         match self.rng.random_range(0..20) {
             0 => self.rng.random(),
             1 => 0,
@@ -91,9 +91,9 @@ impl Fuzz {
         }
     }
 
-    /// An index near the end of the log, its beginning or the commit index.
-    fn position(&mut self) -> u64 {
-        let log = &self.driver().cx.raw.raft.raft_log;
+    /// Returns an index near the start or the end of the log, or near the commit index.
+    fn random_index(&mut self) -> u64 {
+        let log = &self.driver().cx.raw_node.raft.raft_log;
         let centers = [
             log.last_index(),
             log.committed,
@@ -102,15 +102,22 @@ impl Fuzz {
             log.persisted,
         ];
         let center = centers[self.rng.random_range(0..centers.len())];
-        self.near(center)
+        self.random_near(center)
     }
 
     fn term_at(&mut self, index: u64) -> u64 {
-        let known = self.driver().cx.raw.raft.raft_log.term(index).unwrap_or(0);
+        let actual_term = self
+            .driver()
+            .cx
+            .raw_node
+            .raft
+            .raft_log
+            .term(index)
+            .unwrap_or(0);
         if self.rng.random_range(0..10) > 0 {
-            known
+            actual_term
         } else {
-            self.near(known)
+            self.random_near(actual_term)
         }
     }
 
@@ -119,11 +126,11 @@ impl Fuzz {
         (0..count)
             .map(|_| {
                 index = index.wrapping_add(1);
-                let known = self.term_at(index);
+                let actual_term = self.term_at(index);
                 let roll = self.rng.random_range(0..30);
                 term = match roll {
-                    0 => self.near(term),
-                    1..=15 => known.max(term).max(1).min(max_term.max(1)),
+                    0 => self.random_near(term),
+                    1..=15 => actual_term.max(term).max(1).min(max_term.max(1)),
                     _ => max_term,
                 };
                 let (entry_type, data) = self.payload();
@@ -131,7 +138,7 @@ impl Fuzz {
                     entry_type,
                     term,
                     index: if self.rng.random_range(0..100) == 0 {
-                        self.near(index)
+                        self.random_near(index)
                     } else {
                         index
                     },
@@ -167,7 +174,7 @@ impl Fuzz {
     }
 
     fn snapshot(&mut self, max_term: u64) -> Snapshot {
-        let index = self.position();
+        let index = self.random_index();
         let mut state = ConfState {
             voters: self.ids(3),
             learners: self.ids(1),
@@ -191,19 +198,20 @@ impl Fuzz {
     }
 
     fn message(&mut self) -> Message {
-        let numbers = self.driver().status();
+        let status = self.driver().status();
         let kind = self.rng.random_range(0..26);
-        let without = kind == MessageType::Propose as i32 || kind == MessageType::ReadIndex as i32;
+        let has_no_term =
+            kind == MessageType::Propose as i32 || kind == MessageType::ReadIndex as i32;
         let term = match self.rng.random_range(0..10) {
-            _ if without => 0,
-            0 => self.near(numbers.term),
-            1 => numbers.term + 1,
-            _ => numbers.term,
+            _ if has_no_term => 0,
+            0 => self.random_near(status.term),
+            1 => status.term + 1,
+            _ => status.term,
         };
-        let index = self.position();
+        let index = self.random_index();
         let log_term = self.term_at(index);
         let entries = self.entries(index, log_term, term);
-        let leader = numbers.leader.map_or(0, |leader| leader.0);
+        let leader = status.leader.map_or(0, |leader| leader.0);
         let from = if leader > 1 && self.rng.random() {
             leader
         } else {
@@ -211,7 +219,7 @@ impl Fuzz {
         };
         let snapshot = (kind == MessageType::Snapshot as i32 || self.rng.random_range(0..50) == 0)
             .then(|| self.snapshot(term).into());
-        let forced = self.rng.random_range(0..30) == 0;
+        let is_transfer = self.rng.random_range(0..30) == 0;
         Message {
             msg_type: kind,
             to: if self.rng.random_range(0..100) == 0 {
@@ -224,11 +232,15 @@ impl Fuzz {
             log_term,
             index,
             entries,
-            commit: self.position(),
+            commit: self.random_index(),
             snapshot,
             reject: self.rng.random_range(0..3) == 0,
-            reject_hint: self.position(),
-            context: Bytes::from_static(if forced { b"CampaignTransfer" } else { b"" }),
+            reject_hint: self.random_index(),
+            context: Bytes::from_static(if is_transfer {
+                b"CampaignTransfer"
+            } else {
+                b""
+            }),
         }
     }
 
@@ -251,8 +263,8 @@ impl Fuzz {
         }
         self.admitted += usize::from(verdict.is_ok());
         let inbox = &self.loops.raft.shared().inbox;
-        assert!(inbox.try_message(&mut Some(message)).is_ok());
-        // Mostly alone, so that it meets the state it was made for.
+        assert!(inbox.try_push_message(&mut Some(message)).is_ok());
+        // Usually process the message on its own, so that it is handled in the state that it was generated for.
         if self.rng.random_range(0..4) > 0 {
             self.run_once();
         }
@@ -267,10 +279,10 @@ impl Fuzz {
             90..=95 => self.apply(),
             96 if self.rng.random() => {
                 let shared = self.loops.raft.shared();
-                let (reader, _) = ReadWaiter::new(shared.reads.take(1).expect("space"));
-                shared.inbox.read(reader);
+                let (reader, _) = ReadWaiter::new(shared.reads.try_reserve(1).expect("space"));
+                shared.inbox.push_read(reader);
             }
-            96 => self.silence(),
+            96 => self.wait_for_election(),
             97 => self.propose(),
             98 => {
                 let to = MemberId(self.rng.random_range(0..=MEMBERS));
@@ -279,7 +291,7 @@ impl Fuzz {
                     0 => Event::Unreachable(to),
                     1 => Event::SnapshotReport { to, ok },
                     2 => Event::AdvanceElection { ticks: 5 },
-                    _ => Event::Refused(to),
+                    _ => Event::ConnectionRefused(to),
                 };
                 self.event(event);
             }
@@ -297,25 +309,25 @@ impl Fuzz {
     fn propose(&mut self) {
         let (kind, data) = self.payload();
         // The node encodes local configuration changes itself, so they are always valid.
-        let readable = admit::parse_conf_change(&data).is_some();
-        let kind = if kind == 1 && readable {
+        let is_decodable = admit::parse_conf_change(&data).is_some();
+        let kind = if kind == 1 && is_decodable {
             EntryKind::ConfChange
         } else {
             EntryKind::Normal
         };
         let proposal = Proposal {
-            caller: Caller { id: 1, serial: 0 },
+            requester: Requester { id: 1, serial: 0 },
             kind,
             data,
             term: None,
             _reservation: None,
         };
-        let taken = self.loops.raft.shared().inbox.proposal(proposal);
-        assert!(taken.is_ok());
+        let result = self.loops.raft.shared().inbox.push_proposal(proposal);
+        assert!(result.is_ok());
     }
 
     /// Lets enough time pass for an election.
-    fn silence(&mut self) {
+    fn wait_for_election(&mut self) {
         for _ in 0..25 {
             self.write();
             self.apply();
@@ -327,7 +339,7 @@ impl Fuzz {
     fn run_once(&mut self) {
         self.loops.raft.run_once(self.now);
         let shared = self.loops.raft.shared();
-        // A message that has waited may prove a lost log in the state that it meets.
+        // A queued message may prove a lost log in the later state in which it is handled.
         let has_failed = shared.watch_fatal().borrow().is_some();
         assert_eq!(has_failed, self.driver().status().log_lost);
         self.roles[self.driver().status().role as usize] += 1;
@@ -349,24 +361,27 @@ impl Fuzz {
 }
 
 #[test]
-fn no_admitted_message_ends_the_driver() {
+fn no_admitted_message_crashes_the_driver() {
     let mut messages = 0;
     let mut admitted = 0;
     let mut roles = [0; 4];
     for seed in 0..1000 * crate::sim::seeds_factor() {
         let run = std::panic::catch_unwind(|| {
-            let mut fuzz = Fuzz::new(seed);
-            while fuzz.steps < 500 && !fuzz.driver().status().log_lost {
-                fuzz.step();
+            let mut fuzzer = Fuzzer::new(seed);
+            while fuzzer.steps < 500 && !fuzzer.driver().status().log_lost {
+                fuzzer.step();
             }
-            fuzz
+            fuzzer
         });
-        let fuzz = run.unwrap_or_else(|_| panic!("seed {seed}"));
-        messages += fuzz.steps * 4 / 5;
-        admitted += fuzz.admitted;
-        (0..4).for_each(|role| roles[role] += fuzz.roles[role]);
+        let fuzzer = run.unwrap_or_else(|_| panic!("seed {seed}"));
+        messages += fuzzer.steps * 4 / 5;
+        admitted += fuzzer.admitted;
+        (0..4).for_each(|role| roles[role] += fuzzer.roles[role]);
     }
     println!("about {messages} messages, {admitted} admitted, iterations per role {roles:?}");
     assert!(messages >= 200_000 && admitted > 50_000);
-    assert!(roles.iter().all(|loops| *loops > 1000), "{roles:?}");
+    assert!(
+        roles.iter().all(|iterations| *iterations > 1000),
+        "{roles:?}"
+    );
 }

@@ -1,4 +1,4 @@
-//! A driver for tests of single behaviours: the test controls each input and collects all effects.
+//! A driver harness for testing individual behaviours: the test controls each input and collects all effects.
 
 use bytes::Bytes;
 use transport_core::{
@@ -9,7 +9,7 @@ use transport_core::{
 use super::*;
 use crate::{
     ProposeError,
-    exchange::{ApplyTask, Caller, FileTask, Job, WalTask},
+    messages::{ApplyTask, FileTask, Job, Requester, WalTask},
 };
 
 /// Member 1 of a cluster whose configuration is applied, and the effects of its driver.
@@ -24,25 +24,28 @@ pub(super) struct Harness {
     pub conf_states: Vec<ConfState>,
     pub files: Vec<FileTask>,
     pub durable: Arc<AtomicU64>,
-    pub trouble: Option<Trouble>,
+    pub fault: Option<Fault>,
     /// Whether the other members immediately respond to the announcement of a transfer.
     pub echoes_announcements: bool,
 }
 
 impl Harness {
     pub(super) fn new(members: u64) -> Self {
-        Harness::with(members, |_| {})
+        Harness::with_config(members, |_| {})
     }
 
-    pub(super) fn with(members: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
+    pub(super) fn with_config(members: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
         let conf_state = ConfState {
             voters: (1..=members).collect(),
             ..ConfState::default()
         };
-        Harness::of(conf_state, adjust)
+        Harness::with_conf_state(conf_state, adjust)
     }
 
-    pub(super) fn of(conf_state: ConfState, adjust: impl FnOnce(&mut NodeConfig)) -> Self {
+    pub(super) fn with_conf_state(
+        conf_state: ConfState,
+        adjust: impl FnOnce(&mut NodeConfig),
+    ) -> Self {
         let mut config = NodeConfig {
             seed: Some(1),
             ..NodeConfig::new(MemberId(1), ClusterId(1))
@@ -80,13 +83,13 @@ impl Harness {
             conf_states: Vec::new(),
             files: Vec::new(),
             durable,
-            trouble: None,
+            fault: None,
             echoes_announcements: true,
         }
     }
 
-    pub(super) fn settle(&mut self) {
-        let effects = self.driver.settle(self.now);
+    pub(super) fn run_until_idle(&mut self) {
+        let effects = self.driver.run_until_idle(self.now);
         assert_eq!(effects.fatal, None);
         self.sent.extend(effects.send);
         for task in effects.wal {
@@ -109,32 +112,33 @@ impl Harness {
             m.kind() == Some(MessageType::Heartbeat) && m.context == transfer::ANNOUNCEMENT
         };
         if self.echoes_announcements
-            && let Some(at) = self.sent.iter().position(is_announcement)
+            && let Some(position) = self.sent.iter().position(is_announcement)
         {
             let Message {
                 to, term, context, ..
-            } = self.sent.remove(at);
+            } = self.sent.remove(position);
             self.receive(Message {
                 context,
-                ..from(to, MessageType::HeartbeatResponse, term)
+                ..message_from(to, MessageType::HeartbeatResponse, term)
             });
         }
     }
 
     pub(super) fn tick(&mut self) {
         self.now += self.driver.cx.config.tick;
-        self.driver.tick(self.now, self.trouble);
-        self.settle();
+        self.driver.tick(self.now, self.fault);
+        self.run_until_idle();
     }
 
     pub(super) fn receive(&mut self, message: Message) {
-        self.driver.message(self.now, Message { to: 1, ..message });
-        self.settle();
+        self.driver
+            .handle_message(self.now, Message { to: 1, ..message });
+        self.run_until_idle();
     }
 
     pub(super) fn event(&mut self, event: Event) {
-        self.driver.event(self.now, event);
-        self.settle();
+        self.driver.handle_event(self.now, event);
+        self.run_until_idle();
     }
 
     /// Makes all jobs durable, and sends the messages that waited for them.
@@ -160,19 +164,19 @@ impl Harness {
         }
     }
 
-    pub(super) fn sent(&mut self, kind: MessageType) -> Vec<Message> {
-        let (wanted, others) = std::mem::take(&mut self.sent)
+    pub(super) fn take_sent(&mut self, kind: MessageType) -> Vec<Message> {
+        let (matching, others) = std::mem::take(&mut self.sent)
             .into_iter()
             .partition(|m| m.msg_type == kind as i32);
         self.sent = others;
-        wanted
+        matching
     }
 
     /// Wins an election. The entry of the new term is neither durable nor committed.
     pub(super) fn elect(mut self) -> Self {
-        let latest = self.now + 3 * self.driver.cx.config.election_timeout();
-        while self.sent(MessageType::RequestPreVote).is_empty() && !self.driver.is_leader() {
-            assert!(self.now < latest, "it does not ask for votes");
+        let deadline = self.now + 3 * self.driver.cx.config.election_timeout();
+        while self.take_sent(MessageType::RequestPreVote).is_empty() && !self.driver.is_leader() {
+            assert!(self.now < deadline, "it does not ask for votes");
             self.tick();
             self.persist();
         }
@@ -180,19 +184,27 @@ impl Harness {
         let supporters =
             2..=(self.driver.membership.configuration.voters.len() as u64 / 2 + 1).max(2);
         for peer in supporters.clone() {
-            self.receive(from(peer, MessageType::RequestPreVoteResponse, term + 1));
+            self.receive(message_from(
+                peer,
+                MessageType::RequestPreVoteResponse,
+                term + 1,
+            ));
         }
         self.persist();
         for peer in supporters {
-            self.receive(from(peer, MessageType::RequestVoteResponse, term + 1));
+            self.receive(message_from(
+                peer,
+                MessageType::RequestVoteResponse,
+                term + 1,
+            ));
         }
         assert!(self.driver.is_leader());
         self.sent.clear();
         self
     }
 
-    /// Leads, with the entry of its term committed and applied.
-    pub(super) fn lead(self) -> Self {
+    /// Becomes the leader, with the first entry of its term committed and applied.
+    pub(super) fn become_leader(self) -> Self {
         let mut harness = self.elect();
         harness.persist();
         let last = harness.driver.status().last_index;
@@ -210,17 +222,17 @@ impl Harness {
         let term = self.driver.status().term;
         self.receive(Message {
             index,
-            ..from(peer, MessageType::AppendResponse, term)
+            ..message_from(peer, MessageType::AppendResponse, term)
         });
     }
 
     pub(super) fn propose(&mut self, id: u64) {
         self.driver.propose(self.now, vec![proposal(id)]);
-        self.settle();
+        self.run_until_idle();
     }
 }
 
-pub(super) fn from(peer: u64, kind: MessageType, term: u64) -> Message {
+pub(super) fn message_from(peer: u64, kind: MessageType, term: u64) -> Message {
     Message {
         msg_type: kind as i32,
         from: peer,
@@ -232,7 +244,7 @@ pub(super) fn from(peer: u64, kind: MessageType, term: u64) -> Message {
 
 pub(super) fn proposal(id: u64) -> Proposal {
     Proposal {
-        caller: Caller { id, serial: 0 },
+        requester: Requester { id, serial: 0 },
         kind: transport_core::raftpb::EntryType::Normal,
         data: Bytes::from_static(b"data"),
         term: None,
@@ -251,11 +263,11 @@ pub(super) fn append(term: u64, index: u64, log_term: u64, count: u64) -> Messag
         index,
         log_term,
         entries: (1..=count).map(entry).collect(),
-        ..from(2, MessageType::Append, term)
+        ..message_from(2, MessageType::Append, term)
     }
 }
 
-pub(super) fn change(change_type: i32, node_id: u64) -> ConfChange {
+pub(super) fn conf_change(change_type: i32, node_id: u64) -> ConfChange {
     ConfChange {
         id: 9,
         change_type,

@@ -15,11 +15,11 @@ use super::{
 use crate::admit::{self, DropReason, View};
 
 /// Smaller payloads are copied, because a slice keeps the whole receive buffer in memory.
-const COPY_BELOW_BYTES: usize = 16 << 10;
+const COPY_THRESHOLD_BYTES: usize = 16 << 10;
 
 impl Driver {
     /// Handles a message from another member.
-    pub(crate) fn message(&mut self, now: Duration, message: Message) {
+    pub(crate) fn handle_message(&mut self, now: Duration, message: Message) {
         let verdict = self.admit(&message);
         let cx = &mut self.cx;
         if let Some(evidence) = lost_log::evidence(cx, self.membership.voters(), &message, verdict)
@@ -31,21 +31,21 @@ impl Driver {
         match verdict {
             Ok(_) if self.log_lost => {}
             Ok(kind) => {
-                self.membership.received(kind, &message);
+                self.membership.on_message(kind, &message);
                 self.step(now, kind, message);
                 self.end_suspicion();
             }
-            Err(reason) => self.drop_log.dropped(cx, now, reason, &message),
+            Err(reason) => self.drop_log.log_dropped(cx, now, reason, &message),
         }
     }
 
     pub(super) fn admit(&self, message: &Message) -> Result<MessageType, DropReason> {
-        let raft = &self.cx.raw.raft;
+        let raft = &self.cx.raw_node.raft;
         let log = &raft.raft_log;
         let term_at = |index| {
-            // raft-rs answers 0 for positions that it does not have.
-            let known = index + 1 >= log.first_index() && index <= log.last_index();
-            log.term(index).ok().filter(|_| known)
+            // raft-rs returns term 0 for indexes that it does not have.
+            let is_in_log = index + 1 >= log.first_index() && index <= log.last_index();
+            log.term(index).ok().filter(|_| is_in_log)
         };
         admit::admit(
             message,
@@ -72,12 +72,12 @@ impl Driver {
             }
             MessageType::Append | MessageType::Propose => copy_small_payloads(&mut message),
             // This member would have to step down again immediately.
-            MessageType::TimeoutNow if self.unfit_to_lead().is_some() => return,
+            MessageType::TimeoutNow if self.unfit_to_lead_reason().is_some() => return,
             _ if self.is_leader() => self.flows.observe(&mut self.cx, kind, &message),
             _ => {}
         }
         let cx = &mut self.cx;
-        let mut lifted = None;
+        let mut lifted_fence = None;
         match kind {
             // Only a forgotten machine from an earlier cluster asks for this vote. If it won, it would replace the log.
             MessageType::RequestPreVote | MessageType::RequestVote
@@ -94,7 +94,7 @@ impl Driver {
                 Some(admitted) => message = admitted,
                 None => return,
             },
-            MessageType::Heartbeat => lifted = self.proposer.heartbeat(cx, &message),
+            MessageType::Heartbeat => lifted_fence = self.proposer.on_heartbeat(cx, &message),
             MessageType::HeartbeatResponse if message.context == ANNOUNCEMENT => {
                 self.transfer.acknowledged(cx, &message)
             }
@@ -103,7 +103,7 @@ impl Driver {
         let Ok(mut message) = raft::eraftpb::Message::try_from(message) else {
             return cx.metrics.message_dropped(DropReason::UnknownType);
         };
-        let stepped = match kind {
+        let result = match kind {
             MessageType::TimeoutNow => {
                 return self
                     .election
@@ -111,32 +111,32 @@ impl Driver {
             }
             MessageType::Propose if cx.is_leader() => {
                 let entries = message.take_entries().into_vec();
-                let appended = append_as_leader(cx, entries, &mut self.commits);
+                let result = append_as_leader(cx, entries, &mut self.commits);
                 self.commits.proposed_by_follower(cx);
-                appended
+                result
             }
             MessageType::Append => {
                 let committed = cx.log().committed;
-                let has_change = message.entries.iter().any(commit_index::is_change);
-                let stepped = self.leader_commit.step_append(cx, message);
+                let has_change = message.entries.iter().any(commit_index::is_conf_change);
+                let result = self.leader_commit.step_append(cx, message);
                 commit_index::keep_bootstrap_together(cx, committed);
                 if has_change {
                     commit_index::commit_proven(cx);
                 }
-                stepped
+                result
             }
             MessageType::Heartbeat => {
                 let committed = cx.log().committed;
-                let stepped = cx.raw.step(message);
+                let result = cx.raw_node.step(message);
                 commit_index::keep_bootstrap_together(cx, committed);
-                if let Some(fence) = lifted {
-                    fence.lift(&mut cx.raw.raft, from);
+                if let Some(fence) = lifted_fence {
+                    fence.lift(&mut cx.raw_node.raft, from);
                 }
-                stepped
+                result
             }
-            _ => cx.raw.step(message),
+            _ => cx.raw_node.step(message),
         };
-        match stepped {
+        match result {
             Ok(()) => {}
             Err(raft::Error::StepPeerNotFound) => {
                 cx.metrics.message_dropped(DropReason::UnknownMember)
@@ -146,7 +146,7 @@ impl Driver {
             }
             Err(error) => tracing::warn!(remote_peer_id = %from, %error, "raft refused a message"),
         }
-        self.election.restore_timeout(&mut cx.raw.raft);
+        self.election.restore_timeout(&mut cx.raw_node.raft);
     }
 
     /// Returns why incoming entries are currently dropped, if they are.
@@ -161,10 +161,10 @@ impl Driver {
     }
 }
 
-/// Copies small payloads; see [`COPY_BELOW_BYTES`].
+/// Copies small payloads; see [`COPY_THRESHOLD_BYTES`].
 fn copy_small_payloads(message: &mut Message) {
     for entry in &mut message.entries {
-        if entry.data.len() < COPY_BELOW_BYTES {
+        if entry.data.len() < COPY_THRESHOLD_BYTES {
             entry.data = Bytes::copy_from_slice(&entry.data);
         }
     }

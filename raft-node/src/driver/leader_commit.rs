@@ -16,15 +16,15 @@ use transport_core::raftpb::{Message, MessageType};
 use super::{context::Context, read_index::ReadIndex};
 use crate::admit::DropReason;
 
-/// Number of election timeouts without an update after which a follower asks for the commit index.
-const ASK_AFTER_TIMEOUTS: usize = 2;
+/// Number of election timeouts without an update after which a follower requests the commit index.
+const QUERY_AFTER_TIMEOUTS: usize = 2;
 
 /// A follower's knowledge of the leader's commit index.
 #[derive(Default)]
 pub(super) struct LeaderCommit {
     index: u64,
     /// The last entry that was already committed when the leader sent it.
-    last_late: u64,
+    last_late_index: u64,
     /// Ticks since the index was last received or requested.
     silent_ticks: usize,
     /// Whether a heartbeat has arrived since the last append.
@@ -40,7 +40,7 @@ impl LeaderCommit {
     /// Returns whether this member is still catching up when it applies the entry at `index`. A follower that keeps up is
     /// sent each entry before it is committed.
     pub(super) fn is_late(&self, index: u64) -> bool {
-        index <= self.last_late
+        index <= self.last_late_index
     }
 
     /// Records the commit index in a leader's message, even if this member cannot accept the message's entries.
@@ -66,20 +66,20 @@ impl LeaderCommit {
                 .entries
                 .last()
                 .filter(|last| last.index <= message.commit);
-            self.last_late = self.last_late.max(last.map_or(0, |last| last.index));
+            self.last_late_index = self.last_late_index.max(last.map_or(0, |last| last.index));
             self.silent_ticks = 0;
         }
     }
 
-    /// Asks for the commit index if the leader has only sent heartbeats for a while.
+    /// Requests the commit index if the leader has only sent heartbeats for a while.
     pub(super) fn tick(&mut self, cx: &mut Context, reads: &mut ReadIndex) {
         if !cx.is_following() {
             return;
         }
         self.silent_ticks += 1;
-        if self.silent_ticks >= ASK_AFTER_TIMEOUTS * cx.config.election_ticks {
+        if self.silent_ticks >= QUERY_AFTER_TIMEOUTS * cx.config.election_ticks {
             self.silent_ticks = 0;
-            cx.raw.read_index(reads.unused_context());
+            cx.raw_node.read_index(reads.unused_context());
         }
     }
 
@@ -94,11 +94,11 @@ impl LeaderCommit {
     ) -> raft::Result<()> {
         let may_be_probe = mem::take(&mut self.follows_heartbeat);
         let is_known = append.entries.is_empty() && append.log_term == append.term;
-        let raft = &cx.raw.raft;
+        let raft = &cx.raw_node.raft;
         let before = raft.raft_log.committed;
-        let messages = raft.msgs.len();
-        cx.raw.step(append)?;
-        let raft = &mut cx.raw.raft;
+        let message_count = raft.msgs.len();
+        cx.raw_node.step(append)?;
+        let raft = &mut cx.raw_node.raft;
         let log = &raft.raft_log;
         if may_be_probe || !is_known || log.committed == before {
             return Ok(());
@@ -112,7 +112,7 @@ impl LeaderCommit {
             GetEntriesContext::empty(false),
         );
         if committed.is_ok_and(|entries| entries.iter().all(is_normal)) {
-            raft.msgs.truncate(messages);
+            raft.msgs.truncate(message_count);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! The log lines of raft, in the words of Go's raft, which test harnesses wait for.
+//! Raft's log messages, worded as in etcd's Raft library because test harnesses wait for them.
 //!
-//! raft-rs logs unusual messages one by one at level info. They become debug events here, because [`leadership`] logs
+//! raft-rs logs unusual messages one by one at level info. They become debug events here, because [`log_leadership`] logs
 //! each change of role, leader or term.
 
 use std::fmt::{self, Write};
@@ -9,16 +9,16 @@ use raft::StateRole;
 use slog::{Drain, KV, Level, Logger, Never, OwnedKVList, Record, Serializer};
 use transport_core::MemberId;
 
-use crate::{Health, Leadership, Trouble};
+use crate::{Fault, Health, Leadership};
 
 /// Logs a change of this member's health.
-pub(crate) fn health(id: MemberId, health: Health) {
+pub(crate) fn log_health(id: MemberId, health: Health) {
     match health {
         Health::Well => tracing::info!(local_member_id = %id, "this member is well again"),
         Health::Unwell(reason) => {
             tracing::warn!(local_member_id = %id, %reason, "this member is unhealthy, but still serves reads");
         }
-        Health::Behind(reason @ Trouble::DiskFull) => {
+        Health::Behind(reason @ Fault::DiskFull) => {
             tracing::error!(local_member_id = %id, %reason, "this member cannot keep up with the cluster; rejecting client requests");
         }
         Health::Behind(reason) => {
@@ -28,27 +28,30 @@ pub(crate) fn health(id: MemberId, health: Health) {
 }
 
 /// Logs a change of this member's role or term, and of its leader.
-pub(crate) fn leadership(id: MemberId, role: StateRole, before: Leadership, now: Leadership) {
-    for line in changes(id, role, before, now).into_iter().flatten() {
+pub(crate) fn log_leadership(id: MemberId, role: StateRole, before: Leadership, after: Leadership) {
+    for line in leadership_messages(id, role, before, after)
+        .into_iter()
+        .flatten()
+    {
         tracing::info!(target: "raft", "{line}");
     }
 }
 
-fn changes(
+fn leadership_messages(
     id: MemberId,
     role: StateRole,
     before: Leadership,
-    now: Leadership,
+    after: Leadership,
 ) -> [Option<String>; 2] {
-    let term = now.term;
+    let term = after.term;
     let role = match role {
         StateRole::Follower => "follower",
         StateRole::Candidate => "candidate",
         StateRole::PreCandidate => "pre-candidate",
         StateRole::Leader => "leader",
     };
-    let has_new_role = before.term != term || before.is_self != now.is_self;
-    let leader = match (before.leader, now.leader) {
+    let has_new_role = before.term != term || before.is_self != after.is_self;
+    let leader = match (before.leader, after.leader) {
         (Some(old), None) => Some(format!("lost leader {old}")),
         (Some(old), Some(new)) if old != new => Some(format!("changed leader from {old} to {new}")),
         (old, Some(new)) if old.is_none() || before.term != term => {
@@ -62,23 +65,23 @@ fn changes(
     ]
 }
 
-/// A logger for the raft-rs of this member.
+/// Returns a logger for this member's raft-rs node.
 pub(crate) fn logger(id: MemberId) -> Logger {
-    Logger::root(ToTracing(id), slog::o!())
+    Logger::root(TracingDrain(id), slog::o!())
 }
 
 /// Adds the member's id to each line.
-struct ToTracing(MemberId);
+struct TracingDrain(MemberId);
 
 macro_rules! emit {
     ($level:expr, $id:expr, $record:expr) => {
         if tracing::enabled!(target: "raft", $level) {
-            tracing::event!(target: "raft", $level, "{} {}", $id, line($record));
+            tracing::event!(target: "raft", $level, "{} {}", $id, format_record($record));
         }
     };
 }
 
-impl Drain for ToTracing {
+impl Drain for TracingDrain {
     type Ok = ();
     type Err = Never;
 
@@ -93,16 +96,16 @@ impl Drain for ToTracing {
     }
 }
 
-fn line(record: &Record<'_>) -> String {
-    let mut fields = Fields(record.msg().to_string());
+fn format_record(record: &Record<'_>) -> String {
+    let mut fields = FieldWriter(record.msg().to_string());
     // Writing into a string cannot fail. A value that cannot be printed is omitted.
     let _ = record.kv().serialize(record, &mut fields);
     fields.0
 }
 
-struct Fields(String);
+struct FieldWriter(String);
 
-impl Serializer for Fields {
+impl Serializer for FieldWriter {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         let _ = write!(self.0, " {key}={value}");
         Ok(())
@@ -114,49 +117,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_of_the_leader_are_logged_in_go_s_words() {
+    fn leadership_log_messages_match_etcd() {
         let state = |leader: Option<u64>, term, is_self| Leadership {
             leader: leader.map(MemberId),
             term,
             is_self,
         };
-        let none = state(None, 2, false);
-        let own = state(Some(0xa1), 2, true);
-        let other = state(Some(0xb2), 2, false);
-        let next = state(Some(0xb2), 3, false);
+        let no_leader = state(None, 2, false);
+        let local_leader = state(Some(0xa1), 2, true);
+        let remote_leader = state(Some(0xb2), 2, false);
+        let next_term = state(Some(0xb2), 3, false);
         let cases = [
             (
-                (StateRole::Leader, none, own),
+                (StateRole::Leader, no_leader, local_leader),
                 ["became leader at term 2", "elected leader a1 at term 2"],
             ),
             (
-                (StateRole::Follower, own, none),
+                (StateRole::Follower, local_leader, no_leader),
                 ["became follower at term 2", "lost leader a1 at term 2"],
             ),
             (
-                (StateRole::Follower, own, next),
+                (StateRole::Follower, local_leader, next_term),
                 [
                     "became follower at term 3",
                     "changed leader from a1 to b2 at term 3",
                 ],
             ),
             (
-                (StateRole::Follower, none, other),
+                (StateRole::Follower, no_leader, remote_leader),
                 ["", "elected leader b2 at term 2"],
             ),
             (
-                (StateRole::Follower, other, next),
+                (StateRole::Follower, remote_leader, next_term),
                 ["became follower at term 3", "elected leader b2 at term 3"],
             ),
             (
-                (StateRole::PreCandidate, none, state(None, 3, false)),
+                (StateRole::PreCandidate, no_leader, state(None, 3, false)),
                 ["became pre-candidate at term 3", ""],
             ),
         ];
-        for ((role, before, now), [as_role, of_leader]) in cases {
-            let expected = [("a1 ", as_role), ("raft.node: a1 ", of_leader)]
-                .map(|(begin, text)| (!text.is_empty()).then(|| format!("{begin}{text}")));
-            assert_eq!(changes(MemberId(0xa1), role, before, now), expected);
+        for ((role, before, after), [role_message, leader_message]) in cases {
+            let expected = [("a1 ", role_message), ("raft.node: a1 ", leader_message)]
+                .map(|(prefix, text)| (!text.is_empty()).then(|| format!("{prefix}{text}")));
+            assert_eq!(
+                leadership_messages(MemberId(0xa1), role, before, after),
+                expected
+            );
         }
     }
 }

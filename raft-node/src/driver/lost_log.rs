@@ -23,7 +23,7 @@ pub(super) fn evidence(
         Err(DropReason::LogLost) => format!(
             "leader {from} reports that this member acknowledged entry {}, but the local Raft log ends at {}",
             message.commit,
-            cx.raw.raft.raft_log.last_index()
+            cx.raw_node.raft.raft_log.last_index()
         ),
         Err(DropReason::ConflictsCommitted) => {
             format!(
@@ -44,7 +44,7 @@ pub(super) fn evidence(
 
 /// Whether no other member can lead in `term`. A term has one leader, and the only voter has no successor.
 fn excludes_leader_in(cx: &Context, voters: &[u64], term: u64) -> bool {
-    let raft = &cx.raw.raft;
+    let raft = &cx.raw_node.raft;
     let is_alone =
         || voters == [cx.id().0] && !raft.has_pending_conf() && raft.commit_to_current_term();
     cx.is_leader() && (term == raft.term || (term > raft.term && is_alone()))
@@ -53,24 +53,24 @@ fn excludes_leader_in(cx: &Context, voters: &[u64], term: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::harness::{Harness, append, from};
+    use crate::driver::harness::{Harness, append, message_from};
 
     fn heartbeat(term: u64, commit: u64) -> Message {
         Message {
             commit,
-            ..from(2, MessageType::Heartbeat, term)
+            ..message_from(2, MessageType::Heartbeat, term)
         }
     }
 
-    /// Why the node ends after this message, if it does.
-    fn end_after(mut harness: Harness, message: Message) -> Option<String> {
-        harness.driver.message(harness.now, message);
-        let fatal = harness.driver.settle(harness.now).fatal;
+    /// Returns the fatal error that this message causes, if any.
+    fn fatal_error_after(mut harness: Harness, message: Message) -> Option<String> {
+        harness.driver.handle_message(harness.now, message);
+        let fatal = harness.driver.run_until_idle(harness.now).fatal;
         assert_eq!(harness.driver.status().log_lost, fatal.is_some());
         fatal
     }
 
-    fn alone() -> Harness {
+    fn sole_leader() -> Harness {
         let mut harness = Harness::new(1);
         harness.tick();
         harness.persist();
@@ -80,27 +80,31 @@ mod tests {
     }
 
     #[test]
-    fn a_member_ends_if_the_leader_counts_on_entries_that_it_lacks() {
-        assert_eq!(end_after(Harness::new(3), heartbeat(2, 1)), None);
-        let reason = end_after(Harness::new(3), heartbeat(2, 9)).expect("the end");
+    fn a_member_fails_if_it_is_missing_entries_that_it_acknowledged() {
+        assert_eq!(fatal_error_after(Harness::new(3), heartbeat(2, 1)), None);
+        let reason = fatal_error_after(Harness::new(3), heartbeat(2, 9)).expect("the end");
         assert!(reason.ends_with("acknowledged entry 9, but the local Raft log ends at 1"));
     }
 
     #[test]
-    fn a_member_ends_if_the_leader_contradicts_its_committed_entries() {
-        assert!(end_after(Harness::new(3), append(2, 1, 2, 1)).is_some());
+    fn a_member_fails_if_the_leader_contradicts_its_committed_entries() {
+        assert!(fatal_error_after(Harness::new(3), append(2, 1, 2, 1)).is_some());
     }
 
     #[test]
-    fn the_only_voter_ends_if_another_member_leads_too() {
-        let term = alone().driver.status().term;
-        assert_eq!(end_after(alone(), heartbeat(term - 1, 0)), None, "late");
-        assert!(end_after(alone(), heartbeat(term, 0)).is_some());
-        assert!(end_after(alone(), heartbeat(term + 3, 0)).is_some());
+    fn the_only_voter_fails_if_another_member_is_also_leader() {
+        let term = sole_leader().driver.status().term;
+        assert_eq!(
+            fatal_error_after(sole_leader(), heartbeat(term - 1, 0)),
+            None,
+            "late"
+        );
+        assert!(fatal_error_after(sole_leader(), heartbeat(term, 0)).is_some());
+        assert!(fatal_error_after(sole_leader(), heartbeat(term + 3, 0)).is_some());
     }
 
     #[test]
-    fn the_only_voter_does_not_campaign_while_it_hears_a_leader() {
+    fn the_only_voter_does_not_campaign_while_it_receives_heartbeats() {
         let mut harness = Harness::new(1);
         for _ in 0..30 {
             harness.receive(heartbeat(3, 0));
@@ -131,31 +135,31 @@ mod tests {
             let request = Message {
                 index: 9,
                 log_term: 4,
-                ..from(2, MessageType::RequestVote, 5)
+                ..message_from(2, MessageType::RequestVote, 5)
             };
-            harness.driver.message(harness.now, request);
-            assert_eq!(harness.driver.cx.raw.raft.vote, vote);
+            harness.driver.handle_message(harness.now, request);
+            assert_eq!(harness.driver.cx.raw_node.raft.vote, vote);
         }
     }
 
     #[test]
-    fn a_leader_of_several_ends_only_for_a_second_leader_in_its_term() {
-        let leader = || Harness::new(3).lead();
+    fn a_leader_with_peers_fails_only_on_a_second_leader_in_its_term() {
+        let leader = || Harness::new(3).become_leader();
         let term = leader().driver.status().term;
-        assert_eq!(end_after(leader(), heartbeat(term + 1, 0)), None);
-        assert!(end_after(leader(), heartbeat(term, 0)).is_some());
+        assert_eq!(fatal_error_after(leader(), heartbeat(term + 1, 0)), None);
+        assert!(fatal_error_after(leader(), heartbeat(term, 0)).is_some());
     }
 
     #[test]
     fn a_member_that_has_lost_its_log_does_not_vote() {
         let mut harness = Harness::new(3);
-        harness.driver.message(harness.now, heartbeat(2, 9));
+        harness.driver.handle_message(harness.now, heartbeat(2, 9));
         let request = Message {
             index: 1,
             log_term: 1,
-            ..from(3, MessageType::RequestVote, 5)
+            ..message_from(3, MessageType::RequestVote, 5)
         };
-        harness.driver.message(harness.now, request);
-        assert_eq!(harness.driver.cx.raw.raft.vote, 0);
+        harness.driver.handle_message(harness.now, request);
+        assert_eq!(harness.driver.cx.raw_node.raft.vote, 0);
     }
 }

@@ -22,7 +22,7 @@ use super::context::Context;
 use crate::{
     admit::parse_conf_change,
     conf_change,
-    exchange::{ApplyTask, FileTask},
+    messages::{ApplyTask, FileTask},
 };
 
 /// The applied configuration, and the progress of the latest change.
@@ -34,14 +34,14 @@ pub(super) struct Membership {
     installing: VecDeque<(u64, ConfState)>,
     /// The index of the latest change.
     index: u64,
-    /// The Ready that writes its commit.
-    committed_in: u64,
-    /// The member of the newest removal, and the Ready that writes its commit.
+    /// The number of the Ready that persists the latest change's commit index.
+    commit_ready_number: u64,
+    /// The most recently removed member, and the number of the Ready that persists that removal's commit index.
     removal: (u64, u64),
-    /// Set while the state machine waits for the answer.
-    waiting: Option<ConfChange>,
+    /// Set while the state machine waits for the result.
+    pending_change: Option<ConfChange>,
     /// The highest commit index that another voter knows.
-    known: u64,
+    peer_commit_index: u64,
     /// Whether the voter that acknowledged entries last runs etcd, which never reports its commit index.
     never_confirms: bool,
 }
@@ -72,52 +72,56 @@ impl Membership {
     }
 
     /// Adopts the configurations of the snapshots up to `index`, which the state machine has installed.
-    pub(super) fn applied(&mut self, cx: &mut Context, index: u64) {
-        while let Some((at, state)) = self.installing.pop_front_if(|(at, _)| *at <= index) {
+    pub(super) fn on_applied(&mut self, cx: &mut Context, index: u64) {
+        while let Some((snapshot_index, state)) = self
+            .installing
+            .pop_front_if(|(snapshot_index, _)| *snapshot_index <= index)
+        {
             self.configuration = normalized(&state);
             cx.metrics.snapshot_applying.set(0.0);
             // The installation needed the snapshot's database file until now.
-            cx.effects.files.push(FileTask::Release(at));
+            cx.effects.files.push(FileTask::Release(snapshot_index));
         }
     }
 
     /// Records configuration changes among the committed entries of the Ready `number`. Returns whether there is one;
     /// the commit index must then be synced.
-    pub(super) fn committed(&mut self, number: u64, entries: &[Entry]) -> bool {
+    pub(super) fn on_committed(&mut self, number: u64, entries: &[Entry]) -> bool {
         let is_change = |entry: &&Entry| entry.get_entry_type() == EntryType::EntryConfChange;
         for entry in entries.iter().filter(is_change) {
             self.index = entry.index;
-            self.committed_in = number;
+            self.commit_ready_number = number;
             if let Some(change) = parse_conf_change(&entry.data)
                 && change.kind() == Some(ConfChangeType::RemoveNode)
             {
                 self.removal = (change.node_id, number);
             }
         }
-        self.committed_in == number
+        self.commit_ready_number == number
     }
 
-    /// The member whose removal is committed, but not durable with the Ready `durable`. It must not hear of that yet.
+    /// Returns the member whose removal is committed, but is not yet durable as of the Ready `durable`. It must not be
+    /// notified yet.
     pub(super) fn unsynced_removal(&self, durable: u64) -> Option<u64> {
-        let (member, committed_in) = self.removal;
-        (committed_in > durable).then_some(member)
+        let (member, ready_number) = self.removal;
+        (ready_number > durable).then_some(member)
     }
 
     /// Whether a change waits for the disk or for another member.
     pub(super) fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
+        self.pending_change.is_some()
     }
 
     /// Records the commit index in a received message. etcd members send none with their responses.
-    pub(super) fn received(&mut self, kind: MessageType, message: &Message) {
+    pub(super) fn on_message(&mut self, kind: MessageType, message: &Message) {
         use MessageType as T;
-        let tells = matches!(
+        let carries_commit = matches!(
             kind,
             T::Append | T::Heartbeat | T::AppendResponse | T::HeartbeatResponse
         );
-        if tells && self.voters().contains(&message.from) {
-            self.known = self.known.max(message.commit);
-            // Without an index, the response only tells of a newer term.
+        if carries_commit && self.voters().contains(&message.from) {
+            self.peer_commit_index = self.peer_commit_index.max(message.commit);
+            // Without an index, the response only reports a newer term.
             if kind == T::AppendResponse && !message.reject && message.index > 0 {
                 self.never_confirms = message.commit == 0;
             }
@@ -125,56 +129,56 @@ impl Membership {
     }
 
     /// Records that a peer has rejected this member as removed. That confirms the removal, unless the peer is a learner.
-    pub(super) fn removal_reported(&mut self) {
+    pub(super) fn on_removal_reported(&mut self) {
         if self.configuration.learners.is_empty() {
-            self.known = u64::MAX;
+            self.peer_commit_index = u64::MAX;
         }
     }
 
     /// Whether the other voter of two has nothing more to confirm.
     fn is_confirmed(&self) -> bool {
-        self.known >= self.index || self.never_confirms
+        self.peer_commit_index >= self.index || self.never_confirms
     }
 
     /// Queues a committed change that the state machine has validated. The state machine waits for the result.
-    pub(super) fn validated(&mut self, change: ConfChange) {
-        self.waiting = Some(change);
+    pub(super) fn queue_validated(&mut self, change: ConfChange) {
+        self.pending_change = Some(change);
     }
 
     /// Applies the queued change if it may take effect now. `durable` is the number of the last durable Ready.
     pub(super) fn resume(&mut self, cx: &mut Context, durable: u64) {
-        let is_durable = durable >= self.committed_in;
-        let Some(change) = self.waiting.take_if(|_| is_durable) else {
+        let is_durable = durable >= self.commit_ready_number;
+        let Some(change) = self.pending_change.take_if(|_| is_durable) else {
             return;
         };
-        if !self.leaves_one_behind(cx, &change) || self.is_confirmed() {
-            return self.configure(cx, &change);
+        if !self.leaves_sole_voter(cx, &change) || self.is_confirmed() {
+            return self.apply_change(cx, &change);
         }
-        self.waiting = Some(change);
+        self.pending_change = Some(change);
         // This member may have to lead again to tell the other one, but raft-rs does not campaign before all changes are
         // applied. The old configuration is safe: its only majority contains the remaining member.
-        let log = &cx.raw.raft.raft_log;
+        let log = &cx.raw_node.raft.raft_log;
         let index = log.committed.min(log.persisted);
         if !cx.is_leader() && index > log.applied {
-            cx.raw.advance_apply_to(index);
+            cx.raw_node.advance_apply_to(index);
         }
     }
 
-    /// Whether this member leaves, and only one voter remains.
-    fn leaves_one_behind(&self, cx: &Context, change: &ConfChange) -> bool {
+    /// Returns whether the change removes this member and leaves only one voter.
+    fn leaves_sole_voter(&self, cx: &Context, change: &ConfChange) -> bool {
         let voters = &self.configuration.voters;
-        let leaves =
+        let removes_self =
             change.kind() == Some(ConfChangeType::RemoveNode) && change.node_id == cx.id().0;
-        leaves && voters.len() == 2 && voters.contains(&cx.id().0)
+        removes_self && voters.len() == 2 && voters.contains(&cx.id().0)
     }
 
-    /// Applies a change to raft, and answers the state machine.
-    fn configure(&mut self, cx: &mut Context, change: &ConfChange) {
+    /// Applies a change to raft, and sends the new configuration to the state machine.
+    fn apply_change(&mut self, cx: &mut Context, change: &ConfChange) {
         let next = conf_change::next_conf_state(&self.configuration, change);
-        let pending = cx.raw.raft.raft_log.unstable_snapshot().is_some();
+        let has_pending_snapshot = cx.raw_node.raft.raft_log.unstable_snapshot().is_some();
         // After a snapshot was stepped, raft has the configuration of a later index already.
-        if self.installing.is_empty() && !pending {
-            match conf_change::apply(&mut cx.raw, change) {
+        if self.installing.is_empty() && !has_pending_snapshot {
+            match conf_change::apply(&mut cx.raw_node, change) {
                 Ok(state) if state == next => {}
                 Ok(state) => {
                     cx.fatal(format!(
@@ -190,7 +194,7 @@ impl Membership {
                     return;
                 }
             }
-            cx.raw.mut_store().set_conf_state(next.clone().into());
+            cx.raw_node.mut_store().set_conf_state(next.clone().into());
         }
         self.configuration = next.clone();
         cx.effects.apply.push(ApplyTask::ConfState(next));

@@ -1,28 +1,28 @@
-//! The health monitor: finds out whether this member is [well](Health), once per tick.
+//! The health monitor, which determines this member's [`Health`] once per tick.
 //!
 //! Durations are counted in ticks, so a pause of the whole process is not mistaken for a disk that hangs.
 //!
 //! Invariants:
 //!
-//! * A member is behind only if it has a trouble of its own, and others have committed what it lacks.
-//! * A sync that ends within the request timeout is a trouble only while the others commit quickly without it.
+//! * A member is behind only if it has a local fault, and the others have committed entries that it is missing.
+//! * A sync that finishes within the request timeout is a fault only while the others commit quickly without it.
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{Health, NodeConfig, Trouble};
+use crate::{Fault, Health, NodeConfig};
 
-/// Quick commits after which the others count as quick again, once this disk and the commits were slow together. Equally slow
-/// disks take turns, so a few commits are quick even then.
-const QUICK_COMMITS: u32 = 10;
+/// Number of quick commits after which the other members count as fast again, once this disk and the commits have been
+/// slow together. Equally slow disks alternate, so a few commits are quick even then.
+const REQUIRED_QUICK_COMMITS: u32 = 10;
 
 /// What the driver knows at a tick.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HealthInputs {
-    /// A trouble that another thread or the owner has reported.
-    pub reported: Option<Trouble>,
+    /// A fault that another thread or the application has reported.
+    pub reported_fault: Option<Fault>,
     /// The oldest Ready that waits for a sync.
     pub syncing: Option<u64>,
-    /// The highest index that is known to be committed, also if its entry is missing here.
+    /// The highest index that is known to be committed, even if its entry is missing here.
     pub committed: u64,
     pub applied: u64,
     /// The end of the log, if there is a leader.
@@ -31,9 +31,9 @@ pub(super) struct HealthInputs {
     pub has_others: bool,
 }
 
-/// Turns the facts of successive ticks into a [`Health`].
+/// Derives a [`Health`] from the inputs of successive ticks.
 pub(super) struct Monitor {
-    /// Ticks that a sync may take, and that the state machine may lag with a trouble.
+    /// Ticks that a sync may take, and that the state machine may lag while there is a fault.
     stall_ticks: u64,
     /// Ticks without an applied entry after which the member is stuck.
     stuck_ticks: u64,
@@ -45,13 +45,13 @@ pub(super) struct Monitor {
     committed: u64,
     /// The last tick at which the commit index advanced, or could not be expected to.
     committed_at: u64,
-    /// Quick commits that are still missing; see [`QUICK_COMMITS`].
-    quick_commits_missing: u32,
+    /// Number of quick commits that are still required; see [`REQUIRED_QUICK_COMMITS`].
+    quick_commits_remaining: u32,
     applied: u64,
     /// The last tick at which the state machine advanced, or could not be expected to.
     advanced_at: u64,
-    /// The commit index when a trouble last held the member back. The member is behind until it has applied this index.
-    missed: u64,
+    /// The commit index when a fault last held the member back. The member is behind until it has applied this index.
+    catch_up_index: u64,
     health: Health,
 }
 
@@ -66,10 +66,10 @@ impl Monitor {
             unapplied: VecDeque::new(),
             committed: 0,
             committed_at: 0,
-            quick_commits_missing: 0,
+            quick_commits_remaining: 0,
             applied: 0,
             advanced_at: 0,
-            missed: 0,
+            catch_up_index: 0,
             health: Health::Well,
         }
     }
@@ -79,29 +79,31 @@ impl Monitor {
     }
 
     /// Returns the new health if it has changed.
-    pub(super) fn tick(&mut self, facts: HealthInputs) -> Option<Health> {
+    pub(super) fn tick(&mut self, inputs: HealthInputs) -> Option<Health> {
         self.ticks += 1;
-        let sync_ticks = self.sync_ticks(facts.syncing);
-        let is_blocked = self.commit_ticks(facts, sync_ticks) >= self.stuck_ticks;
-        let is_stuck = self.idle_ticks(facts) >= self.stuck_ticks;
-        let lag = self.lag_ticks(facts);
-        let is_outrun = lag >= self.stall_ticks && self.quick_commits_missing == 0;
+        let sync_ticks = self.sync_ticks(inputs.syncing);
+        let is_blocked = self.commit_ticks(inputs, sync_ticks) >= self.stuck_ticks;
+        let is_stuck = self.idle_ticks(inputs) >= self.stuck_ticks;
+        let lag = self.lag_ticks(inputs);
+        let is_outrun = lag >= self.stall_ticks && self.quick_commits_remaining == 0;
         let is_stalled =
             sync_ticks >= self.stall_ticks && (is_outrun || sync_ticks >= self.stuck_ticks);
-        // Damage keeps no entry from being applied.
-        let is_damaged = facts.reported == Some(Trouble::Damaged);
-        let trouble = (facts.reported.filter(|_| !is_damaged))
-            .or(is_stalled.then_some(Trouble::DiskStalled))
-            .or(is_stuck.then_some(Trouble::Stuck));
-        let health = match (trouble, self.health) {
-            (Some(trouble), _) if lag >= self.stall_ticks => {
-                self.missed = facts.committed;
-                Health::Behind(trouble)
+        // Corruption does not prevent entries from being applied.
+        let is_corrupt = inputs.reported_fault == Some(Fault::Damaged);
+        let fault = (inputs.reported_fault.filter(|_| !is_corrupt))
+            .or(is_stalled.then_some(Fault::DiskStalled))
+            .or(is_stuck.then_some(Fault::Stuck));
+        let health = match (fault, self.health) {
+            (Some(fault), _) if lag >= self.stall_ticks => {
+                self.catch_up_index = inputs.committed;
+                Health::Behind(fault)
             }
-            (_, Health::Behind(before)) if facts.applied < self.missed => Health::Behind(before),
-            (Some(trouble), _) => Health::Unwell(trouble),
-            (None, _) if is_damaged => Health::Unwell(Trouble::Damaged),
-            (None, _) if is_blocked => Health::Unwell(Trouble::NoCommits),
+            (_, Health::Behind(before)) if inputs.applied < self.catch_up_index => {
+                Health::Behind(before)
+            }
+            (Some(fault), _) => Health::Unwell(fault),
+            (None, _) if is_corrupt => Health::Unwell(Fault::Damaged),
+            (None, _) if is_blocked => Health::Unwell(Fault::NoCommits),
             (None, _) => Health::Well,
         };
         (health != self.health).then(|| {
@@ -110,7 +112,7 @@ impl Monitor {
         })
     }
 
-    /// For how long no sync has ended.
+    /// Returns the number of ticks for which the current sync has been pending.
     fn sync_ticks(&mut self, syncing: Option<u64>) -> u64 {
         if self.syncing.map(|(number, _)| number) != syncing {
             self.syncing = syncing.map(|number| (number, self.ticks));
@@ -118,53 +120,58 @@ impl Monitor {
         self.syncing.map_or(0, |(_, since)| self.ticks - since)
     }
 
-    /// For how long entries have waited while none was committed.
-    fn commit_ticks(&mut self, facts: HealthInputs, sync_ticks: u64) -> u64 {
-        let slow = self.stall_ticks.div_ceil(2);
-        let waited = self.ticks - self.committed_at;
-        let has_advanced = facts.committed > self.committed;
-        if !has_advanced && facts.last_index.is_some_and(|last| last > facts.committed) {
-            if waited.min(sync_ticks) >= slow {
-                self.quick_commits_missing = QUICK_COMMITS;
+    /// Returns the number of ticks for which entries have been waiting without any being committed.
+    fn commit_ticks(&mut self, inputs: HealthInputs, sync_ticks: u64) -> u64 {
+        let slow_ticks = self.stall_ticks.div_ceil(2);
+        let waited_ticks = self.ticks - self.committed_at;
+        let has_advanced = inputs.committed > self.committed;
+        if !has_advanced
+            && inputs
+                .last_index
+                .is_some_and(|last| last > inputs.committed)
+        {
+            if waited_ticks.min(sync_ticks) >= slow_ticks {
+                self.quick_commits_remaining = REQUIRED_QUICK_COMMITS;
             }
-            return waited;
+            return waited_ticks;
         }
-        if has_advanced && waited <= slow {
-            self.quick_commits_missing = self.quick_commits_missing.saturating_sub(1);
+        if has_advanced && waited_ticks <= slow_ticks {
+            self.quick_commits_remaining = self.quick_commits_remaining.saturating_sub(1);
         }
-        self.committed = facts.committed;
+        self.committed = inputs.committed;
         self.committed_at = self.ticks;
         0
     }
 
-    /// For how long committed entries have waited while none was applied.
-    fn idle_ticks(&mut self, facts: HealthInputs) -> u64 {
-        if facts.applied > self.applied || facts.applied >= facts.committed || !facts.has_others {
-            self.applied = facts.applied;
+    /// Returns the number of ticks for which committed entries have been waiting without any being applied.
+    fn idle_ticks(&mut self, inputs: HealthInputs) -> u64 {
+        if inputs.applied > self.applied || inputs.applied >= inputs.committed || !inputs.has_others
+        {
+            self.applied = inputs.applied;
             self.advanced_at = self.ticks;
         }
         self.ticks - self.advanced_at
     }
 
-    /// For how long the oldest unapplied entry has been committed.
-    fn lag_ticks(&mut self, facts: HealthInputs) -> u64 {
+    /// Returns the number of ticks since the oldest unapplied entry was committed.
+    fn lag_ticks(&mut self, inputs: HealthInputs) -> u64 {
         let unapplied = &mut self.unapplied;
         if unapplied
             .back()
-            .is_none_or(|(index, _)| *index < facts.committed)
+            .is_none_or(|(index, _)| *index < inputs.committed)
         {
-            unapplied.push_back((facts.committed, self.ticks));
+            unapplied.push_back((inputs.committed, self.ticks));
         }
-        // Samples that are older than the limit say no more than the newest of them.
-        let is_old = |(_, at): &(u64, u64)| self.ticks - at >= self.stall_ticks;
+        // Of the samples that are older than the limit, only the newest one matters.
+        let is_old = |(_, tick): &(u64, u64)| self.ticks - tick >= self.stall_ticks;
         while unapplied
             .front()
-            .is_some_and(|(index, _)| *index <= facts.applied)
+            .is_some_and(|(index, _)| *index <= inputs.applied)
             || unapplied.get(1).is_some_and(is_old)
         {
             unapplied.pop_front();
         }
-        unapplied.front().map_or(0, |(_, at)| self.ticks - at)
+        unapplied.front().map_or(0, |(_, tick)| self.ticks - tick)
     }
 }
 
@@ -174,8 +181,8 @@ mod tests {
 
     use super::*;
 
-    const WELL: HealthInputs = HealthInputs {
-        reported: None,
+    const HEALTHY: HealthInputs = HealthInputs {
+        reported_fault: None,
         syncing: None,
         committed: 0,
         applied: 0,
@@ -183,93 +190,105 @@ mod tests {
         has_others: true,
     };
 
-    /// The changes of health in 100 ticks, each with its tick.
-    fn changes(facts: impl Fn(u64) -> HealthInputs) -> Vec<(u64, Health)> {
+    /// Returns the health changes over 100 ticks, each with its tick.
+    fn health_changes(inputs: impl Fn(u64) -> HealthInputs) -> Vec<(u64, Health)> {
         let mut monitor = Monitor::new(&NodeConfig::new(MemberId(1), ClusterId(1)));
         let change = |tick| {
-            let changed = monitor.tick(facts(tick));
+            let new_health = monitor.tick(inputs(tick));
             assert!(monitor.unapplied.len() <= 11, "the samples are bounded");
-            Some((tick, changed?))
+            Some((tick, new_health?))
         };
         (0..100).filter_map(change).collect()
     }
 
     #[test]
-    fn slow_disks_and_a_slow_state_machine_are_no_trouble() {
+    fn slow_disks_and_a_slow_state_machine_are_not_faults() {
         let slow = |tick| HealthInputs {
             syncing: Some(tick / 9),
             committed: tick * 10,
             applied: tick / 20,
-            ..WELL
+            ..HEALTHY
         };
-        assert_eq!(changes(slow), []);
+        assert_eq!(health_changes(slow), []);
     }
 
     #[test]
     fn a_member_that_has_all_committed_entries_is_not_behind() {
-        let hangs = |tick| HealthInputs {
+        let hanging_disk = |tick| HealthInputs {
             syncing: (tick < 80).then_some(1),
-            ..WELL
+            ..HEALTHY
         };
-        let unwell = Health::Unwell(Trouble::DiskStalled);
-        assert_eq!(changes(hangs), [(70, unwell), (80, Health::Well)]);
+        let unhealthy = Health::Unwell(Fault::DiskStalled);
+        assert_eq!(
+            health_changes(hanging_disk),
+            [(70, unhealthy), (80, Health::Well)]
+        );
         let full = |tick| HealthInputs {
-            reported: Some(Trouble::DiskFull),
+            reported_fault: Some(Fault::DiskFull),
             committed: tick + 1,
             applied: tick,
-            ..WELL
+            ..HEALTHY
         };
-        assert_eq!(changes(full), [(0, Health::Unwell(Trouble::DiskFull))]);
+        assert_eq!(health_changes(full), [(0, Health::Unwell(Fault::DiskFull))]);
     }
 
     #[test]
-    fn a_slow_disk_is_no_trouble_if_those_of_the_others_are_slow_too() {
-        // Each sync takes 35 ticks. Those of the others end 20 ticks before this member's.
+    fn a_slow_disk_is_not_a_fault_if_the_other_disks_are_slow_too() {
+        // Each sync takes 35 ticks. The other members' syncs finish 20 ticks before this member's.
         let slow = |tick: u64| HealthInputs {
             syncing: Some(tick / 35),
             committed: (tick + 20) / 35,
             applied: tick / 35,
             last_index: Some(tick / 35 + 1),
-            ..WELL
+            ..HEALTHY
         };
-        assert_eq!(changes(slow), []);
+        assert_eq!(health_changes(slow), []);
     }
 
     #[test]
-    fn a_member_is_unwell_while_its_leader_commits_nothing() {
+    fn a_member_is_unhealthy_while_its_leader_commits_nothing() {
         let blocked = |tick: u64| HealthInputs {
             committed: (tick >= 90).into(),
             applied: (tick >= 90).into(),
             last_index: Some(1),
-            ..WELL
+            ..HEALTHY
         };
-        let unwell = Health::Unwell(Trouble::NoCommits);
-        assert_eq!(changes(blocked), [(69, unwell), (90, Health::Well)]);
+        let unhealthy = Health::Unwell(Fault::NoCommits);
+        assert_eq!(
+            health_changes(blocked),
+            [(69, unhealthy), (90, Health::Well)]
+        );
     }
 
     #[test]
     fn a_member_stays_behind_until_it_has_caught_up() {
         // The disk hangs for 30 ticks. Then the member applies twice as fast as the others commit.
-        let hangs = |tick: u64| HealthInputs {
+        let hanging_disk = |tick: u64| HealthInputs {
             syncing: (tick < 30).then_some(1),
             committed: tick + 1,
             applied: (tick.saturating_sub(30) * 2).min(tick + 1),
-            ..WELL
+            ..HEALTHY
         };
-        let behind = Health::Behind(Trouble::DiskStalled);
-        assert_eq!(changes(hangs), [(10, behind), (45, Health::Well)]);
+        let behind = Health::Behind(Fault::DiskStalled);
+        assert_eq!(
+            health_changes(hanging_disk),
+            [(10, behind), (45, Health::Well)]
+        );
     }
 
     #[test]
-    fn a_member_that_always_lags_comes_back_too() {
-        let hangs = |tick: u64| HealthInputs {
+    fn a_member_with_a_constant_lag_becomes_healthy_again() {
+        let hanging_disk = |tick: u64| HealthInputs {
             syncing: (tick < 30).then_some(1),
             committed: tick + 15,
             applied: if tick < 30 { 0 } else { tick },
-            ..WELL
+            ..HEALTHY
         };
-        let behind = Health::Behind(Trouble::DiskStalled);
-        assert_eq!(changes(hangs), [(10, behind), (44, Health::Well)]);
+        let behind = Health::Behind(Fault::DiskStalled);
+        assert_eq!(
+            health_changes(hanging_disk),
+            [(10, behind), (44, Health::Well)]
+        );
     }
 
     #[test]
@@ -277,21 +296,21 @@ mod tests {
         let idle = |has_others| HealthInputs {
             committed: 1,
             has_others,
-            ..WELL
+            ..HEALTHY
         };
-        let stuck = Health::Behind(Trouble::Stuck);
-        assert_eq!(changes(|_| idle(true)), [(69, stuck)]);
-        assert_eq!(changes(|_| idle(false)), []);
+        let stuck = Health::Behind(Fault::Stuck);
+        assert_eq!(health_changes(|_| idle(true)), [(69, stuck)]);
+        assert_eq!(health_changes(|_| idle(false)), []);
     }
 
     #[test]
-    fn damage_never_makes_a_member_behind() {
+    fn corruption_never_marks_a_member_as_behind() {
         let slow = |tick| HealthInputs {
-            reported: Some(Trouble::Damaged),
+            reported_fault: Some(Fault::Damaged),
             committed: tick * 10,
             applied: tick,
-            ..WELL
+            ..HEALTHY
         };
-        assert_eq!(changes(slow), [(0, Health::Unwell(Trouble::Damaged))]);
+        assert_eq!(health_changes(slow), [(0, Health::Unwell(Fault::Damaged))]);
     }
 }

@@ -12,7 +12,7 @@ use transport_core::{
 };
 
 use super::{context::Context, fence, persistence::Persistence, snapshot_sender::SnapshotSender};
-use crate::{NodeConfig, append_responses::keep_newest};
+use crate::{NodeConfig, append_responses::retain_newest};
 
 /// Routes outgoing messages.
 pub(crate) struct Outbox {
@@ -79,7 +79,7 @@ impl Outbox {
         snapshots: &mut SnapshotSender,
     ) {
         let mut messages = cx.without_removed(messages);
-        keep_newest(&mut messages);
+        retain_newest(&mut messages);
         for mut message in messages {
             match message.kind() {
                 Some(MessageType::Snapshot) => {
@@ -113,7 +113,7 @@ impl Outbox {
         self.send(cx, now, deferred, snapshots);
     }
 
-    pub(super) fn leader_changed(&mut self, cx: &Context) {
+    pub(super) fn on_leader_change(&mut self, cx: &Context) {
         if !cx.is_leader() {
             self.deferred.clear();
         }
@@ -122,11 +122,11 @@ impl Outbox {
 
     /// Counts a late heartbeat, and logs late ones every ten seconds.
     fn check_heartbeat(&mut self, cx: &Context, now: Duration, to: MemberId) {
-        let Some(since) = self.heartbeats.observe(to, now) else {
+        let Some(elapsed) = self.heartbeats.observe(to, now) else {
             return;
         };
         cx.metrics.heartbeat_send_failures.increment(1);
-        let is_quiet = |at| now > at && now < at + Duration::from_secs(10);
+        let is_quiet = |logged_at| now > logged_at && now < logged_at + Duration::from_secs(10);
         if self.late_logged_at.is_some_and(is_quiet) {
             return;
         }
@@ -136,7 +136,7 @@ impl Outbox {
             %to,
             heartbeat_interval = ?cx.config.tick,
             expected_duration = ?(cx.config.tick * 2),
-            exceeded_duration = ?since.saturating_sub(cx.config.tick * 2),
+            exceeded_duration = ?elapsed.saturating_sub(cx.config.tick * 2),
             "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
         );
     }
@@ -160,27 +160,27 @@ fn promises_durability(message: &Message) -> bool {
 ///
 /// etcd: pkg/contention/contention.go.
 struct Heartbeats {
-    late_after: Duration,
-    last: HashMap<MemberId, Duration>,
+    late_threshold: Duration,
+    last_sent_at: HashMap<MemberId, Duration>,
 }
 
 impl Heartbeats {
     /// A heartbeat is late after two intervals.
     fn new(interval: Duration) -> Self {
         Heartbeats {
-            late_after: interval * 2,
-            last: HashMap::new(),
+            late_threshold: interval * 2,
+            last_sent_at: HashMap::new(),
         }
     }
 
     /// Forgets earlier heartbeats, so that the first ones of a new term do not count as late.
     fn reset(&mut self) {
-        self.last.clear();
+        self.last_sent_at.clear();
     }
 
     fn observe(&mut self, to: MemberId, now: Duration) -> Option<Duration> {
-        let since = now.saturating_sub(self.last.insert(to, now)?);
-        (since > self.late_after).then_some(since)
+        let elapsed = now.saturating_sub(self.last_sent_at.insert(to, now)?);
+        (elapsed > self.late_threshold).then_some(elapsed)
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{driver::harness::Harness, exchange::ApplyTask};
+    use crate::{driver::harness::Harness, messages::ApplyTask};
 
     fn message(kind: MessageType, to: u64, index: u64) -> Message {
         Message {
@@ -201,7 +201,7 @@ mod tests {
         }
     }
 
-    /// The messages that are sent, and those that go to the state machine. Member 9 was removed.
+    /// Returns the messages that are sent, and those that are passed to the state machine. Member 9 was removed.
     fn dispatch(messages: Vec<Message>) -> (Vec<Message>, Vec<Message>) {
         let mut driver = Harness::new(3).driver;
         driver.cx.is_removed = Arc::new(|id| id == MemberId(9));
@@ -220,12 +220,12 @@ mod tests {
     }
 
     #[test]
-    fn order_is_kept_and_removed_members_get_nothing() {
+    fn message_order_is_preserved_and_removed_members_get_nothing() {
         use MessageType as T;
         let messages: Vec<_> = (1..=4).map(|i| message(T::Append, 2 + i % 2, i)).collect();
         assert_eq!(dispatch(messages.clone()).0, messages);
-        let lost = vec![message(T::Append, 9, 1), message(T::Append, 0, 1)];
-        assert!(dispatch(lost).0.is_empty());
+        let undeliverable = vec![message(T::Append, 9, 1), message(T::Append, 0, 1)];
+        assert!(dispatch(undeliverable).0.is_empty());
     }
 
     #[test]
@@ -242,10 +242,10 @@ mod tests {
     #[test]
     fn heartbeats_are_late_after_two_intervals() {
         let mut heartbeats = Heartbeats::new(Duration::from_millis(100));
-        let mut beat = |ms| heartbeats.observe(MemberId(2), Duration::from_millis(ms));
-        assert_eq!(beat(0), None);
-        assert_eq!(beat(200), None);
-        assert_eq!(beat(401), Some(Duration::from_millis(201)));
+        let mut heartbeat_at = |ms| heartbeats.observe(MemberId(2), Duration::from_millis(ms));
+        assert_eq!(heartbeat_at(0), None);
+        assert_eq!(heartbeat_at(200), None);
+        assert_eq!(heartbeat_at(401), Some(Duration::from_millis(201)));
         heartbeats.reset();
         assert_eq!(
             heartbeats.observe(MemberId(2), Duration::from_secs(9)),

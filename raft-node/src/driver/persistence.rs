@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 
 use raft::Ready;
 use transport_core::{
-    lane::footprint,
+    priority_queue::footprint,
     raftpb::{HardState, Message, Snapshot},
 };
 
 use super::context::Context;
 use crate::{
-    exchange::{Job, WalTask},
     log::ENTRY_BYTES,
+    messages::{Job, WalTask},
 };
 
 /// The driver's view of the WAL thread.
@@ -22,17 +22,17 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Persistence {
     /// Sequence number of the latest Ready.
-    number: u64,
+    ready_number: u64,
     /// The writes in progress, oldest first.
     pending: VecDeque<PendingWrite>,
     pending_bytes: usize,
     /// A hard state in which only the commit index has changed. It is not worth a write of its own, because the leader or
     /// the state machine can restore it, so it waits for the next write or tick.
-    unwritten: Option<HardState>,
+    unwritten_hard_state: Option<HardState>,
     /// The latest term and vote.
     vote: (u64, u64),
     /// The Ready that last changed `vote`, until that Ready is durable.
-    vote_pending_in: Option<u64>,
+    pending_vote_ready: Option<u64>,
 }
 
 struct PendingWrite {
@@ -56,12 +56,12 @@ impl Persistence {
 
     /// Records a new Ready's sequence number and hard state.
     pub(super) fn begin(&mut self, ready: &Ready) {
-        self.number = ready.number();
+        self.ready_number = ready.number();
         if let Some(state) = ready.hs() {
-            self.unwritten = Some(state.clone().into());
+            self.unwritten_hard_state = Some(state.clone().into());
             if self.vote != (state.term, state.vote) {
                 self.vote = (state.term, state.vote);
-                self.vote_pending_in = Some(self.number);
+                self.pending_vote_ready = Some(self.ready_number);
             }
         }
     }
@@ -77,7 +77,7 @@ impl Persistence {
     ) -> Vec<Message> {
         let snapshot = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
         let entries = ready.take_entries();
-        let store = cx.raw.mut_store();
+        let store = cx.raw_node.mut_store();
         if let Some(snapshot) = &snapshot {
             let metadata = snapshot.get_metadata();
             store.restore((metadata.index, metadata.term));
@@ -92,10 +92,10 @@ impl Persistence {
         let messages = cx.without_removed(promises);
         if sync || !messages.is_empty() {
             let job = Job {
-                number: self.number,
+                number: self.ready_number,
                 snapshot: snapshot.map(Snapshot::from),
                 entries: cx.convert(entries),
-                hard_state: self.unwritten.take_if(|_| sync),
+                hard_state: self.unwritten_hard_state.take_if(|_| sync),
                 sync,
                 messages,
             };
@@ -106,9 +106,9 @@ impl Persistence {
 
     /// Returns the Ready to raft.
     pub(super) fn advance(&self, cx: &mut Context, ready: Ready) {
-        cx.raw.advance_append_async(ready);
+        cx.raw_node.advance_append_async(ready);
         if self.pending.is_empty() {
-            cx.raw.on_persist_ready(self.number);
+            cx.raw_node.on_persist_ready(self.ready_number);
         }
     }
 
@@ -119,9 +119,10 @@ impl Persistence {
             self.pending_bytes -= write.bytes;
             snapshots.extend(write.snapshot);
         }
-        let durable = self.durable();
-        cx.raw.on_persist_ready(durable);
-        self.vote_pending_in.take_if(|pending| *pending <= durable);
+        let durable = self.durable_ready_number();
+        cx.raw_node.on_persist_ready(durable);
+        self.pending_vote_ready
+            .take_if(|pending| *pending <= durable);
         snapshots
     }
 
@@ -133,9 +134,9 @@ impl Persistence {
     }
 
     pub(super) fn write_commit_index(&mut self, cx: &mut Context) {
-        if let Some(hard_state) = self.unwritten.take() {
+        if let Some(hard_state) = self.unwritten_hard_state.take() {
             let job = Job {
-                number: self.number,
+                number: self.ready_number,
                 hard_state: Some(hard_state),
                 ..Job::default()
             };
@@ -158,10 +159,10 @@ impl Persistence {
     }
 
     /// Returns the number of the last durable Ready. A Ready that writes nothing is durable when its predecessor is.
-    pub(super) fn durable(&self) -> u64 {
+    pub(super) fn durable_ready_number(&self) -> u64 {
         self.pending
             .front()
-            .map_or(self.number, |oldest| oldest.number - 1)
+            .map_or(self.ready_number, |oldest| oldest.number - 1)
     }
 
     /// Returns the number of the oldest Ready that is waiting for an fsync.
@@ -173,7 +174,7 @@ impl Persistence {
     }
 
     pub(super) fn is_vote_durable(&self) -> bool {
-        self.vote_pending_in.is_none()
+        self.pending_vote_ready.is_none()
     }
 
     /// Returns whether the term, the vote and the entire log are durable.

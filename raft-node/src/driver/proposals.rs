@@ -7,7 +7,7 @@ use std::{collections::VecDeque, time::Duration};
 use raft::eraftpb;
 use transport_core::raftpb::EntryType;
 
-use crate::exchange::{Caller, Proposal};
+use crate::messages::{Proposal, Requester};
 
 /// Maximum number of forwarded proposals to track, which matches the default limit on pending proposals. If it is
 /// exceeded, the loss of the oldest ones is only detected by their timeout.
@@ -36,48 +36,48 @@ impl ProposalQueue {
     /// taken alone, because whether raft accepts it depends on the entries before it.
     pub(super) fn take_message(&mut self) -> Vec<Proposal> {
         let mut bytes = 0;
-        let mut taken = Vec::new();
+        let mut batch = Vec::new();
         while let Some((_, next)) = self.queue.front() {
-            let alone = next.kind == EntryType::ConfChange;
+            let is_conf_change = next.kind == EntryType::ConfChange;
             bytes += next.data.len();
-            if !taken.is_empty() && (alone || bytes > MESSAGE_BYTES_MAX) {
+            if !batch.is_empty() && (is_conf_change || bytes > MESSAGE_BYTES_MAX) {
                 break;
             }
-            taken.extend(self.queue.pop_front().map(|(_, proposal)| proposal));
-            if alone {
+            batch.extend(self.queue.pop_front().map(|(_, proposal)| proposal));
+            if is_conf_change {
                 break;
             }
         }
-        taken
+        batch
     }
 
-    /// Removes proposals that are bound to another term than `leads_in`, the term in which this member leads. Returns
-    /// their callers.
-    pub(super) fn refuse(&mut self, leads_in: Option<u64>) -> Vec<Caller> {
-        let mut refused = Vec::new();
+    /// Removes proposals that are bound to a term other than `leader_term`, the term in which this member leads.
+    /// Returns their callers.
+    pub(super) fn reject_stale(&mut self, leader_term: Option<u64>) -> Vec<Requester> {
+        let mut rejected = Vec::new();
         self.queue.retain(|(_, proposal)| {
-            let stays = proposal.term.is_none() || proposal.term == leads_in;
-            if !stays {
-                refused.push(proposal.caller);
+            let is_current = proposal.term.is_none() || proposal.term == leader_term;
+            if !is_current {
+                rejected.push(proposal.requester);
             }
-            stays
+            is_current
         });
-        refused
+        rejected
     }
 
-    /// Removes proposals whose callers have gone.
+    /// Removes proposals whose callers are no longer waiting.
     pub(super) fn withdraw(&mut self, is_awaited: impl Fn(u64) -> bool) {
         self.queue
-            .retain(|(_, proposal)| is_awaited(proposal.caller.id));
+            .retain(|(_, proposal)| is_awaited(proposal.requester.id));
     }
 
-    /// Removes proposals that were added before `since`. Returns their callers.
-    pub(super) fn expire(&mut self, since: Duration) -> Vec<Caller> {
+    /// Removes proposals that were added before `cutoff`. Returns their callers.
+    pub(super) fn expire(&mut self, cutoff: Duration) -> Vec<Requester> {
         let mut expired = Vec::new();
-        while let Some((arrived, proposal)) = self.queue.front()
-            && *arrived < since
+        while let Some((queued_at, proposal)) = self.queue.front()
+            && *queued_at < cutoff
         {
-            expired.push(proposal.caller);
+            expired.push(proposal.requester);
             self.queue.pop_front();
         }
         expired
@@ -86,19 +86,19 @@ impl ProposalQueue {
 
 /// Proposals that this member appended as leader. Shows which of them another leader's entries have replaced.
 #[derive(Default)]
-pub(crate) struct Appended {
-    queue: VecDeque<(u64, u64, Caller)>,
+pub(crate) struct AppendedProposals {
+    queue: VecDeque<(u64, u64, Requester)>,
 }
 
-impl Appended {
+impl AppendedProposals {
     /// Records that a proposal was appended at `index` in `term`.
-    pub(super) fn add(&mut self, index: u64, term: u64, caller: Caller) {
+    pub(super) fn add(&mut self, index: u64, term: u64, caller: Requester) {
         self.queue.push_back((index, term, caller));
     }
 
     /// Compares with committed entries. Returns the callers whose proposals will never be applied. Proposals that a
     /// snapshot skipped stay open.
-    pub(super) fn committed(&mut self, entries: &[eraftpb::Entry]) -> Vec<Caller> {
+    pub(super) fn take_superseded(&mut self, entries: &[eraftpb::Entry]) -> Vec<Requester> {
         let mut superseded = Vec::new();
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return superseded;
@@ -107,8 +107,8 @@ impl Appended {
             && index <= last.index
         {
             self.queue.pop_front();
-            let at = index.checked_sub(first.index).map(|at| at as usize);
-            if let Some(entry) = at.and_then(|at| entries.get(at))
+            let offset = index.checked_sub(first.index).map(|offset| offset as usize);
+            if let Some(entry) = offset.and_then(|offset| entries.get(offset))
                 && entry.term != term
             {
                 superseded.push(caller);
@@ -123,26 +123,32 @@ impl Appended {
 /// Raft does not report what a former leader did with them. Once an entry of a later term is applied, a fenced proposal
 /// can no longer be committed, whereas any other may still be on its way to the new leader.
 #[derive(Default)]
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardedProposals {
     queue: VecDeque<ForwardedProposal>,
     /// The proposals without a fence that were sent to a former leader.
     orphaned: VecDeque<ForwardedProposal>,
 }
 
 struct ForwardedProposal {
-    at: Duration,
+    sent_at: Duration,
     /// The term of the leader that it was sent to.
     term: u64,
     is_fenced: bool,
-    caller: Caller,
+    caller: Requester,
 }
 
-impl Forwarded {
+impl ForwardedProposals {
     /// Records proposals that were sent to the leader of `term`.
-    pub(super) fn add(&mut self, at: Duration, term: u64, is_fenced: bool, callers: &[Caller]) {
+    pub(super) fn add(
+        &mut self,
+        sent_at: Duration,
+        term: u64,
+        is_fenced: bool,
+        callers: &[Requester],
+    ) {
         self.queue
             .extend(callers.iter().map(|&caller| ForwardedProposal {
-                at,
+                sent_at,
                 term,
                 is_fenced,
                 caller,
@@ -157,10 +163,10 @@ impl Forwarded {
         }
     }
 
-    /// An entry of `term` is applied. Returns the callers whose proposals can no longer be committed.
-    pub(super) fn lost_before(&mut self, term: u64) -> Vec<Caller> {
+    /// Handles an applied entry of `term`. Returns the callers whose proposals can no longer be committed.
+    pub(super) fn take_lost_before(&mut self, term: u64) -> Vec<Requester> {
         let mut lost = Vec::new();
-        while let Some(proposal) = self.queue.pop_front_if(|it| it.term < term) {
+        while let Some(proposal) = self.queue.pop_front_if(|proposal| proposal.term < term) {
             if proposal.is_fenced {
                 lost.push(proposal.caller);
             } else {
@@ -171,9 +177,9 @@ impl Forwarded {
         lost
     }
 
-    /// Removes proposals from before `since`. Returns the callers of those that were sent to a former leader.
-    pub(super) fn expire(&mut self, since: Duration) -> Vec<Caller> {
-        let is_old = |proposal: &ForwardedProposal| proposal.at < since;
+    /// Removes proposals from before `cutoff`. Returns the callers of those that were sent to a former leader.
+    pub(super) fn expire(&mut self, cutoff: Duration) -> Vec<Requester> {
+        let is_old = |proposal: &ForwardedProposal| proposal.sent_at < cutoff;
         self.queue.drain(..self.queue.partition_point(is_old));
         let expired = self.orphaned.drain(..self.orphaned.partition_point(is_old));
         expired.map(|proposal| proposal.caller).collect()
@@ -188,13 +194,13 @@ fn drop_oldest(proposals: &mut VecDeque<ForwardedProposal>) {
 mod tests {
     use super::*;
 
-    fn caller(id: u64) -> Caller {
-        Caller { id, serial: 0 }
+    fn caller(id: u64) -> Requester {
+        Requester { id, serial: 0 }
     }
 
-    fn normal(id: u64, bytes: usize) -> Proposal {
+    fn normal_proposal(id: u64, bytes: usize) -> Proposal {
         Proposal {
-            caller: caller(id),
+            requester: caller(id),
             kind: EntryType::Normal,
             data: vec![0; bytes].into(),
             term: None,
@@ -203,24 +209,24 @@ mod tests {
     }
 
     fn ids(proposals: &[Proposal]) -> Vec<u64> {
-        proposals.iter().map(|p| p.caller.id).collect()
+        proposals.iter().map(|p| p.requester.id).collect()
     }
 
     #[test]
-    fn messages_are_filled_up_to_their_bound_and_changes_go_alone() {
+    fn batches_fill_up_to_the_size_limit_and_conf_changes_are_not_batched() {
         let mut queue = ProposalQueue::default();
         let change = Proposal {
             kind: EntryType::ConfChange,
-            ..normal(4, 10)
+            ..normal_proposal(4, 10)
         };
         queue.add(
             Duration::ZERO,
             vec![
-                normal(1, MESSAGE_BYTES_MAX),
-                normal(2, 1),
-                normal(3, 1),
+                normal_proposal(1, MESSAGE_BYTES_MAX),
+                normal_proposal(2, 1),
+                normal_proposal(3, 1),
                 change,
-                normal(5, MESSAGE_BYTES_MAX * 2),
+                normal_proposal(5, MESSAGE_BYTES_MAX * 2),
             ],
         );
         assert_eq!(ids(&queue.take_message()), [1]);
@@ -232,39 +238,42 @@ mod tests {
 
     #[test]
     fn fenced_proposals_fail_with_the_next_terms_first_entry() {
-        let mut forwarded = Forwarded::default();
+        let mut forwarded = ForwardedProposals::default();
         forwarded.add(Duration::from_secs(1), 4, true, &[1, 2].map(caller));
         forwarded.add(Duration::from_secs(2), 4, true, &[caller(3)]);
         forwarded.add(Duration::from_secs(3), 6, true, &[caller(4)]);
-        assert_eq!(forwarded.lost_before(4), []);
+        assert_eq!(forwarded.take_lost_before(4), []);
         assert_eq!(forwarded.expire(Duration::from_secs(2)), []);
-        assert_eq!(forwarded.lost_before(6), [caller(3)]);
-        assert_eq!(forwarded.lost_before(7), [caller(4)]);
+        assert_eq!(forwarded.take_lost_before(6), [caller(3)]);
+        assert_eq!(forwarded.take_lost_before(7), [caller(4)]);
     }
 
     #[test]
     fn forwarded_proposals_are_bounded() {
-        let mut forwarded = Forwarded::default();
+        let mut forwarded = ForwardedProposals::default();
         for id in 0..=FORWARDED_MAX as u64 {
             forwarded.add(Duration::ZERO, 4, true, &[caller(id)]);
         }
-        let lost = forwarded.lost_before(5);
+        let lost = forwarded.take_lost_before(5);
         assert_eq!((lost.len(), lost[0].id), (FORWARDED_MAX, 1));
     }
 
     #[test]
     fn only_old_proposals_expire() {
         let mut queue = ProposalQueue::default();
-        queue.add(Duration::from_secs(1), vec![normal(1, 1), normal(2, 1)]);
-        queue.add(Duration::from_secs(2), vec![normal(3, 1)]);
+        queue.add(
+            Duration::from_secs(1),
+            vec![normal_proposal(1, 1), normal_proposal(2, 1)],
+        );
+        queue.add(Duration::from_secs(2), vec![normal_proposal(3, 1)]);
         assert_eq!(queue.expire(Duration::from_secs(1)), []);
         assert_eq!(queue.expire(Duration::from_secs(2)), [1, 2].map(caller));
         assert_eq!(ids(&queue.take_message()), [3]);
     }
 
     #[test]
-    fn another_leaders_entry_supersedes() {
-        let mut appended = Appended::default();
+    fn another_leaders_entry_supersedes_an_appended_proposal() {
+        let mut appended = AppendedProposals::default();
         for (index, id) in [(4, 40), (5, 50), (6, 60), (7, 70)] {
             appended.add(index, 2, caller(id));
         }
@@ -275,8 +284,8 @@ mod tests {
                 ..Default::default()
             })
             .into();
-        // 4 came before the batch, 5 is in place, 6 was replaced, 7 is open.
-        assert_eq!(appended.committed(&committed), [caller(60)]);
+        // Entry 4 precedes the batch, 5 is committed unchanged, 6 was replaced, and 7 is still pending.
+        assert_eq!(appended.take_superseded(&committed), [caller(60)]);
         assert_eq!(appended.queue.len(), 1);
     }
 }

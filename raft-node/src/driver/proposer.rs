@@ -6,18 +6,18 @@ use raft::eraftpb;
 use transport_core::raftpb::{EntryType, Message};
 
 use super::{
-    commit_index::is_change,
+    commit_index::is_conf_change,
     commits::CommitNotifier,
     context::Context,
     fence::{self, Fence},
-    proposals::{Appended, Forwarded, ProposalQueue},
+    proposals::{AppendedProposals, ForwardedProposals, ProposalQueue},
     transfer::ANNOUNCEMENT,
 };
 use crate::{
     ProposeError,
-    admit::NUMBER_MAX,
+    admit::MAX_TERM_OR_INDEX,
     conf_change,
-    exchange::{Caller, Proposal},
+    messages::{Proposal, Requester},
     observation::{Step, observe},
     wal::commit::has_request_id,
 };
@@ -26,13 +26,13 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Proposer {
     pub queue: ProposalQueue,
-    appended: Appended,
-    forwarded: Forwarded,
+    appended: AppendedProposals,
+    forwarded: ForwardedProposals,
     transfer: Option<AnnouncedTransfer>,
     /// The last term whose leader is known to honour fences.
     fencing_term: u64,
     /// See [`Fence::token`].
-    token: u64,
+    fence_token: u64,
     /// The term of the last applied entry.
     applied_term: u64,
 }
@@ -42,7 +42,7 @@ pub(super) struct Proposer {
 struct AnnouncedTransfer {
     term: u64,
     /// Ticks since the announcement.
-    age: usize,
+    age_ticks: usize,
 }
 
 impl Proposer {
@@ -50,7 +50,7 @@ impl Proposer {
     pub(super) fn new(nonce: u64) -> Self {
         Proposer {
             // Leave room to count up, because peers drop messages with larger numbers.
-            token: nonce % (NUMBER_MAX / 2),
+            fence_token: nonce % (MAX_TERM_OR_INDEX / 2),
             ..Self::default()
         }
     }
@@ -60,11 +60,11 @@ impl Proposer {
         if self.queue.is_empty() {
             return;
         }
-        let outdated = self.queue.refuse(cx.is_leader().then_some(cx.term()));
+        let outdated = self.queue.reject_stale(cx.is_leader().then_some(cx.term()));
         fail(cx, outdated, &ProposeError::TermOver);
         while !self.queue.is_empty() && !self.must_wait(cx) {
             let proposals = self.queue.take_message();
-            let callers: Vec<Caller> = proposals.iter().map(|p| p.caller).collect();
+            let callers: Vec<Requester> = proposals.iter().map(|p| p.requester).collect();
             if let Err(error) = self.propose_now(cx, now, proposals, &callers, commits) {
                 fail(cx, callers, &error);
             }
@@ -80,31 +80,31 @@ impl Proposer {
     /// Returns the term of the leader that has announced a transfer within the last election timeout.
     pub(super) fn announced_term(&self, cx: &Context) -> Option<u64> {
         let transfer = self.transfer?;
-        (transfer.age < cx.config.election_ticks).then_some(transfer.term)
+        (transfer.age_ticks < cx.config.election_ticks).then_some(transfer.term)
     }
 
     /// Handles a heartbeat before raft does. Returns the fence that the response must lift, if it announces a transfer.
-    pub(super) fn heartbeat(&mut self, cx: &Context, heartbeat: &Message) -> Option<Fence> {
+    pub(super) fn on_heartbeat(&mut self, cx: &Context, heartbeat: &Message) -> Option<Fence> {
         let term = heartbeat.term;
         if term >= cx.term() && fence::is_advertised(heartbeat) {
             self.fencing_term = term;
         }
         let is_announcement = heartbeat.context == ANNOUNCEMENT;
-        is_announcement.then(|| self.transfer_announced(term))?
+        is_announcement.then(|| self.on_transfer_announced(term))?
     }
 
     /// Stops forwarding proposals to the leader of `term`, and lifts the fence of those that are already on their way, so
     /// that they can be passed on to its successor.
-    fn transfer_announced(&mut self, term: u64) -> Option<Fence> {
-        if self.transfer.is_none_or(|known| known.term <= term) {
-            self.transfer = Some(AnnouncedTransfer { term, age: 0 });
+    fn on_transfer_announced(&mut self, term: u64) -> Option<Fence> {
+        if self.transfer.is_none_or(|previous| previous.term <= term) {
+            self.transfer = Some(AnnouncedTransfer { term, age_ticks: 0 });
         }
         if term < self.applied_term {
             // They have failed already.
             return None;
         }
         self.forwarded.lift_fence(term);
-        let token = self.token;
+        let token = self.fence_token;
         Some(Fence { term, token })
     }
 
@@ -112,7 +112,7 @@ impl Proposer {
     /// pass the proposals on after a transfer.
     fn fence(&self, term: u64) -> Option<Fence> {
         let is_transferring = self.transfer.is_some_and(|transfer| transfer.term == term);
-        let token = self.token;
+        let token = self.fence_token;
         (self.fencing_term == term && !is_transferring).then_some(Fence { term, token })
     }
 
@@ -121,17 +121,17 @@ impl Proposer {
         cx: &mut Context,
         now: Duration,
         proposals: Vec<Proposal>,
-        callers: &[Caller],
+        callers: &[Requester],
         commits: &mut CommitNotifier,
     ) -> Result<(), ProposeError> {
         if is_removed_leader(cx) {
             return Err(ProposeError::Removed);
         }
-        let leads = cx.is_leader();
-        let raft = &cx.raw.raft;
+        let is_leader = cx.is_leader();
+        let raft = &cx.raw_node.raft;
         // A configuration change is never batched with other proposals.
         if let [change] = &proposals[..]
-            && leads
+            && is_leader
             && change.kind == EntryType::ConfChange
         {
             if raft.has_pending_conf() {
@@ -144,14 +144,19 @@ impl Proposer {
         }
         let term = raft.term;
         let fence = self.fence(term);
-        for Proposal { caller, data, .. } in &proposals {
+        for Proposal {
+            requester: caller,
+            data,
+            ..
+        } in &proposals
+        {
             observe(cx.id(), || Step::Proposing {
                 id: caller.id,
                 data,
             });
         }
         let entries: Vec<_> = proposals.into_iter().map(into_entry).collect();
-        let proposed = if leads {
+        let result = if is_leader {
             append_as_leader(cx, entries, commits)
         } else {
             let mut message = eraftpb::Message::default();
@@ -161,13 +166,13 @@ impl Proposer {
             if let Some(fence) = fence {
                 fence.add_to(&mut message);
             }
-            cx.raw.step(message)
+            cx.raw_node.step(message)
         };
-        if let Err(error) = proposed {
+        if let Err(error) = result {
             tracing::debug!(%error, count = callers.len(), "raft refused proposals");
             return Err(ProposeError::TooManyRequests);
         }
-        if leads {
+        if is_leader {
             let first = cx.log().last_index() + 1 - callers.len() as u64;
             for (index, caller) in (first..).zip(callers) {
                 self.appended.add(index, term, *caller);
@@ -179,10 +184,10 @@ impl Proposer {
     }
 
     /// Fails the proposals that these committed entries have overwritten.
-    pub(super) fn committed(&mut self, cx: &mut Context, entries: &[eraftpb::Entry]) {
+    pub(super) fn on_committed(&mut self, cx: &mut Context, entries: &[eraftpb::Entry]) {
         fail(
             cx,
-            self.appended.committed(entries),
+            self.appended.take_superseded(entries),
             &ProposeError::Superseded,
         );
     }
@@ -190,11 +195,11 @@ impl Proposer {
     /// Fails the fenced proposals that were forwarded in an earlier term than that of the entry at `applied`, so that their
     /// clients need not wait for a timeout. They must not be resent, because a snapshot may have contained them.
     pub(super) fn fail_lost(&mut self, cx: &mut Context, applied: u64) {
-        let term = cx.raw.store().term_at(applied).unwrap_or_default();
+        let term = cx.raw_node.store().term_at(applied).unwrap_or_default();
         self.applied_term = self.applied_term.max(term);
         fail(
             cx,
-            self.forwarded.lost_before(term),
+            self.forwarded.take_lost_before(term),
             &ProposeError::LeaderLost,
         );
     }
@@ -203,25 +208,25 @@ impl Proposer {
     /// longer than the request timeout.
     pub(super) fn tick(&mut self, cx: &mut Context, now: Duration) {
         if let Some(transfer) = &mut self.transfer {
-            transfer.age += 1;
+            transfer.age_ticks += 1;
             // The old leader can take half an election timeout to announce the transfer and one to complete it, and may
             // then hold a proposal for another.
-            if transfer.age >= cx.config.election_ticks * 5 / 2 {
+            if transfer.age_ticks >= cx.config.election_ticks * 5 / 2 {
                 if transfer.term == cx.term() {
                     // The transfer has failed, and the leader still considers the old fence lifted.
-                    self.token += 1;
+                    self.fence_token += 1;
                 }
                 self.transfer = None;
             }
         }
-        let since = now.saturating_sub(cx.config.request_timeout);
-        fail(cx, self.forwarded.expire(since), &ProposeError::Timeout);
-        fail(cx, self.queue.expire(since), &ProposeError::NoLeader);
+        let cutoff = now.saturating_sub(cx.config.request_timeout);
+        fail(cx, self.forwarded.expire(cutoff), &ProposeError::Timeout);
+        fail(cx, self.queue.expire(cutoff), &ProposeError::NoLeader);
     }
 }
 
 fn is_removed_leader(cx: &Context) -> bool {
-    cx.is_leader() && !conf_change::is_voter(&cx.raw)
+    cx.is_leader() && !conf_change::is_voter(&cx.raw_node)
 }
 
 /// Appends entries as raft-rs does, but without its handling of configuration changes. raft-rs would read them
@@ -231,14 +236,15 @@ pub(super) fn append_as_leader(
     mut entries: Vec<eraftpb::Entry>,
     commits: &mut CommitNotifier,
 ) -> raft::Result<()> {
-    let voter = conf_change::is_voter(&cx.raw);
-    let raft = &mut cx.raw.raft;
-    if !voter || raft.lead_transferee.is_some() {
+    let is_voter = conf_change::is_voter(&cx.raw_node);
+    let raft = &mut cx.raw_node.raft;
+    if !is_voter || raft.lead_transferee.is_some() {
         return Err(raft::Error::ProposalDropped);
     }
     let first = raft.raft_log.last_index() + 1;
     if raft.pending_conf_index + 1 == first
-        && (entries.first()).is_some_and(|entry| is_change(entry) && !has_request_id(&entry.data))
+        && (entries.first())
+            .is_some_and(|entry| is_conf_change(entry) && !has_request_id(&entry.data))
     {
         // Directly after another change, one with ID 0 would look like part of a bootstrap, and prove nothing about the
         // commit index; see `commit_index`.
@@ -264,7 +270,7 @@ pub(super) fn append_as_leader(
     Ok(())
 }
 
-fn fail(cx: &mut Context, callers: Vec<Caller>, error: &ProposeError) {
+fn fail(cx: &mut Context, callers: Vec<Requester>, error: &ProposeError) {
     let failed = callers.into_iter().map(|caller| (caller, error.clone()));
     cx.effects.failed_proposals.extend(failed);
 }

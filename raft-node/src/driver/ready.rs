@@ -3,24 +3,24 @@
 use std::time::Duration;
 
 use super::Driver;
-use crate::exchange::ApplyTask;
+use crate::messages::ApplyTask;
 
 impl Driver {
     /// Handles one Ready: send, persist, apply, advance. Does not step raft.
-    pub(super) fn ready(&mut self, now: Duration) {
+    pub(super) fn handle_ready(&mut self, now: Duration) {
         self.observe_leadership();
         let cx = &mut self.cx;
         let snapshots = &mut self.snapshot_sender;
         self.failover.mark_requests(cx);
-        let mut ready = cx.raw.ready();
+        let mut ready = cx.raw_node.ready();
         // Read this first, because a Ready that has no pending write counts as durable.
-        let durable = self.persistence.durable();
+        let durable = self.persistence.durable_ready_number();
         self.persistence.begin(&ready);
         for state in ready.take_read_states() {
-            self.reads.confirmed(cx, &state.request_ctx, state.index);
+            self.reads.on_confirmed(cx, &state.request_ctx, state.index);
         }
         let committed = ready.take_committed_entries();
-        let sync = self.membership.committed(ready.number(), &committed) || ready.must_sync();
+        let sync = self.membership.on_committed(ready.number(), &committed) || ready.must_sync();
         self.membership.observe_snapshot(ready.snapshot());
 
         let removed = self.membership.unsynced_removal(durable);
@@ -32,7 +32,7 @@ impl Driver {
         let fulfilled = self.persistence.write(cx, &mut ready, promises, sync);
         self.outbox.send(cx, now, fulfilled, snapshots);
 
-        self.proposer.committed(cx, &committed);
+        self.proposer.on_committed(cx, &committed);
         self.apply.submit(cx, committed, &self.leader_commit);
 
         self.persistence.advance(cx, ready);
@@ -47,8 +47,8 @@ impl Driver {
             .apply
             .observe_leadership(cx, self.failover.reported_leader(cx))
         {
-            self.outbox.leader_changed(cx);
-            self.reads.leader_changed();
+            self.outbox.on_leader_change(cx);
+            self.reads.on_leader_change();
             if cx.is_leader() && self.failover.may_overlap() {
                 let term = cx.term();
                 cx.effects.apply.push(ApplyTask::ElectedEarly { term });
@@ -61,18 +61,18 @@ impl Driver {
     pub(super) fn end_suspicion(&mut self) {
         if self.failover.observe_leader(&self.cx) {
             // raft drops ReadIndex responses during a pre-vote.
-            self.reads.leader_changed();
+            self.reads.on_leader_change();
         }
     }
 
     /// Handles the report that the WAL thread has written all Readys up to `number`.
-    pub(super) fn persisted(&mut self, now: Duration, number: u64) {
+    pub(super) fn on_persisted(&mut self, now: Duration, number: u64) {
         let cx = &mut self.cx;
         for snapshot in self.persistence.finish(cx, number) {
-            self.snapshots.received(&snapshot);
+            self.snapshots.on_received(&snapshot);
             // Tell raft that the snapshot is applied, so that elections need not wait for its installation.
             if snapshot.index() > cx.log().applied {
-                cx.raw.advance_apply_to(snapshot.index());
+                cx.raw_node.advance_apply_to(snapshot.index());
             }
             cx.metrics.snapshot_applying.set(1.0);
             cx.effects
@@ -85,13 +85,13 @@ impl Driver {
     }
 
     /// Handles the report that the state machine has published all entries up to `index`.
-    pub(super) fn applied(&mut self, index: u64, bytes: usize) {
+    pub(super) fn on_applied(&mut self, index: u64, bytes: usize) {
         let cx = &mut self.cx;
-        self.snapshots.applied(bytes);
+        self.snapshots.on_applied(bytes);
         if self.apply.advance(cx, index, bytes) {
             self.proposer.fail_lost(cx, index);
             self.snapshots.maybe_take(cx, index, &self.membership);
         }
-        self.membership.applied(cx, self.apply.index());
+        self.membership.on_applied(cx, self.apply.index());
     }
 }

@@ -6,16 +6,16 @@ use raft::{ProgressState, SnapshotStatus};
 use transport_core::{MemberId, raftpb::Message};
 
 use super::{catch_up::CatchUp, context::Context};
-use crate::exchange::ApplyTask;
+use crate::messages::ApplyTask;
 
 /// Maximum number of concurrent transfers. A further one fails immediately, and raft retries later. etcd:
 /// server/etcdserver/raft.go, `maxInFlightMsgSnap`.
-const SENDING_MAX: usize = 16;
+const MAX_IN_FLIGHT_SNAPSHOTS: usize = 16;
 /// Delay after the second consecutive failure for a member. It doubles with each further failure.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(8);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 /// The backoff is reset after this long without a failure.
-const FAILURES_KEPT: Duration = Duration::from_secs(60);
+const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Tracks outgoing snapshots.
 #[derive(Default)]
@@ -33,10 +33,10 @@ pub(crate) struct SnapshotSender {
 #[derive(Default)]
 struct Retry {
     /// The delay after the next failure.
-    pause: Duration,
+    delay: Duration,
     /// When the current delay ends.
-    at: Duration,
-    is_held: bool,
+    report_at: Duration,
+    is_report_pending: bool,
 }
 
 impl SnapshotSender {
@@ -45,23 +45,23 @@ impl SnapshotSender {
         let to = MemberId(message.to);
         if let Some(retry) = self.retries.get_mut(&to) {
             // raft no longer waits for that report, and would take it for the outcome of this snapshot.
-            retry.is_held = false;
+            retry.is_report_pending = false;
         }
-        if self.survives_elections && self.catch_up.receivers().any(|id| id == to) {
+        if self.survives_elections && self.catch_up.snapshot_receivers().any(|id| id == to) {
             // The transfer from an earlier term continues, and its outcome also counts for this message.
             return;
         }
-        if self.catch_up.receivers().count() >= SENDING_MAX {
+        if self.catch_up.snapshot_receivers().count() >= MAX_IN_FLIGHT_SNAPSHOTS {
             self.unsent.push(to);
             return;
         }
         let index = message.snapshot.as_ref().map_or(0, |s| s.index());
-        self.catch_up.sending(to, index);
+        self.catch_up.on_snapshot_sent(to, index);
         cx.effects.apply.push(ApplyTask::Send(Box::new(message)));
     }
 
     /// Handles the outcome of a transfer. Returns the snapshot's index if it was delivered.
-    pub(super) fn finished(
+    pub(super) fn on_finished(
         &mut self,
         cx: &mut Context,
         now: Duration,
@@ -69,43 +69,43 @@ impl SnapshotSender {
         ok: bool,
     ) -> Option<u64> {
         if ok {
-            let delivered = self.catch_up.arrived(now, to);
+            let delivered = self.catch_up.on_snapshot_delivered(now, to);
             if let Some(index) = delivered
-                && let Some(progress) = cx.raw.raft.mut_prs().get_mut(to.0)
+                && let Some(progress) = cx.raw_node.raft.mut_prs().get_mut(to.0)
                 && progress.state == ProgressState::Snapshot
             {
                 // raft probes from here. The index that it has asked for may be compacted by now.
                 progress.pending_snapshot = index;
             }
             self.retries.remove(&to);
-            cx.raw.report_snapshot(to.0, SnapshotStatus::Finish);
+            cx.raw_node.report_snapshot(to.0, SnapshotStatus::Finish);
             return delivered;
         }
-        self.catch_up.failed(to);
+        self.catch_up.on_snapshot_failed(to);
         let retry = self.retries.entry(to).or_default();
         *retry = Retry {
-            pause: (retry.pause * 2).clamp(RETRY_PAUSE, RETRY_PAUSE_MAX),
-            at: now + retry.pause,
-            is_held: true,
+            delay: (retry.delay * 2).clamp(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY),
+            report_at: now + retry.delay,
+            is_report_pending: true,
         };
         self.report_due_failures(cx, now);
         None
     }
 
     pub(super) fn report_due_failures(&mut self, cx: &mut Context, now: Duration) {
-        let raw = &mut cx.raw;
+        let raw = &mut cx.raw_node;
         self.retries.retain(|to, retry| {
-            if retry.at <= now && mem::take(&mut retry.is_held) {
+            if retry.report_at <= now && mem::take(&mut retry.is_report_pending) {
                 raw.report_snapshot(to.0, SnapshotStatus::Failure);
             }
-            now < retry.at + FAILURES_KEPT
+            now < retry.report_at + BACKOFF_RESET_INTERVAL
         });
     }
 
     /// Reports the snapshots that were never sent. Otherwise raft would wait for their outcome.
     pub(super) fn report_unsent(&mut self, cx: &mut Context) {
         for to in mem::take(&mut self.unsent) {
-            cx.raw.report_snapshot(to.0, SnapshotStatus::Failure);
+            cx.raw_node.report_snapshot(to.0, SnapshotStatus::Failure);
         }
     }
 }

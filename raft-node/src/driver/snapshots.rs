@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{
     admit,
-    exchange::{ApplyTask, FileTask, WalTask},
     log::Log,
+    messages::{ApplyTask, FileTask, WalTask},
 };
 
 /// The durable index of a state machine that is saved by its snapshots, which can include any applied entry.
@@ -31,33 +31,33 @@ const PURGE_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of local snapshots in progress, so that they do not pile up on a slow disk.
 const UNSAVED_MAX: usize = 3;
 
-/// On a full disk, this many bytes of entries are worth a snapshot, which lets the log remove them.
-const SHORTAGE_BYTES: u64 = 4 << 20;
+/// On a full disk, a snapshot is taken after this many bytes of entries, so that the log can remove them.
+const DISK_FULL_SNAPSHOT_BYTES: u64 = 4 << 20;
 
-/// Tracks local snapshots. Each one is [taken](Self::taken), [written](Self::written) to a file, and then
-/// [saved](Self::saved) in the WAL.
+/// Tracks local snapshots. Each one is [taken](Self::on_taken), [written](Self::on_written) to a file, and then
+/// [saved](Self::on_saved) in the WAL.
 pub(crate) struct Snapshots {
     /// Index of the last snapshot on disk.
-    last: u64,
-    /// Index of the last snapshot that was asked for. Entries count from here, so that the next one does not depend on
-    /// the speed of the disk.
-    taken: u64,
+    last_index: u64,
+    /// Index of the last snapshot that was requested. Entries are counted from here, so that the next snapshot does not
+    /// depend on the speed of the disk.
+    requested_index: u64,
     /// The next snapshot must contain this index.
-    wanted: u64,
+    forced_index: u64,
     /// Number of snapshots that are being taken, written or recorded.
-    unsaved: usize,
-    /// A snapshot that is newer than the durable state. Its file waits for it.
-    early: Option<Box<Snapshot>>,
+    unsaved_count: usize,
+    /// A snapshot that is newer than the durable state. Its file is written once the state is durable.
+    awaiting_durability: Option<Box<Snapshot>>,
     /// When the last `.snap` file could not be written; `None` once there is a newer snapshot.
     failed_at: Option<Duration>,
     /// When old `.snap` files are removed; `None` if there is no new one.
     purge_at: Option<Duration>,
     /// The index up to which the state machine is durable; no `.snap` file is newer.
     durable: Arc<AtomicU64>,
-    /// Bytes applied since a snapshot was last asked for.
-    bytes: u64,
-    /// Whether the next request only repeats one that has brought no snapshot.
-    is_repeat: bool,
+    /// Bytes applied since a snapshot was last requested.
+    applied_bytes: u64,
+    /// Whether the next request only retries one that produced no snapshot.
+    is_retry: bool,
     /// Whether the lack of snapshots was logged.
     has_warned: bool,
     /// See [`StateMachine::persists_on_snapshot`](crate::StateMachine::persists_on_snapshot).
@@ -68,85 +68,95 @@ impl Snapshots {
     pub(super) fn new(log: &Log, durable: Arc<AtomicU64>) -> Self {
         Snapshots {
             durable,
-            last: log.first() - 1,
-            taken: log.first() - 1,
-            wanted: 0,
-            unsaved: 0,
-            early: None,
+            last_index: log.first() - 1,
+            requested_index: log.first() - 1,
+            forced_index: 0,
+            unsaved_count: 0,
+            awaiting_durability: None,
             failed_at: None,
             purge_at: None,
-            bytes: log.bytes() as u64,
-            is_repeat: false,
+            applied_bytes: log.bytes() as u64,
+            is_retry: false,
             has_warned: false,
             persists_on_snapshot: false,
         }
     }
 
     /// Index of the last snapshot on disk.
-    pub(super) fn last(&self) -> u64 {
-        self.last
+    pub(super) fn last_index(&self) -> u64 {
+        self.last_index
     }
 
     /// Requests a snapshot that contains `index`.
     pub(super) fn force(&mut self, index: u64) {
-        self.wanted = self.wanted.max(index);
+        self.forced_index = self.forced_index.max(index);
     }
 
-    pub(super) fn applied(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
+    pub(super) fn on_applied(&mut self, bytes: usize) {
+        self.applied_bytes += bytes as u64;
     }
 
-    /// A snapshot from the leader is on disk.
-    pub(super) fn received(&mut self, snapshot: &Snapshot) {
+    /// Records that a snapshot from the leader is on disk.
+    pub(super) fn on_received(&mut self, snapshot: &Snapshot) {
         let index = snapshot.index();
-        if index > self.last {
-            self.last = index;
-            self.taken = self.taken.max(index);
-            self.bytes = 0;
+        if index > self.last_index {
+            self.last_index = index;
+            self.requested_index = self.requested_index.max(index);
+            self.applied_bytes = 0;
             self.failed_at = None;
         }
     }
 
     /// Purges old files and retries a failed snapshot, if either is due.
     pub(super) fn tick(&mut self, cx: &mut Context, now: Duration) {
-        if self.purge_at.take_if(|at| *at <= now).is_some() {
-            cx.effects.files.push(FileTask::Purge(self.last));
+        if self.purge_at.take_if(|purge_at| *purge_at <= now).is_some() {
+            cx.effects.files.push(FileTask::Purge(self.last_index));
         }
-        let Snapshots { last, taken, .. } = *self;
-        let pause = cx.config.election_timeout();
-        let may_repeat = self.failed_at.is_none_or(|at| now >= at + pause);
-        if self.unsaved == 0 && taken > last && may_repeat {
-            // It failed, or is still being written. Any snapshot will do: one that is written in the background is older
-            // than the last try.
+        let Snapshots {
+            last_index: last,
+            requested_index: taken,
+            ..
+        } = *self;
+        let retry_delay = cx.config.election_timeout();
+        let may_retry = self
+            .failed_at
+            .is_none_or(|failed_at| now >= failed_at + retry_delay);
+        if self.unsaved_count == 0 && taken > last && may_retry {
+            // The snapshot failed, or is still being written. Any snapshot will do, because one that is written in the
+            // background is older than the last attempt.
             self.force(last + 1);
-            self.is_repeat = true;
-            self.taken = last;
+            self.is_retry = true;
+            self.requested_index = last;
         }
     }
 
     /// Whether the log must not grow any more, because no snapshot can be written.
     pub(super) fn is_overdue(&self, cx: &Context) -> bool {
         let bytes_max = cx.config.snapshot_bytes.saturating_mul(2);
-        self.failed_at.is_some() && cx.raw.store().bytes() as u64 > bytes_max
+        self.failed_at.is_some() && cx.raw_node.store().bytes() as u64 > bytes_max
     }
 
-    pub(super) fn give_back_space(&mut self, cx: &mut Context) {
-        cx.effects.wal.push(WalTask::GiveBackSpace);
-        if self.bytes > SHORTAGE_BYTES {
-            self.force(self.taken + 1);
+    pub(super) fn reclaim_space(&mut self, cx: &mut Context) {
+        cx.effects.wal.push(WalTask::ReclaimSpace);
+        if self.applied_bytes > DISK_FULL_SNAPSHOT_BYTES {
+            self.force(self.requested_index + 1);
         }
     }
 
     /// Asks the state machine for a snapshot if enough entries were applied since the last one.
     pub(super) fn maybe_take(&mut self, cx: &mut Context, applied: u64, membership: &Membership) {
-        let Snapshots { taken, wanted, .. } = *self;
+        let Snapshots {
+            requested_index: taken,
+            forced_index: wanted,
+            ..
+        } = *self;
         let durable = match self.durable.load(Ordering::Acquire) {
             0 => return self.warn_without_snapshots(cx, applied),
             ALL_APPLIED => applied,
             durable => durable,
         };
         let is_durable = |snapshot: &mut Box<Snapshot>| snapshot.index() <= durable;
-        let covered = self.early.take_if(is_durable);
+        let covered = self.awaiting_durability.take_if(is_durable);
         cx.effects.files.extend(covered.map(FileTask::Save));
         // The highest index that a snapshot taken now is certain to reach.
         let available = if self.persists_on_snapshot {
@@ -154,19 +164,19 @@ impl Snapshots {
         } else {
             durable
         };
-        if available <= taken || self.early.is_some() {
+        if available <= taken || self.awaiting_durability.is_some() {
             return;
         }
         let entries = applied.saturating_sub(taken);
-        let due = entries > cx.config.snapshot_count
+        let is_due = entries > cx.config.snapshot_count
             || (wanted > taken && available >= wanted)
-            || (entries > 0 && self.bytes > cx.config.snapshot_bytes);
-        if due && self.unsaved < UNSAVED_MAX && !membership.is_installing_snapshot() {
-            self.unsaved += 1;
-            self.taken = applied;
-            self.bytes = 0;
+            || (entries > 0 && self.applied_bytes > cx.config.snapshot_bytes);
+        if is_due && self.unsaved_count < UNSAVED_MAX && !membership.is_installing_snapshot() {
+            self.unsaved_count += 1;
+            self.requested_index = applied;
+            self.applied_bytes = 0;
             cx.effects.apply.push(ApplyTask::TakeSnapshot);
-            if mem::take(&mut self.is_repeat) {
+            if mem::take(&mut self.is_retry) {
                 return;
             }
             tracing::info!(
@@ -182,7 +192,8 @@ impl Snapshots {
 
     /// Warns once if a snapshot is due but the state machine will never allow one.
     fn warn_without_snapshots(&mut self, cx: &Context, applied: u64) {
-        let is_due = applied > cx.config.snapshot_count || self.bytes > cx.config.snapshot_bytes;
+        let is_due =
+            applied > cx.config.snapshot_count || self.applied_bytes > cx.config.snapshot_bytes;
         // Without a second owner, the index cannot rise.
         let is_fixed = Arc::strong_count(&self.durable) == 1;
         if is_due && is_fixed && !mem::replace(&mut self.has_warned, true) {
@@ -195,35 +206,35 @@ impl Snapshots {
     }
 
     /// Writes the state machine's snapshot to a file, as soon as the state machine is durable up to its index.
-    pub(super) fn taken(
+    pub(super) fn on_taken(
         &mut self,
         cx: &mut Context,
         snapshot: Option<Box<Snapshot>>,
         applied: u64,
     ) {
-        let is_new = |index| self.last < index && index <= applied;
-        let Some(snapshot) = snapshot.filter(|taken| is_new(taken.index())) else {
-            self.unsaved -= 1;
+        let is_new = |index| self.last_index < index && index <= applied;
+        let Some(snapshot) = snapshot.filter(|snapshot| is_new(snapshot.index())) else {
+            self.unsaved_count -= 1;
             return;
         };
         let index = snapshot.index();
-        if !admit::is_usable(&snapshot) {
+        if !admit::is_usable_snapshot(&snapshot) {
             cx.fatal(format!(
                 "the state machine returned an invalid snapshot at index {index}"
             ));
             return;
         }
-        self.taken = index;
+        self.requested_index = index;
         if index > self.durable.load(Ordering::Acquire) {
-            let older = self.early.replace(snapshot);
-            self.unsaved -= usize::from(older.is_some());
+            let older = self.awaiting_durability.replace(snapshot);
+            self.unsaved_count -= usize::from(older.is_some());
         } else {
             cx.effects.files.push(FileTask::Save(snapshot));
         }
     }
 
     /// Records a durable `.snap` file in the WAL. `None` means that the file could not be written.
-    pub(super) fn written(
+    pub(super) fn on_written(
         &mut self,
         cx: &mut Context,
         now: Duration,
@@ -233,9 +244,9 @@ impl Snapshots {
     ) {
         self.failed_at = snapshot.is_none().then_some(now);
         let metadata = snapshot.and_then(|s| s.metadata).unwrap_or_default();
-        if metadata.index <= self.last {
+        if metadata.index <= self.last_index {
             // Writing failed, or the leader has sent a newer snapshot.
-            self.unsaved -= 1;
+            self.unsaved_count -= 1;
             return;
         }
         catch_up.before_snapshot(cx, metadata.index);
@@ -245,23 +256,23 @@ impl Snapshots {
     }
 
     /// Compacts the log once the WAL record for a snapshot is durable.
-    pub(super) fn saved(&mut self, cx: &mut Context, now: Duration, index: u64) {
-        self.unsaved -= 1;
-        if index <= self.last {
+    pub(super) fn on_saved(&mut self, cx: &mut Context, now: Duration, index: u64) {
+        self.unsaved_count -= 1;
+        if index <= self.last_index {
             return;
         }
-        self.last = index;
+        self.last_index = index;
         cx.effects.files.push(FileTask::Release(index));
         self.purge_at.get_or_insert(now + PURGE_DELAY);
-        let log = cx.raw.store();
+        let log = cx.raw_node.store();
         let target = log.catch_up_from(index, cx.config.catch_up_entries, cx.config.catch_up_bytes);
-        if let Err(error) = cx.raw.mut_store().compact(target) {
+        if let Err(error) = cx.raw_node.mut_store().compact(target) {
             return cx.fatal(error);
         }
         tracing::info!(
             local_member_id = %cx.id(),
             snapshot_index = index,
-            compact_index = cx.raw.store().first() - 1,
+            compact_index = cx.raw_node.store().first() - 1,
             "saved snapshot to disk"
         );
     }

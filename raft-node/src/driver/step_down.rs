@@ -22,11 +22,11 @@ use transport_core::{
 };
 
 use super::context::Context;
-use crate::{Health, Trouble, log::entry_bytes};
+use crate::{Fault, Health, log::entry_bytes};
 
 /// Delay after the first attempt, in election timeouts. It doubles with each attempt that follows soon after.
-const PAUSE_TIMEOUTS: u32 = 2;
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF_TIMEOUTS: u32 = 2;
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// A leader counts as working if it still commits after this many request timeouts.
 const WORKING_TIMEOUTS: u32 = 8;
 /// Maximum number of times that a blocked leader doubles its wait. With the default timeouts, it then waits four minutes.
@@ -37,7 +37,7 @@ const SLOWEST_LINK_BYTES_PER_SECOND: u64 = 100_000;
 /// Limits the rate of attempts to step down, because each one briefly stops all proposals.
 #[derive(Default)]
 pub(super) struct StepDown {
-    last: Option<Attempt>,
+    last_attempt: Option<Attempt>,
     /// Whether this member has forced an election and has not followed another leader since.
     has_forced_election: bool,
     /// How often this member has stepped down for a lack of commits since a leader last worked.
@@ -52,9 +52,9 @@ pub(super) struct StepDown {
 
 #[derive(Clone, Copy)]
 struct Attempt {
-    at: Duration,
+    started_at: Duration,
     /// Minimum time until the next attempt.
-    pause: Duration,
+    backoff: Duration,
     term: u64,
     target: u64,
 }
@@ -77,7 +77,7 @@ impl StepDown {
             self.has_forced_election = false;
             self.doublings = 0;
         }
-        if health != Health::Unwell(Trouble::NoCommits) || age < timeout {
+        if health != Health::Unwell(Fault::NoCommits) || age < timeout {
             self.unblocked_at = now;
             return false;
         }
@@ -87,21 +87,23 @@ impl StepDown {
     }
 
     /// Records and logs an attempt, or returns false if the previous one was too recent.
-    pub(super) fn try_begin(
+    pub(super) fn try_start(
         &mut self,
         cx: &Context,
         now: Duration,
         target: u64,
-        reason: Trouble,
+        reason: Fault,
     ) -> bool {
-        let pause = match self.last {
-            Some(last) if now < last.at + last.pause => return false,
-            Some(last) if now < last.at + last.pause * 2 => (last.pause * 2).min(PAUSE_MAX),
-            _ => cx.config.election_timeout() * PAUSE_TIMEOUTS,
+        let backoff = match self.last_attempt {
+            Some(last) if now < last.started_at + last.backoff => return false,
+            Some(last) if now < last.started_at + last.backoff * 2 => {
+                (last.backoff * 2).min(MAX_BACKOFF)
+            }
+            _ => cx.config.election_timeout() * INITIAL_BACKOFF_TIMEOUTS,
         };
-        self.last = Some(Attempt {
-            at: now,
-            pause,
+        self.last_attempt = Some(Attempt {
+            started_at: now,
+            backoff,
             term: cx.term(),
             target,
         });
@@ -128,7 +130,7 @@ impl StepDown {
 
     /// Returns the target of the last attempt in `term`. If this member still leads in that term, the attempt has failed.
     pub(super) fn failed_target(&self, term: u64) -> Option<u64> {
-        self.last
+        self.last_attempt
             .filter(|last| last.term == term)
             .map(|last| last.target)
     }
@@ -138,12 +140,12 @@ impl StepDown {
 fn transmission_time(cx: &Context) -> Duration {
     let log = cx.log();
     let bytes_max = cx.config.append_bytes_max;
-    let next = log.entries(
+    let next_entries = log.entries(
         log.committed + 1,
         bytes_max,
         GetEntriesContext::empty(false),
     );
-    let bytes: usize = next.iter().flatten().map(entry_bytes).sum();
-    let followers = cx.raw.raft.prs().iter().skip(1).count();
+    let bytes: usize = next_entries.iter().flatten().map(entry_bytes).sum();
+    let followers = cx.raw_node.raft.prs().iter().skip(1).count();
     Duration::from_secs((bytes * followers) as u64 / SLOWEST_LINK_BYTES_PER_SECOND)
 }

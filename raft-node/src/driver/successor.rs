@@ -23,10 +23,10 @@ impl Successors<'_> {
     pub(super) fn best(&self, eligible: impl Fn(u64, u64) -> bool) -> Option<u64> {
         let rank = |&(id, matched): &(u64, u64)| {
             let missing = self.cx.log().committed.saturating_sub(matched);
-            let is_doubtful = self.flows.is_quiet(self.cx, id) || self.failed == Some(id);
+            let is_suspect = self.flows.is_quiet(self.cx, id) || self.failed == Some(id);
             (
                 missing,
-                is_doubtful,
+                is_suspect,
                 Reverse(matched),
                 self.flows.latency(id),
                 id,
@@ -39,7 +39,7 @@ impl Successors<'_> {
     }
 
     /// Chooses the successor of a leader that has a fault of its own.
-    pub(super) fn for_unfit_leader(&self, persistence: &Persistence) -> Option<u64> {
+    pub(super) fn for_unhealthy_leader(&self, persistence: &Persistence) -> Option<u64> {
         // The leader can vote only if it can write the vote to disk.
         let votes = self.responsive().count() + usize::from(persistence.oldest_sync().is_none());
         if votes < self.quorum() {
@@ -52,14 +52,18 @@ impl Successors<'_> {
     pub(super) fn for_blocked_leader(&self, catch_up: &CatchUp) -> Option<u64> {
         // A follower that is catching up would have to start over. One that is waiting for its disk does receive entries,
         // so another leader would not help it, and it could not store its vote.
-        let can_vote = |id| !catch_up.has(MemberId(id)) && !self.flows.is_syncing(id);
+        let can_vote = |id| !catch_up.contains(MemberId(id)) && !self.flows.is_syncing(id);
         let voters = self.responsive().filter(|(id, _)| can_vote(*id));
-        let mut logs: Vec<u64> = voters.map(|(_, matched)| matched).collect();
-        logs.sort_unstable();
+        let mut match_indexes: Vec<u64> = voters.map(|(_, matched)| matched).collect();
+        match_indexes.sort_unstable();
         // Voters reject a candidate whose log is shorter than theirs. Choose the shortest log that can still win: etcd
         // members do not report a slow disk, but if that is what holds this one back, it cannot campaign either.
-        let needed = self.cx.log().committed.max(*logs.get(self.quorum() - 1)?);
-        self.best(|id, matched| can_vote(id) && matched == needed)
+        let required_index = self
+            .cx
+            .log()
+            .committed
+            .max(*match_indexes.get(self.quorum() - 1)?);
+        self.best(|id, matched| can_vote(id) && matched == required_index)
     }
 
     fn quorum(&self) -> usize {

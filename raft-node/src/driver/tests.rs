@@ -7,23 +7,23 @@ use transport_core::raftpb::{Message, MessageType, Snapshot};
 use std::sync::atomic::Ordering;
 
 use super::{
-    harness::{Harness, append, from, proposal},
+    harness::{Harness, append, message_from, proposal},
     *,
 };
 use crate::{
     ProposeError,
-    exchange::{ApplyTask, FileTask, WalTask},
+    messages::{ApplyTask, FileTask, WalTask},
 };
 
 #[test]
 fn a_leader_sends_one_append_per_batch_in_parallel_with_its_write() {
-    let mut harness = Harness::new(3).lead();
+    let mut harness = Harness::new(3).become_leader();
     harness
         .driver
         .propose(harness.now, vec![proposal(1), proposal(2)]);
     harness.driver.propose(harness.now, vec![proposal(3)]);
-    harness.settle();
-    let appends = harness.sent(MessageType::Append);
+    harness.run_until_idle();
+    let appends = harness.take_sent(MessageType::Append);
     let shape: Vec<_> = appends.iter().map(|m| (m.to, m.entries.len())).collect();
     assert_eq!(shape.len(), 2, "one per follower: {shape:?}");
     assert!(shape.iter().all(|(_, entries)| *entries == 3));
@@ -32,24 +32,24 @@ fn a_leader_sends_one_append_per_batch_in_parallel_with_its_write() {
 }
 
 #[test]
-fn a_follower_promises_only_what_is_durable() {
+fn a_follower_acknowledges_only_durable_entries() {
     let mut harness = Harness::new(3);
     harness.receive(append(2, 1, 1, 2));
     harness.receive(Message {
         commit: 1,
-        ..from(2, MessageType::Heartbeat, 2)
+        ..message_from(2, MessageType::Heartbeat, 2)
     });
     harness.propose(7);
     let kinds: Vec<_> = harness.sent.drain(..).map(|m| m.msg_type).collect();
-    let beat = MessageType::HeartbeatResponse as i32;
-    let prop = MessageType::Propose as i32;
-    assert_eq!(kinds, [beat, prop], "these leave at once");
+    let heartbeat_response = MessageType::HeartbeatResponse as i32;
+    let propose = MessageType::Propose as i32;
+    assert_eq!(kinds, [heartbeat_response, propose], "these leave at once");
     harness.persist();
-    let acks = harness.sent(MessageType::AppendResponse);
+    let acks = harness.take_sent(MessageType::AppendResponse);
     assert_eq!(acks.iter().map(|m| m.index).collect::<Vec<_>>(), [3]);
-    // The same append again, with no write in progress: the answer does not wait for the disk.
+    // The same append again, with no write in progress: the response does not wait for the disk.
     harness.receive(append(2, 1, 1, 2));
-    assert_eq!(harness.sent(MessageType::AppendResponse).len(), 1);
+    assert_eq!(harness.take_sent(MessageType::AppendResponse).len(), 1);
 }
 
 #[test]
@@ -74,12 +74,12 @@ fn elections_wait_for_the_disk() {
     for _ in 0..50 {
         harness.tick();
     }
-    harness.receive(from(2, MessageType::TimeoutNow, 2));
+    harness.receive(message_from(2, MessageType::TimeoutNow, 2));
     assert_eq!(harness.driver.status().role, Role::Follower);
     harness.persist();
     assert_eq!(harness.driver.status().role, Role::Candidate, "obeyed late");
     harness.persist();
-    let votes = harness.sent(MessageType::RequestVote);
+    let votes = harness.take_sent(MessageType::RequestVote);
     assert_eq!(votes.len(), 2);
     assert_eq!(&votes[0].context[..], b"CampaignTransfer");
 }
@@ -88,53 +88,56 @@ fn elections_wait_for_the_disk() {
 fn reads_wait_for_the_first_commit_of_a_term() {
     let mut harness = Harness::new(3).elect();
     harness.driver.read(harness.now, 1);
-    harness.settle();
+    harness.run_until_idle();
     assert!(
-        harness.sent(MessageType::Heartbeat).is_empty(),
+        harness.take_sent(MessageType::Heartbeat).is_empty(),
         "no request yet"
     );
     harness.persist();
     harness.acknowledge(2, 2);
-    let beats = harness.sent(MessageType::Heartbeat);
-    assert_eq!(beats[0].context.len(), 24);
+    let heartbeats = harness.take_sent(MessageType::Heartbeat);
+    assert_eq!(heartbeats[0].context.len(), 24);
     let term = harness.driver.status().term;
     harness.receive(Message {
-        context: beats[0].context.clone(),
-        ..from(3, MessageType::HeartbeatResponse, term)
+        context: heartbeats[0].context.clone(),
+        ..message_from(3, MessageType::HeartbeatResponse, term)
     });
     assert_eq!(harness.reads, [(1, 2)]);
 }
 
 #[test]
-fn a_remote_read_is_answered_with_its_own_context() {
-    let mut harness = Harness::new(3).lead();
-    let theirs = Bytes::from_static(b"8 bytes.");
+fn a_read_index_response_echoes_the_request_context() {
+    let mut harness = Harness::new(3).become_leader();
+    let remote_context = Bytes::from_static(b"8 bytes.");
     harness.driver.read(harness.now, 5);
     harness.receive(Message {
-        entries: vec![raftpb::proposal(theirs.clone())],
-        ..from(3, MessageType::ReadIndex, 0)
+        entries: vec![raftpb::proposal(remote_context.clone())],
+        ..message_from(3, MessageType::ReadIndex, 0)
     });
-    let beats = harness.sent(MessageType::Heartbeat);
-    let context = beats[0].context.clone();
-    assert_ne!(context, theirs, "raft sees only contexts of this member");
-    assert_eq!(beats.len(), 2, "both reads share a request");
+    let heartbeats = harness.take_sent(MessageType::Heartbeat);
+    let context = heartbeats[0].context.clone();
+    assert_ne!(
+        context, remote_context,
+        "raft sees only contexts of this member"
+    );
+    assert_eq!(heartbeats.len(), 2, "both reads share a request");
     let term = harness.driver.status().term;
     harness.receive(Message {
         context,
-        ..from(2, MessageType::HeartbeatResponse, term)
+        ..message_from(2, MessageType::HeartbeatResponse, term)
     });
-    let answers = harness.sent(MessageType::ReadIndexResponse);
+    let responses = harness.take_sent(MessageType::ReadIndexResponse);
     assert_eq!(
-        (answers[0].to, answers[0].index, answers[0].term),
+        (responses[0].to, responses[0].index, responses[0].term),
         (3, 2, term)
     );
-    assert_eq!(answers[0].entries[0].data, theirs);
+    assert_eq!(responses[0].entries[0].data, remote_context);
     assert_eq!(harness.reads, [(5, 2)]);
 }
 
 #[test]
 fn a_commit_index_waits_for_the_next_write_or_tick() {
-    let mut harness = Harness::new(3).lead();
+    let mut harness = Harness::new(3).become_leader();
     harness.tick();
     harness.persist();
     harness.propose(1);
@@ -158,8 +161,8 @@ fn a_commit_index_waits_for_the_next_write_or_tick() {
 
 #[test]
 fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
-    let mut harness = Harness::new(3).lead();
-    let began = harness.now;
+    let mut harness = Harness::new(3).become_leader();
+    let started = harness.now;
     let mut successors = Vec::new();
     while successors.is_empty() {
         harness.propose(1);
@@ -168,11 +171,11 @@ fn a_leader_with_a_stalled_disk_sends_heartbeats_and_transfers_leadership() {
         let last_index = harness.driver.status().last_index;
         harness.acknowledge(2, last_index - 1);
         harness.acknowledge(3, last_index);
-        assert_eq!(harness.sent(MessageType::Heartbeat).len(), 2);
+        assert_eq!(harness.take_sent(MessageType::Heartbeat).len(), 2);
         let term = harness.driver.status().term;
-        harness.receive(from(3, MessageType::HeartbeatResponse, term));
-        successors = harness.sent(MessageType::TimeoutNow);
-        assert!(harness.now < began + 2 * harness.driver.cx.config.disk_stall_max);
+        harness.receive(message_from(3, MessageType::HeartbeatResponse, term));
+        successors = harness.take_sent(MessageType::TimeoutNow);
+        assert!(harness.now < started + 2 * harness.driver.cx.config.disk_stall_max);
     }
     assert_eq!(successors[0].to, 3, "its log is complete");
     harness.propose(2);
@@ -205,7 +208,7 @@ fn entries_are_late_only_if_they_were_committed_before_they_were_sent() {
 
 #[test]
 fn a_backlog_drops_appends_and_keeps_heartbeats() {
-    let mut harness = Harness::with(3, |config| config.apply_backlog_bytes_max = 100);
+    let mut harness = Harness::with_config(3, |config| config.apply_backlog_bytes_max = 100);
     harness.receive(Message {
         commit: 4,
         ..append(2, 1, 1, 3)
@@ -215,8 +218,8 @@ fn a_backlog_drops_appends_and_keeps_heartbeats() {
     harness.sent.clear();
     harness.receive(append(2, 4, 2, 1));
     assert_eq!(harness.driver.status().last_index, 4, "dropped");
-    harness.receive(from(2, MessageType::Heartbeat, 2));
-    assert_eq!(harness.sent(MessageType::HeartbeatResponse).len(), 1);
+    harness.receive(message_from(2, MessageType::Heartbeat, 2));
+    assert_eq!(harness.take_sent(MessageType::HeartbeatResponse).len(), 1);
     harness.apply();
     harness.receive(append(2, 4, 2, 1));
     assert_eq!(harness.driver.status().last_index, 5);
@@ -230,7 +233,7 @@ fn a_single_member_leads_after_its_first_tick() {
     harness.propose(1);
     harness.persist();
     harness.driver.read(harness.now, 3);
-    harness.settle();
+    harness.run_until_idle();
     assert_eq!(harness.reads, [(3, 3)], "no other member is needed");
 }
 
@@ -238,13 +241,13 @@ fn a_single_member_leads_after_its_first_tick() {
 fn the_first_election_can_be_advanced_but_not_forced() {
     let mut harness = Harness::new(3);
     harness.event(Event::AdvanceElection { ticks: 8 });
-    assert_eq!(harness.driver.cx.raw.raft.election_elapsed, 8);
+    assert_eq!(harness.driver.cx.raw_node.raft.election_elapsed, 8);
     harness.event(Event::AdvanceElection { ticks: 1000 });
-    assert_eq!(harness.driver.cx.raw.raft.election_elapsed, 9);
-    harness.receive(from(2, MessageType::Heartbeat, 2));
+    assert_eq!(harness.driver.cx.raw_node.raft.election_elapsed, 9);
+    harness.receive(message_from(2, MessageType::Heartbeat, 2));
     harness.event(Event::AdvanceElection { ticks: 8 });
     assert_eq!(
-        harness.driver.cx.raw.raft.election_elapsed, 0,
+        harness.driver.cx.raw_node.raft.election_elapsed, 0,
         "there is a leader"
     );
 }
@@ -259,20 +262,20 @@ fn a_proposal_bound_to_a_term_is_never_appended_in_another() {
     harness.receive(append(2, 1, 1, 1));
     harness.persist();
     harness.driver.propose(harness.now, vec![bound(1, 2)]);
-    harness.settle();
+    harness.run_until_idle();
     assert!(
-        harness.sent(MessageType::Propose).is_empty(),
+        harness.take_sent(MessageType::Propose).is_empty(),
         "not forwarded"
     );
 
-    let mut harness = harness.lead();
+    let mut harness = harness.become_leader();
     let term = harness.driver.status().term;
     let proposals = vec![bound(2, term - 1), bound(3, term), proposal(4)];
     harness.driver.propose(harness.now, proposals);
-    harness.settle();
+    harness.run_until_idle();
     assert_eq!(harness.jobs[0].entries.len(), 2);
-    let over = |id| (id, ProposeError::TermOver);
-    assert_eq!(harness.failed, [over(1), over(2)]);
+    let stale_term = |id| (id, ProposeError::TermOver);
+    assert_eq!(harness.failed, [stale_term(1), stale_term(2)]);
 }
 
 #[test]
@@ -299,18 +302,18 @@ fn leadership_is_announced_after_all_earlier_entries() {
     harness.acknowledge(2, 3);
     assert_eq!(announced(&harness), ["2 entries", "leads true 3"]);
     harness.tasks.clear();
-    harness.receive(from(2, MessageType::Heartbeat, 4));
+    harness.receive(message_from(2, MessageType::Heartbeat, 4));
     assert_eq!(announced(&harness), ["leads false 4"]);
 }
 
-fn snapshot(harness: &Harness, index: u64) -> Box<Snapshot> {
+fn snapshot_at(harness: &Harness, index: u64) -> Box<Snapshot> {
     let members = harness.driver.membership.configuration.clone();
     Box::new(raftpb::snapshot(index, 2, members, ""))
 }
 
-/// A cluster of one that has applied this many proposals, the first at index 3.
-fn applied(proposals: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Harness {
-    let mut harness = Harness::with(1, adjust);
+/// Returns a single-member cluster that has applied `proposals` proposals, the first at index 3.
+fn harness_with_applied(proposals: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Harness {
+    let mut harness = Harness::with_config(1, adjust);
     harness.tick();
     for id in 0..proposals {
         harness.propose(id);
@@ -321,8 +324,8 @@ fn applied(proposals: u64, adjust: impl FnOnce(&mut NodeConfig)) -> Harness {
 }
 
 #[test]
-fn a_snapshot_is_asked_for_once_enough_is_durable() {
-    let mut harness = applied(5, |_| {});
+fn a_forced_snapshot_is_taken_once_enough_state_is_durable() {
+    let mut harness = harness_with_applied(5, |_| {});
     harness.event(Event::ForceSnapshot { index: 5 });
     for durable in [0, 3, 4] {
         harness.durable.store(durable, Ordering::SeqCst);
@@ -336,10 +339,10 @@ fn a_snapshot_is_asked_for_once_enough_is_durable() {
         matches!(harness.tasks[..], [ApplyTask::TakeSnapshot]),
         "once"
     );
-    let taken = snapshot(&harness, 6);
-    harness.event(Event::SnapshotTaken(Some(taken.clone())));
+    let snapshot = snapshot_at(&harness, 6);
+    harness.event(Event::SnapshotTaken(Some(snapshot.clone())));
     assert!(matches!(harness.files[..], [FileTask::Save(_)]));
-    harness.event(Event::SnapshotFile(Some(taken)));
+    harness.event(Event::SnapshotFile(Some(snapshot)));
     harness.event(Event::SnapshotSaved { index: 6 });
     harness.tasks.clear();
     harness.tick();
@@ -348,14 +351,14 @@ fn a_snapshot_is_asked_for_once_enough_is_durable() {
 }
 
 #[test]
-fn a_state_machine_that_persists_on_snapshot_is_asked_before_its_state_is_durable() {
-    let mut harness = applied(5, |_| {});
+fn persists_on_snapshot_takes_the_snapshot_before_the_state_is_durable() {
+    let mut harness = harness_with_applied(5, |_| {});
     harness.driver.snapshots.persists_on_snapshot = true;
     harness.durable.store(3, Ordering::SeqCst);
     harness.event(Event::ForceSnapshot { index: 7 });
     harness.tick();
     assert!(matches!(harness.tasks[..], [ApplyTask::TakeSnapshot]));
-    harness.event(Event::SnapshotTaken(Some(snapshot(&harness, 7))));
+    harness.event(Event::SnapshotTaken(Some(snapshot_at(&harness, 7))));
     harness.tick();
     assert!(harness.files.is_empty(), "its state could still be lost");
     harness.durable.store(7, Ordering::SeqCst);
@@ -365,7 +368,7 @@ fn a_state_machine_that_persists_on_snapshot_is_asked_before_its_state_is_durabl
 
 #[test]
 fn a_snapshot_is_written_once_its_state_is_durable_and_old_files_are_removed_later() {
-    let mut harness = applied(8, |config| config.snapshot_count = 10);
+    let mut harness = harness_with_applied(8, |config| config.snapshot_count = 10);
     harness.durable.store(4, Ordering::SeqCst);
     harness.tick();
     assert!(
@@ -377,33 +380,33 @@ fn a_snapshot_is_written_once_its_state_is_durable_and_old_files_are_removed_lat
     harness.apply();
     harness.tick();
     assert!(matches!(harness.tasks[..], [ApplyTask::TakeSnapshot]));
-    let taken = snapshot(&harness, 11);
-    harness.event(Event::SnapshotTaken(Some(taken.clone())));
+    let snapshot = snapshot_at(&harness, 11);
+    harness.event(Event::SnapshotTaken(Some(snapshot.clone())));
     harness.tick();
     assert!(harness.files.is_empty(), "its state could still be lost");
     harness.durable.store(12, Ordering::SeqCst);
     harness.tick();
     assert!(matches!(harness.files[..], [FileTask::Save(_)]));
-    harness.event(Event::SnapshotFile(Some(taken)));
+    harness.event(Event::SnapshotFile(Some(snapshot)));
     harness.event(Event::SnapshotSaved { index: 11 });
     harness.files.clear();
-    let saved = harness.now;
+    let saved_at = harness.now;
     while harness.files.is_empty() {
         harness.tick();
     }
-    assert_eq!((harness.now - saved).as_secs(), 30);
+    assert_eq!((harness.now - saved_at).as_secs(), 30);
     assert!(matches!(harness.files[..], [FileTask::Purge(11)]));
 }
 
 #[test]
-fn a_snapshot_file_that_cannot_be_written_is_tried_again() {
-    let mut harness = applied(20, |config| config.snapshot_count = 10);
+fn a_failed_snapshot_file_write_is_retried() {
+    let mut harness = harness_with_applied(20, |config| config.snapshot_count = 10);
     harness.durable.store(12, Ordering::SeqCst);
     for _ in 0..3 {
         harness.tick();
         assert!(matches!(harness.tasks.pop(), Some(ApplyTask::TakeSnapshot)));
-        let taken = snapshot(&harness, 12);
-        harness.event(Event::SnapshotTaken(Some(taken)));
+        let snapshot = snapshot_at(&harness, 12);
+        harness.event(Event::SnapshotTaken(Some(snapshot)));
         harness.event(Event::SnapshotFile(None));
         for _ in 1..harness.driver.cx.config.election_ticks {
             harness.tick();
@@ -414,28 +417,28 @@ fn a_snapshot_file_that_cannot_be_written_is_tried_again() {
 
 #[test]
 fn only_durable_entries_are_compacted() {
-    let mut harness = applied(20, |config| {
+    let mut harness = harness_with_applied(20, |config| {
         config.snapshot_count = 10;
         config.catch_up_entries = 3;
     });
     harness.durable.store(8, Ordering::SeqCst);
     harness.tick();
     assert!(matches!(harness.tasks.pop(), Some(ApplyTask::TakeSnapshot)));
-    let taken = snapshot(&harness, 8);
-    harness.event(Event::SnapshotTaken(Some(taken.clone())));
+    let snapshot = snapshot_at(&harness, 8);
+    harness.event(Event::SnapshotTaken(Some(snapshot.clone())));
     harness
         .driver
-        .event(harness.now, Event::SnapshotFile(Some(taken)));
-    let effects = harness.driver.settle(harness.now);
+        .handle_event(harness.now, Event::SnapshotFile(Some(snapshot)));
+    let effects = harness.driver.run_until_idle(harness.now);
     assert!(matches!(effects.wal.last(), Some(WalTask::Snapshot(_))));
     assert_eq!(
-        harness.driver.cx.raw.store().first(),
+        harness.driver.cx.raw_node.store().first(),
         1,
         "the record is not durable yet"
     );
     harness.event(Event::SnapshotSaved { index: 8 });
     assert_eq!(
-        harness.driver.cx.raw.store().first(),
+        harness.driver.cx.raw_node.store().first(),
         6,
         "three entries are kept for slow followers"
     );
@@ -443,18 +446,18 @@ fn only_durable_entries_are_compacted() {
 }
 
 #[test]
-fn the_pause_after_a_failed_snapshot_grows() {
-    let mut harness = Harness::new(3).lead();
+fn the_backoff_after_a_failed_snapshot_grows() {
+    let mut harness = Harness::new(3).become_leader();
     let to = MemberId(2);
     let mut ticks_until_retry = |ok| {
-        let progress = harness.driver.cx.raw.raft.mut_prs().get_mut(2);
+        let progress = harness.driver.cx.raw_node.raft.mut_prs().get_mut(2);
         progress.expect("a member").become_snapshot(2);
         harness.event(Event::SnapshotReport { to, ok });
         let mut ticks = 0;
         while harness
             .driver
             .cx
-            .raw
+            .raw_node
             .raft
             .prs()
             .get(2)
@@ -463,25 +466,25 @@ fn the_pause_after_a_failed_snapshot_grows() {
             > 0
         {
             let term = harness.driver.status().term;
-            harness.receive(from(3, MessageType::HeartbeatResponse, term));
+            harness.receive(message_from(3, MessageType::HeartbeatResponse, term));
             harness.tick();
             harness.persist();
             ticks += 1;
         }
         ticks
     };
-    let pauses = [false; 8].map(&mut ticks_until_retry);
-    assert_eq!(pauses, [0, 3, 5, 10, 20, 40, 80, 80]);
+    let backoffs = [false; 8].map(&mut ticks_until_retry);
+    assert_eq!(backoffs, [0, 3, 5, 10, 20, 40, 80, 80]);
     assert_eq!([true, false].map(ticks_until_retry), [0, 0]);
 }
 
 #[test]
-fn a_full_disk_asks_for_a_snapshot_if_that_frees_much() {
-    let mut harness = applied(5, |_| {});
+fn a_full_disk_triggers_a_snapshot_if_it_would_free_enough_space() {
+    let mut harness = harness_with_applied(5, |_| {});
     harness.durable.store(5, Ordering::SeqCst);
     for (bytes, snapshots) in [(1 << 20, 0), (4 << 20, 1)] {
-        harness.driver.snapshots.applied(bytes);
-        harness.event(Event::GiveBackSpace);
+        harness.driver.snapshots.on_applied(bytes);
+        harness.event(Event::ReclaimSpace);
         harness.tick();
         assert_eq!(harness.tasks.len(), snapshots);
     }

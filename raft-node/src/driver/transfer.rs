@@ -25,8 +25,8 @@ use std::{
 
 use bytes::Bytes;
 use raft::eraftpb;
-pub(super) use transport_core::lane::TRANSFER_ANNOUNCEMENT as ANNOUNCEMENT;
-use transport_core::{lane::footprint, raftpb::Message};
+pub(super) use transport_core::priority_queue::TRANSFER_ANNOUNCEMENT as ANNOUNCEMENT;
+use transport_core::{priority_queue::footprint, raftpb::Message};
 
 use super::{commits::CommitNotifier, context::Context, fence::Fence, flow::Flows};
 use crate::admit::DropReason;
@@ -44,7 +44,7 @@ pub(super) struct Transfer {
     /// The tick until which the last transfer counts as recent.
     recent_until: usize,
     /// The tick before which no transfer is announced.
-    earliest: usize,
+    postponed_until: usize,
     /// Forwarded proposals, each with the tick at which it expires.
     held: VecDeque<(usize, Message)>,
     /// Proposals whose fence names a past term, and may still be lifted.
@@ -77,18 +77,18 @@ enum State {
 
 impl Transfer {
     /// Starts a transfer to the voter `to`, which replaces any other. This member must be the leader.
-    pub(super) fn begin(&mut self, cx: &mut Context, to: u64) {
+    pub(super) fn start(&mut self, cx: &mut Context, to: u64) {
         let from = cx.id().0;
         let term = cx.term();
         if self.target(cx) == Some(to) {
             return;
         }
         if to == from {
-            cx.raw.raft.abort_leader_transfer();
+            cx.raw_node.raft.abort_leader_transfer();
             self.state = State::Idle;
             return;
         }
-        if self.ticks < self.earliest {
+        if self.ticks < self.postponed_until {
             self.state = State::Postponed { to, term };
             return;
         }
@@ -99,9 +99,9 @@ impl Transfer {
         let request_ticks = cx.config.request_timeout.div_duration_f64(cx.config.tick);
         self.fenced_until = self.ticks.saturating_add(request_ticks as usize);
         self.recent_until = self.ticks + cx.config.election_ticks;
-        if cx.raw.raft.lead_transferee.is_some() {
+        if cx.raw_node.raft.lead_transferee.is_some() {
             // The previous target may still campaign, so entries that were appended now could be lost.
-            return cx.raw.transfer_leader(to);
+            return cx.raw_node.transfer_leader(to);
         }
         let wait = ANNOUNCE_HEARTBEATS * cx.config.heartbeat_ticks;
         let until = self.ticks + wait.min(cx.config.election_ticks / 2);
@@ -115,31 +115,33 @@ impl Transfer {
 
     /// Postpones any transfer that is requested during the next `ticks` until they have passed.
     pub(super) fn postpone(&mut self, ticks: usize) {
-        self.earliest = self.ticks + ticks;
+        self.postponed_until = self.ticks + ticks;
     }
 
     /// Returns the member to which this leader is transferring leadership.
     pub(super) fn target(&self, cx: &Context) -> Option<u64> {
         match self.state {
             State::Postponed { to, .. } | State::Announcing { to, .. } => Some(to),
-            _ => cx.raw.raft.lead_transferee,
+            _ => cx.raw_node.raft.lead_transferee,
         }
     }
 
-    /// Returns whether this member has begun a transfer within the last election timeout.
+    /// Returns whether this member has started a transfer within the last election timeout.
     pub(super) fn is_recent(&self) -> bool {
         self.ticks < self.recent_until
     }
 
     /// Records a follower's response to the announcement.
     pub(super) fn acknowledged(&mut self, cx: &Context, response: &Message) {
-        if cx.raw.raft.prs().get(response.from).is_none() {
+        if cx.raw_node.raft.prs().get(response.from).is_none() {
             return;
         }
         let fence = Fence::lifted_by(response);
         self.lifted.insert(response.from, fence);
         let expiry = self.ticks + cx.config.election_ticks;
-        let is_lifted = |it: &mut Message| it.from == response.from && Fence::of(it) == Some(fence);
+        let is_lifted = |proposal: &mut Message| {
+            proposal.from == response.from && Fence::from_proposal(proposal) == Some(fence)
+        };
         let lifted = self.fenced.extract_if(.., is_lifted);
         self.held.extend(lifted.map(|proposal| (expiry, proposal)));
         if let State::Announcing { term, awaited, .. } = &mut self.state
@@ -157,12 +159,12 @@ impl Transfer {
         commits: &mut CommitNotifier,
     ) {
         if let State::Postponed { to, term } = self.state
-            && self.ticks >= self.earliest
+            && self.ticks >= self.postponed_until
             && cx.is_leader()
             && cx.term() == term
         {
             self.state = State::Idle;
-            self.begin(cx, to);
+            self.start(cx, to);
         }
         match &self.state {
             State::Postponed { term, .. } | State::Announcing { term, .. }
@@ -175,7 +177,7 @@ impl Transfer {
             } if self.ticks >= *until || awaited.iter().all(|id| flows.is_quiet(cx, *id)) => {
                 // If the successor loses contact with the other members, it has no other way to learn the commit index.
                 commits.announce(cx);
-                cx.raw.transfer_leader(*to);
+                cx.raw_node.transfer_leader(*to);
                 self.state = State::Transferring;
             }
             State::Transferring if cx.accepts_proposals() => self.state = State::Idle,
@@ -186,7 +188,7 @@ impl Transfer {
     /// Returns a forwarded proposal if raft may append or forward it now. Otherwise, holds or drops it.
     pub(super) fn admit(&mut self, cx: &Context, mut proposal: Message) -> Option<Message> {
         let mut is_fenced_out = false;
-        if let Some(fence) = Fence::of(&proposal) {
+        if let Some(fence) = Fence::from_proposal(&proposal) {
             if self.lifted.get(&proposal.from) == Some(&fence) {
                 Fence::remove_from(&mut proposal);
             } else {
@@ -233,7 +235,7 @@ impl Transfer {
             announce(cx, awaited);
         }
         while !cx.accepts_proposals()
-            && let Some((_, expired)) = self.held.pop_front_if(|(at, _)| *at <= self.ticks)
+            && let Some((_, expired)) = self.held.pop_front_if(|(expiry, _)| *expiry <= self.ticks)
         {
             self.drop_held(cx, &expired);
         }
@@ -264,7 +266,7 @@ fn announce(cx: &mut Context, followers: &[u64]) {
         heartbeat.to = follower;
         heartbeat.term = cx.term();
         heartbeat.context = Bytes::from_static(ANNOUNCEMENT);
-        cx.raw.raft.msgs.push(heartbeat);
+        cx.raw_node.raft.msgs.push(heartbeat);
     }
 }
 

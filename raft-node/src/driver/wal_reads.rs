@@ -10,9 +10,9 @@ use transport_core::MemberId;
 
 use super::context::Context;
 use crate::{
-    exchange::{FileTask, WalRead},
+    messages::{FileTask, WalRead},
     wal::{
-        WAY_OUT,
+        RECOVERY_ADVICE,
         reader::{Chunk, LogEnd, Query, Reader, Start, Unavailable},
     },
 };
@@ -53,7 +53,7 @@ impl WalReads {
     ) -> Fetched {
         let query = Query {
             start,
-            anchor: cx.raw.store().base(),
+            anchor: cx.raw_node.store().base(),
             total_bytes_max,
             // The snapshot file loop fills this in.
             end: LogEnd::default(),
@@ -105,7 +105,9 @@ impl WalReads {
                 self.by_id.remove(&to);
                 if let Unavailable::Unreadable(error) = reason {
                     // The usual advice for a corrupt WAL would be destructive. Recovery may not need this segment.
-                    let error = error.to_string().replace(&format!("; {WAY_OUT}"), "");
+                    let error = error
+                        .to_string()
+                        .replace(&format!("; {RECOVERY_ADVICE}"), "");
                     tracing::warn!(
                         local_member_id = %cx.id(), remote_peer_id = %to, error,
                         "failed to read the WAL for a lagging follower; sending a snapshot instead"

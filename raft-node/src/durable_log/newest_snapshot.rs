@@ -1,7 +1,7 @@
 //! Finds the snapshot that recovery starts from.
 //!
 //! Invariant: if a `.snap` file leads to a usable snapshot, no earlier WAL segment is read. Such segments are only
-//! retained for followers, so damage in them must not prevent a start.
+//! retained for followers, so corruption in them must not prevent startup.
 
 use bytes::Bytes;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
@@ -9,35 +9,35 @@ use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use super::{DurableLogError, DurableLogOptions};
 use crate::wal::{self, WalSnapshot};
 
-/// Returns the newest snapshot that the WAL records, and the names of the invalid `.snap` files. Unless `any_record` is
+/// Returns the newest snapshot that the WAL records, and the names of the invalid `.snap` files. Unless `allow_missing_file` is
 /// set, the snapshot must have an intact file.
 pub(super) fn find(
     options: &DurableLogOptions,
-    any_record: bool,
+    allow_missing_file: bool,
 ) -> Result<(Option<Snapshot>, Vec<String>), DurableLogError> {
     let snapshotter = options.snapshotter();
-    let newest_of = |recorded: &[WalSnapshot]| {
-        let (of_file, broken) = snapshotter.find_newest(recorded)?;
-        let newer = newest_record(recorded, &of_file).filter(|_| any_record);
-        Ok::<_, DurableLogError>((newer.or(of_file), broken))
+    let find_newest = |recorded: &[WalSnapshot]| {
+        let (from_file, broken) = snapshotter.find_newest(recorded)?;
+        let newer = newest_record(recorded, &from_file).filter(|_| allow_missing_file);
+        Ok::<_, DurableLogError>((newer.or(from_file), broken))
     };
     // The newest file is not recorded if the last process crashed just after writing it.
     for index in snapshotter.indexes()? {
         let recorded = wal::snapshots_since(&*options.disk, &options.wal_dir, index)?;
         if !recorded.is_empty()
-            && let found @ (Some(_), _) = newest_of(&recorded)?
+            && let found @ (Some(_), _) = find_newest(&recorded)?
         {
             return Ok(found);
         }
     }
-    newest_of(&wal::snapshots(&*options.disk, &options.wal_dir)?)
+    find_newest(&wal::snapshots(&*options.disk, &options.wal_dir)?)
 }
 
-/// Returns the newest snapshot recorded in the WAL, without data, if it is newer than the snapshot `of_file` that was
+/// Returns the newest snapshot recorded in the WAL, without data, if it is newer than the snapshot `from_file` that was
 /// read from a file. Records written by etcd 3.4 are skipped, because they do not include the configuration and are
 /// unusable without their `.snap` file.
-fn newest_record(recorded: &[WalSnapshot], of_file: &Option<Snapshot>) -> Option<Snapshot> {
-    let after = of_file.as_ref().map_or(0, Snapshot::index);
+fn newest_record(recorded: &[WalSnapshot], from_file: &Option<Snapshot>) -> Option<Snapshot> {
+    let after = from_file.as_ref().map_or(0, Snapshot::index);
     let usable = |record: &&WalSnapshot| record.index > after && record.conf_state.is_some();
     let newest = recorded.iter().filter(usable).max_by_key(|r| r.index)?;
     Some(Snapshot {

@@ -30,38 +30,38 @@ fn opening_a_log_in_use_changes_nothing() {
     first
         .bootstrap(&[(MemberId(1), Bytes::from_static(b"{}"))])
         .expect("bootstrap");
-    let planted = [
+    let stray_files = [
         "member/snap/tmp-x",
         "member/snap/0000000000000001-0000000000000001.snap",
     ];
-    for path in planted {
+    for path in stray_files {
         disk.set_content(Path::new(path), b"being written")
             .expect("plant");
     }
     let second = DurableLog::open(&options(&disk)).expect_err("locked");
     assert!(second.to_string().contains("is locked"), "{second}");
-    for path in planted {
+    for path in stray_files {
         let content = disk.content(Path::new(path)).expect("still there");
         assert_eq!(content, b"being written");
     }
-    // A reader may see the writer's next sync mark behind what it took for the end.
+    // A concurrent reader may see the writer's next sync mark after what it took to be the end of the log.
     let segment = Path::new("member/wal/0000000000000000-0000000000000000.wal");
-    let whole = disk.content(segment).expect("a segment");
-    let mut growing = whole.clone();
-    growing[1024..1048].copy_from_slice(&whole[..24]);
-    let tag = u64::from_le_bytes(whole[8..16].try_into().expect("a word"));
+    let original = disk.content(segment).expect("a segment");
+    let mut growing = original.clone();
+    growing[1024..1048].copy_from_slice(&original[..24]);
+    let tag = u64::from_le_bytes(original[8..16].try_into().expect("a word"));
     growing[1032..1040].copy_from_slice(&tag.wrapping_add(1024 << 16).to_le_bytes());
     disk.set_content(segment, &growing).expect("plant");
     let second = DurableLog::open(&options(&disk)).expect_err("locked");
     assert!(second.to_string().contains("is locked"), "{second}");
-    disk.set_content(segment, &whole).expect("plant");
+    disk.set_content(segment, &original).expect("plant");
 
     drop(first);
     let mut log = DurableLog::open(&options(&disk)).expect("open");
     assert_eq!(disk.list(Path::new("member/snap")).expect("list").len(), 2);
     log.repair().expect("repair");
-    let left = disk.list(Path::new("member/snap")).expect("list");
-    assert_eq!(left, ["0000000000000001-0000000000000001.snap.broken"]);
+    let remaining = disk.list(Path::new("member/snap")).expect("list");
+    assert_eq!(remaining, ["0000000000000001-0000000000000001.snap.broken"]);
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn an_interrupted_bootstrap_can_be_repeated() {
     // Together longer than a sector, so that any part of them may survive.
     let members = [1, 2, 3].map(|id| (MemberId(id), Bytes::from(vec![b'x'; 300])));
     let mut torn = 0;
-    let mut whole = 0;
+    let mut intact = 0;
     for seed in 0..400 {
         let disk = FaultDisk::new(seed);
         disk.create_dir(Path::new("member/snap")).expect("create");
@@ -95,13 +95,13 @@ fn an_interrupted_bootstrap_can_be_repeated() {
             drop(storage);
             storage = DurableLog::open(&options(&disk)).expect("open");
         } else {
-            whole += 1;
+            intact += 1;
         }
         let (entries, hard_state) = bootstrap_entries(&members);
         assert_eq!(storage.contents.entries, entries);
         assert_eq!(storage.contents.hard_state, hard_state);
     }
-    assert!(torn > 50 && whole > 5, "{torn} torn, {whole} whole");
+    assert!(torn > 50 && intact > 5, "{torn} torn, {intact} whole");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_forced_cluster_keeps_the_entries_that_a_later_change_proves_committed() {
 }
 
 #[test]
-fn damage_prevents_a_start_only_in_a_segment_that_recovery_needs() {
+fn corruption_prevents_startup_only_in_a_segment_that_recovery_needs() {
     let metadata = Metadata {
         node_id: MemberId(1),
         cluster_id: ClusterId(2),
@@ -164,14 +164,16 @@ fn damage_prevents_a_start_only_in_a_segment_that_recovery_needs() {
     names.sort();
     let first_index = |name: &str| u64::from_str_radix(&name[17..33], 16).expect("a segment");
     let needed = names.iter().rposition(|name| first_index(name) <= 12);
-    let needed = needed.filter(|at| *at > 1).expect("several older segments");
-    for (at, name) in names[..=needed].iter().enumerate() {
+    let needed = needed
+        .filter(|position| *position > 1)
+        .expect("several older segments");
+    for (position, name) in names[..=needed].iter().enumerate() {
         disk.set_content(&dir.join(name), &[7; 64]).expect("damage");
         let opened = DurableLog::open(&options(&disk));
         let indexes = opened.map(|log| (log.snapshot().map(Snapshot::index), log.last_index()));
         assert_eq!(
             indexes.ok(),
-            (at < needed).then_some((Some(12), 20)),
+            (position < needed).then_some((Some(12), 20)),
             "{name}"
         );
     }

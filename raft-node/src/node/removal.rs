@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::Node;
-use crate::exchange::Event;
+use crate::messages::Event;
 
 /// How long to wait for the leader's commit index. The leader sends it to a removed member only after its own fsync, so
 /// another follower can know first.

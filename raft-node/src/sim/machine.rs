@@ -15,7 +15,7 @@ use transport_core::{
     raftpb::{ConfChange, ConfChangeType, ConfState, Entry, Message, Snapshot, SnapshotMetadata},
 };
 
-use super::received::{Received, State};
+use super::received_snapshots::{ReceivedSnapshots, State};
 use crate::{ConfChangeVerdict, SnapshotError, StateMachine, Transport};
 
 /// The part of a state machine that survives a crash, and switches for the simulation.
@@ -23,11 +23,11 @@ use crate::{ConfChangeVerdict, SnapshotError, StateMachine, Transport};
 pub(crate) struct MachineDisk {
     pub state: Arc<Mutex<State>>,
     pub durable: Arc<AtomicU64>,
-    pub received: Received,
+    pub received: ReceivedSnapshots,
     /// Whether to flush after the next batch.
     pub flush: Arc<AtomicBool>,
     /// Whether to install snapshots without a body.
-    pub any_snapshot: bool,
+    pub accepts_any_snapshot: bool,
     /// Members removed so far.
     pub removed: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -35,8 +35,8 @@ pub(crate) struct MachineDisk {
 pub(crate) struct Machine {
     pub state: State,
     disk: MachineDisk,
-    /// Index of a configuration change that waits for raft's configuration.
-    changing: Option<u64>,
+    /// Index of a configuration change that is waiting for raft's resulting `ConfState`.
+    pending_conf_change: Option<u64>,
 }
 
 impl Machine {
@@ -48,7 +48,7 @@ impl Machine {
         Machine {
             state,
             disk,
-            changing: None,
+            pending_conf_change: None,
         }
     }
 
@@ -78,9 +78,9 @@ impl Machine {
                 !voters.contains(&id) && learners.is_empty() && learners.insert(id)
             }
             Some(ConfChangeType::RemoveNode) => {
-                let last = voters.len() == 1 && voters.contains(&id);
-                let gone = !last && (voters.remove(&id) || learners.remove(&id));
-                gone && removed.insert(id)
+                let is_last_voter = voters.len() == 1 && voters.contains(&id);
+                let was_removed = !is_last_voter && (voters.remove(&id) || learners.remove(&id));
+                was_removed && removed.insert(id)
             }
             Some(ConfChangeType::UpdateNode) => voters.contains(&id),
             None => false,
@@ -89,7 +89,7 @@ impl Machine {
 
     fn record(&mut self, entry: &Entry, id: u64) {
         assert_eq!(entry.index, self.state.applied.0 + 1, "applied in order");
-        assert_eq!(self.changing, None, "raft has answered");
+        assert_eq!(self.pending_conf_change, None, "raft has answered");
         self.state.applied = (entry.index, entry.term);
         self.state.log.insert(entry.index, id);
     }
@@ -122,7 +122,7 @@ impl StateMachine for Machine {
 
     fn conf_change(&mut self, entry: &Entry, change: &ConfChange) -> ConfChangeVerdict<u64> {
         self.record(entry, change.id);
-        self.changing = Some(entry.index);
+        self.pending_conf_change = Some(entry.index);
         let accepted = self.accepts(change);
         *self.disk.removed.lock() = self.state.removed.clone();
         ConfChangeVerdict {
@@ -132,19 +132,22 @@ impl StateMachine for Machine {
     }
 
     fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
-        assert_eq!(self.changing.take(), Some(index));
+        assert_eq!(self.pending_conf_change.take(), Some(index));
         assert_eq!(self.state.applied, (index, term));
-        let ours = ConfState {
+        let expected = ConfState {
             voters: self.state.voters.iter().copied().collect(),
             learners: self.state.learners.iter().copied().collect(),
             ..ConfState::default()
         };
-        assert_eq!(conf_state, ours, "raft and membership agree at {index}");
+        assert_eq!(conf_state, expected, "raft and membership agree at {index}");
         self.state.conf_state = Some(conf_state);
     }
 
     fn publish(&mut self) {
-        assert_eq!(self.changing, None, "a batch ends after the answer of raft");
+        assert_eq!(
+            self.pending_conf_change, None,
+            "a batch ends after the answer of raft"
+        );
         if self.disk.flush.swap(false, Ordering::SeqCst) {
             self.flush();
         }
@@ -162,8 +165,8 @@ impl StateMachine for Machine {
 
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
-        let body = if self.disk.any_snapshot {
-            fitting_body(&metadata)
+        let body = if self.disk.accepts_any_snapshot {
+            synthesize_body(&metadata)
         } else {
             let body = self.disk.received.take(metadata.index);
             body.ok_or_else(|| SnapshotError::new("installing", "the snapshot's data was deleted"))?
@@ -178,7 +181,7 @@ impl StateMachine for Machine {
     }
 }
 
-fn fitting_body(metadata: &SnapshotMetadata) -> State {
+fn synthesize_body(metadata: &SnapshotMetadata) -> State {
     let conf_state = metadata.conf_state.clone().unwrap_or_default();
     State {
         applied: (metadata.index, metadata.term),

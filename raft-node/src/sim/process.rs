@@ -14,32 +14,32 @@ use transport_core::{MemberId, raftpb::ConfState};
 
 use super::{
     machine::{Machine, Outbox},
-    received::State,
+    received_snapshots::State,
 };
 use crate::{
     DurableLogError, Node, NodeConfig, ProposeError, ReadError, Status,
     durable_log::DurableLog,
-    exchange::Event,
-    inbox::Arrived,
-    raft_loop::Next,
+    inbox::InboxPoll,
+    messages::Event,
+    raft_loop::Wakeup,
     start::{Loops, assemble},
     wal::WalError,
 };
 
-type Call<E> = Pin<Box<dyn Future<Output = Result<u64, E>>>>;
+type RequestFuture<E> = Pin<Box<dyn Future<Output = Result<u64, E>>>>;
 
-/// A client's call in progress.
-struct Waiting<E> {
+/// An in-flight client request.
+struct PendingRequest<E> {
     /// The request id of a proposal, or the lowest valid index for a read.
-    number: u64,
-    call: Call<E>,
-    woken: Arc<Woken>,
+    key: u64,
+    future: RequestFuture<E>,
+    woken: Arc<WakeFlag>,
 }
 
-/// Whether a call or the raft loop was woken since it last ran.
-struct Woken(AtomicBool);
+/// Whether a request or the raft loop has been woken since it last ran.
+struct WakeFlag(AtomicBool);
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -49,17 +49,17 @@ pub(super) struct Process {
     pub node: Node<u64>,
     pub outbox: Arc<Outbox>,
     loops: Loops<Machine, Outbox>,
-    next: Next,
-    woken: Arc<Woken>,
-    /// Until when the disk and the state machine are busy.
-    pub wal_until: Duration,
-    pub apply_until: Duration,
-    /// When the installation of a snapshot began.
-    pub installing: Option<Duration>,
-    proposals: Vec<Waiting<ProposeError>>,
-    reads: Vec<Waiting<ReadError>>,
-    /// Index up to which its entries were compared with those of the others.
-    pub checked: u64,
+    next_wakeup: Wakeup,
+    woken: Arc<WakeFlag>,
+    /// The times until which the disk and the state machine are busy.
+    pub wal_busy_until: Duration,
+    pub apply_busy_until: Duration,
+    /// When the installation of a snapshot started.
+    pub install_started_at: Option<Duration>,
+    proposals: Vec<PendingRequest<ProposeError>>,
+    reads: Vec<PendingRequest<ReadError>>,
+    /// The index up to which its entries have been compared with those of the other members.
+    pub checked_index: u64,
     /// When it applied its own removal.
     pub removed_at: Option<Duration>,
 }
@@ -77,15 +77,15 @@ impl Process {
         Process {
             node: Node::new(loops.raft.shared().clone()),
             outbox,
-            next: loops.raft.next(),
-            woken: Arc::new(Woken(true.into())),
+            next_wakeup: loops.raft.next_wakeup(),
+            woken: Arc::new(WakeFlag(true.into())),
             loops,
-            wal_until: Duration::ZERO,
-            apply_until: Duration::ZERO,
-            installing: None,
+            wal_busy_until: Duration::ZERO,
+            apply_busy_until: Duration::ZERO,
+            install_started_at: None,
             proposals: Vec::new(),
             reads: Vec::new(),
-            checked: 0,
+            checked_index: 0,
             removed_at: None,
         }
     }
@@ -99,19 +99,20 @@ impl Process {
         &self.loops.apply.machine().state
     }
 
-    /// Whether the removal of `id` is complete here. From then on, the removed member may be gone for good.
-    pub(super) fn has_left(&self, id: u64) -> bool {
+    /// Returns whether this member has fully applied the removal of `id`. From then on, the removed member may stop
+    /// permanently.
+    pub(super) fn has_applied_removal(&self, id: u64) -> bool {
         let state = self.state();
-        let gone = |c: &ConfState| !c.voters.contains(&id) && !c.learners.contains(&id);
-        state.removed.contains(&id) && state.conf_state.as_ref().is_none_or(gone)
+        let is_absent = |c: &ConfState| !c.voters.contains(&id) && !c.learners.contains(&id);
+        state.removed.contains(&id) && state.conf_state.as_ref().is_none_or(is_absent)
     }
 
     /// Runs the raft loop once, if it was woken or is due.
-    pub(super) fn raft(&mut self, now: Duration) {
-        if !self.woken.0.swap(false, Ordering::SeqCst) && now < self.next.at {
+    pub(super) fn run_raft(&mut self, now: Duration) {
+        if !self.woken.0.swap(false, Ordering::SeqCst) && now < self.next_wakeup.deadline {
             return;
         }
-        self.next = self.loops.raft.run_once(now);
+        self.next_wakeup = self.loops.raft.run_once(now);
         let shared = self.loops.raft.shared();
         let fatal = shared.watch_fatal().borrow().clone();
         assert!(fatal.is_none(), "{fatal:?}");
@@ -119,20 +120,20 @@ impl Process {
         let context = Context::from_waker(&waker);
         match shared
             .inbox
-            .wake_when_arrived(&context, self.next.awaits_disk)
+            .poll_ready(&context, self.next_wakeup.awaits_disk)
         {
-            Arrived::Nothing => {}
-            Arrived::Something => waker.wake(),
-            Arrived::Closed => panic!("the inbox is closed"),
+            InboxPoll::Pending => {}
+            InboxPoll::Ready => waker.wake(),
+            InboxPoll::Closed => panic!("the inbox is closed"),
         }
     }
 
-    /// Whether the disk has work.
-    pub(super) fn writes(&self) -> bool {
+    /// Returns whether the WAL loop has pending writes.
+    pub(super) fn has_pending_writes(&self) -> bool {
         !self.loops.wal.is_idle()
     }
 
-    /// Runs the WAL loop once. The process must end after an error.
+    /// Runs the WAL loop once. The process must exit after an error.
     pub(super) fn write(&mut self) -> Result<(), DurableLogError> {
         self.loops.wal.run_once()
     }
@@ -141,9 +142,9 @@ impl Process {
         self.loops.files.run_once();
     }
 
-    /// Whether the next work of the apply loop is the installation of a snapshot.
+    /// Returns whether the apply loop's next task is to install a snapshot.
     pub(super) fn installs_next(&self) -> bool {
-        self.loops.apply.installs_next()
+        self.loops.apply.has_pending_install()
     }
 
     pub(super) fn apply(&mut self) {
@@ -151,34 +152,37 @@ impl Process {
         applied.expect("committed entries are valid");
     }
 
-    pub(super) fn propose(&mut self, id: u64, call: Call<ProposeError>) {
-        self.proposals.push(Waiting::new(id, call));
+    pub(super) fn propose(&mut self, id: u64, future: RequestFuture<ProposeError>) {
+        self.proposals.push(PendingRequest::new(id, future));
     }
 
     pub(super) fn transfer_leadership(&self, to: MemberId) {
         let (reply, _) = tokio::sync::oneshot::channel();
         let inbox = &self.loops.raft.shared().inbox;
-        inbox.event(Event::Transfer { to, reply });
+        inbox.push_event(Event::Transfer { to, reply });
     }
 
-    pub(super) fn read(&mut self, floor: u64) {
+    pub(super) fn read(&mut self, min_index: u64) {
         let node = self.node.clone();
-        let call = Box::pin(async move { node.read_index().await });
-        self.reads.push(Waiting::new(floor, call));
+        let future = Box::pin(async move { node.read_index().await });
+        self.reads.push(PendingRequest::new(min_index, future));
     }
 
-    /// The results of proposals by request id, and of reads by their lowest valid index.
+    /// Returns the results of completed proposals by request ID, and of completed reads by their lowest valid index.
     #[expect(clippy::type_complexity, reason = "two lists of results")]
-    pub(super) fn answers(
+    pub(super) fn take_responses(
         &mut self,
     ) -> (
         Vec<(u64, Result<u64, ProposeError>)>,
         Vec<(u64, Result<u64, ReadError>)>,
     ) {
-        (ready(&mut self.proposals), ready(&mut self.reads))
+        (
+            take_completed(&mut self.proposals),
+            take_completed(&mut self.reads),
+        )
     }
 
-    /// Stops in order: writes everything that is left.
+    /// Stops gracefully, after finishing all pending writes.
     pub(super) fn stop(self) -> Result<State, DurableLogError> {
         let state = self.state().clone();
         let Loops {
@@ -189,41 +193,41 @@ impl Process {
         while wal.wait(&mut std::time::Instant::now())? {
             wal.run_once()?;
         }
-        if wal.tries > 0 {
+        if wal.full_disk_attempts > 0 {
             return Err(WalError::Failed.into());
         }
         wal.stop().map(|()| state)
     }
 }
 
-impl<E> Waiting<E> {
-    fn new(number: u64, call: Call<E>) -> Self {
-        Waiting {
-            number,
-            call,
-            woken: Arc::new(Woken(true.into())),
+impl<E> PendingRequest<E> {
+    fn new(key: u64, future: RequestFuture<E>) -> Self {
+        PendingRequest {
+            key,
+            future,
+            woken: Arc::new(WakeFlag(true.into())),
         }
     }
 
-    /// The result, if the call has ended.
+    /// Polls the request if it has been woken.
     fn poll(&mut self) -> Poll<Result<u64, E>> {
         if !self.woken.0.swap(false, Ordering::SeqCst) {
             return Poll::Pending;
         }
         let waker = Waker::from(self.woken.clone());
-        self.call.as_mut().poll(&mut Context::from_waker(&waker))
+        self.future.as_mut().poll(&mut Context::from_waker(&waker))
     }
 }
 
-/// Removes the calls that have ended, and returns their results.
-fn ready<E>(calls: &mut Vec<Waiting<E>>) -> Vec<(u64, Result<u64, E>)> {
-    let mut ended = Vec::new();
-    calls.retain_mut(|waiting| match waiting.poll() {
+/// Removes the completed requests, and returns their results.
+fn take_completed<E>(requests: &mut Vec<PendingRequest<E>>) -> Vec<(u64, Result<u64, E>)> {
+    let mut completed = Vec::new();
+    requests.retain_mut(|request| match request.poll() {
         Poll::Ready(result) => {
-            ended.push((waiting.number, result));
+            completed.push((request.key, result));
             false
         }
         Poll::Pending => true,
     });
-    ended
+    completed
 }

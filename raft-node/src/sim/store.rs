@@ -29,15 +29,15 @@ impl Default for LogDisk {
 impl LogDisk {
     /// Creates an empty disk.
     pub(crate) fn new(seed: u64) -> Self {
-        LogDisk::of(FaultDisk::new(seed))
+        LogDisk::from_disk(FaultDisk::new(seed))
     }
 
-    pub(crate) fn of(disk: FaultDisk) -> Self {
+    pub(crate) fn from_disk(disk: FaultDisk) -> Self {
         LogDisk(Arc::new(Mutex::new(disk)))
     }
 
-    /// Opens or creates the log in a new process. If it is empty, it is bootstrapped with the `initial` members, if any.
-    pub(crate) fn open(&self, id: u64, initial: &[(MemberId, Bytes)]) -> DurableLog {
+    /// Opens or creates the log in a new process. If it is empty, it is bootstrapped with the `initial_members` members, if any.
+    pub(crate) fn open(&self, id: u64, initial_members: &[(MemberId, Bytes)]) -> DurableLog {
         let metadata = Metadata {
             node_id: MemberId(id),
             cluster_id: ClusterId(1),
@@ -45,13 +45,13 @@ impl LogDisk {
         let storage = DurableLog::open_or_create(&options(&self.0.lock()), metadata);
         let mut storage = storage.expect("a crash never makes a log unusable");
         storage.repair().expect("no fault is planned yet");
-        if storage.is_empty() && !initial.is_empty() {
-            storage.bootstrap(initial).expect("an empty log");
+        if storage.is_empty() && !initial_members.is_empty() {
+            storage.bootstrap(initial_members).expect("an empty log");
         }
         storage
     }
 
-    /// Returns the files that recovery reads, without the zeros at their ends.
+    /// Returns the files that recovery reads, without their trailing zeros.
     pub(crate) fn files(&self) -> BTreeMap<String, Vec<u8>> {
         let disk = self.0.lock();
         let mut files = BTreeMap::new();
@@ -67,19 +67,19 @@ impl LogDisk {
         files
     }
 
-    /// Sometimes lets a write or sync of this process fail.
+    /// With some probability, schedules a later write or sync of this process to fail.
     pub(crate) fn fail_later(&self, rng: &mut SmallRng) {
         if rng.random_range(0..3) == 0 {
             let disk = self.0.lock();
-            let at = disk.operations() + rng.random_range(1..300);
+            let operation = disk.operations() + rng.random_range(1..300);
             disk.plan(Plan {
-                fail_at: Some((at, ErrorKind::StorageFull)),
+                fail_at: Some((operation, ErrorKind::StorageFull)),
                 ..Plan::default()
             });
         }
     }
 
-    /// The process will crash soon: only a part of its next writes arrives.
+    /// Prepares for a crash: only some of the next writes reach the disk.
     pub(crate) fn fail_soon(&self, rng: &mut SmallRng) {
         let disk = self.0.lock();
         disk.plan(Plan {
@@ -89,7 +89,7 @@ impl LogDisk {
     }
 
     /// Fills the disk, or frees space.
-    pub(crate) fn fill(&self, is_full: bool) {
+    pub(crate) fn set_full(&self, is_full: bool) {
         self.0.lock().set_capacity(is_full.then_some(0));
     }
 
@@ -99,7 +99,7 @@ impl LogDisk {
         *disk = disk.kill();
     }
 
-    /// The process has ended. Some or all unsynced data is lost.
+    /// Simulates a power loss. Some or all unsynced data is lost.
     pub(crate) fn crash(&self) {
         let mut disk = self.0.lock();
         *disk = disk.crash();

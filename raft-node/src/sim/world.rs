@@ -22,7 +22,7 @@ use self::{audit::Auditor, network::Delivery};
 use super::{
     machine::{Machine, MachineDisk, Outbox},
     process::Process,
-    received::Received,
+    received_snapshots::ReceivedSnapshots,
     store::LogDisk,
 };
 use crate::{NodeConfig, Role, log::ENTRY_BYTES};
@@ -39,23 +39,23 @@ const MS: Duration = Duration::from_millis(1);
 #[derive(Clone, Debug)]
 struct Scenario {
     members: u64,
-    lose: u32,
-    double: u32,
+    loss: u32,
+    duplication: u32,
     delay_ms_max: u64,
     /// Forwarded proposals that arrive several election timeouts late.
-    late: u32,
+    late_proposal: u32,
     crash: u32,
-    /// Orderly stops.
+    /// Graceful stops.
     stop: u32,
-    cut: u32,
+    partition: u32,
     stall: u32,
     /// How often the disk of a member gets full or has space again.
-    full: u32,
-    /// The longest installation of a snapshot.
+    disk_full: u32,
+    /// The maximum time to install a snapshot.
     install_ms_max: u64,
     /// How long the cluster may have no leader although a majority runs; 0 disables the check.
     leaderless_ms_max: u64,
-    change: u32,
+    conf_change: u32,
     /// Leadership transfers.
     transfer: u32,
     propose: u32,
@@ -71,18 +71,18 @@ impl Scenario {
     /// Three members, without requests.
     const NO_FAULTS: Scenario = Scenario {
         members: 3,
-        lose: 0,
-        double: 0,
+        loss: 0,
+        duplication: 0,
         delay_ms_max: 1,
-        late: 0,
+        late_proposal: 0,
         crash: 0,
         stop: 0,
-        cut: 0,
+        partition: 0,
         stall: 0,
-        full: 0,
+        disk_full: 0,
         install_ms_max: 1,
         leaderless_ms_max: 0,
-        change: 0,
+        conf_change: 0,
         transfer: 0,
         propose: 0,
         read: 0,
@@ -94,30 +94,30 @@ impl Scenario {
 
 struct Member {
     /// The members that it bootstraps the cluster with. Empty if it joins.
-    initial: Vec<(MemberId, Bytes)>,
+    initial_members: Vec<(MemberId, Bytes)>,
     disk: LogDisk,
     machine: MachineDisk,
     process: Option<Process>,
-    /// The last applied index at the last orderly stop.
-    stopped_at: u64,
+    /// The last applied index at the last graceful stop.
+    applied_at_stop: u64,
     boots: u64,
     /// Whether its state machine makes applied entries durable. If not, a restart depends entirely on the log.
     flushes: bool,
-    /// Whether it has left the cluster for good.
-    gone: bool,
+    /// Whether it has left the cluster permanently.
+    has_left: bool,
 }
 
 impl Member {
     /// Returns an independent copy of what would be left if the process were killed now.
     fn fork(&self) -> Member {
-        let disk = LogDisk::of(self.disk.0.lock().crash_point().after_kill());
+        let disk = LogDisk::from_disk(self.disk.0.lock().crash_point().after_kill());
         let machine = MachineDisk {
             state: Arc::new(self.machine.state.lock().clone().into()),
             received: self.machine.received.copy_to(disk.clone()),
             ..MachineDisk::default()
         };
         Member {
-            initial: self.initial.clone(),
+            initial_members: self.initial_members.clone(),
             disk,
             machine,
             process: None,
@@ -134,22 +134,22 @@ struct World {
     now: Duration,
     members: BTreeMap<u64, Member>,
     deliveries: Vec<Delivery>,
-    cuts: BTreeSet<(u64, u64)>,
+    cut_links: BTreeSet<(u64, u64)>,
     next_id: u64,
     /// The request id at each index, as first applied by any member.
-    truth: BTreeMap<u64, u64>,
+    applied_requests: BTreeMap<u64, u64>,
     /// All entries that were sent, by index and term.
     entries: BTreeMap<(u64, u64), Bytes>,
     acknowledged: BTreeMap<u64, u64>,
     failed: BTreeSet<u64>,
     lost_with_leader: usize,
-    reads_done: usize,
+    completed_reads: usize,
     snapshots_sent: usize,
     failed_writes: usize,
-    changes: BTreeSet<u64>,
-    last_change: Duration,
-    /// Since when there is no leader although there could be one.
-    leaderless: Option<Duration>,
+    conf_change_ids: BTreeSet<u64>,
+    last_change_at: Duration,
+    /// The time since which there has been no leader, although one could be elected.
+    leaderless_since: Option<Duration>,
 }
 
 impl World {
@@ -177,19 +177,19 @@ impl World {
             now: Duration::ZERO,
             members: BTreeMap::new(),
             deliveries: Vec::new(),
-            cuts: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
             next_id: 0,
-            truth: BTreeMap::new(),
+            applied_requests: BTreeMap::new(),
             entries: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             failed: BTreeSet::new(),
             lost_with_leader: 0,
-            reads_done: 0,
+            completed_reads: 0,
             snapshots_sent: 0,
             failed_writes: 0,
-            changes: BTreeSet::new(),
-            last_change: Duration::ZERO,
-            leaderless: None,
+            conf_change_ids: BTreeSet::new(),
+            last_change_at: Duration::ZERO,
+            leaderless_since: None,
         };
         for id in ids {
             world.add(id, &members);
@@ -206,31 +206,31 @@ impl World {
             scenario: self.scenario.clone(),
             members: members.collect(),
             deliveries: Vec::new(),
-            cuts: BTreeSet::new(),
-            truth: self.truth.clone(),
+            cut_links: BTreeSet::new(),
+            applied_requests: self.applied_requests.clone(),
             entries: self.entries.clone(),
             acknowledged: self.acknowledged.clone(),
             failed: self.failed.clone(),
-            changes: self.changes.clone(),
+            conf_change_ids: self.conf_change_ids.clone(),
             ..*self
         }
     }
 
     /// Adds a member with an empty disk, without starting it.
-    fn add(&mut self, id: u64, initial: &[(MemberId, Bytes)]) {
+    fn add(&mut self, id: u64, initial_members: &[(MemberId, Bytes)]) {
         let disk = LogDisk::new(self.seed ^ (id << 24));
         let member = Member {
-            initial: initial.to_vec(),
+            initial_members: initial_members.to_vec(),
             machine: MachineDisk {
-                received: Received::on(disk.clone()),
+                received: ReceivedSnapshots::new(disk.clone()),
                 ..MachineDisk::default()
             },
             disk,
             process: None,
-            stopped_at: 0,
+            applied_at_stop: 0,
             boots: 0,
             flushes: true,
-            gone: false,
+            has_left: false,
         };
         self.members.insert(id, member);
     }
@@ -263,23 +263,23 @@ impl World {
         };
         let machine = Machine::open(member.machine.clone());
         // Half of the seeds prefer the WAL to snapshots.
-        let storage = member.disk.open(id, &member.initial);
+        let storage = member.disk.open(id, &member.initial_members);
         let storage = storage.catch_up_by_size(seed % 2 == 1);
-        let needed = storage.snapshot().map(|snapshot| snapshot.index());
-        member.machine.received.keep_only(needed);
+        let snapshot_index = storage.snapshot().map(|snapshot| snapshot.index());
+        member.machine.received.retain_only(snapshot_index);
         if self.scenario.disk_fails {
             member.disk.fail_later(&mut self.rng);
         }
         // The commit index may be missing in the log if the state machine has the entry.
-        let known = storage
+        let known_commit = storage
             .contents
             .hard_state
             .commit
             .max(machine.state.applied.0);
-        let stopped_at = mem::take(&mut member.stopped_at);
+        let applied_at_stop = mem::take(&mut member.applied_at_stop);
         assert!(
-            known >= stopped_at,
-            "member {id} stopped at {stopped_at}, but knows only {known}"
+            known_commit >= applied_at_stop,
+            "member {id} stopped at {applied_at_stop}, but knows only {known_commit}"
         );
         let outbox = Arc::new(Outbox {
             removed: member.machine.removed.clone(),
@@ -303,8 +303,10 @@ impl World {
         let processes = self.members.values().filter_map(|m| m.process.as_ref());
         let leaders = processes
             .map(Process::status)
-            .filter(|it| it.role == Role::Leader);
-        leaders.max_by_key(|it| it.term).map(|it| it.id.0)
+            .filter(|status| status.role == Role::Leader);
+        leaders
+            .max_by_key(|status| status.term)
+            .map(|status| status.id.0)
     }
 
     /// Kills the process, or cuts the power. A part of its writes in progress may still reach the disk.
@@ -328,7 +330,7 @@ impl World {
         }
     }
 
-    /// Stops the process in order. Its log must then contain the commit index of all applied entries.
+    /// Stops the process gracefully. Its log must then contain the commit index of all applied entries.
     fn stop(&mut self, id: u64) {
         let Some(member) = self.members.get_mut(&id) else {
             return;
@@ -337,7 +339,7 @@ impl World {
             return;
         };
         if let Ok(state) = process.stop() {
-            member.stopped_at = state.applied.0;
+            member.applied_at_stop = state.applied.0;
         }
         member.disk.crash();
     }
@@ -359,28 +361,32 @@ impl World {
             self.write(id);
             self.apply(id);
             self.run_raft(id);
-            self.compare(id);
-            self.collect(id);
-            self.leave(id);
+            self.check_applied_entries(id);
+            self.collect_messages(id);
+            self.stop_if_removed(id);
         }
         self.check_leader();
     }
 
-    /// Checks that there is a leader soon, if a majority runs and no link is cut.
+    /// Checks that a leader is elected soon if a majority is running and no link is cut.
     fn check_leader(&mut self) {
         let processes = || self.members.values().filter_map(|m| m.process.as_ref());
         let newest = processes().max_by_key(|p| p.state().applied);
-        let able = newest.is_some_and(|newest| {
+        let has_quorum = newest.is_some_and(|newest| {
             let voters = newest.state().voters.clone();
-            let runs = |id: &&u64| self.members.get(id).is_some_and(|m| m.process.is_some());
-            voters.iter().filter(runs).count() > voters.len() / 2
+            let is_running = |id: &&u64| self.members.get(id).is_some_and(|m| m.process.is_some());
+            voters.iter().filter(is_running).count() > voters.len() / 2
         });
-        let leads = processes().any(|p| p.status().role == Role::Leader);
-        if leads || !able || !self.cuts.is_empty() || self.scenario.leaderless_ms_max == 0 {
-            self.leaderless = None;
+        let has_leader = processes().any(|p| p.status().role == Role::Leader);
+        if has_leader
+            || !has_quorum
+            || !self.cut_links.is_empty()
+            || self.scenario.leaderless_ms_max == 0
+        {
+            self.leaderless_since = None;
             return;
         }
-        let since = *self.leaderless.get_or_insert(self.now);
+        let since = *self.leaderless_since.get_or_insert(self.now);
         let waited = (self.now - since).as_millis() as u64;
         assert!(
             waited <= self.scenario.leaderless_ms_max,
@@ -389,16 +395,16 @@ impl World {
         );
     }
 
-    /// Ends all faults and waits until all members agree.
+    /// Clears all faults and waits until all members agree.
     fn heal(&mut self) {
-        self.cuts.clear();
+        self.cut_links.clear();
         for member in self.members.values_mut() {
-            member.disk.fill(false);
+            member.disk.set_full(false);
         }
-        let calm = Scenario {
-            full: 0,
-            lose: 0,
-            late: 0,
+        let fault_free = Scenario {
+            disk_full: 0,
+            loss: 0,
+            late_proposal: 0,
             crash: 0,
             stop: 0,
             stall: 0,
@@ -406,10 +412,10 @@ impl World {
             delay_ms_max: 3,
             ..self.scenario.clone()
         };
-        self.scenario = calm;
+        self.scenario = fault_free;
         for _ in 0..20_000 {
             for (id, member) in &self.members {
-                if member.process.is_none() && !member.gone {
+                if member.process.is_none() && !member.has_left {
                     let id = *id;
                     self.boot(id);
                     break;
@@ -430,8 +436,8 @@ impl World {
             .values()
             .filter_map(|m| m.process.as_ref())
             .find(|p| {
-                let numbers = p.status();
-                numbers.role == Role::Leader && p.state().applied.0 == numbers.last_index
+                let status = p.status();
+                status.role == Role::Leader && p.state().applied.0 == status.last_index
             });
         let Some(leader) = leader else { return false };
         let state = leader.state().clone();
@@ -446,38 +452,46 @@ impl World {
     fn describe(&self) -> String {
         let members = self.members.iter().map(|(id, m)| {
             let process = m.process.as_ref().map(|p| {
-                let n = p.status();
-                let s = p.state();
+                let status = p.status();
+                let state = p.state();
                 (
-                    n.role,
-                    n.term,
-                    n.leader,
-                    n.committed,
-                    n.last_index,
-                    s.applied,
-                    s.conf_state.clone(),
+                    status.role,
+                    status.term,
+                    status.leader,
+                    status.committed,
+                    status.last_index,
+                    state.applied,
+                    state.conf_state.clone(),
                 )
             });
-            format!("\n{id}: gone {} {process:?}", m.gone)
+            format!("\n{id}: gone {} {process:?}", m.has_left)
         });
         members.collect()
     }
 
-    fn check_end(&self) {
-        let mut seen = BTreeMap::new();
-        for (index, request) in self.truth.iter().filter(|(_, request)| **request != 0) {
-            assert_eq!(seen.insert(*request, *index), None, "applied twice");
+    fn check_final_state(&self) {
+        let mut index_by_request = BTreeMap::new();
+        for (index, request) in self
+            .applied_requests
+            .iter()
+            .filter(|(_, request)| **request != 0)
+        {
+            assert_eq!(
+                index_by_request.insert(*request, *index),
+                None,
+                "applied twice"
+            );
         }
         for (request, index) in &self.acknowledged {
             assert_eq!(
-                seen.get(request),
+                index_by_request.get(request),
                 Some(index),
                 "acknowledged {request} is lost"
             );
         }
         for request in &self.failed {
             assert!(
-                !seen.contains_key(request),
+                !index_by_request.contains_key(request),
                 "{request} failed for certain, and is there"
             );
         }

@@ -33,17 +33,17 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The network: delivers messages between members.
 #[derive(Default)]
-pub(crate) struct Hub {
+pub(crate) struct Network {
     nodes: Mutex<HashMap<u64, (Node<u64>, MachineDisk)>>,
-    cuts: Mutex<BTreeSet<(u64, u64)>>,
+    cut_links: Mutex<BTreeSet<(u64, u64)>>,
     removed: Mutex<BTreeSet<u64>>,
 }
 
-impl Hub {
+impl Network {
     fn target(&self, message: &Message) -> Option<(Node<u64>, MachineDisk)> {
         let a = message.from.min(message.to);
         let b = message.from.max(message.to);
-        if lock(&self.cuts).contains(&(a, b)) {
+        if lock(&self.cut_links).contains(&(a, b)) {
             return None;
         }
         lock(&self.nodes).get(&message.to).cloned()
@@ -51,7 +51,7 @@ impl Hub {
 
     /// Cuts all links of a member, or restores them.
     pub(crate) fn isolate(&self, id: u64, cut: bool) {
-        let mut cuts = lock(&self.cuts);
+        let mut cuts = lock(&self.cut_links);
         for other in (1..=9).filter(|other| *other != id) {
             let pair = (id.min(other), id.max(other));
             if cut {
@@ -64,16 +64,16 @@ impl Hub {
 }
 
 /// The transport of one member.
-pub(crate) struct Link {
-    hub: Arc<Hub>,
-    own: OnceLock<Node<u64>>,
+pub(crate) struct TestTransport {
+    network: Arc<Network>,
+    local_node: OnceLock<Node<u64>>,
 }
 
-impl Transport<State> for Link {
+impl Transport<State> for TestTransport {
     fn send(&self, messages: Vec<Message>) {
         for message in messages {
-            if let Some((node, _)) = self.hub.target(&message) {
-                // Lost if the member is full or stopped.
+            if let Some((node, _)) = self.network.target(&message) {
+                // The message is lost if the member's inbox is full or the member has stopped.
                 let _ = node.try_step(message);
             }
         }
@@ -81,17 +81,17 @@ impl Transport<State> for Link {
 
     fn send_snapshot(&self, message: Message, image: State) {
         let to = MemberId(message.to);
-        let arrived = self.hub.target(&message).is_some_and(|(node, disk)| {
+        let arrived = self.network.target(&message).is_some_and(|(node, disk)| {
             lock(&disk.bodies).insert(image.applied.0, image);
             node.try_step(message).is_ok()
         });
-        if let Some(own) = self.own.get() {
-            own.report_snapshot(to, arrived);
+        if let Some(local_node) = self.local_node.get() {
+            local_node.report_snapshot(to, arrived);
         }
     }
 
     fn is_removed(&self, id: MemberId) -> bool {
-        lock(&self.hub.removed).contains(&id.0)
+        lock(&self.network.removed).contains(&id.0)
     }
 }
 
@@ -105,7 +105,7 @@ pub(crate) struct Member {
 }
 
 pub(crate) struct Cluster {
-    pub hub: Arc<Hub>,
+    pub network: Arc<Network>,
     pub members: BTreeMap<u64, Member>,
     pub snapshot_count: u64,
     dir: tempfile::TempDir,
@@ -124,26 +124,26 @@ impl Cluster {
         disk: &dyn Fn(u64) -> Arc<dyn Disk>,
     ) -> Self {
         let mut cluster = Cluster {
-            hub: Arc::default(),
+            network: Arc::default(),
             members: BTreeMap::new(),
             snapshot_count,
             dir: tempfile::tempdir().expect("a directory"),
             next_id: AtomicU64::new(1),
         };
         let ids: Vec<u64> = (1..=members).collect();
-        let all = ids
+        let initial_members = ids
             .iter()
             .map(|id| (MemberId(*id), Bytes::from_static(b"{}")));
-        let all: Vec<_> = all.collect();
+        let initial_members: Vec<_> = initial_members.collect();
         for id in ids {
             let disk = disk(id);
             let dir = cluster.dir(id, &*disk);
             let mut storage = DurableLog::create(&options(disk.clone(), &dir), metadata(id));
             if let Ok(storage) = &mut storage {
-                storage.bootstrap(&all).expect("an empty log");
+                storage.bootstrap(&initial_members).expect("an empty log");
             }
             let machine = MachineDisk::default();
-            let started = cluster.run(id, storage.expect("a new log"), machine);
+            let started = cluster.start_node(id, storage.expect("a new log"), machine);
             started.expect("it starts");
         }
         cluster
@@ -155,7 +155,7 @@ impl Cluster {
         let dir = self.dir(id, &*disk);
         let storage = DurableLog::create(&options(disk.clone(), &dir), metadata(id));
         let storage = storage.expect("a new log");
-        self.run(id, storage, MachineDisk::default())
+        self.start_node(id, storage, MachineDisk::default())
             .expect("it starts");
     }
 
@@ -165,7 +165,7 @@ impl Cluster {
         dir
     }
 
-    fn run(
+    fn start_node(
         &mut self,
         id: u64,
         storage: DurableLog,
@@ -179,14 +179,14 @@ impl Cluster {
             ..NodeConfig::new(MemberId(id), CLUSTER)
         };
         let published = Arc::new(Mutex::new(State::default()));
-        let link = Arc::new(Link {
-            hub: self.hub.clone(),
-            own: OnceLock::new(),
+        let link = Arc::new(TestTransport {
+            network: self.network.clone(),
+            local_node: OnceLock::new(),
         });
-        let opened = Machine::open(machine.clone(), published.clone());
-        let node = Node::start(config, storage, opened, link.clone())?;
-        assert!(link.own.set(node.clone()).is_ok());
-        lock(&self.hub.nodes).insert(id, (node.clone(), machine.clone()));
+        let state_machine = Machine::open(machine.clone(), published.clone());
+        let node = Node::start(config, storage, state_machine, link.clone())?;
+        assert!(link.local_node.set(node.clone()).is_ok());
+        lock(&self.network.nodes).insert(id, (node.clone(), machine.clone()));
         let dir = self.dir.path().join(id.to_string());
         let member = Member {
             id,
@@ -201,7 +201,7 @@ impl Cluster {
 
     /// Stops a member and removes it from the network.
     pub(crate) async fn stop(&mut self, id: u64) -> Member {
-        lock(&self.hub.nodes).remove(&id);
+        lock(&self.network.nodes).remove(&id);
         let member = self.members.remove(&id).expect("it runs");
         member.node.stop().await;
         member
@@ -214,16 +214,16 @@ impl Cluster {
         disk: Arc<dyn Disk>,
     ) -> Result<(), StartError> {
         let storage = DurableLog::open(&options(disk, &member.dir))?;
-        self.run(member.id, storage, member.machine)
+        self.start_node(member.id, storage, member.machine)
     }
 
     /// Restarts a stopped member as the only one of its cluster.
-    pub(crate) fn force_new(&mut self, member: Member) -> Result<(), StartError> {
+    pub(crate) fn force_new_cluster(&mut self, member: Member) -> Result<(), StartError> {
         let disk: Arc<dyn Disk> = Arc::new(raft_node::disk::RealDisk);
         let mut storage = DurableLog::open(&options(disk, &member.dir))?;
         let applied = lock(&member.machine.state).applied.0;
         storage.force_new_cluster(applied, &Bytes::from_static(b"{}"))?;
-        self.run(member.id, storage, member.machine)
+        self.start_node(member.id, storage, member.machine)
     }
 
     pub(crate) async fn stop_all(&mut self) {
@@ -236,23 +236,23 @@ impl Cluster {
         self.members[&id].node.clone()
     }
 
-    pub(crate) fn request(&self) -> u64 {
+    pub(crate) fn next_request_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Proposes an entry through member `id`. Returns its index.
     pub(crate) async fn put(&self, id: u64) -> Result<u64, ProposeError> {
-        put(&self.node(id), self.request()).await
+        put(&self.node(id), self.next_request_id()).await
     }
 
-    /// Repeats a proposal until it has a result: one that was forwarded to a lost leader has none.
-    pub(crate) async fn put_surely(&self, id: u64) -> u64 {
+    /// Retries a proposal until it succeeds, because one that was forwarded to a lost leader gets no result.
+    pub(crate) async fn put_with_retry(&self, id: u64) -> u64 {
         let node = self.node(id);
         let start = Instant::now();
         loop {
             assert!(start.elapsed() < TIMEOUT, "no result in time");
-            let try_one = put(&node, self.request());
-            let result = tokio::time::timeout(Duration::from_millis(500), try_one).await;
+            let attempt = put(&node, self.next_request_id());
+            let result = tokio::time::timeout(Duration::from_millis(500), attempt).await;
             if let Ok(Ok(index)) = result {
                 return index;
             }
@@ -260,11 +260,16 @@ impl Cluster {
     }
 
     /// Proposes a configuration change at the leader, the only member that reports a pending change.
-    pub(crate) async fn change(&self, kind: i32, node: u64, context: &'static [u8]) -> u64 {
+    pub(crate) async fn propose_conf_change(
+        &self,
+        kind: i32,
+        node: u64,
+        context: &'static [u8],
+    ) -> u64 {
         loop {
             let leader = self.leader().await;
             let change = ConfChange {
-                id: self.request(),
+                id: self.next_request_id(),
                 change_type: kind,
                 node_id: node,
                 context: Bytes::from_static(context),
@@ -280,10 +285,10 @@ impl Cluster {
     }
 
     pub(crate) fn remove_from_transport(&self, id: u64) {
-        lock(&self.hub.removed).insert(id);
+        lock(&self.network.removed).insert(id);
     }
 
-    /// The leader, once all running members agree on it.
+    /// Waits until all running members agree on the leader, and returns it.
     pub(crate) async fn leader(&self) -> u64 {
         until("a leader", || {
             let leaders: BTreeSet<_> = self
@@ -291,15 +296,15 @@ impl Cluster {
                 .values()
                 .map(|m| m.node.status().leader.map_or(0, |id| id.0))
                 .collect();
-            let only = leaders.first().copied().filter(|_| leaders.len() == 1);
-            let role = self.members.get(&only?)?.node.status().role;
-            only.filter(|_| role == Role::Leader)
+            let agreed_leader = leaders.first().copied().filter(|_| leaders.len() == 1);
+            let role = self.members.get(&agreed_leader?)?.node.status().role;
+            agreed_leader.filter(|_| role == Role::Leader)
         })
         .await
     }
 
-    /// The state, once all running members have the same.
-    pub(crate) async fn agreed(&self) -> State {
+    /// Waits until all running members have the same state, and returns it.
+    pub(crate) async fn converged_state(&self) -> State {
         until("agreement", || {
             let mut states = self.members.values().map(|m| lock(&m.published).clone());
             let state = states.next().unwrap_or_default();
@@ -334,10 +339,10 @@ pub(crate) fn fault_disks(count: u64) -> BTreeMap<u64, FaultDisk> {
     (1..=count).map(|id| (id, FaultDisk::new(id))).collect()
 }
 
-/// A transport that loses everything.
-pub(crate) struct Nowhere;
+/// A transport that drops all messages.
+pub(crate) struct NullTransport;
 
-impl raft_node::Transport<State> for Nowhere {
+impl raft_node::Transport<State> for NullTransport {
     fn send(&self, _messages: Vec<Message>) {}
     fn send_snapshot(&self, _message: Message, _image: State) {}
 }

@@ -1,4 +1,4 @@
-//! A state in memory that is saved by its snapshots, written with the names of this crate alone.
+//! An in-memory state machine that is persisted by its snapshots, written using only the names that this crate exports.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,11 +11,11 @@ use testkit::raftpb;
 
 use crate::harness::{metadata, put, until};
 
-/// Counts requests. It refuses member 13.
+/// Counts requests. It rejects any configuration change for member 13.
 #[derive(Default)]
 struct Counter {
     count: u64,
-    at: SnapshotMetadata,
+    last_applied: SnapshotMetadata,
 }
 
 impl StateMachine for Counter {
@@ -23,8 +23,8 @@ impl StateMachine for Counter {
     type Image = ();
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, u64)> {
-        self.at.index = entry.index;
-        self.at.term = entry.term;
+        self.last_applied.index = entry.index;
+        self.last_applied.term = entry.term;
         let id = u64::from_be_bytes(*entry.data.first_chunk()?);
         self.count += 1;
         Some((id, self.count))
@@ -38,15 +38,15 @@ impl StateMachine for Counter {
     }
 
     fn applied(&self) -> (u64, u64) {
-        (self.at.index, self.at.term)
+        (self.last_applied.index, self.last_applied.term)
     }
 
     fn stored_conf_state(&self) -> Option<ConfState> {
-        self.at.conf_state.clone()
+        self.last_applied.conf_state.clone()
     }
 
     fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
-        self.at = raftpb::metadata(index, term, conf_state);
+        self.last_applied = raftpb::metadata(index, term, conf_state);
     }
 
     fn is_saved_by_snapshots(&self) -> bool {
@@ -56,20 +56,20 @@ impl StateMachine for Counter {
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         Ok(Some(Snapshot {
             data: self.count.to_be_bytes().to_vec().into(),
-            metadata: Some(self.at.clone()),
+            metadata: Some(self.last_applied.clone()),
         }))
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
         self.count = u64::from_be_bytes(snapshot.data[..].try_into().unwrap());
-        self.at = snapshot.metadata.clone().unwrap();
+        self.last_applied = snapshot.metadata.clone().unwrap();
         Ok(())
     }
 }
 
-struct Nowhere;
+struct NullTransport;
 
-impl Transport<()> for Nowhere {
+impl Transport<()> for NullTransport {
     fn send(&self, _: Vec<Message>) {}
     fn send_snapshot(&self, _: Message, (): ()) {}
 }
@@ -88,11 +88,11 @@ fn start(disk: &FaultDisk) -> Node<u64> {
         disk_stall_max: Duration::from_secs(60),
         ..NodeConfig::new(owner.node_id, owner.cluster_id)
     };
-    Node::start(config, log, Counter::default(), Arc::new(Nowhere)).unwrap()
+    Node::start(config, log, Counter::default(), Arc::new(NullTransport)).unwrap()
 }
 
 #[tokio::test]
-async fn a_state_in_memory_gets_snapshots_and_starts_from_them() {
+async fn an_in_memory_state_machine_is_snapshotted_and_restarts_from_the_snapshot() {
     let disk = FaultDisk::new(1);
     let node = start(&disk);
     for request in 1..=25 {
@@ -109,7 +109,7 @@ async fn a_state_in_memory_gets_snapshots_and_starts_from_them() {
 }
 
 #[tokio::test]
-async fn a_refused_change_of_members_is_an_error() {
+async fn a_rejected_membership_change_is_an_error() {
     let node = start(&FaultDisk::new(1));
     for (node_id, expected) in [(13, Err(ChangeError::Refused(13))), (14, Ok(14))] {
         let change = raftpb::conf_change(1, ConfChangeType::AddLearnerNode, node_id, "");

@@ -1,4 +1,4 @@
-//! Changes of the leader, and clusters without one.
+//! Leader changes, and clusters without a leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,15 +15,15 @@ async fn a_cluster_continues_without_its_leader_which_then_rejoins() {
         let leader = cluster.leader().await;
         let other = leader % 3 + 1;
         let stopped = cluster.stop(leader).await;
-        let index = cluster.put_surely(other).await;
+        let index = cluster.put_with_retry(other).await;
         let read = cluster.node(other).read_index().await.expect("an index");
         assert!(last < index && index <= read);
         cluster
             .restart(stopped, Arc::new(RealDisk))
             .expect("it starts again");
-        last = cluster.put_surely(leader).await;
+        last = cluster.put_with_retry(leader).await;
     }
-    let state = cluster.agreed().await;
+    let state = cluster.converged_state().await;
     assert!(state.applied.0 >= last && state.requests.len() >= 10);
     cluster.stop_all().await;
 }
@@ -35,18 +35,18 @@ async fn leadership_is_transferred_on_request() {
     let successor = leader % 3 + 1;
     cluster.put(successor).await.expect("a result");
     let follower = cluster.node(successor);
-    let refused = follower.transfer_leadership(MemberId(successor)).await;
-    assert_eq!(refused, Err(TransferError::NotLeader));
+    let result = follower.transfer_leadership(MemberId(successor)).await;
+    assert_eq!(result, Err(TransferError::NotLeader));
     let node = cluster.node(leader);
-    let refused = node.transfer_leadership(MemberId(77)).await;
-    assert_eq!(refused, Err(TransferError::NotVoter(MemberId(77))));
+    let result = node.transfer_leadership(MemberId(77)).await;
+    assert_eq!(result, Err(TransferError::NotVoter(MemberId(77))));
 
     let mut leadership = follower.leadership();
     node.transfer_leadership(MemberId(successor))
         .await
         .expect("it begins");
-    let moved = leadership.wait_for(|l| l.is_self);
-    tokio::time::timeout(harness::TIMEOUT, moved)
+    let became_leader = leadership.wait_for(|l| l.is_self);
+    tokio::time::timeout(harness::TIMEOUT, became_leader)
         .await
         .expect("in time")
         .expect("it runs");
@@ -62,9 +62,9 @@ async fn an_isolated_leader_steps_down_and_its_proposals_are_superseded() {
     let leader = cluster.leader().await;
     let other = leader % 3 + 1;
     cluster.put(other).await.expect("a result");
-    cluster.hub.isolate(leader, true);
+    cluster.network.isolate(leader, true);
     let node = cluster.node(leader);
-    let request = cluster.request();
+    let request = cluster.next_request_id();
     let lost = tokio::spawn(async move { put(&node, request).await });
     until("another leader", || {
         cluster
@@ -79,27 +79,33 @@ async fn an_isolated_leader_steps_down_and_its_proposals_are_superseded() {
         cluster.node(leader).status().role != Role::Leader
     })
     .await;
-    cluster.hub.isolate(leader, false);
-    let answer = lost.await.expect("no panic");
-    assert_eq!(answer, Err(ProposeError::Superseded), "and not a timeout");
-    assert_eq!(cluster.agreed().await.requests.len(), 2);
+    cluster.network.isolate(leader, false);
+    let result = lost.await.expect("no panic");
+    assert_eq!(result, Err(ProposeError::Superseded), "and not a timeout");
+    assert_eq!(cluster.converged_state().await.requests.len(), 2);
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proposal_that_is_abandoned_without_a_leader_is_withdrawn() {
     let mut cluster = Cluster::new(3);
-    let alone = cluster.leader().await % 3 + 1;
-    cluster.hub.isolate(alone, true);
-    let node = cluster.node(alone);
+    let isolated = cluster.leader().await % 3 + 1;
+    cluster.network.isolate(isolated, true);
+    let node = cluster.node(isolated);
     until("no leader", || node.status().leader.is_none()).await;
     until("held proposals", || node.holds_proposals()).await;
-    let abandoned = cluster.request();
-    let waited = tokio::time::timeout(Duration::from_millis(20), put(&node, abandoned));
-    assert!(waited.await.is_err());
-    cluster.hub.isolate(alone, false);
-    cluster.put_surely(alone).await;
-    assert!(!cluster.agreed().await.requests.contains(&abandoned));
+    let abandoned = cluster.next_request_id();
+    let attempt = tokio::time::timeout(Duration::from_millis(20), put(&node, abandoned));
+    assert!(attempt.await.is_err());
+    cluster.network.isolate(isolated, false);
+    cluster.put_with_retry(isolated).await;
+    assert!(
+        !cluster
+            .converged_state()
+            .await
+            .requests
+            .contains(&abandoned)
+    );
     cluster.stop_all().await;
 }
 
@@ -108,22 +114,25 @@ async fn proposals_and_reads_fail_without_a_quorum() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader().await;
     cluster.put(leader).await.expect("a result");
-    let left = leader % 3 + 1;
-    let last = left % 3 + 1;
+    let survivor = leader % 3 + 1;
+    let other_follower = survivor % 3 + 1;
     cluster.stop(leader).await;
-    cluster.stop(last).await;
-    let node = cluster.node(left);
+    cluster.stop(other_follower).await;
+    let node = cluster.node(survivor);
     until("no leader", || node.status().leader.is_none()).await;
-    let (proposed, read) = tokio::join!(cluster.put(left), node.read_index());
+    let (proposed, read) = tokio::join!(cluster.put(survivor), node.read_index());
     assert_eq!(proposed, Err(ProposeError::NoLeader));
     assert_eq!(read, Err(ReadError::Timeout));
-    let waiting = {
+    let pending_read = {
         let node = node.clone();
         tokio::spawn(async move { node.read_index().await })
     };
     tokio::time::sleep(Duration::from_millis(50)).await;
     cluster.stop_all().await;
-    assert_eq!(waiting.await.expect("no panic"), Err(ReadError::Stopped));
+    assert_eq!(
+        pending_read.await.expect("no panic"),
+        Err(ReadError::Stopped)
+    );
     assert_eq!(put(&node, 99).await, Err(ProposeError::Stopped));
     assert_eq!(node.wait_applied(1 << 40).await, Err(ReadError::Stopped));
 }

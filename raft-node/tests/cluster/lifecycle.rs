@@ -1,4 +1,4 @@
-//! Starts, restarts and ends of nodes.
+//! Node startup, restart and shutdown.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -12,7 +12,7 @@ use raft_node::{
 use transport_core::MemberId;
 
 use crate::{
-    harness::{self, Cluster, Nowhere, fault_disks, lock, metadata, options, put},
+    harness::{self, Cluster, NullTransport, fault_disks, lock, metadata, options, put},
     machine,
 };
 
@@ -34,8 +34,8 @@ async fn a_whole_cluster_restarts() {
         }
         let index = cluster.node(2).read_index().await.expect("an index");
         cluster.node(3).wait_applied(index).await.expect("applied");
-        let seen = lock(&cluster.members[&3].published).requests.len();
-        assert_eq!(seen, 25 * round as usize);
+        let applied_count = lock(&cluster.members[&3].published).requests.len();
+        assert_eq!(applied_count, 25 * round as usize);
     }
     cluster.stop_all().await;
 }
@@ -43,8 +43,8 @@ async fn a_whole_cluster_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn power_loss_loses_no_acknowledged_proposal() {
     let disks = fault_disks(3);
-    let all = disks.clone();
-    let mut cluster = Cluster::with(3, 40, &move |id| Arc::new(all[&id].clone()));
+    let initial_disks = disks.clone();
+    let mut cluster = Cluster::with(3, 40, &move |id| Arc::new(initial_disks[&id].clone()));
     let mut disks = disks;
     let mut acknowledged = Vec::new();
     for round in 0..12_u64 {
@@ -57,9 +57,9 @@ async fn power_loss_loses_no_acknowledged_proposal() {
         });
         // Propose through all members until one of them has lost its disk.
         while !disk.is_stopped() {
-            for at in 1..=3 {
-                let request = cluster.request();
-                let node = cluster.node(at);
+            for proposer in 1..=3 {
+                let request = cluster.next_request_id();
+                let node = cluster.node(proposer);
                 let deadline = Duration::from_secs(3);
                 let result = tokio::time::timeout(deadline, put(&node, request)).await;
                 if matches!(result, Ok(Ok(_))) {
@@ -73,15 +73,15 @@ async fn power_loss_loses_no_acknowledged_proposal() {
             "the disk has failed"
         );
         let stopped = cluster.stop(id).await;
-        let survivor = disk.crash();
-        disks.insert(id, survivor.clone());
+        let recovered_disk = disk.crash();
+        disks.insert(id, recovered_disk.clone());
         cluster
-            .restart(stopped, Arc::new(survivor))
+            .restart(stopped, Arc::new(recovered_disk))
             .expect("it starts again");
         cluster.leader().await;
     }
     cluster.put(1).await.expect("a result");
-    let state = cluster.agreed().await;
+    let state = cluster.converged_state().await;
     for request in &acknowledged {
         let times = state.requests.iter().filter(|r| *r == request).count();
         assert_eq!(times, 1, "request {request}");
@@ -91,12 +91,12 @@ async fn power_loss_loses_no_acknowledged_proposal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_panic_in_the_state_machine_ends_the_node_with_its_reason() {
+async fn a_state_machine_panic_stops_the_node_and_reports_the_message() {
     let mut cluster = Cluster::new(1);
     cluster.put(1).await.expect("a result");
     cluster.members[&1]
         .machine
-        .panics
+        .should_panic
         .store(true, Ordering::SeqCst);
     let node = cluster.node(1);
     assert_eq!(cluster.put(1).await, Err(ProposeError::Stopped));
@@ -114,7 +114,7 @@ async fn a_stop_reports_that_the_commit_index_was_not_written() {
     let disks = fault_disks(1);
     let disk = disks[&1].clone();
     let cluster = Cluster::with(1, 1_000_000, &move |id| Arc::new(disks[&id].clone()));
-    cluster.put_surely(1).await;
+    cluster.put_with_retry(1).await;
     // The commit index of the put is not durable yet.
     disk.plan(Plan {
         fail_at: Some((disk.operations() + 1, std::io::ErrorKind::StorageFull)),
@@ -137,18 +137,18 @@ fn start_alone(dir: &std::path::Path, id: u64) -> Result<raft_node::Node<u64>, S
     assert!(storage.is_empty() && storage.metadata() == metadata(5));
     let config = raft_node::NodeConfig::new(MemberId(id), harness::CLUSTER);
     let machine = machine::Machine::open(machine::MachineDisk::default(), Arc::default());
-    raft_node::Node::start(config, storage, machine, Arc::new(Nowhere))
+    raft_node::Node::start(config, storage, machine, Arc::new(NullTransport))
 }
 
 #[tokio::test]
-async fn a_log_of_another_member_is_refused() {
+async fn a_log_of_another_member_is_rejected() {
     let dir = tempfile::tempdir().expect("a directory");
     let started = start_alone(dir.path(), 6);
     assert!(matches!(started, Err(StartError::WrongMember { .. })));
 }
 
 #[test]
-fn a_node_needs_a_runtime_and_ends_with_it() {
+fn a_node_needs_a_runtime_and_stops_with_it() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     let started = start_alone(dirs[0].path(), 5);
     assert!(matches!(started, Err(StartError::NoRuntime)));
@@ -157,11 +157,11 @@ fn a_node_needs_a_runtime_and_ends_with_it() {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_all().build().expect("a runtime")
     };
-    let its_own = runtime();
-    let node = its_own
+    let node_runtime = runtime();
+    let node = node_runtime
         .block_on(async { start_alone(dirs[1].path(), 5) })
         .expect("it starts");
-    drop(its_own);
+    drop(node_runtime);
     runtime().block_on(async {
         assert_eq!(node.read_index().await, Err(ReadError::Stopped));
         node.stop().await;

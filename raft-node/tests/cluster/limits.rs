@@ -1,4 +1,4 @@
-//! Limits on waiting requests, and stops.
+//! Limits on pending requests, and node shutdown.
 
 use std::{
     fmt::Debug,
@@ -14,16 +14,20 @@ use raft_node::{DurableLog, Node, NodeConfig, ProposeError, ReadError, disk::Rea
 use transport_core::MemberId;
 
 use crate::{
-    harness::{CLUSTER, Nowhere, TIMEOUT, lock, metadata, options},
+    harness::{CLUSTER, NullTransport, TIMEOUT, lock, metadata, options},
     machine::{Machine, MachineDisk},
 };
 
-/// A member of three that never reaches the others, so that all its requests wait for a leader.
-fn alone(dir: &Path, adjust: impl FnOnce(&mut NodeConfig)) -> Node<u64> {
-    alone_with(dir, MachineDisk::default(), adjust)
+/// Starts one member of a three-member cluster that never reaches the others, so all its requests wait for a leader.
+fn start_isolated(dir: &Path, adjust: impl FnOnce(&mut NodeConfig)) -> Node<u64> {
+    start_isolated_with(dir, MachineDisk::default(), adjust)
 }
 
-fn alone_with(dir: &Path, machine: MachineDisk, adjust: impl FnOnce(&mut NodeConfig)) -> Node<u64> {
+fn start_isolated_with(
+    dir: &Path,
+    machine: MachineDisk,
+    adjust: impl FnOnce(&mut NodeConfig),
+) -> Node<u64> {
     std::fs::create_dir(dir.join("snap")).expect("a directory");
     let options = options(Arc::new(RealDisk), dir);
     let mut storage = DurableLog::create(&options, metadata(1)).expect("a new log");
@@ -32,11 +36,11 @@ fn alone_with(dir: &Path, machine: MachineDisk, adjust: impl FnOnce(&mut NodeCon
     let mut config = NodeConfig::new(MemberId(1), CLUSTER);
     adjust(&mut config);
     let machine = Machine::open(machine, Arc::default());
-    Node::start(config, storage, machine, Arc::new(Nowhere)).expect("it starts")
+    Node::start(config, storage, machine, Arc::new(NullTransport)).expect("it starts")
 }
 
 /// Polls a future once. It must not be ready.
-async fn begin<F: Future>(future: Pin<&mut F>)
+async fn assert_pending<F: Future>(future: Pin<&mut F>)
 where
     F::Output: Debug,
 {
@@ -48,25 +52,25 @@ where
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_give_up_free_their_budget() {
+async fn cancelled_reads_release_their_budget() {
     let dir = tempfile::tempdir().expect("a directory");
-    let node = alone(dir.path(), |config| config.reads_max = 2);
+    let node = start_isolated(dir.path(), |config| config.reads_max = 2);
     {
         let mut first = pin!(node.wait_applied(1_000));
         let mut second = pin!(node.wait_applied(1_000));
-        begin(first.as_mut()).await;
-        begin(second.as_mut()).await;
+        assert_pending(first.as_mut()).await;
+        assert_pending(second.as_mut()).await;
         assert_eq!(node.read_index().await, Err(ReadError::TooManyRequests));
     }
     let started = Instant::now();
     loop {
-        let mut again = pin!(node.wait_applied(1_000));
-        let refused = tokio::select! {
+        let mut retry = pin!(node.wait_applied(1_000));
+        let rejected = tokio::select! {
             biased;
-            result = again.as_mut() => result,
+            result = retry.as_mut() => result,
             () = ready(()) => break,
         };
-        assert_eq!(refused, Err(ReadError::TooManyRequests));
+        assert_eq!(rejected, Err(ReadError::TooManyRequests));
         assert!(started.elapsed() < TIMEOUT, "both gave up long ago");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -77,9 +81,9 @@ async fn readers_that_give_up_free_their_budget() {
 async fn every_stop_waits_until_the_log_is_closed() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().expect("a directory");
-        let node = alone(dir.path(), |_| {});
+        let node = start_isolated(dir.path(), |_| {});
         {
-            // The caller gives up during the stop.
+            // The first call to `stop` is cancelled while in progress.
             let mut first = pin!(node.stop());
             tokio::select! {
                 biased;
@@ -97,7 +101,7 @@ async fn a_state_machine_is_dropped_where_it_may_block() {
     for _ in 0..10 {
         let dir = tempfile::tempdir().expect("a directory");
         let machine = MachineDisk::default();
-        let node = alone_with(dir.path(), machine.clone(), |_| {});
+        let node = start_isolated_with(dir.path(), machine.clone(), |_| {});
         node.stop().await;
         let thread = lock(&machine.dropped_on).take();
         assert_eq!(thread.as_deref(), Some("raft-apply"));
@@ -105,9 +109,9 @@ async fn a_state_machine_is_dropped_where_it_may_block() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_proposals_are_bounded_in_number() {
+async fn the_number_of_pending_proposals_is_bounded() {
     let dir = tempfile::tempdir().expect("a directory");
-    let node = alone(dir.path(), |config| config.proposals_max = 2);
+    let node = start_isolated(dir.path(), |config| config.proposals_max = 2);
     let propose = |id| node.propose(id, Bytes::new());
     let mut first = pin!(propose(1));
     {

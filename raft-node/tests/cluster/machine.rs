@@ -35,9 +35,9 @@ pub(crate) struct MachineDisk {
     pub durable: Arc<AtomicU64>,
     pub bodies: Arc<Mutex<BTreeMap<u64, State>>>,
     pub installed: Arc<AtomicU64>,
-    /// Makes the next entry panic.
-    pub panics: Arc<AtomicBool>,
-    pub leads: Arc<AtomicBool>,
+    /// Makes the state machine panic when it applies the next entry.
+    pub should_panic: Arc<AtomicBool>,
+    pub is_leader: Arc<AtomicBool>,
     /// The thread that dropped the last state machine.
     pub dropped_on: Arc<Mutex<Option<String>>>,
 }
@@ -118,7 +118,10 @@ impl StateMachine for Machine {
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, u64)> {
         assert_eq!(entry.index, self.state.applied.0 + 1, "in order, once");
-        assert!(!self.disk.panics.load(Ordering::SeqCst), "asked to panic");
+        assert!(
+            !self.disk.should_panic.load(Ordering::SeqCst),
+            "asked to panic"
+        );
         self.state.applied = (entry.index, entry.term);
         let id = entry.data.get(..8)?;
         let id = u64::from_be_bytes(id.try_into().expect("eight bytes"));
@@ -145,9 +148,9 @@ impl StateMachine for Machine {
 
     fn publish(&mut self) {
         let mut published = lock(&self.published);
-        let seen = published.requests.len();
-        let new = self.state.requests[seen..].to_vec();
-        published.requests.extend(new);
+        let published_len = published.requests.len();
+        let new_requests = self.state.requests[published_len..].to_vec();
+        published.requests.extend(new_requests);
         published.applied = self.state.applied;
         published.conf_state.clone_from(&self.state.conf_state);
         published.voters.clone_from(&self.state.voters);
@@ -181,6 +184,6 @@ impl StateMachine for Machine {
     }
 
     fn leadership(&mut self, is_leader: bool, _term: u64) {
-        self.disk.leads.store(is_leader, Ordering::SeqCst);
+        self.disk.is_leader.store(is_leader, Ordering::SeqCst);
     }
 }

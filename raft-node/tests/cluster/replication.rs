@@ -18,14 +18,19 @@ async fn proposals_through_every_member_are_applied_everywhere() {
             assert!(index > round, "an index");
         }
     }
-    let state = cluster.agreed().await;
+    let state = cluster.converged_state().await;
     let mut requests = state.requests.clone();
     requests.sort_unstable();
     assert_eq!(requests, (1..=30).collect::<Vec<_>>());
     let leader = cluster.leader().await;
-    let leads = |id: u64| cluster.members[&id].machine.leads.load(Ordering::SeqCst);
+    let is_leader = |id: u64| {
+        cluster.members[&id]
+            .machine
+            .is_leader
+            .load(Ordering::SeqCst)
+    };
     assert_eq!(
-        (1..=3).filter(|id| leads(*id)).collect::<Vec<_>>(),
+        (1..=3).filter(|id| is_leader(*id)).collect::<Vec<_>>(),
         [leader]
     );
     let progress = cluster.node(leader).progress();
@@ -34,7 +39,7 @@ async fn proposals_through_every_member_are_applied_everywhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_sees_everything_acknowledged_before() {
+async fn a_linearizable_read_sees_all_previously_acknowledged_writes() {
     let mut cluster = Cluster::new(3);
     let nodes: Vec<_> = (1..=3).map(|id| (id, cluster.node(id))).collect();
     let mut tasks = tokio::task::JoinSet::new();
@@ -42,19 +47,19 @@ async fn a_read_sees_everything_acknowledged_before() {
         let (_, writer) = nodes[task as usize % 3].clone();
         let (id, reader) = nodes[(task as usize + 1) % 3].clone();
         let published = cluster.members[&id].published.clone();
-        let requests: Vec<u64> = (0..20).map(|_| cluster.request()).collect();
+        let requests: Vec<u64> = (0..20).map(|_| cluster.next_request_id()).collect();
         tasks.spawn(async move {
             for request in requests {
                 let index = put(&writer, request).await.expect("a result");
                 let read = reader.read_index().await.expect("an index");
                 assert!(read >= index, "read {read} after {index} was acknowledged");
-                let seen = lock(&published).requests.contains(&request);
-                assert!(seen, "request {request} is visible at member {id}");
+                let is_visible = lock(&published).requests.contains(&request);
+                assert!(is_visible, "request {request} is visible at member {id}");
             }
         });
     }
-    while let Some(done) = tasks.join_next().await {
-        done.expect("no task fails");
+    while let Some(result) = tasks.join_next().await {
+        result.expect("no task fails");
     }
     cluster.stop_all().await;
 }
@@ -63,8 +68,8 @@ async fn a_read_sees_everything_acknowledged_before() {
 async fn a_member_far_behind_is_sent_a_snapshot() {
     let mut cluster = Cluster::with(3, 50, &|_| Arc::new(RealDisk));
     let leader = cluster.leader().await;
-    let behind = leader % 3 + 1;
-    let stopped = cluster.stop(behind).await;
+    let lagging = leader % 3 + 1;
+    let stopped = cluster.stop(lagging).await;
     for _ in 0..400 {
         cluster.put(leader).await.expect("a result");
     }
@@ -75,27 +80,27 @@ async fn a_member_far_behind_is_sent_a_snapshot() {
     cluster
         .restart(stopped, Arc::new(RealDisk))
         .expect("it starts again");
-    assert_eq!(cluster.agreed().await.requests.len(), 400);
-    let installed = cluster.members[&behind]
+    assert_eq!(cluster.converged_state().await.requests.len(), 400);
+    let installed = cluster.members[&lagging]
         .machine
         .installed
         .load(Ordering::SeqCst);
     assert!(installed > 0, "by a snapshot");
-    cluster.put(behind).await.expect("it takes part again");
+    cluster.put(lagging).await.expect("it takes part again");
     // A restart uses the installed snapshot.
-    let stopped = cluster.stop(behind).await;
+    let stopped = cluster.stop(lagging).await;
     cluster
         .restart(stopped, Arc::new(RealDisk))
         .expect("it starts again");
-    assert_eq!(cluster.agreed().await.requests.len(), 401);
+    assert_eq!(cluster.converged_state().await.requests.len(), 401);
     cluster.stop_all().await;
 }
 
 /// Prints the rate. The lower bound is generous, because the machine may be busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_clients_are_served_at_once() {
+async fn a_thousand_clients_are_served_concurrently() {
     const CLIENTS: u64 = 1000;
-    const EACH: u64 = 20;
+    const PROPOSALS_PER_CLIENT: u64 = 20;
     let mut cluster = Cluster::new(3);
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
@@ -104,29 +109,31 @@ async fn a_thousand_clients_are_served_at_once() {
     for client in 0..CLIENTS {
         let node = node.clone();
         tasks.spawn(async move {
-            for i in 0..EACH {
-                put(&node, 1 + client * EACH + i).await.expect("a result");
+            for i in 0..PROPOSALS_PER_CLIENT {
+                put(&node, 1 + client * PROPOSALS_PER_CLIENT + i)
+                    .await
+                    .expect("a result");
             }
         });
     }
-    while let Some(done) = tasks.join_next().await {
-        done.expect("no task fails");
+    while let Some(result) = tasks.join_next().await {
+        result.expect("no task fails");
     }
-    let rate = (CLIENTS * EACH) as f64 / start.elapsed().as_secs_f64();
+    let rate = (CLIENTS * PROPOSALS_PER_CLIENT) as f64 / start.elapsed().as_secs_f64();
     println!("{rate:.0} proposals per second");
     assert!(rate > 500.0, "{rate}");
 
-    let start_of_one = Instant::now();
+    let single_client_start = Instant::now();
     for i in 0..200 {
         put(&node, (1 << 32) + i).await.expect("a result");
     }
     println!(
         "{:?} per proposal of a single client",
-        start_of_one.elapsed() / 200
+        single_client_start.elapsed() / 200
     );
     assert_eq!(
-        cluster.agreed().await.requests.len() as u64,
-        CLIENTS * EACH + 200
+        cluster.converged_state().await.requests.len() as u64,
+        CLIENTS * PROPOSALS_PER_CLIENT + 200
     );
     cluster.stop_all().await;
 }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use raft_node::{
-    Health, ProposeError, Trouble,
+    Fault, Health, ProposeError,
     disk::{Access, Disk, DiskFile, RealDisk},
 };
 
@@ -24,9 +24,9 @@ const HANGS: u8 = 2;
 
 /// A real disk on which the creation of `.snap` files fails or hangs.
 #[derive(Clone, Debug, Default)]
-struct NoSnapshots(Arc<AtomicU8>);
+struct SnapshotFaultDisk(Arc<AtomicU8>);
 
-impl Disk for NoSnapshots {
+impl Disk for SnapshotFaultDisk {
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let is_snapshot = path.extension().is_some_and(|e| e == "snap");
         while is_snapshot && self.0.load(Ordering::SeqCst) == HANGS {
@@ -65,7 +65,7 @@ impl Disk for NoSnapshots {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commits_do_not_wait_for_a_snapshot_file() {
-    let disk = NoSnapshots(Arc::new(HANGS.into()));
+    let disk = SnapshotFaultDisk(Arc::new(HANGS.into()));
     let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
     for _ in 0..100 {
         cluster.put(1).await.expect("a result");
@@ -78,8 +78,8 @@ async fn commits_do_not_wait_for_a_snapshot_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_space_for_a_snapshot_file_is_a_full_disk() {
-    let disk = NoSnapshots(Arc::new(FAILS.into()));
+async fn no_space_for_a_snapshot_file_is_reported_as_a_full_disk() {
+    let disk = SnapshotFaultDisk(Arc::new(FAILS.into()));
     let mut cluster = Cluster::with(1, 20, &|_| Arc::new(disk.clone()));
     let mut results = Vec::new();
     while results.last().is_none_or(Result::is_ok) {
@@ -89,7 +89,7 @@ async fn no_space_for_a_snapshot_file_is_a_full_disk() {
     assert_eq!(results.pop(), Some(Err(ProposeError::DiskFull)));
     let node = cluster.node(1);
     let health = || *node.health().borrow();
-    until("unwell", || health() == Health::Unwell(Trouble::DiskFull)).await;
+    until("unwell", || health() == Health::Unwell(Fault::DiskFull)).await;
     disk.0.store(WORKS, Ordering::SeqCst);
     until("well", || health() == Health::Well).await;
     cluster.put(1).await.expect("a result");

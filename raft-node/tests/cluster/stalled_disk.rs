@@ -7,9 +7,9 @@ use tokio::time::timeout;
 
 use super::harness::{Cluster, TIMEOUT, put, until};
 
-/// The runtime has one thread, so a single write on it would stop this test.
+/// The runtime is single-threaded, so any disk write on that thread would hang this test.
 #[tokio::test]
-async fn raft_and_its_runtime_go_on_while_the_disk_stalls() {
+async fn raft_and_its_runtime_keep_running_while_the_disk_stalls() {
     let disk = FaultDisk::new(1);
     let mut cluster = Cluster::with(1, 1_000_000, &|_| Arc::new(disk.clone()));
     let node = cluster.node(1);
@@ -20,7 +20,7 @@ async fn raft_and_its_runtime_go_on_while_the_disk_stalls() {
         let last = node.status().last_index;
         disk.stall(true);
         let writer = node.clone();
-        let request = cluster.request();
+        let request = cluster.next_request_id();
         let stalled = tokio::spawn(async move { put(&writer, request).await });
         until("an entry", || node.status().last_index > last).await;
         let reader = node.clone();

@@ -107,12 +107,12 @@ pub(crate) struct DiskError {
 }
 
 /// Adds the operation and the path to an I/O error.
-pub(crate) trait During<T> {
-    fn during(self, action: &'static str, path: impl AsRef<Path>) -> Result<T, DiskError>;
+pub(crate) trait DiskContext<T> {
+    fn context(self, action: &'static str, path: impl AsRef<Path>) -> Result<T, DiskError>;
 }
 
-impl<T> During<T> for io::Result<T> {
-    fn during(self, action: &'static str, path: impl AsRef<Path>) -> Result<T, DiskError> {
+impl<T> DiskContext<T> for io::Result<T> {
+    fn context(self, action: &'static str, path: impl AsRef<Path>) -> Result<T, DiskError> {
         self.map_err(|source| DiskError {
             action,
             path: path.as_ref().to_path_buf(),
@@ -139,7 +139,7 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 
 /// Returns true if the open segment `file` was truncated, or if `path` provably no longer refers to it. Returns false
 /// if an I/O error prevents the check.
-pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool {
+pub(crate) fn is_lost(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool {
     use io::ErrorKind::{NotADirectory, NotFound};
     // If the file was written to after being truncated, it now starts with zeros.
     let mut head = [0; 8];
@@ -147,8 +147,8 @@ pub(crate) fn is_gone(disk: &dyn Disk, path: &Path, file: &dyn DiskFile) -> bool
         return true;
     }
     match disk.open(path, Access::Read) {
-        Ok(named) => {
-            matches!((named.identity(), file.identity()), (Ok(Some(a)), Ok(Some(b))) if a != b)
+        Ok(reopened) => {
+            matches!((reopened.identity(), file.identity()), (Ok(Some(a)), Ok(Some(b))) if a != b)
         }
         Err(error) => matches!(error.kind(), NotFound | NotADirectory),
     }

@@ -52,32 +52,32 @@ impl RecordType {
     }
 }
 
-/// Appends a record whose data is the concatenation of `pieces`, and updates the running CRC.
-fn put_record(out: &mut Vec<u8>, crc: &mut u32, kind: RecordType, pieces: &[&[u8]]) {
+/// Appends a record whose data is the concatenation of `chunks`, and updates the running CRC.
+fn put_record(out: &mut Vec<u8>, crc: &mut u32, kind: RecordType, chunks: &[&[u8]]) {
     let mut data_len = 0;
-    for piece in pieces {
-        *crc = crc32c::crc32c_append(*crc, piece);
-        data_len += piece.len();
+    for chunk in chunks {
+        *crc = crc32c::crc32c_append(*crc, chunk);
+        data_len += chunk.len();
     }
-    let head = Fields::new([kind as u64, u64::from(*crc)]).and_head(3, data_len);
-    put_frame(out, head.bytes(), pieces);
+    let head = Fields::new([kind as u64, u64::from(*crc)]).with_delimited_header(3, data_len);
+    put_frame(out, head.bytes(), chunks);
 }
 
-fn put_frame(out: &mut Vec<u8>, head: &[u8], pieces: &[&[u8]]) {
-    let record_len = head.len() + pieces.iter().map(|piece| piece.len()).sum::<usize>();
-    let padding = padding_of(record_len as u64);
+fn put_frame(out: &mut Vec<u8>, head: &[u8], chunks: &[&[u8]]) {
+    let record_len = head.len() + chunks.iter().map(|chunk| chunk.len()).sum::<usize>();
+    let padding = padding_len(record_len as u64);
     let top = if padding == 0 { 0 } else { 0x80 | padding };
     let length = record_len as u64 | top << 56;
     out.reserve(LENGTH_BYTES + record_len + padding as usize);
     out.extend_from_slice(&length.to_le_bytes());
     out.extend_from_slice(head);
-    for piece in pieces {
-        out.extend_from_slice(piece);
+    for chunk in chunks {
+        out.extend_from_slice(chunk);
     }
     out.resize(out.len() + padding as usize, 0);
 }
 
-fn padding_of(record_len: u64) -> u64 {
+fn padding_len(record_len: u64) -> u64 {
     (8 - record_len % 8) % 8
 }
 
@@ -92,18 +92,18 @@ pub(crate) fn put_crc(out: &mut Vec<u8>, crc: u32, tag: Option<Tag>) {
 }
 
 /// Returns the tag at the start of a record, if there is one.
-pub(crate) fn tag_of(record: &[u8]) -> Option<Tag> {
+pub(crate) fn parse_tag(record: &[u8]) -> Option<Tag> {
     record.strip_prefix(&TAG_HEAD)?.first_chunk().copied()
 }
 
 /// Returns whether `bytes` starts with exactly what [`put_crc`] would write for some CRC and tag.
-pub(crate) fn begins_with_crc(bytes: &[u8]) -> bool {
-    let tag = bytes.get(LENGTH_BYTES..).and_then(tag_of);
-    let at = LENGTH_BYTES + tag.map_or(0, |tag| TAG_HEAD.len() + tag.len());
-    let Some([0x08, 0x04, 0x10, ..]) = bytes.get(at..) else {
+pub(crate) fn starts_with_crc(bytes: &[u8]) -> bool {
+    let tag = bytes.get(LENGTH_BYTES..).and_then(parse_tag);
+    let offset = LENGTH_BYTES + tag.map_or(0, |tag| TAG_HEAD.len() + tag.len());
+    let Some([0x08, 0x04, 0x10, ..]) = bytes.get(offset..) else {
         return false;
     };
-    let crc = varint(bytes, &mut (at + 3)).and_then(|crc| u32::try_from(crc).ok());
+    let crc = varint(bytes, &mut (offset + 3)).and_then(|crc| u32::try_from(crc).ok());
     crc.is_some_and(|crc| {
         let mut frame = Vec::new();
         put_crc(&mut frame, crc, tag);
@@ -120,7 +120,7 @@ pub(crate) fn put_entry(out: &mut Vec<u8>, crc: &mut u32, entry: &Entry) {
     let kind = i64::from(entry.entry_type) as u64;
     let mut fields = Fields::new([kind, entry.term, entry.index]);
     if !entry.data.is_empty() {
-        fields = fields.and_head(4, entry.data.len());
+        fields = fields.with_delimited_header(4, entry.data.len());
     }
     put_record(out, crc, RecordType::Entry, &[fields.bytes(), &entry.data]);
 }
@@ -135,7 +135,7 @@ pub(crate) fn put_snapshot(out: &mut Vec<u8>, crc: &mut u32, snapshot: &WalSnaps
     let mut encoded = Vec::new();
     if let Some(conf_state) = &snapshot.conf_state {
         encoded = conf_state.encode_to_vec();
-        fields = fields.and_head(3, encoded.len());
+        fields = fields.with_delimited_header(3, encoded.len());
     }
     put_record(out, crc, RecordType::Snapshot, &[fields.bytes(), &encoded]);
 }
@@ -167,7 +167,7 @@ impl Fields {
 
     /// Adds the key and length of a length-delimited field.
     #[inline]
-    fn and_head(mut self, number: u8, len: usize) -> Self {
+    fn with_delimited_header(mut self, number: u8, len: usize) -> Self {
         self.put(number << 3 | 2, len as u64);
         self
     }
@@ -208,7 +208,7 @@ pub(crate) fn decode_length(bytes: [u8; LENGTH_BYTES]) -> Length {
         return Length::Zero;
     }
     let record = word & !(0xff << 56);
-    let padding = padding_of(record);
+    let padding = padding_len(record);
     let top = word >> 56;
     let expected = if padding == 0 { 0 } else { 0x80 | padding };
     if record == 0 || top != expected {
@@ -232,22 +232,22 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Option<Record> {
         crc: 0,
         data: 0..0,
     };
-    let mut at = 0;
-    while at < bytes.len() {
-        let tag = varint(bytes, &mut at)?;
+    let mut offset = 0;
+    while offset < bytes.len() {
+        let tag = varint(bytes, &mut offset)?;
         match (tag >> 3, tag & 7) {
-            (1, 0) => record.kind = varint(bytes, &mut at)?,
-            (2, 0) => record.crc = u32::try_from(varint(bytes, &mut at)?).ok()?,
-            (3, 2) => record.data = delimited(bytes, &mut at)?,
+            (1, 0) => record.kind = varint(bytes, &mut offset)?,
+            (2, 0) => record.crc = u32::try_from(varint(bytes, &mut offset)?).ok()?,
+            (3, 2) => record.data = delimited(bytes, &mut offset)?,
             (0..=3, _) => return None,
             (_, 0) => {
-                varint(bytes, &mut at)?;
+                varint(bytes, &mut offset)?;
             }
-            (_, 1) => skip(bytes, &mut at, 8)?,
+            (_, 1) => skip(bytes, &mut offset, 8)?,
             (_, 2) => {
-                delimited(bytes, &mut at)?;
+                delimited(bytes, &mut offset)?;
             }
-            (_, 5) => skip(bytes, &mut at, 4)?,
+            (_, 5) => skip(bytes, &mut offset, 4)?,
             _ => return None,
         }
     }
@@ -256,30 +256,32 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Option<Record> {
 
 /// The reason why a record's length cannot be determined from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unclear {
+pub(crate) enum RecordLenError {
     /// The input is too short.
-    Short,
+    Truncated,
     /// The bytes are not the start of a valid record.
-    Bad,
+    Invalid,
 }
 
 /// Computes a record's length from its leading fields: type, CRC and data length. Every etcd version writes them in
 /// this order.
 ///
 /// Comparing the result with the frame's length field detects corruption of that field.
-pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, Unclear> {
-    let mut at = 0;
+pub(crate) fn record_len(bytes: &[u8]) -> Result<u64, RecordLenError> {
+    let mut offset = 0;
     if bytes.first() == TAG_HEAD.first() {
-        at = TAG_HEAD.len() + TAG_BYTES;
+        offset = TAG_HEAD.len() + TAG_BYTES;
     }
-    let kind = field(bytes, &mut at, 0x08)?;
-    let kind = RecordType::from_number(kind).ok_or(Unclear::Bad)?;
-    field(bytes, &mut at, 0x10)?;
+    let kind = field(bytes, &mut offset, 0x08)?;
+    let kind = RecordType::from_number(kind).ok_or(RecordLenError::Invalid)?;
+    field(bytes, &mut offset, 0x10)?;
     let data = match kind {
         RecordType::Crc => 0,
-        _ => field(bytes, &mut at, 0x1a)?,
+        _ => field(bytes, &mut offset, 0x1a)?,
     };
-    (at as u64).checked_add(data).ok_or(Unclear::Bad)
+    (offset as u64)
+        .checked_add(data)
+        .ok_or(RecordLenError::Invalid)
 }
 
 /// Returns the size of the frame at the start of `bytes`, if its length field agrees with its record's leading fields.
@@ -291,43 +293,43 @@ pub(crate) fn frame_len(bytes: &[u8]) -> Option<u64> {
     (record_len(rest) == Ok(record)).then_some(LENGTH_BYTES as u64 + record + padding)
 }
 
-/// Decodes the varint field at `at`, which must have this key.
-fn field(bytes: &[u8], at: &mut usize, key: u8) -> Result<u64, Unclear> {
-    match bytes.get(*at) {
-        None => return Err(Unclear::Short),
-        Some(found) if *found != key => return Err(Unclear::Bad),
-        Some(_) => *at += 1,
+/// Decodes the varint field at `offset`, which must have this key.
+fn field(bytes: &[u8], offset: &mut usize, key: u8) -> Result<u64, RecordLenError> {
+    match bytes.get(*offset) {
+        None => return Err(RecordLenError::Truncated),
+        Some(found) if *found != key => return Err(RecordLenError::Invalid),
+        Some(_) => *offset += 1,
     }
-    let is_short = bytes.len() - *at < 10;
-    let unclear = if is_short {
-        Unclear::Short
+    let is_short = bytes.len() - *offset < 10;
+    let error = if is_short {
+        RecordLenError::Truncated
     } else {
-        Unclear::Bad
+        RecordLenError::Invalid
     };
-    varint(bytes, at).ok_or(unclear)
+    varint(bytes, offset).ok_or(error)
 }
 
-/// Decodes a varint. Advances `at` only if the varint is complete.
-fn varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
-    let mut rest = bytes.get(*at..)?;
+/// Decodes a varint. Advances `offset` only if the varint is complete.
+fn varint(bytes: &[u8], offset: &mut usize) -> Option<u64> {
+    let mut rest = bytes.get(*offset..)?;
     let value = prost::decode_length_delimiter(&mut rest).ok()?;
-    *at = bytes.len() - rest.len();
+    *offset = bytes.len() - rest.len();
     Some(value as u64)
 }
 
-fn delimited(bytes: &[u8], at: &mut usize) -> Option<Range<usize>> {
-    let len = usize::try_from(varint(bytes, at)?).ok()?;
-    let start = *at;
-    skip(bytes, at, len)?;
-    Some(start..*at)
+fn delimited(bytes: &[u8], offset: &mut usize) -> Option<Range<usize>> {
+    let len = usize::try_from(varint(bytes, offset)?).ok()?;
+    let start = *offset;
+    skip(bytes, offset, len)?;
+    Some(start..*offset)
 }
 
-fn skip(bytes: &[u8], at: &mut usize, len: usize) -> Option<()> {
-    let end = at.checked_add(len)?;
+fn skip(bytes: &[u8], offset: &mut usize, len: usize) -> Option<()> {
+    let end = offset.checked_add(len)?;
     if end > bytes.len() {
         return None;
     }
-    *at = end;
+    *offset = end;
     Some(())
 }
 
@@ -340,7 +342,7 @@ mod tests {
 
     /// Record and frame of an entry, as etcd 3.6.16 writes them.
     #[test]
-    fn an_entry_has_etcds_bytes() {
+    fn an_entry_encodes_to_the_same_bytes_as_in_etcd() {
         let entry = Entry {
             entry_type: 0,
             term: 2,
@@ -393,7 +395,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_parse_or_not_without_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             if let Some(record) = decode_record(&bytes) {
                 prop_assert!(record.data.end <= bytes.len());
             }
@@ -401,14 +403,14 @@ mod tests {
         }
 
         #[test]
-        fn the_prefix_contains_the_length(
+        fn the_record_length_is_derived_from_its_leading_fields(
             entry_type in 0..3i32, term: u64, index: u64,
             data in proptest::collection::vec(any::<u8>(), 0..300),
-            before: u32,
+            initial_crc: u32,
         ) {
             let entry = Entry { entry_type, term, index, data: data.into() };
             let mut out = Vec::new();
-            let mut crc = before;
+            let mut crc = initial_crc;
             put_entry(&mut out, &mut crc, &entry);
             prop_assert!(out.len() <= FRAME_OVERHEAD_BYTES + ENTRY_OVERHEAD_BYTES + entry.data.len());
             prop_assert_eq!(out.len() % 8, 0);
@@ -419,7 +421,7 @@ mod tests {
             prop_assert_eq!(record_len(bytes), Ok(record));
             let parsed = decode_record(bytes).expect("a record");
             for cut in 0..parsed.data.start {
-                prop_assert_eq!(record_len(&bytes[..cut]), Err(Unclear::Short));
+                prop_assert_eq!(record_len(&bytes[..cut]), Err(RecordLenError::Truncated));
             }
             prop_assert_eq!(Entry::decode(&bytes[parsed.data])?, entry);
         }

@@ -20,15 +20,14 @@ use crate::disk::DiskError;
 
 #[doc(hidden)]
 pub mod commit;
+mod compat;
 pub mod disk;
 mod frame;
-mod mark;
 mod metrics;
 mod open;
 mod prepare;
 #[doc(hidden)]
 pub mod reader;
-mod remains;
 mod repair;
 mod replay;
 #[doc(hidden)]
@@ -36,12 +35,16 @@ pub mod salvage;
 mod segment;
 pub mod snap;
 mod snapshot_records;
+mod sync_mark;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub mod synced;
+mod torn_tail;
 mod writer;
-mod zeros;
+mod zero_fill;
 
+#[doc(hidden)]
+pub use crate::compat::WAY_OUT;
 pub use metrics::{WalMetrics, declared_metrics};
 pub use replay::{entries, exists, verify};
 pub use snapshot_records::{snapshots, snapshots_since};
@@ -55,9 +58,9 @@ pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 /// Default number of segments to retain, matching etcd's `--max-wals`.
 pub const SEGMENTS_MAX: usize = 5;
 
-/// Recovery advice, appended to error messages about a member's damaged files.
+/// Recovery advice, appended to error messages about a member's corrupt files.
 #[doc(hidden)]
-pub const WAY_OUT: &str = "if the other members have a quorum, remove this member from the cluster and add it \
+pub const RECOVERY_ADVICE: &str = "if the other members have a quorum, remove this member from the cluster and add it \
     again; otherwise restore a backup";
 
 /// Minimum interval between repeated warnings about a slow disk.
@@ -187,7 +190,7 @@ pub enum WalError {
     },
     /// No segment is old enough to contain the start snapshot, which is the snapshot that replay was asked to start
     /// from.
-    #[error("wal: the segment in {} that contains index {index} is missing; {WAY_OUT}", dir.display())]
+    #[error("wal: the segment in {} that contains index {index} is missing; {RECOVERY_ADVICE}", dir.display())]
     SegmentNotFound {
         /// The directory.
         dir: PathBuf,
@@ -195,7 +198,7 @@ pub enum WalError {
         index: u64,
     },
     /// There is a gap in the sequence of segments.
-    #[error("wal: the segment after {} is missing; {WAY_OUT}", file.display())]
+    #[error("wal: the segment after {} is missing; {RECOVERY_ADVICE}", file.display())]
     SegmentMissing {
         /// The last segment before the gap.
         file: PathBuf,
@@ -203,7 +206,7 @@ pub enum WalError {
     /// An open segment was deleted, moved or replaced, so data written to it would not be found after a restart.
     #[error(
         "wal: {} was deleted, moved or replaced while the member ran; if it was moved, move it back before the next \
-         start; {WAY_OUT}", file.display()
+         start; {RECOVERY_ADVICE}", file.display()
     )]
     SegmentGone {
         /// The segment.
@@ -216,7 +219,7 @@ pub enum WalError {
         file: PathBuf,
     },
     /// The log is corrupt in a way that a crash cannot explain. No file was modified.
-    #[error("wal: {} is corrupt at offset {offset}: {reason}; {WAY_OUT}", file.display())]
+    #[error("wal: {} is corrupt at offset {offset}: {reason}; {RECOVERY_ADVICE}", file.display())]
     Corrupt {
         /// The segment.
         file: PathBuf,

@@ -12,14 +12,14 @@ use transport_core::raftpb::HardState;
 
 use super::{
     Metadata, Replay, Wal, WalError, WalOptions, WalSnapshot, frame,
-    mark::Marks,
     prepare::Spare,
     repair::{Unrepaired, remove_temporaries, sync_path},
     replay::{self, LogView},
     segment::{self, Segment, SegmentName},
+    sync_mark::SyncMarks,
     writer::Position,
 };
-use crate::disk::{Access, Disk, During};
+use crate::disk::{Access, Disk, DiskContext};
 
 impl Wal {
     /// Creates a durable log in `dir`, which must be empty or absent. `dir` may be a mount point or a symbolic link to
@@ -30,8 +30,8 @@ impl Wal {
         metadata: Metadata,
         options: WalOptions,
     ) -> Result<Wal, WalError> {
-        disk.create_dir(dir).during("create", dir)?;
-        let names = disk.list(dir).during("list", dir)?;
+        disk.create_dir(dir).context("create", dir)?;
+        let names = disk.list(dir).context("list", dir)?;
         if !names.iter().all(|name| is_ignored(name)) {
             return Err(WalError::Exists {
                 dir: dir.to_path_buf(),
@@ -39,9 +39,13 @@ impl Wal {
         }
         remove_temporaries(&*disk, dir)?;
         // etcd builds a new log in a sibling directory, which an interrupted run may have left behind.
-        let beside = with_suffix(dir, ".tmp");
-        if disk.exists(&beside).during("look for", &beside)? {
-            disk.remove_dir(&beside).during("remove", beside)?;
+        let sibling_dir = with_suffix(dir, ".tmp");
+        if disk
+            .exists(&sibling_dir)
+            .context("look for", &sibling_dir)?
+        {
+            disk.remove_dir(&sibling_dir)
+                .context("remove", sibling_dir)?;
         }
         let name = SegmentName { seq: 0, index: 0 };
         let Spare { path, file, .. } = Spare::create(&*disk, dir, 0, options.segment_bytes)?;
@@ -50,17 +54,18 @@ impl Wal {
         let raw = frame::encode_metadata(&metadata);
         let mut head = Vec::new();
         let mut crc = 0;
-        let marks = Marks::random();
+        let marks = SyncMarks::random();
         marks.put(&mut head, 0, 0);
         frame::put_metadata(&mut head, &mut crc, &raw);
         frame::put_snapshot(&mut head, &mut crc, &WalSnapshot::default());
         let Segment { path, file, .. } = &segment;
-        file.write_at(&head, 0).during("write", path)?;
-        file.sync_data().during("sync", path)?;
-        let named = dir.join(name.to_string());
-        disk.rename(path, &named).during("rename to", &named)?;
+        file.write_at(&head, 0).context("write", path)?;
+        file.sync_data().context("sync", path)?;
+        let final_path = dir.join(name.to_string());
+        disk.rename(path, &final_path)
+            .context("rename to", &final_path)?;
         sync_path(&*disk, dir)?;
-        segment.path = named;
+        segment.path = final_path;
         let position = Position {
             metadata: raw.into(),
             hard_state: HardState::default(),
@@ -71,7 +76,7 @@ impl Wal {
             released: Vec::new(),
             unrepaired: None,
         };
-        let mut wal = Wal::assemble(disk, dir, options, vec![segment], position)?;
+        let mut wal = Wal::from_parts(disk, dir, options, vec![segment], position)?;
         wal.fill_ahead(0)?;
         Ok(wal)
     }
@@ -117,12 +122,12 @@ impl Wal {
             offset: tail.offset,
             released: names[..first].to_vec(),
             unrepaired: Some(Unrepaired {
-                unsure: tail.synced..tail.offset,
-                remains: tail.offset..tail.end,
+                maybe_unsynced: tail.synced..tail.offset,
+                trailing: tail.offset..tail.end,
                 torn: tail.torn.clone(),
             }),
         };
-        let wal = Wal::assemble(disk, dir, options, segments, position)?;
+        let wal = Wal::from_parts(disk, dir, options, segments, position)?;
         let replay = Replay {
             metadata: tail.metadata,
             hard_state: log.hard_state,

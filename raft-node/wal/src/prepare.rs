@@ -20,13 +20,13 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{Prepare, WalError, zeros::ZeroStep};
-use crate::disk::{Disk, DiskError, DiskFile, During, ZERO_STEP_BYTES, is_full, zero_fill};
+use super::{Prepare, WalError, zero_fill::ZeroStep};
+use crate::disk::{Disk, DiskContext, DiskError, DiskFile, ZERO_STEP_BYTES, is_full, zero_fill};
 
 /// Minimum pause between two zero-fill steps. At this pace, filling 64 MB takes at least 0.7 s.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
+const STEP_DELAY_MIN: Duration = Duration::from_millis(10);
 /// After each zero-fill step, the thread pauses for this multiple of the time that the step took.
-const PAUSE_PER_STEP: u32 = 4;
+const STEP_DELAY_FACTOR: u32 = 4;
 
 /// Minimum segment size when segments are shrunk because the disk is nearly full.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -55,8 +55,8 @@ impl Spare {
     ) -> Result<Spare, DiskError> {
         let path = dir.join(format!("{seq:016x}.tmp"));
         let create = || {
-            let file: Arc<dyn DiskFile> = disk.create(&path).during("create", &path)?.into();
-            let size = reserve(&*file, size).during("reserve space for", &path)?;
+            let file: Arc<dyn DiskFile> = disk.create(&path).context("create", &path)?.into();
+            let size = reserve(&*file, size).context("reserve space for", &path)?;
             Ok(Spare {
                 path: path.clone(),
                 file,
@@ -73,10 +73,10 @@ impl Spare {
     /// Writes more zeros and syncs them.
     fn fill(&mut self, step: &mut ZeroStep) -> Result<(), DiskError> {
         let to = self.size.min(self.filled + step.bytes());
-        zero_fill(&*self.file, self.filled, to).during("zero", &self.path)?;
+        zero_fill(&*self.file, self.filled, to).context("zero", &self.path)?;
         let start = Instant::now();
-        self.file.sync_data().during("sync", &self.path)?;
-        step.synced(start.elapsed());
+        self.file.sync_data().context("sync", &self.path)?;
+        step.record_sync(start.elapsed());
         self.filled = to;
         Ok(())
     }
@@ -104,23 +104,23 @@ fn reserve(file: &dyn DiskFile, size: u64) -> io::Result<u64> {
 enum Job {
     /// Create the next segment, or zero-fill more of it.
     Fill,
-    Tidy(Vec<Tidy>),
+    Cleanup(Vec<Cleanup>),
 }
 
 /// A cleanup operation on a full or released segment.
-pub(super) enum Tidy {
+pub(super) enum Cleanup {
     /// Truncates the segment to this length.
-    Trim(PathBuf, Arc<dyn DiskFile>, u64),
+    Truncate(PathBuf, Arc<dyn DiskFile>, u64),
     Remove(PathBuf),
 }
 
-impl Tidy {
+impl Cleanup {
     /// Runs the operation. A failure only wastes disk space, because readers treat trailing zeros as the end of the
     /// segment.
     pub(crate) fn run(self, disk: &dyn Disk) {
         let (path, result) = match &self {
-            Tidy::Trim(path, file, used) => (path, file.truncate(*used)),
-            Tidy::Remove(path) => (path, disk.remove(path)),
+            Cleanup::Truncate(path, file, used) => (path, file.truncate(*used)),
+            Cleanup::Remove(path) => (path, disk.remove(path)),
         };
         if let Err(error) = result {
             tracing::warn!(path = %path.display(), %error, "failed to clean up a WAL segment");
@@ -144,14 +144,14 @@ struct Shared {
     /// Whether the next segment should exist yet.
     is_wanted: AtomicBool,
     /// Number of bytes of the next segment to zero-fill.
-    wanted: AtomicU64,
+    zero_fill_target: AtomicU64,
     /// The next segment. The lock is held for the duration of each zero-fill step.
-    next: Mutex<Next>,
+    next: Mutex<NextSegment>,
 }
 
 /// The next segment.
 #[derive(Debug)]
-struct Next {
+struct NextSegment {
     seq: u64,
     spare: Option<Spare>,
     /// Whether the background thread has given up after an error. The writer retries when it needs the segment.
@@ -172,8 +172,8 @@ impl Preparer {
             dir: dir.to_path_buf(),
             segment_bytes,
             is_wanted: AtomicBool::new(false),
-            wanted: AtomicU64::new(0),
-            next: Mutex::new(Next {
+            zero_fill_target: AtomicU64::new(0),
+            next: Mutex::new(NextSegment {
                 seq,
                 spare: None,
                 has_failed: false,
@@ -182,11 +182,11 @@ impl Preparer {
         let mut thread = None;
         if prepare == Prepare::Background {
             let (jobs, queue) = sync_channel(JOBS_MAX);
-            let theirs = shared.clone();
+            let thread_shared = shared.clone();
             let handle = thread::Builder::new()
                 .name("wal-prepare".into())
-                .spawn(move || theirs.run(&queue))
-                .during("start a thread for", dir)?;
+                .spawn(move || thread_shared.run(&queue))
+                .context("start a thread for", dir)?;
             thread = Some((jobs, handle));
         }
         Ok(Preparer { shared, thread })
@@ -196,10 +196,12 @@ impl Preparer {
     pub(crate) fn prepare(&self, bytes: u64) {
         if let Some((jobs, _)) = &self.thread
             && (!self.shared.is_wanted.swap(true, Relaxed)
-                || bytes > self.shared.wanted.load(Relaxed))
+                || bytes > self.shared.zero_fill_target.load(Relaxed))
         {
-            let wanted = bytes.next_multiple_of(ZERO_STEP_BYTES as u64);
-            self.shared.wanted.store(wanted, Relaxed);
+            let zero_fill_target = bytes.next_multiple_of(ZERO_STEP_BYTES as u64);
+            self.shared
+                .zero_fill_target
+                .store(zero_fill_target, Relaxed);
             // If the queue is full, the queued jobs will wake the thread anyway.
             let _ = jobs.try_send(Job::Fill);
         }
@@ -227,11 +229,13 @@ impl Preparer {
     }
 
     /// Truncates or removes segments, possibly in the background.
-    pub(crate) fn tidy(&self, work: Vec<Tidy>) -> Result<(), WalError> {
+    pub(crate) fn clean_up(&self, operations: Vec<Cleanup>) -> Result<(), WalError> {
         match &self.thread {
-            None => self.shared.tidy(work),
-            Some(_) if work.is_empty() => {}
-            Some((jobs, _)) => jobs.send(Job::Tidy(work)).map_err(|_| WalError::Failed)?,
+            None => self.shared.clean_up(operations),
+            Some(_) if operations.is_empty() => {}
+            Some((jobs, _)) => jobs
+                .send(Job::Cleanup(operations))
+                .map_err(|_| WalError::Failed)?,
         }
         Ok(())
     }
@@ -253,29 +257,31 @@ impl Shared {
     /// Withdraws the request for the next segment.
     fn cancel(&self) {
         self.is_wanted.store(false, Relaxed);
-        self.wanted.store(0, Relaxed);
+        self.zero_fill_target.store(0, Relaxed);
     }
 
     /// Runs jobs until the sender is dropped and the queue is empty.
     fn run(&self, queue: &Receiver<Job>) {
-        let mut step = ZeroStep::up_to(ZERO_STEP_BYTES as u64);
+        let mut step = ZeroStep::with_max(ZERO_STEP_BYTES as u64);
         // The time at which the next zero-fill step may start.
         let mut due: Option<Instant> = None;
         loop {
             let job = match due {
-                Some(at) => queue.recv_timeout(at.saturating_duration_since(Instant::now())),
+                Some(deadline) => {
+                    queue.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                }
                 None => queue.recv().map_err(RecvTimeoutError::from),
             };
             match job {
-                Ok(Job::Tidy(work)) => self.tidy(work),
+                Ok(Job::Cleanup(operations)) => self.clean_up(operations),
                 Ok(Job::Fill) => {}
                 Err(RecvTimeoutError::Timeout) => due = None,
                 Err(RecvTimeoutError::Disconnected) => return,
             }
             let start = Instant::now();
             if due.is_none() && self.step(&mut step) {
-                let pause = PAUSE_MIN.max(start.elapsed() * PAUSE_PER_STEP);
-                due = Some(Instant::now() + pause);
+                let delay = STEP_DELAY_MIN.max(start.elapsed() * STEP_DELAY_FACTOR);
+                due = Some(Instant::now() + delay);
             }
         }
     }
@@ -283,16 +289,16 @@ impl Shared {
     /// Creates the next segment or zero-fills part of it. Returns false if there is nothing left to do.
     fn step(&self, step: &mut ZeroStep) -> bool {
         let next = &mut *self.next.lock();
-        let wanted = self.wanted.load(Relaxed);
-        let done = match &mut next.spare {
-            Some(spare) if spare.filled < wanted.min(spare.size) => spare.fill(step),
+        let zero_fill_target = self.zero_fill_target.load(Relaxed);
+        let result = match &mut next.spare {
+            Some(spare) if spare.filled < zero_fill_target.min(spare.size) => spare.fill(step),
             None if self.is_wanted.load(Relaxed) && !next.has_failed => {
                 Spare::create(&*self.disk, &self.dir, next.seq, self.segment_bytes)
                     .map(|spare| next.spare = Some(spare))
             }
             _ => return false,
         };
-        if let Err(DiskError { path, source, .. }) = done {
+        if let Err(DiskError { path, source, .. }) = result {
             tracing::warn!(
                 path = %path.display(), error = %source,
                 "failed to prepare a WAL segment; trying again when it is needed"
@@ -303,15 +309,15 @@ impl Shared {
         true
     }
 
-    fn tidy(&self, work: Vec<Tidy>) {
-        for operation in work {
+    fn clean_up(&self, operations: Vec<Cleanup>) {
+        for operation in operations {
             operation.run(&*self.disk);
         }
     }
 
-    fn remove_spare(&self, next: &mut Next) {
+    fn remove_spare(&self, next: &mut NextSegment) {
         if let Some(spare) = next.spare.take() {
-            Tidy::Remove(spare.path).run(&*self.disk);
+            Cleanup::Remove(spare.path).run(&*self.disk);
         }
     }
 }

@@ -21,7 +21,7 @@ use transport_core::raftpb::{Entry, EntryType, HardState};
 use self::index::{Index, Location, Run};
 use crate::{
     WalError,
-    disk::{Access, Disk, During},
+    disk::{Access, Disk, DiskContext},
     frame::RecordType,
     replay::{decode_entry, decode_snapshot, decode_state, follows},
     segment::{self, Record, Segment, SegmentName, SegmentReader, Step},
@@ -126,8 +126,8 @@ impl Reader {
         dir: &Path,
         query: &Query,
     ) -> Result<Option<Chunk>, Unavailable> {
-        let read = self.try_read(disk, dir, query);
-        read.inspect_err(|_| self.scan = None)
+        let result = self.try_read(disk, dir, query);
+        result.inspect_err(|_| self.scan = None)
     }
 
     fn try_read(
@@ -137,20 +137,20 @@ impl Reader {
         query: &Query,
     ) -> Result<Option<Chunk>, Unavailable> {
         let names = segment::list(disk, dir)?;
-        let segment_of = |index| match segment::select(&names, dir, index) {
-            Ok(at) => Ok(names[at]),
+        let segment_for = |index| match segment::select(&names, dir, index) {
+            Ok(position) => Ok(names[position]),
             Err(_) => Err(Unavailable::Missing),
         };
         let open = |name| Segment::open(disk, dir, name, Access::Read).map_err(WalError::from);
         let latest = *query.start.after.end();
         let (anchor, anchor_term) = query.anchor;
-        let first = segment_of(latest)?;
+        let first = segment_for(latest)?;
         self.scan
             .take_if(|scan| first < scan.first || !names.contains(&scan.next.segment));
         let scan = self
             .scan
             .get_or_insert_with(|| Scan::new(first, self.chunk_bytes_max));
-        scan.index.forget_before(names[0]);
+        scan.index.discard_before(names[0]);
 
         let is_too_large = |scan: &Scan| scan.exceeds_limit(query, &names, first, &open);
         if is_too_large(scan)? {
@@ -171,19 +171,21 @@ impl Reader {
             return Err(Unavailable::Missing);
         }
 
-        let agreed = scan.index.last_up_to_term(query.start.term_max);
-        let after = agreed.min(latest).max(*query.start.after.start());
-        let (Some(term), Some(run)) = (scan.index.term_at(after), scan.index.run_of(after + 1))
-        else {
+        let match_index = scan.index.last_up_to_term(query.start.term_max);
+        let after = match_index.min(latest).max(*query.start.after.start());
+        let (Some(term), Some(run)) = (
+            scan.index.term_at(after),
+            scan.index.run_containing(after + 1),
+        ) else {
             // The follower's log may diverge in a segment before the first one that was scanned.
-            let earlier = segment_of(after)?;
+            let earlier = segment_for(after)?;
             if earlier >= scan.first {
                 return Err(Unavailable::Missing);
             }
             *scan = Scan::new(earlier, self.chunk_bytes_max);
             return Ok(None);
         };
-        let mut entries = read_run(&open(run.at.segment)?, run, anchor)?;
+        let mut entries = read_run(&open(run.location.segment)?, run, anchor)?;
         entries.retain(|entry| entry.index > after);
         let after = (after, term);
         Ok(Some(Chunk { after, entries }))
@@ -228,7 +230,7 @@ impl Scan {
             let size = match name.seq.cmp(&query.end.seq) {
                 Ordering::Less => {
                     let Segment { path, file, .. } = open(name)?;
-                    file.size().during("measure", path)?
+                    file.size().context("measure", path)?
                 }
                 Ordering::Equal => query.end.offset,
                 Ordering::Greater => 0,
@@ -255,8 +257,8 @@ impl Scan {
             let Step::Record(record) = reader.next()? else {
                 return Ok(true);
             };
-            let replayed = self.replay(record);
-            replayed.map_err(|reason| reader.corrupt(self.next.offset, reason))?;
+            let result = self.replay(record);
+            result.map_err(|reason| reader.corrupt(self.next.offset, reason))?;
         }
     }
 
@@ -283,7 +285,9 @@ impl Scan {
     /// Replays the record at `self.next`. The CRC does not cover a record's type, so its contents must be plausible too.
     fn replay(&mut self, record: Record) -> Result<(), String> {
         match record.kind {
-            RecordType::Entry => self.index.append(&valid_entry(record.data)?, self.next),
+            RecordType::Entry => self
+                .index
+                .append(&decode_valid_entry(record.data)?, self.next),
             RecordType::State => {
                 let state = decode_state(record.data)?;
                 if state.term == 0 || !follows(&self.state, &state) {
@@ -304,13 +308,13 @@ impl Scan {
 
 /// Reads the entries of a run, up to `anchor`.
 fn read_run(segment: &Segment, run: &Run, anchor: u64) -> Result<Vec<Entry>, WalError> {
-    let mut reader = SegmentReader::resume(segment, run.at.offset, run.at.crc)?;
+    let mut reader = SegmentReader::resume(segment, run.location.offset, run.location.crc)?;
     let mut entries = Vec::new();
     for index in run.first..=run.last.min(anchor) {
         let entry = loop {
             match reader.next()? {
                 Step::Record(record) if record.kind != RecordType::Entry => {}
-                Step::Record(record) => break valid_entry(record.data).ok(),
+                Step::Record(record) => break decode_valid_entry(record.data).ok(),
                 Step::End { .. } => break None,
             }
         };
@@ -325,7 +329,7 @@ fn read_run(segment: &Segment, run: &Run, anchor: u64) -> Result<Vec<Entry>, Wal
 }
 
 /// Decodes an entry. A hard state that is mistaken for one has its nonzero term as the type, and no data.
-fn valid_entry(data: Bytes) -> Result<Entry, String> {
+fn decode_valid_entry(data: Bytes) -> Result<Entry, String> {
     let entry = decode_entry(data)?;
     match entry.kind() {
         Some(EntryType::Normal) => Ok(entry),

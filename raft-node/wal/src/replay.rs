@@ -15,9 +15,9 @@ use transport_core::{
 use super::{
     Metadata, Repair, WalError, WalSnapshot,
     frame::RecordType,
-    mark::Marks,
-    remains,
     segment::{self, Segment, SegmentReader, Step},
+    sync_mark::SyncMarks,
+    torn_tail,
 };
 use crate::disk::{Access, Disk};
 
@@ -69,8 +69,8 @@ fn read(disk: &dyn Disk, dir: &Path, start: Option<WalSnapshot>) -> Result<LogVi
     let first = segment::select(&names, dir, start.index)?;
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
     let mut log = LogView::new(start);
-    let scanned = scan(dir, &segments, &mut |kind, data| log.record(kind, data));
-    scanned.map_err(|error| unless_in_use(disk, dir, error))?;
+    let result = scan(dir, &segments, &mut |kind, data| log.record(kind, data));
+    result.map_err(|error| unless_in_use(disk, dir, error))?;
     log.check()?;
     Ok(log)
 }
@@ -79,7 +79,7 @@ fn read(disk: &dyn Disk, dir: &Path, start: Option<WalSnapshot>) -> Result<LogVi
 #[derive(Debug)]
 pub(crate) struct Tail {
     pub(crate) crc: u32,
-    pub(crate) marks: Marks,
+    pub(crate) marks: SyncMarks,
     /// Offset of the last sync mark, or 0 if there is none.
     pub(crate) synced: u64,
     /// End of the valid records.
@@ -102,8 +102,8 @@ pub(crate) fn scan(
 ) -> Result<Tail, WalError> {
     let mut tail = None;
     for (i, segment) in segments.iter().enumerate() {
-        let last = i + 1 == segments.len();
-        tail = Some(scan_segment(segment, last, tail, visit)?);
+        let is_last = i + 1 == segments.len();
+        tail = Some(scan_segment(segment, is_last, tail, visit)?);
     }
     tail.ok_or_else(|| WalError::SegmentNotFound {
         dir: dir.to_path_buf(),
@@ -113,27 +113,27 @@ pub(crate) fn scan(
 
 fn scan_segment(
     segment: &Segment,
-    last: bool,
-    before: Option<Tail>,
+    is_last: bool,
+    previous: Option<Tail>,
     visit: &mut Visit<'_>,
 ) -> Result<Tail, WalError> {
-    let (chained, crc, mut metadata) = match before {
+    let (chained, crc, mut metadata) = match previous {
         Some(tail) => (true, tail.crc, Some((tail.metadata, tail.raw_metadata))),
         None => (false, 0, None),
     };
-    let mut reader = SegmentReader::new(segment, last, crc)?;
-    let mut number = 0u64;
+    let mut reader = SegmentReader::new(segment, is_last, crc)?;
+    let mut record_index = 0u64;
     let mut synced = 0;
     loop {
         let record = match reader.next()? {
             Step::End { offset, torn } => {
                 // The header is synced before a segment gets its final name, so this cannot be a torn write.
-                let Some((metadata, raw_metadata)) = metadata.filter(|_| number >= 2) else {
+                let Some((metadata, raw_metadata)) = metadata.filter(|_| record_index >= 2) else {
                     return Err(reader.corrupt(offset, "the segment has no header"));
                 };
                 // For earlier segments, the CRC in the next segment's header shows whether they are complete.
-                let end = match last {
-                    true => remains::measure(segment, reader.marks, offset)?,
+                let end = match is_last {
+                    true => torn_tail::find_data_end(segment, reader.marks, offset)?,
                     false => offset,
                 };
                 let torn =
@@ -158,7 +158,7 @@ fn scan_segment(
         };
         let crc = record.crc;
         let data = record.data;
-        let checked = match (number, record.kind) {
+        let result = match (record_index, record.kind) {
             (0, RecordType::Crc) if !chained => {
                 reader.crc = crc;
                 Ok(())
@@ -186,8 +186,8 @@ fn scan_segment(
             }
             (_, kind) => visit(kind, data),
         };
-        checked.map_err(|reason: String| reader.corrupt(record.offset, reason))?;
-        number += 1;
+        result.map_err(|reason: String| reader.corrupt(record.offset, reason))?;
+        record_index += 1;
     }
 }
 
@@ -235,7 +235,7 @@ pub(crate) struct LogView {
     term_at_start: Option<u64>,
     /// A later snapshot that the entries continue from. Set only if entries are missing between the start snapshot and
     /// that one.
-    beyond: Option<WalSnapshot>,
+    snapshot_after_gap: Option<WalSnapshot>,
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
     pub(crate) snapshots: Vec<WalSnapshot>,
@@ -248,7 +248,7 @@ impl LogView {
             found_start: false,
             mismatch: None,
             term_at_start: None,
-            beyond: None,
+            snapshot_after_gap: None,
             hard_state: HardState::default(),
             entries: Vec::new(),
             snapshots: Vec::new(),
@@ -290,14 +290,14 @@ impl LogView {
             self.term_at_start = (entry.index == self.start.index).then_some(entry.term);
             return Ok(());
         }
-        if self.beyond.is_some() {
+        if self.snapshot_after_gap.is_some() {
             return Ok(());
         }
-        let at = entry.index - self.start.index - 1;
-        if at > self.entries.len() as u64 {
-            let followed = |snapshot: &&WalSnapshot| snapshot.index == entry.index - 1;
-            self.beyond = self.snapshots.iter().rfind(followed).cloned();
-            if self.beyond.is_some() {
+        let position = entry.index - self.start.index - 1;
+        if position > self.entries.len() as u64 {
+            let precedes_entry = |snapshot: &&WalSnapshot| snapshot.index == entry.index - 1;
+            self.snapshot_after_gap = self.snapshots.iter().rfind(precedes_entry).cloned();
+            if self.snapshot_after_gap.is_some() {
                 return Ok(());
             }
             return Err(format!(
@@ -306,14 +306,14 @@ impl LogView {
                 self.start.index + self.entries.len() as u64
             ));
         }
-        if at < self.entries.len() as u64 && entry.index <= self.hard_state.commit {
+        if position < self.entries.len() as u64 && entry.index <= self.hard_state.commit {
             return Err(format!(
                 "committed entry {} is overwritten by a later record",
                 entry.index
             ));
         }
-        // `at` is at most the length, so it fits.
-        self.entries.truncate(at as usize);
+        // `position` is at most the length, so it fits.
+        self.entries.truncate(position as usize);
         if self
             .entries
             .last()
@@ -373,15 +373,15 @@ impl LogView {
     /// cluster's history.
     fn replaced_by(&self) -> Option<&WalSnapshot> {
         let term_at = |index: u64| {
-            let at = index.checked_sub(self.start.index + 1)?;
-            self.entries.get(at as usize).map(|entry| entry.term)
+            let position = index.checked_sub(self.start.index + 1)?;
+            self.entries.get(position as usize).map(|entry| entry.term)
         };
         let contradicts = |snapshot: &&WalSnapshot| {
             (self.start.index + 1..=self.hard_state.commit).contains(&snapshot.index)
                 && term_at(snapshot.index) != Some(snapshot.term)
         };
         let newest = self.snapshots.iter().rev().find(contradicts);
-        self.beyond.as_ref().or(newest)
+        self.snapshot_after_gap.as_ref().or(newest)
     }
 }
 
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_raft_cannot_have_written_are_refused() {
+    fn records_that_raft_cannot_have_written_are_rejected() {
         let log = || vec![entry(0, 1, 1), entry(0, 2, 2), state(2, 2)];
         let reason = |record| {
             let mut records = log();
@@ -454,25 +454,25 @@ mod tests {
             reason(state(2, 1)),
             "a hard state has a lower term or commit index than the previous one"
         );
-        let not = reason((RecordType::Entry, vec![0xff]));
-        assert!(not.starts_with("invalid entry record"), "{not}");
+        let message = reason((RecordType::Entry, vec![0xff]));
+        assert!(message.starts_with("invalid entry record"), "{message}");
     }
 
     #[test]
     fn the_log_after_a_snapshot_has_only_later_entries() {
         let before = || vec![entry(0, 1, 4), entry(0, 2, 5), entry(0, 2, 6)];
-        let with = |more: Vec<_>| view(5, [before(), more].concat()).expect("a log");
-        // A snapshot of this log; one that replaces a log that differs; one ahead of the log.
-        assert_eq!(with(vec![snapshot(5, 2)]), [(2, 6)]);
+        let view_with = |extra: Vec<_>| view(5, [before(), extra].concat()).expect("a log");
+        // Three cases: a snapshot of this log, one that replaces a conflicting log, and one that is ahead of the log.
+        assert_eq!(view_with(vec![snapshot(5, 2)]), [(2, 6)]);
         let stale = vec![entry(0, 1, 5), entry(0, 1, 6), snapshot(5, 2)];
         assert_eq!(view(5, stale), Ok(vec![]));
         let ahead = vec![entry(0, 1, 1), snapshot(5, 2), entry(0, 3, 6)];
         assert_eq!(view(5, ahead), Ok(vec![(3, 6)]));
         // The record may be repeated.
-        assert_eq!(with(vec![snapshot(5, 2), snapshot(5, 2)]), [(2, 6)]);
-        // The log was cut before the start, and then became shorter than it was.
-        let regrown = vec![entry(0, 3, 4), entry(0, 3, 5)];
-        assert_eq!(with(regrown), []);
+        assert_eq!(view_with(vec![snapshot(5, 2), snapshot(5, 2)]), [(2, 6)]);
+        // The log was overwritten from before the start snapshot, and is now shorter than it was.
+        let overwritten = vec![entry(0, 3, 4), entry(0, 3, 5)];
+        assert_eq!(view_with(overwritten), []);
     }
 
     #[test]
@@ -484,9 +484,9 @@ mod tests {
             }
             log.replaced_by().map(|snapshot| snapshot.index)
         };
-        let own = || vec![entry(0, 1, 1), entry(0, 1, 2), entry(0, 1, 3), state(1, 1)];
+        let local_log = || vec![entry(0, 1, 1), entry(0, 1, 2), entry(0, 1, 3), state(1, 1)];
         // The record was written, but not the hard state after it.
-        let torn = [own(), vec![snapshot(2, 2)]].concat();
+        let torn = [local_log(), vec![snapshot(2, 2)]].concat();
         assert_eq!(replaced(torn.clone()), None);
         // The leader then sent the entries instead.
         let caught_up = vec![entry(0, 2, 2), entry(0, 2, 3), state(2, 3)];

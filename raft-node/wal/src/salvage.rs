@@ -1,4 +1,4 @@
-//! Salvages the readable parts of a damaged WAL, for `etcdutl repair`.
+//! Salvages the readable parts of a corrupt WAL, for `etcdutl repair`.
 //!
 //! A *run* is a sequence of records with an unbroken CRC chain. After a damaged region, a new run starts from the CRC
 //! stored in the next frame.
@@ -21,11 +21,13 @@ use super::{
     Metadata, WalError, WalSnapshot,
     commit::proven_commit,
     frame::{self, LENGTH_BYTES, Length, RecordType},
-    mark::Marks,
     replay::{decode_entry, decode_metadata, decode_snapshot, decode_state, follows},
     segment::{self, SegmentName},
+    sync_mark::SyncMarks,
 };
-use crate::disk::{Access, Disk, DiskFile, During, read_full};
+#[doc(hidden)]
+pub use crate::compat::{Flaw, LogRemains};
+use crate::disk::{Access, Disk, DiskContext, DiskFile, read_full};
 
 /// Block size for retrying a failed read and for locating the end of the data.
 const BLOCK_BYTES: usize = 4096;
@@ -35,7 +37,7 @@ const SMALL_BYTES: u64 = 16;
 
 /// The salvaged contents of a log.
 #[derive(Debug, Default)]
-pub struct LogRemains {
+pub struct SalvagedLog {
     /// Number of segment files.
     pub segments: usize,
     /// The member that wrote the log.
@@ -49,12 +51,12 @@ pub struct LogRemains {
     /// The snapshot records.
     pub snapshots: Vec<WalSnapshot>,
     /// The problems found, each with its path.
-    pub flaws: Vec<(PathBuf, Flaw)>,
+    pub flaws: Vec<(PathBuf, Defect)>,
 }
 
 /// A problem found in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum Defect {
     /// The preceding segment is missing or truncated.
     Detached,
     /// The segment has no valid record.
@@ -69,18 +71,18 @@ pub enum Flaw {
     Impossible,
 }
 
-impl fmt::Display for Flaw {
+impl fmt::Display for Defect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Flaw::Detached => f.write_str("WAL records before this segment are missing"),
-            Flaw::Empty => f.write_str("the segment contains no valid record"),
-            Flaw::Hole(Range { start, end }) => write!(f, "bytes {start} to {end} are corrupt"),
-            Flaw::End(at) => write!(
+            Defect::Detached => f.write_str("WAL records before this segment are missing"),
+            Defect::Empty => f.write_str("the segment contains no valid record"),
+            Defect::Hole(Range { start, end }) => write!(f, "bytes {start} to {end} are corrupt"),
+            Defect::End(offset) => write!(
                 f,
-                "the segment ends with a partially written or corrupt record at byte {at}"
+                "the segment ends with a partially written or corrupt record at byte {offset}"
             ),
-            Flaw::Foreign => f.write_str("the segment belongs to another member"),
-            Flaw::Impossible => f.write_str("the segment contains conflicting records"),
+            Defect::Foreign => f.write_str("the segment belongs to another member"),
+            Defect::Impossible => f.write_str("the segment contains conflicting records"),
         }
     }
 }
@@ -89,17 +91,17 @@ impl fmt::Display for Flaw {
 /// read.
 ///
 /// # Errors
-/// Fails if a file cannot be opened. Bad sectors are reported as flaws rather than errors.
+/// Fails if a file cannot be opened. Bad sectors are reported as defects rather than errors.
 pub fn read(
     disk: &dyn Disk,
     dir: &Path,
     progress: &mut dyn FnMut(u64),
-) -> Result<LogRemains, WalError> {
+) -> Result<SalvagedLog, WalError> {
     read_with_applied(disk, dir, 0, progress)
 }
 
-/// Like [`read`], for a log whose database has applied the entries up to `applied`. Damage before that entry cannot be
-/// a torn write, so the records after the damage are accepted even without sync marks (the CRC records that this crate
+/// Like [`read`], for a log whose database has applied the entries up to `applied`. Corruption before that entry cannot
+/// be a torn write, so the records after it are accepted even without sync marks (the CRC records that this crate
 /// writes after each sync). This matters because upstream etcd writes no sync marks, even when it appends to a segment
 /// that this crate created.
 pub fn read_with_applied(
@@ -107,14 +109,14 @@ pub fn read_with_applied(
     dir: &Path,
     applied: u64,
     progress: &mut dyn FnMut(u64),
-) -> Result<LogRemains, WalError> {
+) -> Result<SalvagedLog, WalError> {
     let mut reader = Reader::default();
     let names = segment::list(disk, dir)?;
     for name in &names {
         let path = dir.join(name.to_string());
-        let file = disk.open(&path, Access::Read).during("open", &path)?;
-        let size = file.size().during("measure", &path)?;
-        let bytes = content(&*file, size as usize);
+        let file = disk.open(&path, Access::Read).context("open", &path)?;
+        let size = file.size().context("measure", &path)?;
+        let bytes = read_lossy(&*file, size as usize);
         let torn_from = (names.last() == Some(name)).then_some(applied);
         reader.segment(*name, &path, &bytes, torn_from);
         progress(size);
@@ -134,26 +136,26 @@ pub fn is_in_use(disk: &dyn Disk, dir: &Path) -> bool {
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Option<Metadata>, WalError> {
     for name in segment::list(disk, dir)?.into_iter().rev() {
         let path = dir.join(name.to_string());
-        let file = disk.open(&path, Access::Read).during("open", &path)?;
-        if let Some(owner) = owner_in(&runs(&content(&*file, BLOCK_BYTES)).0) {
+        let file = disk.open(&path, Access::Read).context("open", &path)?;
+        if let Some(owner) = find_owner(&find_runs(&read_lossy(&*file, BLOCK_BYTES)).0) {
             return Ok(Some(owner));
         }
     }
     Ok(None)
 }
 
-fn owner_in(runs: &[Run]) -> Option<Metadata> {
+fn find_owner(runs: &[Run]) -> Option<Metadata> {
     let records = runs.iter().flat_map(|run| &run.records);
     let mut owners = records.filter(|(kind, _)| *kind == RecordType::Metadata);
     owners.find_map(|(_, data)| decode_metadata(data).ok())
 }
 
 /// Reads a file, substituting zeros for unreadable blocks.
-fn content(file: &dyn DiskFile, size: usize) -> Bytes {
+fn read_lossy(file: &dyn DiskFile, size: usize) -> Bytes {
     let mut bytes = vec![0; size];
     if read_full(file, &mut bytes, 0).is_err() {
-        for (block, at) in bytes.chunks_mut(BLOCK_BYTES).zip(0..) {
-            if read_full(file, block, at * BLOCK_BYTES as u64).is_err() {
+        for (block, block_index) in bytes.chunks_mut(BLOCK_BYTES).zip(0..) {
+            if read_full(file, block, block_index * BLOCK_BYTES as u64).is_err() {
                 block.fill(0);
             }
         }
@@ -163,73 +165,76 @@ fn content(file: &dyn DiskFile, size: usize) -> Bytes {
 
 /// A sequence of records within one segment that has an unbroken CRC chain.
 struct Run {
-    place: Range<usize>,
+    range: Range<usize>,
     /// The running CRC before the first record and after the last.
     crcs: (u32, u32),
     records: Vec<(RecordType, Bytes)>,
     /// Whether these records could be look-alike bytes inside an entry's payload. This is the case if the segment uses
     /// tagged sync marks, but no mark occurs in or immediately before these records.
-    lacks_mark: bool,
+    is_unmarked: bool,
 }
 
 /// Returns the first and last `Run` of a segment, and the offset at which its data ends. Runs in between are omitted,
 /// because they may be look-alike bytes in an entry's payload, or come from a page that the disk wrote to the wrong
 /// place.
-fn runs(bytes: &Bytes) -> (Vec<Run>, usize) {
+fn find_runs(bytes: &Bytes) -> (Vec<Run>, usize) {
     let mut blocks = bytes.chunks(BLOCK_BYTES);
     let last = blocks.rposition(|block| block != &[0; BLOCK_BYTES][..block.len()]);
     let end = last.map_or(0, |last| bytes.len().min((last + 1) * BLOCK_BYTES));
     let end = (bytes[..end].iter().rposition(|byte| *byte != 0)).map_or(0, |last| last + 1);
     let mut runs: Vec<Run> = Vec::new();
-    let mut at = 0;
-    let mut before = None;
-    let mut marks = Marks::default();
+    let mut offset = 0;
+    let mut previous_crc = None;
+    let mut marks = SyncMarks::default();
     let mut follows_mark = false;
-    while at < end {
-        let Some((kind, crc, data, next)) = frame_at(bytes, at) else {
-            at = at + LENGTH_BYTES;
-            before = None;
+    while offset < end {
+        let Some((kind, crc, data, next)) = frame_at(bytes, offset) else {
+            offset = offset + LENGTH_BYTES;
+            previous_crc = None;
             continue;
         };
-        if at == 0 && kind == RecordType::Crc {
-            before = Some(crc);
+        if offset == 0 && kind == RecordType::Crc {
+            previous_crc = Some(crc);
         }
-        let is_first_run = runs.first().map_or(0, |run| run.place.end) == at;
+        let is_first_run = runs.first().map_or(0, |run| run.range.end) == offset;
         if kind == RecordType::Crc && is_first_run {
-            marks.note(at as u64, frame::tag_of(&bytes[at + LENGTH_BYTES..]));
+            marks.record_tag(
+                offset as u64,
+                frame::parse_tag(&bytes[offset + LENGTH_BYTES..]),
+            );
         }
-        let is_mark = marks.is_at(&bytes[at..], at as u64);
-        let follows = |before: &u32| crc32c::crc32c_append(*before, &data) == crc;
-        if let Some(before) = before.filter(follows) {
-            match runs.last_mut().filter(|run| run.place.end == at) {
+        let is_mark = marks.is_mark_at(&bytes[offset..], offset as u64);
+        let follows = |previous_crc: &u32| crc32c::crc32c_append(*previous_crc, &data) == crc;
+        if let Some(previous_crc) = previous_crc.filter(follows) {
+            match runs.last_mut().filter(|run| run.range.end == offset) {
                 Some(run) => {
-                    run.place.end = next;
+                    run.range.end = next;
                     run.crcs.1 = crc;
                     run.records.push((kind, data));
-                    run.lacks_mark &= !is_mark;
+                    run.is_unmarked &= !is_mark;
                 }
                 None => {
-                    runs.retain(|run| run.place.start == 0);
+                    runs.retain(|run| run.range.start == 0);
                     runs.push(Run {
-                        place: at..next,
-                        crcs: (before, crc),
+                        range: offset..next,
+                        crcs: (previous_crc, crc),
                         records: vec![(kind, data)],
-                        lacks_mark: marks.are_tagged() && !is_mark && !follows_mark,
+                        is_unmarked: marks.are_tagged() && !is_mark && !follows_mark,
                     });
                 }
             }
         }
-        at = next;
-        before = Some(crc);
+        offset = next;
+        previous_crc = Some(crc);
         follows_mark = is_mark;
     }
     (runs, end)
 }
 
-/// Returns the type, CRC and data of the record framed at `at`, and the offset of the next frame. The CRC is not
+/// Returns the type, CRC and data of the record framed at `offset`, and the offset of the next frame. The CRC is not
 /// verified.
-fn frame_at(bytes: &Bytes, at: usize) -> Option<(RecordType, u32, Bytes, usize)> {
-    let (length, rest) = bytes.get(at..)?.split_first_chunk()?;
+fn frame_at(bytes: &Bytes, offset: usize) -> Option<(RecordType, u32, Bytes, usize)> {
+    let (length, rest) = bytes.get(offset..)?.split_first_chunk()?;
     let Length::Frame { record, padding } = frame::decode_length(*length) else {
         return None;
     };
@@ -238,7 +243,7 @@ fn frame_at(bytes: &Bytes, at: usize) -> Option<(RecordType, u32, Bytes, usize)>
         return None;
     }
     let decoded = frame::decode_record(body)?;
-    let next = at + LENGTH_BYTES + body.len() + padding as usize;
+    let next = offset + LENGTH_BYTES + body.len() + padding as usize;
     let data = bytes.slice_ref(&body[decoded.data]);
     let kind = RecordType::from_number(decoded.kind)?;
     Some((kind, decoded.crc, data, next))
@@ -246,13 +251,13 @@ fn frame_at(bytes: &Bytes, at: usize) -> Option<(RecordType, u32, Bytes, usize)>
 
 #[derive(Default)]
 struct Reader {
-    log: LogRemains,
+    log: SalvagedLog,
     /// The previous segment's sequence number, and its final CRC if its end is intact.
-    before: Option<(u64, Option<u32>)>,
+    previous: Option<(u64, Option<u32>)>,
     /// The last hard state in the current run of records.
     state: HardState,
     /// The lowest index for which two runs of records commit different entries.
-    disputed: Option<u64>,
+    first_conflict: Option<u64>,
 }
 
 impl Reader {
@@ -260,50 +265,50 @@ impl Reader {
     /// is possible. Apparent records after a torn write may really be part of an entry's payload.
     fn segment(&mut self, name: SegmentName, path: &Path, bytes: &Bytes, torn_from: Option<u64>) {
         self.log.segments += 1;
-        let (mut runs, end) = runs(bytes);
+        let (mut runs, end) = find_runs(bytes);
         let mut records = runs.iter().take(1).flat_map(|run| &run.records);
         let last = records.rfind(|(kind, _)| *kind == RecordType::Entry);
         let last = last.and_then(|(_, data)| decode_entry(data.clone()).ok());
         let last = last.map_or(name.index.saturating_sub(1), |entry| entry.index);
         let may_be_torn = torn_from.is_some_and(|index| index <= last);
-        runs.retain(|run| !(may_be_torn && run.lacks_mark));
-        let before = self.before.replace((name.seq, None));
-        let mut flaws = Vec::new();
-        let owner = owner_in(&runs);
+        runs.retain(|run| !(may_be_torn && run.is_unmarked));
+        let previous = self.previous.replace((name.seq, None));
+        let mut defects = Vec::new();
+        let owner = find_owner(&runs);
         if owner.is_some_and(|owner| *self.log.owner.get_or_insert(owner) != owner) {
-            return self.log.flaws.push((path.into(), Flaw::Foreign));
+            return self.log.flaws.push((path.into(), Defect::Foreign));
         }
-        let mut read = 0;
+        let mut read_end = 0;
         for run in &runs {
-            let is_next = before.is_none_or(|(seq, _)| seq.checked_add(1) == Some(name.seq));
-            let crc = before.and_then(|(_, crc)| crc);
-            if run.place.start > 0 {
-                flaws.push(Flaw::Hole(read..run.place.start));
+            let is_next = previous.is_none_or(|(seq, _)| seq.checked_add(1) == Some(name.seq));
+            let crc = previous.and_then(|(_, crc)| crc);
+            if run.range.start > 0 {
+                defects.push(Defect::Hole(read_end..run.range.start));
             } else if !is_next || crc.is_some_and(|crc| crc != run.crcs.0) {
-                flaws.push(Flaw::Detached);
+                defects.push(Defect::Detached);
             }
-            if run.place.start > 0 || !is_next || crc != Some(run.crcs.0) {
-                self.begin_run();
+            if run.range.start > 0 || !is_next || crc != Some(run.crcs.0) {
+                self.start_run();
             }
             for (kind, data) in &run.records {
                 if self.record(*kind, data.clone()).is_none() {
-                    self.begin_run();
-                    flaws.push(Flaw::Impossible);
+                    self.start_run();
+                    defects.push(Defect::Impossible);
                 }
             }
-            read = run.place.end;
+            read_end = run.range.end;
         }
         match runs.last() {
-            None => flaws.push(Flaw::Empty),
-            Some(_) if read < end => flaws.push(Flaw::End(read)),
-            Some(last) => self.before = Some((name.seq, Some(last.crcs.1))),
+            None => defects.push(Defect::Empty),
+            Some(_) if read_end < end => defects.push(Defect::End(read_end)),
+            Some(last) => self.previous = Some((name.seq, Some(last.crcs.1))),
         }
-        flaws.dedup();
-        let flaws = flaws.into_iter().map(|flaw| (path.into(), flaw));
-        self.log.flaws.extend(flaws);
+        defects.dedup();
+        let defects = defects.into_iter().map(|defect| (path.into(), defect));
+        self.log.flaws.extend(defects);
     }
 
-    fn begin_run(&mut self) {
+    fn start_run(&mut self) {
         self.log.uncommitted.clear();
         self.state = HardState::default();
     }
@@ -331,28 +336,32 @@ impl Reader {
         {
             return None;
         }
-        let open = &mut self.log.uncommitted;
-        while open.back().is_some_and(|last| last.index >= entry.index) {
-            open.pop_back();
+        let uncommitted = &mut self.log.uncommitted;
+        while uncommitted
+            .back()
+            .is_some_and(|last| last.index >= entry.index)
+        {
+            uncommitted.pop_back();
         }
         // A gap or a lower term means that a snapshot has replaced the uncommitted entries.
-        if (open.back()).is_some_and(|last| last.index + 1 < entry.index || last.term > entry.term)
+        if (uncommitted.back())
+            .is_some_and(|last| last.index + 1 < entry.index || last.term > entry.term)
         {
-            open.clear();
+            uncommitted.clear();
         }
-        open.push_back(entry);
+        uncommitted.push_back(entry);
         Some(())
     }
 
     fn state(&mut self, state: HardState) -> Option<()> {
-        let open = &mut self.log.uncommitted;
-        let last = open.back().map(|last| (last.index, last.term));
+        let uncommitted = &mut self.log.uncommitted;
+        let last = uncommitted.back().map(|last| (last.index, last.term));
         if !follows(&self.state, &state) || state.term < last.map_or(1, |(_, term)| term) {
             return None;
         }
         // A commit index beyond the last entry means that a snapshot has replaced the uncommitted entries.
         if last.is_some_and(|(index, _)| index < state.commit) {
-            open.clear();
+            uncommitted.clear();
         }
         self.commit_to(state.commit);
         self.state = state;
@@ -360,34 +369,39 @@ impl Reader {
     }
 
     fn commit_to(&mut self, commit: u64) {
-        let open = &mut self.log.uncommitted;
-        while let Some(entry) = open.pop_front_if(|entry| entry.index <= commit) {
+        let uncommitted = &mut self.log.uncommitted;
+        while let Some(entry) = uncommitted.pop_front_if(|entry| entry.index <= commit) {
             let index = entry.index;
             if *self.log.committed.entry(index).or_insert(entry.clone()) != entry {
-                self.disputed = Some(self.disputed.map_or(index, |lowest| lowest.min(index)));
+                self.first_conflict = Some(
+                    self.first_conflict
+                        .map_or(index, |lowest| lowest.min(index)),
+                );
             }
         }
         self.log.commit = self.log.commit.max(commit);
     }
 
     fn snapshot(&mut self, snapshot: WalSnapshot) {
-        let open = &mut self.log.uncommitted;
-        let place = (open.front()).and_then(|first| snapshot.index.checked_sub(first.index));
-        let term = place.map(|place| open.get(place as usize).map(|entry| entry.term));
+        let uncommitted = &mut self.log.uncommitted;
+        let position =
+            (uncommitted.front()).and_then(|first| snapshot.index.checked_sub(first.index));
+        let term =
+            position.map(|position| uncommitted.get(position as usize).map(|entry| entry.term));
         if term.is_some_and(|term| term != Some(snapshot.term)) {
-            open.clear();
+            uncommitted.clear();
         }
         self.log.commit = self.log.commit.max(snapshot.index);
         self.log.snapshots.push(snapshot);
     }
 
-    fn finish(mut self, dir: &Path) -> LogRemains {
+    fn finish(mut self, dir: &Path) -> SalvagedLog {
         self.commit_to(proven_commit(&self.log.uncommitted));
         let mut log = self.log;
-        if let Some(index) = self.disputed {
+        if let Some(index) = self.first_conflict {
             log.committed.split_off(&index);
             log.uncommitted.clear();
-            log.flaws.push((dir.into(), Flaw::Impossible));
+            log.flaws.push((dir.into(), Defect::Impossible));
         }
         // etcd may write the hard state for a received snapshot before the snapshot record. The entries that the
         // snapshot replaced then appear to be committed, so discard them.

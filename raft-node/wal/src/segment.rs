@@ -21,10 +21,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     WalError,
-    frame::{self, LENGTH_BYTES, Length, RecordType, Unclear},
-    mark::Marks,
+    frame::{self, LENGTH_BYTES, Length, RecordLenError, RecordType},
+    sync_mark::SyncMarks,
 };
-use crate::disk::{Access, Disk, DiskError, DiskFile, During, read_full};
+use crate::disk::{Access, Disk, DiskContext, DiskError, DiskFile, read_full};
 
 /// Sector writes are assumed to be atomic, as they are in etcd.
 pub(crate) const SECTOR_BYTES: usize = 512;
@@ -78,12 +78,12 @@ impl Segment {
         access: Access,
     ) -> Result<Segment, DiskError> {
         let path = dir.join(name.to_string());
-        let file = disk.open(&path, access).during("open", &path)?.into();
+        let file = disk.open(&path, access).context("open", &path)?.into();
         Ok(Segment { name, path, file })
     }
 
     pub(crate) fn lock(&self) -> Result<(), WalError> {
-        if self.file.try_lock().during("lock", &self.path)? {
+        if self.file.try_lock().context("lock", &self.path)? {
             return Ok(());
         }
         Err(WalError::Locked {
@@ -92,17 +92,18 @@ impl Segment {
     }
 
     /// Reads a range of the file, and passes each block with its offset to `visit`.
-    pub(crate) fn each_block(
+    pub(crate) fn for_each_block(
         &self,
         range: Range<u64>,
         mut visit: impl FnMut(&[u8], u64) -> Result<(), DiskError>,
     ) -> Result<(), DiskError> {
         let mut block = vec![0; CHUNK_BYTES];
-        for at in range.clone().step_by(CHUNK_BYTES) {
+        for offset in range.clone().step_by(CHUNK_BYTES) {
             // At most the size of the block, so it fits.
-            let want = (range.end - at).min(CHUNK_BYTES as u64) as usize;
-            let read = read_full(&*self.file, &mut block[..want], at).during("read", &self.path)?;
-            visit(&block[..read], at)?;
+            let len = (range.end - offset).min(CHUNK_BYTES as u64) as usize;
+            let read =
+                read_full(&*self.file, &mut block[..len], offset).context("read", &self.path)?;
+            visit(&block[..read], offset)?;
         }
         Ok(())
     }
@@ -121,10 +122,10 @@ pub(crate) fn open(
 
 /// Lists the segments in a directory, in order. Returns an empty list if the directory does not exist.
 pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
-    if !disk.exists(dir).during("look for", dir)? {
+    if !disk.exists(dir).context("look for", dir)? {
         return Ok(Vec::new());
     }
-    let names = disk.list(dir).during("list", dir)?;
+    let names = disk.list(dir).context("list", dir)?;
     let mut segments: Vec<_> = names
         .iter()
         .filter_map(|name| SegmentName::parse(name))
@@ -176,24 +177,24 @@ pub(crate) enum Step {
 pub(crate) struct SegmentReader<'a> {
     segment: &'a Segment,
     size: u64,
-    last: bool,
+    is_last: bool,
     /// The running CRC. The caller sets it after a CRC record.
     pub(crate) crc: u32,
     /// The information needed to recognize this segment's sync marks, collected from the records read so far.
-    pub(crate) marks: Marks,
+    pub(crate) marks: SyncMarks,
     window: BytesMut,
     offset: u64,
 }
 
 impl<'a> SegmentReader<'a> {
-    /// Creates a reader. `last` indicates the last segment, which may end in a torn write.
-    pub(crate) fn new(segment: &'a Segment, last: bool, crc: u32) -> Result<Self, DiskError> {
+    /// Creates a reader. `is_last` indicates the last segment, which may end in a torn write.
+    pub(crate) fn new(segment: &'a Segment, is_last: bool, crc: u32) -> Result<Self, DiskError> {
         Ok(SegmentReader {
             segment,
-            size: segment.file.size().during("measure", &segment.path)?,
-            last,
+            size: segment.file.size().context("measure", &segment.path)?,
+            is_last,
             crc,
-            marks: Marks::default(),
+            marks: SyncMarks::default(),
             window: BytesMut::new(),
             offset: 0,
         })
@@ -234,16 +235,16 @@ impl<'a> SegmentReader<'a> {
         let mut length = [0; LENGTH_BYTES];
         length.copy_from_slice(&self.window[..LENGTH_BYTES]);
         let (record, padding) = match frame::decode_length(length) {
-            Length::Zero if self.whole_record_follows()? => {
+            Length::Zero if self.valid_record_follows()? => {
                 return Err(self.corrupt(self.offset, "a record's length field is zeroed"));
             }
             Length::Zero => return Ok(self.end(None)),
             Length::Invalid => return Err(self.corrupt(self.offset, "invalid frame length")),
             Length::Frame { record, padding } => (record, padding),
         };
-        let left = self.size - self.offset - LENGTH_BYTES as u64;
-        if record + padding > left {
-            return self.beyond_the_end(record, left);
+        let remaining = self.size - self.offset - LENGTH_BYTES as u64;
+        if record + padding > remaining {
+            return self.handle_frame_past_eof(record, remaining);
         }
         // The frame is no larger than the file, so the casts cannot truncate.
         let record = record as usize;
@@ -253,12 +254,12 @@ impl<'a> SegmentReader<'a> {
             return self.torn("the file became shorter while it was read");
         }
         let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + record];
-        let Some((parsed, kind)) = self.checked(body) else {
-            return self.damaged(record, padding);
+        let Some((parsed, kind)) = self.decode_verified(body) else {
+            return self.handle_invalid_frame(record, padding);
         };
         let crc = parsed.crc;
         match kind {
-            RecordType::Crc => self.marks.note(self.offset, frame::tag_of(body)),
+            RecordType::Crc => self.marks.record_tag(self.offset, frame::parse_tag(body)),
             _ => self.crc = crc,
         }
         let frame = self.window.split_to(frame_len).freeze();
@@ -274,7 +275,7 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Decodes the record in `body`, if it is valid and continues the CRC chain.
-    fn checked(&self, body: &[u8]) -> Option<(frame::Record, RecordType)> {
+    fn decode_verified(&self, body: &[u8]) -> Option<(frame::Record, RecordType)> {
         let record = frame::decode_record(body)?;
         let kind = RecordType::from_number(record.kind)?;
         let crc = crc32c::crc32c_append(self.crc, &body[record.data.clone()]);
@@ -289,7 +290,7 @@ impl<'a> SegmentReader<'a> {
     }
 
     fn torn(&self, reason: &'static str) -> Result<Step, WalError> {
-        if self.last {
+        if self.is_last {
             Ok(self.end(Some(reason)))
         } else {
             Err(self.corrupt(self.offset, reason))
@@ -297,45 +298,45 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Handles a complete frame that is invalid.
-    fn damaged(&mut self, record: usize, padding: usize) -> Result<Step, WalError> {
+    fn handle_invalid_frame(&mut self, record: usize, padding: usize) -> Result<Step, WalError> {
         let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + record];
         let reason = match frame::decode_record(body) {
             None => "a record cannot be decoded",
             Some(parsed) if RecordType::from_number(parsed.kind).is_none() => "unknown record type",
             Some(_) => "crc mismatch",
         };
-        match self.never_written(record as u64, record + padding)? {
+        match self.find_unwritten_part(record as u64, record + padding)? {
             Some(torn) => self.torn(torn),
             None => Err(self.corrupt(self.offset, reason)),
         }
     }
 
     /// Handles a frame that extends past the end of the file, which means that it is torn or its length is corrupt.
-    fn beyond_the_end(&mut self, record: u64, left: u64) -> Result<Step, WalError> {
+    fn handle_frame_past_eof(&mut self, record: u64, remaining: u64) -> Result<Step, WalError> {
         const REASON: &str = "a record extends past the end of the file";
         // One chunk is enough, because a torn frame can be recognized from its first bytes.
-        let look = left.min(CHUNK_BYTES as u64) as usize;
-        if !self.fill(LENGTH_BYTES + look)? {
+        let peek_len = remaining.min(CHUNK_BYTES as u64) as usize;
+        if !self.fill(LENGTH_BYTES + peek_len)? {
             return self.torn("the file became shorter while it was read");
         }
-        let head = &self.window[LENGTH_BYTES..LENGTH_BYTES + look.min(PREFIX_BYTES_MAX)];
-        let said = frame::record_len(head);
-        if said == Ok(record) || said == Err(Unclear::Short) {
+        let head = &self.window[LENGTH_BYTES..LENGTH_BYTES + peek_len.min(PREFIX_BYTES_MAX)];
+        let declared_len = frame::record_len(head);
+        if declared_len == Ok(record) || declared_len == Err(RecordLenError::Truncated) {
             return self.torn(REASON);
         }
-        match self.never_written(record, look)? {
+        match self.find_unwritten_part(record, peek_len)? {
             Some(torn) => self.torn(torn),
             None => Err(self.corrupt(self.offset, REASON)),
         }
     }
 
     /// Looks for an unwritten part of the current frame within the first `body` bytes after its length field.
-    fn never_written(
+    fn find_unwritten_part(
         &mut self,
         record: u64,
         body: usize,
     ) -> Result<Option<&'static str>, WalError> {
-        if self.length_is_damaged(record)? {
+        if self.is_length_corrupt(record)? {
             return Ok(None);
         }
         let start = self.offset + LENGTH_BYTES as u64;
@@ -350,11 +351,11 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Returns whether the current frame has a corrupt length field but a valid record.
-    fn length_is_damaged(&mut self, record: u64) -> Result<bool, WalError> {
-        match self.record_here()? {
-            Some(said) if said as u64 != record => {
-                let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + said];
-                Ok(self.checked(body).is_some())
+    fn is_length_corrupt(&mut self, record: u64) -> Result<bool, WalError> {
+        match self.load_record()? {
+            Some(declared_len) if declared_len as u64 != record => {
+                let body = &self.window[LENGTH_BYTES..LENGTH_BYTES + declared_len];
+                Ok(self.decode_verified(body).is_some())
             }
             _ => Ok(false),
         }
@@ -362,15 +363,15 @@ impl<'a> SegmentReader<'a> {
 
     /// Returns the current record's length according to its leading fields, and loads the record into the read buffer
     /// (`window`). Returns `None` if those fields are invalid or the file is too short.
-    fn record_here(&mut self) -> Result<Option<usize>, WalError> {
-        let left = self.size - self.offset - LENGTH_BYTES as u64;
-        let look = left.min(PREFIX_BYTES_MAX as u64) as usize;
-        if !self.fill(LENGTH_BYTES + look)? {
+    fn load_record(&mut self) -> Result<Option<usize>, WalError> {
+        let remaining = self.size - self.offset - LENGTH_BYTES as u64;
+        let peek_len = remaining.min(PREFIX_BYTES_MAX as u64) as usize;
+        if !self.fill(LENGTH_BYTES + peek_len)? {
             return Ok(None);
         }
-        let head = &self.window[LENGTH_BYTES..LENGTH_BYTES + look];
+        let head = &self.window[LENGTH_BYTES..LENGTH_BYTES + peek_len];
         let record = match frame::record_len(head) {
-            Ok(record) if record <= left => record as usize,
+            Ok(record) if record <= remaining => record as usize,
             _ => return Ok(None),
         };
         Ok(self.fill(LENGTH_BYTES + record)?.then_some(record))
@@ -381,7 +382,7 @@ impl<'a> SegmentReader<'a> {
         let mut block = vec![0; CHUNK_BYTES];
         loop {
             let read = read_full(&*self.segment.file, &mut block, offset)
-                .during("read", &self.segment.path)?;
+                .context("read", &self.segment.path)?;
             if block[..read].iter().any(|byte| *byte != 0) {
                 return Ok(false);
             }
@@ -394,34 +395,34 @@ impl<'a> SegmentReader<'a> {
 
     /// Returns whether a zero length field is followed by a valid record in the same sector. That never happens in
     /// unused space, so it means that the length field has lost its only set bit.
-    fn whole_record_follows(&mut self) -> Result<bool, WalError> {
+    fn valid_record_follows(&mut self) -> Result<bool, WalError> {
         let body = self.offset + LENGTH_BYTES as u64;
         if body.is_multiple_of(SECTOR_BYTES as u64) {
             return Ok(false);
         }
-        self.length_is_damaged(0)
+        self.is_length_corrupt(0)
     }
 
-    /// Reads until the read buffer (`window`) holds at least `need` bytes. Returns false if the file ends first.
-    fn fill(&mut self, need: usize) -> Result<bool, WalError> {
-        let have = self.window.len();
-        if have >= need {
+    /// Reads until the read buffer (`window`) holds at least `min_len` bytes. Returns false if the file ends first.
+    fn fill(&mut self, min_len: usize) -> Result<bool, WalError> {
+        let buffered = self.window.len();
+        if buffered >= min_len {
             return Ok(true);
         }
-        let left = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
-        let want = need.max(CHUNK_BYTES).min(left);
-        if want <= have {
+        let remaining = usize::try_from(self.size - self.offset).unwrap_or(usize::MAX);
+        let target_len = min_len.max(CHUNK_BYTES).min(remaining);
+        if target_len <= buffered {
             return Ok(false);
         }
-        self.window.resize(want, 0);
+        self.window.resize(target_len, 0);
         let read = read_full(
             &*self.segment.file,
-            &mut self.window[have..],
-            self.offset + have as u64,
+            &mut self.window[buffered..],
+            self.offset + buffered as u64,
         )
-        .during("read", &self.segment.path)?;
-        self.window.truncate(have + read);
-        Ok(self.window.len() >= need)
+        .context("read", &self.segment.path)?;
+        self.window.truncate(buffered + read);
+        Ok(self.window.len() >= min_len)
     }
 }
 
@@ -440,7 +441,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_etcds() {
+    fn segment_names_match_etcd() {
         let name = SegmentName {
             seq: 0x1f,
             index: 0x2b67,
@@ -464,15 +465,18 @@ mod tests {
             .map(|(seq, index)| SegmentName { seq, index })
             .into();
         let dir = Path::new("wal");
-        let at = |index| select(&names, dir, index).expect("a segment");
-        assert_eq!([at(60), at(61), at(200)], [0, 2, 2]);
+        let first_segment = |index| select(&names, dir, index).expect("a segment");
+        assert_eq!(
+            [first_segment(60), first_segment(61), first_segment(200)],
+            [0, 2, 2]
+        );
         assert!(matches!(
             select(&names[1..2], dir, 7),
             Err(WalError::SegmentNotFound { index: 7, .. })
         ));
-        let holed = [names[0], names[2]];
+        let with_gap = [names[0], names[2]];
         assert!(matches!(
-            select(&holed, dir, 7),
+            select(&with_gap, dir, 7),
             Err(WalError::SegmentMissing { .. })
         ));
     }

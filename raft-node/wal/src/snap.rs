@@ -22,7 +22,7 @@ use transport_core::{
 
 use crate::{
     WalSnapshot,
-    disk::{Access, Disk, DiskError, During, is_full, read_full},
+    disk::{Access, Disk, DiskContext, DiskError, is_full, read_full},
     metrics::{SNAP_FSYNC, SNAP_MARSHALLING, SNAP_SAVE},
 };
 
@@ -30,7 +30,7 @@ use crate::{
 pub const SNAPSHOTS_MAX: usize = 5;
 
 /// Prefix of incomplete files, as in etcd.
-const TEMPORARY: &str = "tmp";
+const TEMP_PREFIX: &str = "tmp";
 
 /// An error saving or loading a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -105,7 +105,7 @@ impl Snapshotter {
     ///
     /// Record the snapshot in the WAL only after this returns, so that every recorded snapshot has a file.
     pub fn save(&self, snapshot: &Snapshot) -> Result<(), SnapError> {
-        let (term, index) = position(snapshot);
+        let (term, index) = term_and_index(snapshot);
         if index == 0 {
             return Ok(());
         }
@@ -117,31 +117,31 @@ impl Snapshotter {
             data: data.into(),
         };
         let bytes = file.encode_to_vec();
-        let marshalled = start.elapsed();
+        let marshal_time = start.elapsed();
         let target = self.path(term, index);
-        let temporary = self
+        let temp_path = self
             .dir
-            .join(format!("{TEMPORARY}-{term:016x}-{index:016x}.snap"));
-        let rename = |()| self.disk.rename(&temporary, &target);
-        let written = self.write(&temporary, &bytes);
-        let saved = written.and_then(|done| rename(done).during("rename to", &target));
+            .join(format!("{TEMP_PREFIX}-{term:016x}-{index:016x}.snap"));
+        let rename = |()| self.disk.rename(&temp_path, &target);
+        let written = self.write(&temp_path, &bytes);
+        let saved = written.and_then(|done| rename(done).context("rename to", &target));
         saved.inspect_err(|_| {
             // If this fails, `remove_temporaries` removes the file at the next startup.
-            let _ = self.disk.remove(&temporary);
+            let _ = self.disk.remove(&temp_path);
         })?;
-        self.disk.sync_dir(&self.dir).during("sync", &self.dir)?;
-        self.metrics.marshalling.record(marshalled.as_secs_f64());
+        self.disk.sync_dir(&self.dir).context("sync", &self.dir)?;
+        self.metrics.marshalling.record(marshal_time.as_secs_f64());
         self.metrics.save.record(start.elapsed().as_secs_f64());
         Ok(())
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), DiskError> {
         let start = Instant::now();
-        let file = self.disk.create(path).during("create", path)?;
-        file.write_at(bytes, 0).during("write", path)?;
+        let file = self.disk.create(path).context("create", path)?;
+        file.write_at(bytes, 0).context("write", path)?;
         let synced = file.sync_data();
         self.metrics.fsync.record(start.elapsed().as_secs_f64());
-        synced.during("sync", path)
+        synced.context("sync", path)
     }
 
     /// Returns the newest valid snapshot that appears in `recorded`, the result of [`crate::snapshots`]. Also returns
@@ -151,11 +151,11 @@ impl Snapshotter {
         recorded: &[WalSnapshot],
     ) -> Result<(Option<Snapshot>, Vec<String>), SnapError> {
         let mut broken = Vec::new();
-        for name in self.names(".snap")?.into_iter().rev() {
+        for name in self.list_with_suffix(".snap")?.into_iter().rev() {
             let path = self.dir.join(&name);
             match read(&*self.disk, &path) {
                 Ok(snapshot) => {
-                    let (term, index) = position(&snapshot);
+                    let (term, index) = term_and_index(&snapshot);
                     if recorded.iter().any(|r| r.term == term && r.index == index) {
                         return Ok((Some(snapshot), broken));
                     }
@@ -173,21 +173,21 @@ impl Snapshotter {
     /// Returns the indexes in the names of the `.snap` files, newest first.
     #[doc(hidden)]
     pub fn indexes(&self) -> Result<Vec<u64>, SnapError> {
-        let names = self.names(".snap")?;
+        let names = self.list_with_suffix(".snap")?;
         Ok(names
             .iter()
             .rev()
-            .filter_map(|name| index_of(name))
+            .filter_map(|name| parse_index(name))
             .collect())
     }
 
     /// Renames these files by appending `.broken`.
     pub fn mark_broken(&self, names: &[String]) -> Result<(), SnapError> {
         for name in names {
-            let aside = self.dir.join(format!("{name}.broken"));
+            let broken_path = self.dir.join(format!("{name}.broken"));
             self.disk
-                .rename(&self.dir.join(name), &aside)
-                .during("rename to", aside)?;
+                .rename(&self.dir.join(name), &broken_path)
+                .context("rename to", broken_path)?;
         }
         Ok(())
     }
@@ -199,8 +199,8 @@ impl Snapshotter {
 
     /// Removes the database files of snapshots before `index`. Call this once the snapshot at `index` is installed.
     pub fn release_dbs(&self, index: u64) -> Result<(), SnapError> {
-        for name in self.names(".snap.db")? {
-            if index_of(&name).is_some_and(|of| of < index) {
+        for name in self.list_with_suffix(".snap.db")? {
+            if parse_index(&name).is_some_and(|file_index| file_index < index) {
                 self.remove(&name)?;
             }
         }
@@ -219,8 +219,8 @@ impl Snapshotter {
         if max == 0 {
             return Ok(());
         }
-        let mut names = self.names(".snap")?;
-        names.retain(|name| index_of(name).is_none_or(|of| of <= index));
+        let mut names = self.list_with_suffix(".snap")?;
+        names.retain(|name| parse_index(name).is_none_or(|file_index| file_index <= index));
         for name in &names[..names.len().saturating_sub(max)] {
             self.remove(name)?;
         }
@@ -231,7 +231,7 @@ impl Snapshotter {
     /// at startup, before any snapshot is received.
     pub fn remove_temporaries(&self) -> Result<(), SnapError> {
         for name in self.list()? {
-            if name.starts_with(TEMPORARY) || name.starts_with("db.tmp") {
+            if name.starts_with(TEMP_PREFIX) || name.starts_with("db.tmp") {
                 self.remove(&name)?;
             }
         }
@@ -243,58 +243,58 @@ impl Snapshotter {
         tracing::info!(path = %path.display(), "removing a snapshot file");
         match self.disk.remove(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other.during("remove", path),
+            other => other.context("remove", path),
         }
     }
 
     fn list(&self) -> Result<Vec<String>, DiskError> {
-        self.disk.list(&self.dir).during("list", &self.dir)
+        self.disk.list(&self.dir).context("list", &self.dir)
     }
 
     /// Lists the complete files with this suffix, in ascending order.
-    fn names(&self, suffix: &str) -> Result<Vec<String>, DiskError> {
+    fn list_with_suffix(&self, suffix: &str) -> Result<Vec<String>, DiskError> {
         let mut names = self.list()?;
-        names.retain(|name| name.ends_with(suffix) && !name.starts_with(TEMPORARY));
+        names.retain(|name| name.ends_with(suffix) && !name.starts_with(TEMP_PREFIX));
         Ok(names)
     }
 }
 
 /// Reads a `.snap` file. Returns [`SnapError::Broken`] if its content is invalid.
 pub fn read(disk: &dyn Disk, path: &Path) -> Result<Snapshot, SnapError> {
-    let broken = |reason| SnapError::Broken {
+    let corrupt = |reason| SnapError::Broken {
         path: path.to_path_buf(),
         reason,
     };
-    let file = disk.open(path, Access::Read).during("open", path)?;
-    let size = file.size().during("measure", path)?;
+    let file = disk.open(path, Access::Read).context("open", path)?;
+    let size = file.size().context("measure", path)?;
     let size =
-        usize::try_from(size).map_err(|_| broken("the file is too large to load into memory"))?;
+        usize::try_from(size).map_err(|_| corrupt("the file is too large to load into memory"))?;
     let mut bytes = vec![0; size];
-    let read = read_full(&*file, &mut bytes, 0).during("read", path)?;
-    bytes.truncate(read);
+    let bytes_read = read_full(&*file, &mut bytes, 0).context("read", path)?;
+    bytes.truncate(bytes_read);
     if bytes.is_empty() {
-        return Err(broken("the file is empty"));
+        return Err(corrupt("the file is empty"));
     }
     let file = SnapFile::decode(Bytes::from(bytes))
-        .map_err(|_| broken("the file is not a valid protobuf message"))?;
+        .map_err(|_| corrupt("the file is not a valid protobuf message"))?;
     if file.data.is_empty() || file.crc == 0 {
-        return Err(broken("the file contains no snapshot"));
+        return Err(corrupt("the file contains no snapshot"));
     }
     if crc32c::crc32c(&file.data) != file.crc {
-        return Err(broken("crc mismatch"));
+        return Err(corrupt("crc mismatch"));
     }
-    decode_snapshot(file.data).map_err(|_| broken("the snapshot in the file cannot be decoded"))
+    decode_snapshot(file.data).map_err(|_| corrupt("the snapshot in the file cannot be decoded"))
 }
 
 /// Parses the index from the name of a snapshot file or a received database.
-fn index_of(name: &str) -> Option<u64> {
+fn parse_index(name: &str) -> Option<u64> {
     let (position, _) = name.split_once(".snap")?;
     let index = position.rsplit('-').next()?;
     u64::from_str_radix(index, 16).ok()
 }
 
 /// Returns the snapshot's term and index, or zeros for an empty snapshot.
-fn position(snapshot: &Snapshot) -> (u64, u64) {
+fn term_and_index(snapshot: &Snapshot) -> (u64, u64) {
     snapshot
         .metadata
         .as_ref()

@@ -20,7 +20,7 @@ use crate::disk::{Access, Disk};
 /// used.
 pub fn snapshots(disk: &dyn Disk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
     let (records, first_index) = read(disk, dir, 0)?;
-    Ok(records.usable(first_index))
+    Ok(records.into_usable(first_index))
 }
 
 /// Like [`snapshots`], but reads only the segments that a replay from `index` needs, and returns only the snapshots from
@@ -33,11 +33,12 @@ pub fn snapshots_since(
 ) -> Result<Vec<WalSnapshot>, WalError> {
     let (Records { all, commit, .. }, _) = read(disk, dir, index)?;
     // An abandoned record is a last resort, and an earlier segment may have a better one.
-    let is_usable = |it: &Record| !it.is_abandoned && (index..=commit).contains(&it.snapshot.index);
+    let is_usable =
+        |record: &Record| !record.is_abandoned && (index..=commit).contains(&record.snapshot.index);
     Ok(all
         .into_iter()
         .filter(is_usable)
-        .map(|it| it.snapshot)
+        .map(|record| record.snapshot)
         .collect())
 }
 
@@ -48,7 +49,7 @@ fn read(disk: &dyn Disk, dir: &Path, index: u64) -> Result<(Records, u64), WalEr
     let after_gap = names
         .windows(2)
         .rposition(|pair| pair[0].seq.checked_add(1) != Some(pair[1].seq))
-        .map_or(0, |hole| hole + 1);
+        .map_or(0, |gap| gap + 1);
     let containing = names.iter().rposition(|name| name.index <= index);
     let first = after_gap.max(containing.unwrap_or(0));
     let segments = segment::open(disk, dir, &names[first..], Access::Read)?;
@@ -84,28 +85,30 @@ impl Records {
             RecordType::State => self.commit = decode_state(data)?.commit,
             RecordType::Entry if !self.undecided.is_empty() => {
                 let index = decode_entry(data)?.index;
-                for at in &self.undecided {
-                    let record = &mut self.all[*at];
+                for position in &self.undecided {
+                    let record = &mut self.all[*position];
                     record.is_abandoned = index <= record.snapshot.index;
                 }
             }
             _ => {}
         }
-        self.undecided.retain(|at| {
-            let record = &self.all[*at];
+        self.undecided.retain(|position| {
+            let record = &self.all[*position];
             record.snapshot.index > self.commit && !record.is_abandoned
         });
         Ok(())
     }
 
     /// `first_index` is the lowest index that the segments can be replayed from.
-    fn usable(mut self, first_index: u64) -> Vec<WalSnapshot> {
-        self.all.retain(|it| it.snapshot.index <= self.commit);
+    fn into_usable(mut self, first_index: u64) -> Vec<WalSnapshot> {
+        self.all
+            .retain(|record| record.snapshot.index <= self.commit);
         // etcd or an earlier release may have started from an abandoned record, and purged the segments before it.
-        let is_alternative = |it: &Record| !it.is_abandoned && it.snapshot.index >= first_index;
+        let is_alternative =
+            |record: &Record| !record.is_abandoned && record.snapshot.index >= first_index;
         if self.all.iter().any(is_alternative) {
-            self.all.retain(|it| !it.is_abandoned);
+            self.all.retain(|record| !record.is_abandoned);
         }
-        self.all.into_iter().map(|it| it.snapshot).collect()
+        self.all.into_iter().map(|record| record.snapshot).collect()
     }
 }

@@ -40,8 +40,9 @@ pub struct Terms {
 impl Terms {
     /// Adds an entry, which replaces all entries from its index on.
     pub fn push(&mut self, index: u64, term: u64) {
-        let follows = index <= self.last_index + 1;
-        self.starts.retain(|(_, first)| follows && *first < index);
+        let is_contiguous = index <= self.last_index + 1;
+        self.starts
+            .retain(|(_, first)| is_contiguous && *first < index);
         if self.starts.last().is_none_or(|(last, _)| *last != term) {
             self.starts.push((term, index));
         }
@@ -90,7 +91,9 @@ impl SyncedLog {
                 _ => 0,
             };
             disk.read_synced(&self.dir.join(name), |bytes| {
-                while let Some(length) = bytes.get(offset..).and_then(|rest| self.record(rest)) {
+                while let Some(length) =
+                    bytes.get(offset..).and_then(|rest| self.apply_record(rest))
+                {
                     offset += length;
                 }
             });
@@ -99,7 +102,7 @@ impl SyncedLog {
     }
 
     /// Applies the record at the start of `bytes`, and returns the length of its frame.
-    fn record(&mut self, bytes: &[u8]) -> Option<usize> {
+    fn apply_record(&mut self, bytes: &[u8]) -> Option<usize> {
         let (length, rest) = bytes.split_first_chunk()?;
         let Length::Frame { record, padding } = frame::decode_length(*length) else {
             return None;
@@ -111,16 +114,20 @@ impl SyncedLog {
             RecordType::State => self.hard_state = decode_state(data).ok()?,
             RecordType::Entry => {
                 let entry = decode_entry(data).ok()?;
-                self.uncommitted.take_if(|it| entry.index <= it.index);
+                self.uncommitted
+                    .take_if(|snapshot| entry.index <= snapshot.index);
                 self.terms.push(entry.index, entry.term);
             }
             RecordType::Snapshot => self.uncommitted = Some(decode_snapshot(data).ok()?),
             RecordType::Metadata | RecordType::Crc => {}
         }
         let commit = self.hard_state.commit;
-        if let Some(snapshot) = self.uncommitted.take_if(|it| it.index <= commit) {
-            let logged = self.terms.get(snapshot.index);
-            let conflicts = logged.is_some_and(|term| term != snapshot.term);
+        if let Some(snapshot) = self
+            .uncommitted
+            .take_if(|snapshot| snapshot.index <= commit)
+        {
+            let logged_term = self.terms.get(snapshot.index);
+            let conflicts = logged_term.is_some_and(|term| term != snapshot.term);
             if conflicts || snapshot.index > self.terms.last_index {
                 self.terms = Terms::default();
                 self.terms.push(snapshot.index, snapshot.term);

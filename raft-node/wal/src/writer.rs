@@ -22,21 +22,21 @@ pub use self::purge::Retention;
 use super::{
     Prepare, WARNING_INTERVAL, WalError, WalOptions, WalSnapshot,
     frame::{self, ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES},
-    mark::Marks,
     prepare::Preparer,
     reader::LogEnd,
     repair::Unrepaired,
     replay,
     segment::{Segment, SegmentName},
-    zeros::{SyncSizes, ZeroStep},
+    sync_mark::SyncMarks,
+    zero_fill::{SyncSizes, ZeroStep},
 };
-use crate::disk::{Disk, DiskFile, During, is_gone};
+use crate::disk::{Disk, DiskContext, DiskFile, is_lost};
 
 /// An fdatasync that takes longer than this is logged (etcd: warnSyncDuration).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// After a large batch, the encode buffer shrinks to this size.
-const BUFFER_KEPT_BYTES: usize = 4 << 20;
+const BUFFER_RETAINED_BYTES: usize = 4 << 20;
 
 /// A write-ahead log, open for appending.
 ///
@@ -77,22 +77,22 @@ pub struct Wal {
     /// Preallocated size of the last segment.
     capacity: u64,
     /// End of the zeros that were written ahead of the records.
-    filled: u64,
-    step: ZeroStep,
+    zeroed_to: u64,
+    zero_step: ZeroStep,
     sync_sizes: SyncSizes,
     /// Whether zeros have been written ahead of the records since the last sync.
     has_new_zeros: bool,
     /// Bytes that this process has written to the second half of the last segment while syncs were small.
-    late_bytes: u64,
+    second_half_bytes: u64,
     /// The disk is treated as nearly full until this time.
-    short_until: Option<Instant>,
+    low_space_until: Option<Instant>,
     /// The tail left by the previous process, until it is repaired.
     unrepaired: Option<Unrepaired>,
     unsynced: bool,
     /// Whether the next write must start with a sync mark.
     is_mark_due: bool,
     /// The information needed to write sync marks to the last segment.
-    marks: Marks,
+    marks: SyncMarks,
     /// Whether the next write must start a new segment. This is needed if an entry's payload could be mistaken for a
     /// sync mark in the current segment.
     is_cut_due: bool,
@@ -100,7 +100,7 @@ pub struct Wal {
     buffer: Vec<u8>,
     preparer: Preparer,
     /// When a slow sync was last logged.
-    slow_sync_logged: Option<Instant>,
+    slow_sync_logged_at: Option<Instant>,
 }
 
 /// Where appending starts in a new or opened log.
@@ -110,14 +110,14 @@ pub(super) struct Position {
     pub(super) hard_state: HardState,
     pub(super) last_index: u64,
     pub(super) crc: u32,
-    pub(super) marks: Marks,
+    pub(super) marks: SyncMarks,
     pub(super) offset: u64,
     pub(super) released: Vec<SegmentName>,
     pub(super) unrepaired: Option<Unrepaired>,
 }
 
 impl Wal {
-    pub(super) fn assemble(
+    pub(super) fn from_parts(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: WalOptions,
@@ -125,14 +125,14 @@ impl Wal {
         position: Position,
     ) -> Result<Wal, WalError> {
         let last = segments.last().ok_or(WalError::Failed)?;
-        let next = last.name.seq + 1;
-        let size = last.file.size().during("measure", &last.path)?;
+        let next_seq = last.name.seq + 1;
+        let size = last.file.size().context("measure", &last.path)?;
         let capacity = size.min(options.segment_bytes);
         let preparer = Preparer::start(
             disk.clone(),
             dir,
             options.segment_bytes,
-            next,
+            next_seq,
             options.prepare,
         )?;
         let bytes = options.segment_bytes;
@@ -154,12 +154,12 @@ impl Wal {
             retention: Retention::default(),
             offset: position.offset,
             capacity,
-            filled: 0,
-            step: ZeroStep::up_to(space::FILL_BYTES_MAX),
+            zeroed_to: 0,
+            zero_step: ZeroStep::with_max(space::FILL_BYTES_MAX),
             sync_sizes: SyncSizes::default(),
             has_new_zeros: false,
-            late_bytes: 0,
-            short_until: None,
+            second_half_bytes: 0,
+            low_space_until: None,
             unrepaired: position.unrepaired,
             unsynced: false,
             is_mark_due: false,
@@ -168,13 +168,13 @@ impl Wal {
             failed: false,
             buffer: Vec::new(),
             preparer,
-            slow_sync_logged: None,
+            slow_sync_logged_at: None,
         })
     }
 
     /// Removes any torn write and makes the log durable, unless that was already done. Every write calls this first.
     pub fn repair(&mut self) -> Result<(), WalError> {
-        self.usable()?;
+        self.ensure_usable()?;
         if let Some(unrepaired) = self.unrepaired.take() {
             let repaired = unrepaired.repair(&*self.disk, &self.dir, self.tail()?);
             self.failed |= repaired.is_err();
@@ -197,18 +197,18 @@ impl Wal {
         self.check_contiguous(entries)?;
         let state = hard_state
             .filter(|state| **state != HardState::default())
-            .map(|state| self.advanced(*state))
+            .map(|state| self.validated_hard_state(*state))
             .transpose()?;
         let payload: usize = entries
             .iter()
             .map(|entry| entry.data.len() + ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES)
             .sum();
         if entries.is_empty() && state.is_none() {
-            return self.usable();
+            return self.ensure_usable();
         }
         self.ensure_space(payload + ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES)?;
-        self.write(|to, crc| put_batch(to, crc, entries, state))?;
-        self.appended(entries, state);
+        self.write(|buf, crc| put_batch(buf, crc, entries, state))?;
+        self.record_append(entries, state);
         Ok(())
     }
 
@@ -221,13 +221,13 @@ impl Wal {
         entries: &[Entry],
     ) -> Result<(), WalError> {
         self.check_contiguous(entries)?;
-        let state = Some(self.advanced(*hard_state)?);
+        let state = Some(self.validated_hard_state(*hard_state)?);
         self.repair()?;
         if !entries.is_empty() {
-            let cut = self.cut_with(|to, crc| put_batch(to, crc, entries, state));
+            let cut = self.cut_with(|buf, crc| put_batch(buf, crc, entries, state));
             self.failed |= cut.is_err();
             if cut? {
-                self.appended(entries, state);
+                self.record_append(entries, state);
                 self.is_mark_due = true;
                 return Ok(());
             }
@@ -236,7 +236,7 @@ impl Wal {
         self.sync()
     }
 
-    fn appended(&mut self, entries: &[Entry], state: Option<HardState>) {
+    fn record_append(&mut self, entries: &[Entry], state: Option<HardState>) {
         if let Some(last) = entries.last() {
             self.last_index = last.index;
         }
@@ -251,17 +251,17 @@ impl Wal {
     /// recovery would ignore the snapshot record and then find a gap before the following entries.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         if snapshot.index > 0 && snapshot.conf_state.is_none() {
-            // etcd's tools reject a snapshot record that has no `conf_state`.
+            // etcd's tools reject a snapshot record that has no `conf_state_len`.
             return Err(WalError::Refused(format!(
                 "the snapshot at index {} has no membership configuration",
                 snapshot.index
             )));
         }
-        let conf_state = snapshot
+        let conf_state_len = snapshot
             .conf_state
             .as_ref()
             .map_or(0, prost::Message::encoded_len);
-        self.ensure_space(conf_state + 2 * (ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES))?;
+        self.ensure_space(conf_state_len + 2 * (ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES))?;
         let mut state = self.hard_state;
         let is_new = state.commit < snapshot.index;
         if is_new {
@@ -272,10 +272,10 @@ impl Wal {
                 state.vote = 0;
             }
         }
-        self.write(|to, crc| {
-            frame::put_snapshot(to, crc, snapshot);
+        self.write(|buf, crc| {
+            frame::put_snapshot(buf, crc, snapshot);
             if is_new {
-                frame::put_state(to, crc, &state);
+                frame::put_state(buf, crc, &state);
             }
         })?;
         self.hard_state = state;
@@ -285,20 +285,20 @@ impl Wal {
 
     /// Makes all appended records durable, with at most one fdatasync.
     pub fn sync(&mut self) -> Result<(), WalError> {
-        self.usable()?;
+        self.ensure_usable()?;
         if !self.unsynced {
             return Ok(());
         }
         let tail = self.tail()?;
         let file = tail.file.clone();
         let path = tail.path.clone();
-        let took = self.sync_file(&*file, &path)?;
+        let elapsed = self.sync_file(&*file, &path)?;
         self.unsynced = false;
         self.is_mark_due = true;
-        self.sync_sizes.synced();
+        self.sync_sizes.record_sync();
         // Inline mode must be deterministic, so it does not adapt to timing.
         if mem::take(&mut self.has_new_zeros) && self.options.prepare == Prepare::Background {
-            self.step.synced(took);
+            self.zero_step.record_sync(elapsed);
         }
         Ok(())
     }
@@ -328,7 +328,7 @@ impl Wal {
     /// seconds.
     pub fn check_files(&self) -> Result<(), WalError> {
         let mut segments = self.segments.iter();
-        match segments.find(|segment| is_gone(&*self.disk, &segment.path, &*segment.file)) {
+        match segments.find(|segment| is_lost(&*self.disk, &segment.path, &*segment.file)) {
             Some(Segment { path, .. }) => Err(WalError::SegmentGone { file: path.clone() }),
             None => Ok(()),
         }
@@ -339,7 +339,7 @@ impl Wal {
         self.sync()
     }
 
-    fn usable(&self) -> Result<(), WalError> {
+    fn ensure_usable(&self) -> Result<(), WalError> {
         if self.failed {
             return Err(WalError::Failed);
         }
@@ -365,7 +365,7 @@ impl Wal {
 
     /// Validates `state` and returns it. Its commit index is raised to the log's current one if that is higher, as it
     /// can be after a snapshot.
-    fn advanced(&self, mut state: HardState) -> Result<HardState, WalError> {
+    fn validated_hard_state(&self, mut state: HardState) -> Result<HardState, WalError> {
         state.commit = state.commit.max(self.hard_state.commit);
         if replay::follows(&self.hard_state, &state) {
             return Ok(state);
@@ -392,7 +392,7 @@ impl Wal {
         let tail = self.tail()?;
         let start = Instant::now();
         let written = tail.file.write_at(&buffer, self.offset);
-        let written = written.during("write", &tail.path);
+        let written = written.context("write", &tail.path);
         self.options
             .metrics
             .write_seconds
@@ -405,7 +405,7 @@ impl Wal {
         self.crc = crc;
         self.unsynced = true;
         buffer.clear();
-        buffer.shrink_to(BUFFER_KEPT_BYTES);
+        buffer.shrink_to(BUFFER_RETAINED_BYTES);
         self.buffer = buffer;
         let filled = self.fill_ahead(bytes);
         self.failed |= filled.is_err();
@@ -415,28 +415,28 @@ impl Wal {
     /// Syncs a file and returns how long that took.
     fn sync_file(&mut self, file: &dyn DiskFile, path: &Path) -> Result<Duration, WalError> {
         let start = Instant::now();
-        let synced = file.sync_data().during("sync", path);
-        let took = start.elapsed();
+        let synced = file.sync_data().context("sync", path);
+        let elapsed = start.elapsed();
         self.options
             .metrics
             .fsync_seconds
-            .record(took.as_secs_f64());
-        let quiet = |last: Instant| last.elapsed() < WARNING_INTERVAL;
-        if took > SLOW_SYNC && !self.slow_sync_logged.is_some_and(quiet) {
-            self.slow_sync_logged = Some(Instant::now());
-            tracing::warn!(path = %path.display(), ?took, expected_duration = ?SLOW_SYNC, "slow fdatasync");
+            .record(elapsed.as_secs_f64());
+        let is_recent = |last: Instant| last.elapsed() < WARNING_INTERVAL;
+        if elapsed > SLOW_SYNC && !self.slow_sync_logged_at.is_some_and(is_recent) {
+            self.slow_sync_logged_at = Some(Instant::now());
+            tracing::warn!(path = %path.display(), took = ?elapsed, expected_duration = ?SLOW_SYNC, "slow fdatasync");
         }
         self.failed |= synced.is_err();
         synced?;
-        Ok(took)
+        Ok(elapsed)
     }
 }
 
-fn put_batch(to: &mut Vec<u8>, crc: &mut u32, entries: &[Entry], state: Option<HardState>) {
+fn put_batch(buf: &mut Vec<u8>, crc: &mut u32, entries: &[Entry], state: Option<HardState>) {
     for entry in entries {
-        frame::put_entry(to, crc, entry);
+        frame::put_entry(buf, crc, entry);
     }
     if let Some(state) = &state {
-        frame::put_state(to, crc, state);
+        frame::put_state(buf, crc, state);
     }
 }

@@ -11,9 +11,9 @@ use super::{FrameError, checked_len, input::Input};
 /// Maximum number of database bytes in one block. A larger block fails the transfer.
 pub const BLOCK_BYTES_MAX: usize = 256 << 10;
 
-const HEAD_BYTES: usize = 20;
+const HEADER_BYTES: usize = 20;
 /// Length of the header fields that precede the checksum.
-const CHECKED_BYTES: usize = 16;
+const CHECKSUMMED_BYTES: usize = 16;
 
 /// A contiguous range of a snapshot's database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,12 +29,12 @@ pub struct Block {
 impl Block {
     /// Encodes the header that precedes the payload.
     pub fn head(&self) -> Bytes {
-        let mut head = Vec::with_capacity(HEAD_BYTES);
-        head.put_u64(self.offset);
-        head.put_u32(self.length as u32);
-        head.put_u32(self.payload.len() as u32);
-        head.put_u32(checksum(&head, &self.payload));
-        head.into()
+        let mut header = Vec::with_capacity(HEADER_BYTES);
+        header.put_u64(self.offset);
+        header.put_u32(self.length as u32);
+        header.put_u32(self.payload.len() as u32);
+        header.put_u32(checksum(&header, &self.payload));
+        header.into()
     }
 
     /// Whether the payload is compressed.
@@ -43,8 +43,8 @@ impl Block {
     }
 }
 
-fn checksum(head: &[u8], payload: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&head[..CHECKED_BYTES]), payload)
+fn checksum(header: &[u8], payload: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&header[..CHECKSUMMED_BYTES]), payload)
 }
 
 /// Decodes the blocks in one request body. It returns only complete blocks that have passed validation.
@@ -52,7 +52,7 @@ fn checksum(head: &[u8], payload: &[u8]) -> u32 {
 pub struct BlockDecoder {
     input: Input,
     /// Header of the block whose payload is still being received.
-    head: Option<Bytes>,
+    header: Option<Bytes>,
     offset: u64,
     end: u64,
 }
@@ -62,42 +62,42 @@ impl BlockDecoder {
     pub fn new(offset: u64, end: u64) -> Self {
         BlockDecoder {
             input: Input::default(),
-            head: None,
+            header: None,
             offset,
             end,
         }
     }
 
     /// Adds a chunk of the body.
-    pub fn feed(&mut self, piece: Bytes) {
-        self.input.feed(piece);
+    pub fn feed(&mut self, chunk: Bytes) {
+        self.input.feed(chunk);
     }
 
     /// Returns the next block once it has fully arrived. After an error, every further call fails too.
     pub fn next_block(&mut self) -> Result<Option<Block>, FrameError> {
-        if self.head.is_none() {
-            self.head = self.input.take_bytes(HEAD_BYTES);
+        if self.header.is_none() {
+            self.header = self.input.take_bytes(HEADER_BYTES);
         }
-        let Some(head) = self.head.clone() else {
+        let Some(header) = self.header.clone() else {
             return Ok(None);
         };
-        let mut fields = &head[..];
+        let mut fields = &header[..];
         let offset = fields.get_u64();
         let length = checked_len(fields.get_u32().into(), BLOCK_BYTES_MAX as u64)?;
-        let stored = fields.get_u32() as usize;
-        let fits = offset == self.offset && length as u64 <= self.end.saturating_sub(offset);
-        if !fits || !(1..=length).contains(&stored) {
+        let payload_len = fields.get_u32() as usize;
+        let is_in_range = offset == self.offset && length as u64 <= self.end.saturating_sub(offset);
+        if !is_in_range || !(1..=length).contains(&payload_len) {
             return Err(FrameError::Block(self.offset));
         }
-        let Some(payload) = self.input.take_bytes(stored) else {
+        let Some(payload) = self.input.take_bytes(payload_len) else {
             return Ok(None);
         };
-        if checksum(&head, &payload) != fields.get_u32() {
+        if checksum(&header, &payload) != fields.get_u32() {
             // Shrink the expected range so that later calls reject this header again.
             self.end = offset;
             return Err(FrameError::Block(offset));
         }
-        self.head = None;
+        self.header = None;
         self.offset = offset + length as u64;
         Ok(Some(Block {
             offset,
@@ -126,37 +126,37 @@ mod tests {
 
     fn decode(body: &[u8], step: usize, end: u64) -> (Vec<Block>, Option<FrameError>) {
         let mut decoder = BlockDecoder::new(7, end);
-        let mut found = Vec::new();
-        for piece in body.chunks(step) {
-            decoder.feed(Bytes::copy_from_slice(piece));
+        let mut decoded = Vec::new();
+        for chunk in body.chunks(step) {
+            decoder.feed(Bytes::copy_from_slice(chunk));
             while let Ok(Some(block)) = decoder.next_block() {
-                found.push(block);
+                decoded.push(block);
             }
         }
-        (found, decoder.next_block().err())
+        (decoded, decoder.next_block().err())
     }
 
     #[test]
-    fn blocks_are_found_however_the_body_is_cut() {
+    fn blocks_decode_from_chunks_of_any_size() {
         for step in 1..=body().len() {
             assert_eq!(decode(&body(), step, 112), (blocks().into(), None));
         }
     }
 
     #[test]
-    fn no_changed_bit_passes() {
+    fn every_flipped_bit_is_detected() {
         for bit in 0..body().len() * 8 {
             let mut body = body();
             body[bit / 8] ^= 1 << (bit % 8);
-            let whole = bit / 8 / (HEAD_BYTES + 5);
-            assert_eq!(decode(&body, 3, 112).0, blocks()[..whole], "{bit}");
+            let intact_blocks = bit / 8 / (HEADER_BYTES + 5);
+            assert_eq!(decode(&body, 3, 112).0, blocks()[..intact_blocks], "{bit}");
         }
     }
 
     #[test]
-    fn a_block_beyond_the_end_or_after_a_gap_is_refused() {
+    fn a_block_beyond_the_end_or_after_a_gap_is_rejected() {
         assert_eq!(decode(&body(), 99, 111).1, Some(FrameError::Block(12)));
-        let second = &body()[HEAD_BYTES + 5..];
+        let second = &body()[HEADER_BYTES + 5..];
         assert_eq!(decode(second, 99, 112).1, Some(FrameError::Block(7)));
     }
 }

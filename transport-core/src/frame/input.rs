@@ -17,12 +17,12 @@ const PARTIAL_BYTES_MIN: usize = 512;
 pub(super) struct Input {
     front: Bytes,
     /// Number of bytes already consumed from `front`.
-    at: usize,
+    offset: usize,
     rest: VecDeque<Bytes>,
     /// The bytes received so far of an element that spans chunks.
     partial: BytesMut,
     /// The most recently reassembled element.
-    gathered: Bytes,
+    reassembled: Bytes,
 }
 
 /// A range of a shared buffer.
@@ -33,8 +33,12 @@ pub(super) struct Element<'a> {
 }
 
 impl Element<'_> {
-    pub(super) fn message(self) -> Result<Message, FrameError> {
-        Ok(raftpb::message_in(self.buffer, self.start, self.end)?)
+    pub(super) fn decode_message(self) -> Result<Message, FrameError> {
+        Ok(raftpb::decode_message_range(
+            self.buffer,
+            self.start,
+            self.end,
+        )?)
     }
 
     /// Strips the first `before` and the last `after` bytes from the element.
@@ -47,36 +51,41 @@ impl Element<'_> {
 
     /// Decodes the element into `into`, which must be an empty entry.
     #[inline]
-    pub(super) fn entry(self, into: &mut Entry) -> Result<(), FrameError> {
-        Ok(raftpb::entry_into(into, self.buffer, self.start, self.end)?)
+    pub(super) fn decode_entry(self, into: &mut Entry) -> Result<(), FrameError> {
+        Ok(raftpb::decode_entry_into(
+            into,
+            self.buffer,
+            self.start,
+            self.end,
+        )?)
     }
 }
 
 impl Input {
-    pub(super) fn feed(&mut self, piece: Bytes) {
-        if piece.is_empty() {
-        } else if self.at == self.front.len() {
+    pub(super) fn feed(&mut self, chunk: Bytes) {
+        if chunk.is_empty() {
+        } else if self.offset == self.front.len() {
             // Other chunks may already be queued, so this one has to go to the back.
-            self.rest.push_back(piece);
+            self.rest.push_back(chunk);
             self.advance();
         } else {
-            self.rest.push_back(piece);
+            self.rest.push_back(chunk);
         }
     }
 
     /// Takes the next `length` bytes, if all of them have arrived.
     #[inline]
     pub(super) fn take(&mut self, length: usize) -> Option<Element<'_>> {
-        if self.partial.is_empty() && self.front.len() - self.at >= length {
-            let start = self.at;
-            self.at += length;
+        if self.partial.is_empty() && self.front.len() - self.offset >= length {
+            let start = self.offset;
+            self.offset += length;
             return Some(Element {
                 buffer: &self.front,
                 start,
-                end: self.at,
+                end: self.offset,
             });
         }
-        self.gather(length)
+        self.reassemble(length)
     }
 
     pub(super) fn take_bytes(&mut self, length: usize) -> Option<Bytes> {
@@ -100,64 +109,66 @@ impl Input {
     /// The unread bytes of the current chunk.
     #[inline]
     pub(super) fn current(&self) -> &[u8] {
-        &self.front[self.at..]
+        &self.front[self.offset..]
     }
 
     /// Number of unread bytes in the current chunk.
-    pub(super) fn at_hand(&self) -> usize {
-        self.front.len() - self.at
+    pub(super) fn available(&self) -> usize {
+        self.front.len() - self.offset
     }
 
     /// Whether all input has been consumed.
     pub(super) fn is_empty(&self) -> bool {
-        self.partial.is_empty() && self.at_hand() == 0 && self.rest.is_empty()
+        self.partial.is_empty() && self.available() == 0 && self.rest.is_empty()
     }
 
     /// The remaining bytes, in order.
     pub(super) fn into_rest(mut self) -> impl Iterator<Item = Bytes> {
         let partial = self.partial.freeze();
-        self.front.advance(self.at);
-        let pieces = [partial, self.front].into_iter().chain(self.rest);
-        pieces.filter(|piece| !piece.is_empty())
+        self.front.advance(self.offset);
+        let chunks = [partial, self.front].into_iter().chain(self.rest);
+        chunks.filter(|chunk| !chunk.is_empty())
     }
 
     /// Reassembles an element that spans chunks.
     #[cold]
-    fn gather(&mut self, length: usize) -> Option<Element<'_>> {
+    fn reassemble(&mut self, length: usize) -> Option<Element<'_>> {
         while self.partial.len() < length {
-            if self.at_hand() == 0 && !self.advance() {
+            if self.available() == 0 && !self.advance() {
                 return None;
             }
             let missing = length - self.partial.len();
-            if self.partial.is_empty() && self.at_hand() >= missing {
+            if self.partial.is_empty() && self.available() >= missing {
                 return self.take(length);
             }
-            let taken = missing.min(self.at_hand());
-            self.make_room(taken, length);
-            let piece = &self.front[self.at..self.at + taken];
-            self.partial.extend_from_slice(piece);
-            self.at += taken;
+            let taken = missing.min(self.available());
+            self.reserve(taken, length);
+            let chunk = &self.front[self.offset..self.offset + taken];
+            self.partial.extend_from_slice(chunk);
+            self.offset += taken;
         }
-        self.gathered = std::mem::take(&mut self.partial).freeze();
+        self.reassembled = std::mem::take(&mut self.partial).freeze();
         Some(Element {
-            buffer: &self.gathered,
+            buffer: &self.reassembled,
             start: 0,
             end: length,
         })
     }
 
-    /// Reserves space for `more` bytes. When the buffer grows it at least doubles, capped at the element's length.
-    fn make_room(&mut self, more: usize, element: usize) {
+    /// Reserves space for `additional` bytes. When the buffer grows it at least doubles, capped at the element's
+    /// length.
+    fn reserve(&mut self, additional: usize, element_len: usize) {
         let length = self.partial.len();
-        if self.partial.capacity() - length < more {
-            let grown = (2 * length).max(PARTIAL_BYTES_MIN).min(element);
-            self.partial.reserve(grown.max(length + more) - length);
+        if self.partial.capacity() - length < additional {
+            let new_capacity = (2 * length).max(PARTIAL_BYTES_MIN).min(element_len);
+            self.partial
+                .reserve(new_capacity.max(length + additional) - length);
         }
     }
 
     /// Drops the current chunk and moves to the next one. Returns false if there is none.
     fn advance(&mut self) -> bool {
-        self.at = 0;
+        self.offset = 0;
         self.front = self.rest.pop_front().unwrap_or_default();
         !self.front.is_empty()
     }
@@ -167,21 +178,21 @@ impl Input {
 mod tests {
     use super::*;
 
-    fn text(element: Option<Element<'_>>) -> Option<Vec<u8>> {
+    fn element_bytes(element: Option<Element<'_>>) -> Option<Vec<u8>> {
         element.map(|e| e.buffer[e.start..e.end].to_vec())
     }
 
     #[test]
-    fn elements_are_whole_for_pieces_of_any_size() {
+    fn elements_are_reassembled_from_chunks_of_any_size() {
         for step in 1..=11 {
             let mut input = Input::default();
-            let mut pieces = b"abcdefghijk".chunks(step);
+            let mut chunks = b"abcdefghijk".chunks(step);
             let mut take = |length| {
                 loop {
-                    if let Some(found) = text(input.take(length)) {
+                    if let Some(found) = element_bytes(input.take(length)) {
                         return found;
                     }
-                    input.feed(Bytes::copy_from_slice(pieces.next().unwrap()));
+                    input.feed(Bytes::copy_from_slice(chunks.next().unwrap()));
                 }
             };
             assert_eq!(take(3), b"abc");
@@ -193,19 +204,19 @@ mod tests {
     }
 
     #[test]
-    fn an_element_within_one_piece_is_not_copied() {
-        let piece = Bytes::from_static(b"abcdef");
+    fn an_element_within_one_chunk_is_not_copied() {
+        let chunk = Bytes::from_static(b"abcdef");
         let mut input = Input::default();
-        input.feed(piece.clone());
+        input.feed(chunk.clone());
         input.take(2);
         let element = input.take(3).unwrap();
-        assert_eq!(element.buffer.as_ptr(), piece.as_ptr());
+        assert_eq!(element.buffer.as_ptr(), chunk.as_ptr());
         assert_eq!((element.start, element.end), (2, 5));
     }
 
-    /// etcd has no test for this: it reserves what a frame announces.
+    /// etcd has no equivalent test, because it allocates the length that a frame declares.
     #[test]
-    fn an_announced_length_reserves_no_memory() {
+    fn a_declared_length_reserves_no_memory() {
         let mut input = Input::default();
         input.feed(Bytes::from_static(b"ab"));
         assert!(input.take(1 << 40).is_none());
@@ -215,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exhausted_piece_is_dropped() {
+    fn an_exhausted_chunk_is_dropped() {
         let mut input = Input::default();
         input.feed(Bytes::from(vec![1, 2]));
         input.take(2);
@@ -223,6 +234,6 @@ mod tests {
         assert_eq!(input.front.len(), 0);
         input.feed(Bytes::from(vec![3]));
         input.feed(Bytes::from(vec![4]));
-        assert_eq!(text(input.take(2)), Some(vec![3, 4]));
+        assert_eq!(element_bytes(input.take(2)), Some(vec![3, 4]));
     }
 }

@@ -1,10 +1,12 @@
-//! Framing for the `message` stream. Each frame is a big-endian 64-bit length followed by the message.
+//! Framing for the `decode_message` stream. Each frame is a big-endian 64-bit length followed by the message.
 //!
 //! etcd: rafthttp/message_codec.go.
 
 use bytes::Bytes;
 
-use super::{EncodeError, FRAME_BYTES_MAX, FrameError, checked_len, input::Input, put_whole};
+use super::{
+    EncodeError, FRAME_BYTES_MAX, FrameError, checked_len, input::Input, put_full_message,
+};
 use crate::raftpb::{Message, MessageEntries, SharedEntries, Target};
 
 /// Encodes messages for a stream.
@@ -17,14 +19,14 @@ impl MessageEncoder {
         MessageEncoder {}
     }
 
-    /// Appends a frame to `to`. Returns the message's length without the prefix, which is what etcd's sent-bytes metric
-    /// counts.
+    /// Appends a frame to `dst`. Returns the message's length without the prefix, which is what etcd's sent-bytes
+    /// metric counts.
     pub fn encode(
         &mut self,
         message: &Message,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
-        frame(message, &message.entries[..], to)
+        put_frame(message, &message.entries[..], dst)
     }
 
     /// Like [`encode`](Self::encode), but takes the entries from `entries`. The message's own entry list must be empty.
@@ -32,19 +34,19 @@ impl MessageEncoder {
         &mut self,
         message: &Message,
         entries: &SharedEntries,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
-        frame(message, entries, to)
+        put_frame(message, entries, dst)
     }
 }
 
-fn frame<E: MessageEntries + ?Sized>(
+fn put_frame<E: MessageEntries + ?Sized>(
     message: &Message,
     entries: &E,
-    to: &mut impl Target,
+    dst: &mut impl Target,
 ) -> Result<usize, EncodeError> {
-    let head = |length: usize| (length as u64).to_be_bytes();
-    put_whole(message, entries, head, to)
+    let header = |length: usize| (length as u64).to_be_bytes();
+    put_full_message(message, entries, header, dst)
 }
 
 /// Decodes the messages of a stream.
@@ -74,9 +76,9 @@ impl MessageDecoder {
     }
 
     /// Adds a chunk of the body. Afterwards, call [`next`](MessageDecoder::next) until it returns `None`.
-    pub fn feed(&mut self, piece: Bytes) {
+    pub fn feed(&mut self, chunk: Bytes) {
         if self.failed.is_none() {
-            self.input.feed(piece);
+            self.input.feed(chunk);
         }
     }
 
@@ -92,7 +94,7 @@ impl MessageDecoder {
     pub fn next_sized(&mut self) -> Result<Option<(Message, usize)>, FrameError> {
         match self.failed {
             Some(error) => Err(error),
-            None => self.step().inspect_err(|error| {
+            None => self.decode_next().inspect_err(|error| {
                 self.failed = Some(*error);
                 self.input = Input::default();
             }),
@@ -121,7 +123,7 @@ impl MessageDecoder {
         std::mem::take(&mut self.input).into_rest().collect()
     }
 
-    fn step(&mut self) -> Result<Option<(Message, usize)>, FrameError> {
+    fn decode_next(&mut self) -> Result<Option<(Message, usize)>, FrameError> {
         let length = match self.length {
             Some(length) => length,
             None => {
@@ -135,7 +137,7 @@ impl MessageDecoder {
             return Ok(None);
         };
         self.length = None;
-        Ok(Some((element.message()?, length)))
+        Ok(Some((element.decode_message()?, length)))
     }
 }
 
@@ -152,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_over_the_limit_ends_the_stream_for_good() {
+    fn a_frame_over_the_limit_fails_the_stream_permanently() {
         let mut decoder = MessageDecoder::with_limit(1000);
         decoder.feed(Bytes::copy_from_slice(&1001u64.to_be_bytes()));
         let error = FrameError::TooLong {
@@ -166,15 +168,15 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_clean_only_between_frames() {
+    fn finish_succeeds_only_at_a_frame_boundary() {
         let mut body = BytesMut::new();
         let sent = MessageEncoder::new().encode(&Message::link_heartbeat(), &mut body);
         assert_eq!((sent, body.len()), (Ok(2), 10));
         for cut in 0..=body.len() {
             let mut decoder = MessageDecoder::new();
             decoder.feed(body.clone().freeze().slice(..cut));
-            let whole = decoder.next().unwrap().is_some();
-            assert_eq!(whole, cut == 10);
+            let is_complete = decoder.next().unwrap().is_some();
+            assert_eq!(is_complete, cut == 10);
             assert_eq!(decoder.finish().is_ok(), cut == 0 || cut == 10, "{cut}");
         }
     }

@@ -16,13 +16,14 @@
 use bytes::Bytes;
 
 use super::{
-    EncodeError, FRAME_BYTES_MAX, FrameError, check_frame, checked_len, input::Input, put_whole,
+    EncodeError, FRAME_BYTES_MAX, FrameError, check_frame, checked_len, input::Input,
+    put_full_message,
 };
 use crate::{
     MemberId,
     raftpb::{
         DecodeError, ENTRIES_MAX, Entry, Message, MessageEntries, MessageType, SharedEntries,
-        Target, append_form_len, encoded_len, nested_len,
+        Target, encoded_len, full_append_len, nested_len,
     },
 };
 
@@ -47,7 +48,7 @@ impl Position {
     }
 
     /// Whether `message` can be sent in the compact form without losing a field.
-    fn continues(self, message: &Message) -> bool {
+    fn is_continued_by(self, message: &Message) -> bool {
         message.index == self.index
             && message.log_term == self.term
             && message.term == message.log_term
@@ -70,18 +71,18 @@ impl MsgAppEncoder {
         MsgAppEncoder::default()
     }
 
-    /// Appends a frame to `to`. Returns the length of the equivalent full message, which is what etcd's sent-bytes
+    /// Appends a frame to `dst`. Returns the length of the equivalent full message, which is what etcd's sent-bytes
     /// metric counts.
     pub fn encode(
         &mut self,
         message: &Message,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
         if message.is_link_heartbeat() {
-            to.put_slice(&[LINK_HEARTBEAT]);
+            dst.put_slice(&[LINK_HEARTBEAT]);
             return Ok(encoded_len(message));
         }
-        self.append(message, &message.entries[..], to)
+        self.encode_append(message, &message.entries[..], dst)
     }
 
     /// Like [`encode`](Self::encode), but takes the entries from `entries`. The message's own entry list must be empty.
@@ -89,59 +90,59 @@ impl MsgAppEncoder {
         &mut self,
         message: &Message,
         entries: &SharedEntries,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
         debug_assert!(
             message.entries.is_empty(),
             "the message has entries of its own"
         );
-        self.append(message, entries, to)
+        self.encode_append(message, entries, dst)
     }
 
-    fn append<E: MessageEntries + ?Sized>(
+    fn encode_append<E: MessageEntries + ?Sized>(
         &mut self,
         message: &Message,
         entries: &E,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
         if message.msg_type != MessageType::Append as i32 {
             // Wrapped appends use this stream too, so that all appends stay in order.
             return match message.route_kind() {
-                Some(MessageType::Append) => self.full(message, entries, to),
+                Some(MessageType::Append) => self.encode_full(message, entries, dst),
                 _ => Err(EncodeError::NotAppend(message.msg_type)),
             };
         }
-        if self.position.continues(message) {
-            self.compact(message, entries, to)
+        if self.position.is_continued_by(message) {
+            self.encode_compact(message, entries, dst)
         } else {
-            self.full(message, entries, to)
+            self.encode_full(message, entries, dst)
         }
     }
 
-    fn compact<E: MessageEntries + ?Sized>(
+    fn encode_compact<E: MessageEntries + ?Sized>(
         &mut self,
         message: &Message,
         entries: &E,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
         let lengths = entries.lengths();
-        let frame = 17 + lengths.prefixed;
-        check_frame(frame, lengths.count)?;
-        to.reserve(frame - lengths.kept);
-        to.put_slice(&head(COMPACT, lengths.count));
-        entries.put_prefixed(to);
-        to.put_slice(&message.commit.to_be_bytes());
+        let frame_len = 17 + lengths.prefixed;
+        check_frame(frame_len, lengths.count)?;
+        dst.reserve(frame_len - lengths.referenced);
+        dst.put_slice(&frame_header(COMPACT, lengths.count));
+        entries.put_prefixed(dst);
+        dst.put_slice(&message.commit.to_be_bytes());
         self.position.index = self.position.index.wrapping_add(lengths.count as u64);
-        Ok(append_form_len(message, lengths.nested))
+        Ok(full_append_len(message, lengths.nested))
     }
 
-    fn full<E: MessageEntries + ?Sized>(
+    fn encode_full<E: MessageEntries + ?Sized>(
         &mut self,
         message: &Message,
         entries: &E,
-        to: &mut impl Target,
+        dst: &mut impl Target,
     ) -> Result<usize, EncodeError> {
-        let length = put_whole(message, entries, |length| head(FULL, length), to)?;
+        let length = put_full_message(message, entries, |length| frame_header(FULL, length), dst)?;
         self.position = Position::after(message, entries);
         Ok(length)
     }
@@ -149,19 +150,19 @@ impl MsgAppEncoder {
 
 /// Encodes a frame header: the frame type, followed by a length or an entry count.
 #[inline]
-fn head(tag: u8, number: usize) -> [u8; 9] {
-    let mut head = [tag; 9];
-    head[1..].copy_from_slice(&(number as u64).to_be_bytes());
-    head
+fn frame_header(tag: u8, number: usize) -> [u8; 9] {
+    let mut header = [tag; 9];
+    header[1..].copy_from_slice(&(number as u64).to_be_bytes());
+    header
 }
 
 /// Header size of a single-entry compact frame: frame type, entry count and entry length.
-const SINGLE_HEAD_BYTES: usize = 17;
+const SINGLE_ENTRY_HEADER_BYTES: usize = 17;
 
 /// Returns the entry length and the commit index if `bytes` starts with a complete single-entry compact frame.
 #[inline]
 fn single_entry_frame(bytes: &[u8]) -> Option<(usize, u64)> {
-    let rest = bytes.strip_prefix(&head(COMPACT, 1))?;
+    let rest = bytes.strip_prefix(&frame_header(COMPACT, 1))?;
     let (length, rest) = rest.split_first_chunk()?;
     let length = checked_len(u64::from_be_bytes(*length), FRAME_BYTES_MAX - 8).ok()?;
     let commit = rest.get(length..)?.first_chunk()?;
@@ -187,13 +188,13 @@ pub struct MsgAppDecoder {
     local: MemberId,
     remote: MemberId,
     position: Position,
-    expect: FramePart,
+    next_part: FramePart,
     /// Entries of the current compact frame.
     entries: Vec<Entry>,
     /// Number of entries still to be read.
-    missing: u64,
+    remaining_entries: u64,
     /// Encoded size, in bytes, that the entries read so far would have in a full (non-compact) message.
-    nested: usize,
+    nested_bytes: usize,
     /// Bytes left before the current frame exceeds the size limit.
     budget: u64,
     failed: Option<FrameError>,
@@ -208,19 +209,19 @@ impl MsgAppDecoder {
             local,
             remote,
             position: Position::default(),
-            expect: FramePart::Tag,
+            next_part: FramePart::Tag,
             entries: Vec::new(),
-            missing: 0,
-            nested: 0,
+            remaining_entries: 0,
+            nested_bytes: 0,
             budget: FRAME_BYTES_MAX,
             failed: None,
         }
     }
 
     /// Adds a chunk of the body. Afterwards, call [`next`](MsgAppDecoder::next) until it returns `None`.
-    pub fn feed(&mut self, piece: Bytes) {
+    pub fn feed(&mut self, chunk: Bytes) {
         if self.failed.is_none() {
-            self.input.feed(piece);
+            self.input.feed(chunk);
         }
     }
 
@@ -234,14 +235,14 @@ impl MsgAppDecoder {
     /// received-bytes metric counts.
     pub fn next_sized(&mut self) -> Result<Option<(Message, usize)>, FrameError> {
         let mut message = Message::default();
-        let length = self.next_in(&mut message)?;
+        let length = self.decode_in_place(&mut message)?;
         Ok(length.map(|length| (message, length)))
     }
 
     /// Like [`next_sized`](Self::next_sized), but appends the message to `messages` instead of returning it.
     #[inline]
     pub fn next_into(&mut self, messages: &mut Vec<Message>) -> Result<Option<usize>, FrameError> {
-        let next = self.next_in(messages.push_mut(const { Message::empty() }));
+        let next = self.decode_in_place(messages.push_mut(const { Message::empty() }));
         if !matches!(next, Ok(Some(_))) {
             messages.pop();
         }
@@ -250,9 +251,11 @@ impl MsgAppDecoder {
 
     /// Decodes the next message in place, because moving a message is not cheap.
     #[inline]
-    fn next_in(&mut self, message: &mut Message) -> Result<Option<usize>, FrameError> {
+    fn decode_in_place(&mut self, message: &mut Message) -> Result<Option<usize>, FrameError> {
         if self.failed.is_none()
-            && let Some(length) = self.single_entry(message).or_else(|| self.step(message))
+            && let Some(length) = self
+                .decode_single_entry(message)
+                .or_else(|| self.decode_next(message))
         {
             return Ok(Some(length));
         }
@@ -264,7 +267,7 @@ impl MsgAppDecoder {
 
     /// Call this at the end of the body. It fails if the body ended in the middle of a frame.
     pub fn finish(&self) -> Result<(), FrameError> {
-        match (self.failed, &self.expect) {
+        match (self.failed, &self.next_part) {
             (Some(error), _) => Err(error),
             (None, FramePart::Tag) if self.input.is_empty() => Ok(()),
             _ => Err(FrameError::Truncated),
@@ -273,28 +276,30 @@ impl MsgAppDecoder {
 
     /// Fast path for the most common case: a single-entry compact frame that lies entirely within the current chunk.
     #[inline]
-    fn single_entry(&mut self, message: &mut Message) -> Option<usize> {
-        let FramePart::Tag = self.expect else {
+    fn decode_single_entry(&mut self, message: &mut Message) -> Option<usize> {
+        let FramePart::Tag = self.next_part else {
             return None;
         };
         let (length, commit) = single_entry_frame(self.input.current())?;
-        let frame = self.input.take(SINGLE_HEAD_BYTES + length + 8)?;
+        let frame = self.input.take(SINGLE_ENTRY_HEADER_BYTES + length + 8)?;
         let mut entries = vec![Entry::default()];
-        let decoded = frame.trimmed(SINGLE_HEAD_BYTES, 8).entry(&mut entries[0]);
-        self.checked(decoded)?;
-        self.restore(message, entries, commit);
-        Some(append_form_len(message, nested_len(length)))
+        let decoded = frame
+            .trimmed(SINGLE_ENTRY_HEADER_BYTES, 8)
+            .decode_entry(&mut entries[0]);
+        self.ok_or_fail(decoded)?;
+        self.reconstruct_append(message, entries, commit);
+        Some(full_append_len(message, nested_len(length)))
     }
 
     /// Decodes the next message. Returns `None` if more input is needed or decoding failed. The error is stored in
     /// `failed` rather than returned, because an `Option` fits in registers and a `Result` does not.
-    fn step(&mut self, message: &mut Message) -> Option<usize> {
+    fn decode_next(&mut self, message: &mut Message) -> Option<usize> {
         loop {
-            match self.expect {
+            match self.next_part {
                 FramePart::Tag => {
                     let tag = self.input.take_u8()?;
                     self.budget = FRAME_BYTES_MAX;
-                    self.expect = match tag {
+                    self.next_part = match tag {
                         LINK_HEARTBEAT => {
                             *message = Message::link_heartbeat();
                             return Some(encoded_len(message));
@@ -306,54 +311,54 @@ impl MsgAppDecoder {
                 }
                 FramePart::FullLength => {
                     let length = self.input.take_u64()?;
-                    self.expect = FramePart::Full(self.spend(length)?);
+                    self.next_part = FramePart::Full(self.charge_budget(length)?);
                 }
                 FramePart::Full(length) => {
-                    let decoded = self.input.take(length)?.message();
-                    *message = self.checked(decoded)?;
+                    let decoded = self.input.take(length)?.decode_message();
+                    *message = self.ok_or_fail(decoded)?;
                     self.position = Position::after(message, &message.entries[..]);
-                    self.expect = FramePart::Tag;
+                    self.next_part = FramePart::Tag;
                     return Some(length);
                 }
                 FramePart::Count => {
                     let count = self.input.take_u64()?;
                     // Every entry takes at least the 8 bytes of its length prefix.
-                    let bytes = self.spend(count.saturating_mul(8))?;
+                    let bytes = self.charge_budget(count.saturating_mul(8))?;
                     if count > ENTRIES_MAX as u64 {
                         let count = bytes / 8;
                         let error = DecodeError::TooManyEntries { count, bytes };
                         return self.fail(error.into());
                     }
-                    self.missing = count;
-                    self.nested = 0;
+                    self.remaining_entries = count;
+                    self.nested_bytes = 0;
                     self.expect_entry();
                 }
                 FramePart::EntryLength => {
                     let length = self.input.take_u64()?;
-                    self.expect = FramePart::Entry(self.spend(length)?);
+                    self.next_part = FramePart::Entry(self.charge_budget(length)?);
                 }
                 FramePart::Entry(length) => {
-                    self.make_room();
+                    self.reserve_entries();
                     let element = self.input.take(length)?;
-                    let decoded = element.entry(self.entries.push_mut(Entry::default()));
-                    self.checked(decoded)?;
-                    self.nested += nested_len(length);
-                    self.missing -= 1;
+                    let decoded = element.decode_entry(self.entries.push_mut(Entry::default()));
+                    self.ok_or_fail(decoded)?;
+                    self.nested_bytes += nested_len(length);
+                    self.remaining_entries -= 1;
                     self.expect_entry();
                 }
                 FramePart::Commit => {
                     let commit = self.input.take_u64()?;
-                    self.expect = FramePart::Tag;
+                    self.next_part = FramePart::Tag;
                     let entries = std::mem::take(&mut self.entries);
-                    self.restore(message, entries, commit);
-                    return Some(append_form_len(message, self.nested));
+                    self.reconstruct_append(message, entries, commit);
+                    return Some(full_append_len(message, self.nested_bytes));
                 }
             }
         }
     }
 
     #[inline]
-    fn checked<T>(&mut self, result: Result<T, FrameError>) -> Option<T> {
+    fn ok_or_fail<T>(&mut self, result: Result<T, FrameError>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
             Err(error) => self.fail(error),
@@ -370,7 +375,7 @@ impl MsgAppDecoder {
     }
 
     fn expect_entry(&mut self) {
-        self.expect = if self.missing == 0 {
+        self.next_part = if self.remaining_entries == 0 {
             FramePart::Commit
         } else {
             FramePart::EntryLength
@@ -379,32 +384,32 @@ impl MsgAppDecoder {
 
     /// Charges `length` bytes against the current frame's size limit.
     #[inline]
-    fn spend(&mut self, length: u64) -> Option<usize> {
-        let bytes = self.checked(checked_len(length, self.budget))?;
+    fn charge_budget(&mut self, length: u64) -> Option<usize> {
+        let bytes = self.ok_or_fail(checked_len(length, self.budget))?;
         self.budget -= length;
         Some(bytes)
     }
 
     /// If the entry list is full, grows it by as many entries as the current chunk could hold, or by 25% if that is
     /// more. The list never grows beyond the number of entries that the frame declares.
-    fn make_room(&mut self) {
-        let held = self.entries.len();
-        if held == self.entries.capacity() {
-            let at_hand = 1 + self.input.at_hand() / 8;
-            let grown = at_hand.max(held / 4) as u64;
-            let more = grown.min(self.missing) as usize;
-            if held == 0 {
+    fn reserve_entries(&mut self) {
+        let len = self.entries.len();
+        if len == self.entries.capacity() {
+            let max_in_chunk = 1 + self.input.available() / 8;
+            let growth = max_in_chunk.max(len / 4) as u64;
+            let additional = growth.min(self.remaining_entries) as usize;
+            if len == 0 {
                 // Most frames have one entry, and allocating a new vector is faster than growing an empty one.
-                self.entries = Vec::with_capacity(more);
+                self.entries = Vec::with_capacity(additional);
             } else {
-                self.entries.reserve_exact(more);
+                self.entries.reserve_exact(additional);
             }
         }
     }
 
     /// Reconstructs the full append from a compact frame.
     #[inline]
-    fn restore(&mut self, message: &mut Message, entries: Vec<Entry>, commit: u64) {
+    fn reconstruct_append(&mut self, message: &mut Message, entries: Vec<Entry>, commit: u64) {
         let Position { term, index } = self.position;
         message.msg_type = MessageType::Append as i32;
         message.to = self.local.0;

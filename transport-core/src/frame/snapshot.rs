@@ -14,10 +14,10 @@ pub const ENVELOPE_BYTES_MAX: u64 = 64 << 20;
 /// Encodes the length-prefixed message that precedes the database.
 pub fn encode_envelope(message: &Message) -> Bytes {
     let length = encoded_len(message);
-    let mut to = BytesMut::with_capacity(8 + length);
-    to.put_u64(length as u64);
-    encode_message(message, &mut to);
-    to.freeze()
+    let mut buf = BytesMut::with_capacity(8 + length);
+    buf.put_u64(length as u64);
+    encode_message(message, &mut buf);
+    buf.freeze()
 }
 
 /// Decodes the message that precedes the database.
@@ -47,8 +47,8 @@ impl EnvelopeDecoder {
 
     /// Adds a chunk of the body, and returns the envelope once the message is complete. All later chunks belong to the
     /// database.
-    pub fn feed(&mut self, piece: Bytes) -> Result<Option<Envelope>, FrameError> {
-        self.messages.feed(piece);
+    pub fn feed(&mut self, chunk: Bytes) -> Result<Option<Envelope>, FrameError> {
+        self.messages.feed(chunk);
         let next = self.messages.next_sized()?;
         Ok(next.map(|(message, length)| Envelope {
             message,
@@ -72,7 +72,7 @@ mod tests {
     use crate::raftpb::MessageType;
 
     #[test]
-    fn the_database_begins_where_the_message_ends() {
+    fn the_database_starts_where_the_message_ends() {
         let message = Message {
             msg_type: MessageType::Snapshot as i32,
             snapshot: Some(Box::default()),
@@ -81,9 +81,9 @@ mod tests {
         let body = [&encode_envelope(&message)[..], b"database"].concat();
         for step in 1..=body.len() {
             let mut decoder = EnvelopeDecoder::new(ENVELOPE_BYTES_MAX);
-            let mut pieces = body.chunks(step).map(Bytes::copy_from_slice);
+            let mut chunks = body.chunks(step).map(Bytes::copy_from_slice);
             let envelope = loop {
-                if let Some(found) = decoder.feed(pieces.next().unwrap()).unwrap() {
+                if let Some(found) = decoder.feed(chunks.next().unwrap()).unwrap() {
                     break found;
                 }
             };
@@ -92,7 +92,7 @@ mod tests {
             let database: Vec<u8> = envelope
                 .database
                 .into_iter()
-                .chain(pieces)
+                .chain(chunks)
                 .flatten()
                 .collect();
             assert_eq!(database, b"database");
@@ -100,16 +100,16 @@ mod tests {
     }
 
     #[test]
-    fn a_length_over_the_limit_is_refused_at_once() {
+    fn a_length_over_the_limit_is_rejected_immediately() {
         let mut decoder = EnvelopeDecoder::new(ENVELOPE_BYTES_MAX);
         let length = ENVELOPE_BYTES_MAX + 1;
-        let refused = decoder.feed(Bytes::copy_from_slice(&length.to_be_bytes()));
+        let result = decoder.feed(Bytes::copy_from_slice(&length.to_be_bytes()));
         let limit = ENVELOPE_BYTES_MAX;
-        assert_eq!(refused, Err(FrameError::TooLong { length, limit }));
+        assert_eq!(result, Err(FrameError::TooLong { length, limit }));
     }
 
     #[test]
-    fn the_error_of_a_short_body_is_etcd_s() {
+    fn the_truncated_body_error_matches_etcd() {
         let mut decoder = EnvelopeDecoder::new(ENVELOPE_BYTES_MAX);
         assert_eq!(decoder.feed(Bytes::from_static(b"garbage")), Ok(None));
         assert_eq!(decoder.finish().to_string(), "unexpected EOF");

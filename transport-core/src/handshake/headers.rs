@@ -56,12 +56,15 @@ impl Identity {
     /// Builds the headers for a request to a peer. Pass `to` only for stream requests.
     pub fn request_headers(&self, to: Option<MemberId>) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        headers.insert(SERVER_FROM_HEADER, value(self.id));
-        headers.insert(SERVER_VERSION_HEADER, value(self.server_version));
-        headers.insert(MIN_CLUSTER_VERSION_HEADER, value(self.min_cluster_version));
-        headers.insert(CLUSTER_ID_HEADER, value(self.cluster_id));
+        headers.insert(SERVER_FROM_HEADER, header_value(self.id));
+        headers.insert(SERVER_VERSION_HEADER, header_value(self.server_version));
+        headers.insert(
+            MIN_CLUSTER_VERSION_HEADER,
+            header_value(self.min_cluster_version),
+        );
+        headers.insert(CLUSTER_ID_HEADER, header_value(self.cluster_id));
         if let Some(to) = to {
-            headers.insert(RAFT_TO_HEADER, value(to));
+            headers.insert(RAFT_TO_HEADER, header_value(to));
         }
         let urls = HeaderValue::try_from(self.peer_urls.join(","));
         if let Ok(urls) = urls
@@ -75,18 +78,18 @@ impl Identity {
     /// Builds the headers for the 200 response that accepts a stream. An etcd dialer hangs if the version is missing.
     pub fn stream_headers(&self) -> HeaderMap {
         let mut headers = self.cluster_headers();
-        headers.insert(SERVER_VERSION_HEADER, value(self.server_version));
+        headers.insert(SERVER_VERSION_HEADER, header_value(self.server_version));
         headers
     }
 
     /// Builds the headers for the 204 response that accepts a message or snapshot.
     pub fn cluster_headers(&self) -> HeaderMap {
-        HeaderMap::from_iter([(CLUSTER_ID_HEADER, value(self.cluster_id))])
+        HeaderMap::from_iter([(CLUSTER_ID_HEADER, header_value(self.cluster_id))])
     }
 }
 
 /// Converts an ID or a version, both of which are valid ASCII, to a header value.
-pub(super) fn value(text: impl ToString) -> HeaderValue {
+pub(super) fn header_value(text: impl ToString) -> HeaderValue {
     HeaderValue::try_from(text.to_string()).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
@@ -161,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_carries_what_go_members_look_for() {
+    fn a_request_carries_the_headers_that_etcd_expects() {
         let mut identity = Identity::new(
             MemberId(0x5772_99c1_7ddd_c6e8),
             ClusterId(0x0e28_7c36_e4a5_3caa),
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn absent_and_empty_versions_are_two_zero() {
+    fn missing_and_empty_versions_default_to_2_0_0() {
         let mut headers = HeaderMap::new();
         assert_eq!(Headers::new(&headers).server_version(), Ok(UNVERSIONED));
         headers.insert(SERVER_VERSION_HEADER, HeaderValue::from_static(""));

@@ -25,10 +25,10 @@ impl StreamKind {
 
     /// Returns the path that the member `local` uses to request this stream from a peer.
     pub fn path(self, local: MemberId) -> String {
-        format!("{STREAM_PATH}/{}/{local}", self.segment())
+        format!("{STREAM_PATH}/{}/{local}", self.path_segment())
     }
 
-    fn segment(self) -> &'static str {
+    fn path_segment(self) -> &'static str {
         match self {
             StreamKind::MsgAppV2 => "msgapp",
             StreamKind::Message => "message",
@@ -83,7 +83,7 @@ pub fn check_stream(
     let segment = parent.strip_prefix(STREAM_PATH).unwrap_or_default();
     let kind = StreamKind::ALL
         .into_iter()
-        .find(|kind| segment.strip_prefix('/') == Some(kind.segment()))
+        .find(|kind| segment.strip_prefix('/') == Some(kind.path_segment()))
         .ok_or(Verdict::InvalidPath)?;
     let from: MemberId = last.parse().map_err(|_| Verdict::InvalidFrom)?;
     if members.is_removed(from) {
@@ -123,11 +123,11 @@ pub fn check_post(
 /// treated as incompatible, whereas etcd's handler panics.
 fn check_compatibility(local: &Identity, headers: Headers<'_>) -> Result<(), Verdict> {
     let versions = (headers.server_version(), headers.min_cluster_version());
-    let (Ok(server), Ok(minimum)) = versions else {
+    let (Ok(server_version), Ok(min_cluster_version)) = versions else {
         return Err(Verdict::IncompatibleVersion);
     };
-    if server.major_minor() < local.min_cluster_version.major_minor()
-        || minimum.major_minor() > local.server_version.major_minor()
+    if server_version.major_minor() < local.min_cluster_version.major_minor()
+        || min_cluster_version.major_minor() > local.server_version.major_minor()
     {
         return Err(Verdict::IncompatibleVersion);
     }

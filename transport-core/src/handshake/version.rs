@@ -66,20 +66,20 @@ fn parse(text: &str) -> Option<Version> {
     if ![metadata, pre_release].into_iter().flatten().all(is_dotted) {
         return None;
     }
-    let mut numbers = triple.split('.').map(number);
+    let mut numbers = triple.split('.').map(parse_number);
     let version = Version::new(numbers.next()??, numbers.next()??, numbers.next()??);
     numbers.next().is_none().then_some(version)
 }
 
-fn split(text: &str, at: char) -> (&str, Option<&str>) {
-    match text.split_once(at) {
+fn split(text: &str, separator: char) -> (&str, Option<&str>) {
+    match text.split_once(separator) {
         Some((before, after)) => (before, Some(after)),
         None => (text, None),
     }
 }
 
 /// Parses a decimal number of at most 63 bits, as etcd does.
-fn number(digits: &str) -> Option<u64> {
+fn parse_number(digits: &str) -> Option<u64> {
     let all_digits = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     let value: i64 = all_digits.then(|| digits.parse().ok())??;
     u64::try_from(value).ok()
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strict_triples_with_optional_tails() {
+    fn parses_strict_semver_with_optional_suffixes() {
         for (text, version) in [
             ("3.6.0", Version::new(3, 6, 0)),
             ("3.5.30", Version::new(3, 5, 30)),
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn printed_as_a_triple() {
+    fn displays_as_major_minor_patch() {
         assert_eq!(Version::new(3, 6, 16).to_string(), "3.6.16");
     }
 }

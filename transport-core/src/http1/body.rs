@@ -42,34 +42,34 @@ impl AsRef<[u8]> for ChunkHead {
 }
 
 /// Capacity, in buffers, that the output queue of an idle connection retains.
-const IDLE_PIECES: usize = 16;
+const IDLE_BUFFERS: usize = 16;
 
 /// A connection's pending output: either unframed bytes or one chunk with its framing. The data is not copied.
 #[derive(Debug, Default)]
 pub struct ChunkBuffer {
     head: ChunkHead,
     /// Number of bytes of the size line that have not been written yet.
-    head_left: usize,
-    pieces: VecDeque<Bytes>,
+    head_remaining: usize,
+    buffers: VecDeque<Bytes>,
     end: &'static [u8],
 }
 
 impl ChunkBuffer {
     /// Adds bytes that are not part of a chunk, such as the response head.
     pub fn put_plain(&mut self, bytes: Bytes) {
-        self.pieces.push_back(bytes);
+        self.buffers.push_back(bytes);
     }
 
-    /// Adds a chunk made up of `pieces`, whose sizes must add up to `length`. The buffer must be empty.
-    pub fn put_chunk(&mut self, length: usize, pieces: impl Iterator<Item = Bytes>) {
+    /// Adds a chunk made up of `buffers`, whose sizes must add up to `length`. The buffer must be empty.
+    pub fn put_chunk(&mut self, length: usize, buffers: impl Iterator<Item = Bytes>) {
         self.head = ChunkHead::new(length);
-        self.head_left = self.head.as_ref().len();
-        self.pieces.extend(pieces);
-        debug_assert_eq!(self.pieces.iter().map(Bytes::len).sum::<usize>(), length);
+        self.head_remaining = self.head.as_ref().len();
+        self.buffers.extend(buffers);
+        debug_assert_eq!(self.buffers.iter().map(Bytes::len).sum::<usize>(), length);
         self.end = CHUNK_END;
         // Release the capacity left over from a large batch.
-        if self.pieces.len() == 1 && self.pieces.capacity() > IDLE_PIECES {
-            self.pieces.shrink_to(IDLE_PIECES);
+        if self.buffers.len() == 1 && self.buffers.capacity() > IDLE_BUFFERS {
+            self.buffers.shrink_to(IDLE_BUFFERS);
         }
     }
 
@@ -80,14 +80,14 @@ impl ChunkBuffer {
 
     /// Whether everything has been written.
     pub fn is_empty(&self) -> bool {
-        self.head_left == 0 && self.pieces.is_empty() && self.end.is_empty()
+        self.head_remaining == 0 && self.buffers.is_empty() && self.end.is_empty()
     }
 
     /// Fills `slices` with the next bytes to write. Returns the number of slices used.
     pub fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let head = self.head.as_ref();
-        let parts = iter::once(&head[head.len() - self.head_left..])
-            .chain(self.pieces.iter().map(|piece| &piece[..]))
+        let parts = iter::once(&head[head.len() - self.head_remaining..])
+            .chain(self.buffers.iter().map(|buffer| &buffer[..]))
             .chain(iter::once(self.end))
             .filter(|part| !part.is_empty());
         let mut count = 0;
@@ -100,16 +100,16 @@ impl ChunkBuffer {
 
     /// Removes the first `written` bytes.
     pub fn advance(&mut self, mut written: usize) {
-        let of_head = written.min(self.head_left);
-        self.head_left -= of_head;
-        written -= of_head;
-        while let Some(piece) = self.pieces.front_mut() {
-            if written < piece.len() {
-                piece.advance(written);
+        let head_written = written.min(self.head_remaining);
+        self.head_remaining -= head_written;
+        written -= head_written;
+        while let Some(buffer) = self.buffers.front_mut() {
+            if written < buffer.len() {
+                buffer.advance(written);
                 return;
             }
-            written -= piece.len();
-            self.pieces.pop_front();
+            written -= buffer.len();
+            self.buffers.pop_front();
         }
         self.end = &self.end[written..];
     }
@@ -129,9 +129,9 @@ pub enum Next {
 /// Decodes a body from the bytes received on a connection. Do not use it after an error or after the end of the body.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyReader {
-    expect: BodyPart,
+    next_part: BodyPart,
     /// Total size of the chunk extensions and trailers seen so far.
-    lines: usize,
+    ignored_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,67 +156,70 @@ enum BodyPart {
 impl BodyReader {
     /// Creates a reader for a body that is delimited as `length` specifies.
     pub fn new(length: BodyLength) -> BodyReader {
-        let expect = match length {
+        let next_part = match length {
             BodyLength::Chunked => BodyPart::Size(0, false),
             BodyLength::Exactly(bytes) => BodyPart::Exactly(bytes),
             BodyLength::UntilClose => BodyPart::UntilClose,
         };
-        BodyReader { expect, lines: 0 }
+        BodyReader {
+            next_part,
+            ignored_bytes: 0,
+        }
     }
 
-    /// Takes the next part of the body from the front of `from`, without copying.
-    pub fn next(&mut self, from: &mut BytesMut) -> Result<Next, HttpError> {
+    /// Takes the next part of the body from the front of `buf`, without copying.
+    pub fn next(&mut self, buf: &mut BytesMut) -> Result<Next, HttpError> {
         loop {
-            match self.expect {
-                BodyPart::Data(left) | BodyPart::Exactly(left) if left > 0 => {
-                    if from.is_empty() {
+            match self.next_part {
+                BodyPart::Data(remaining) | BodyPart::Exactly(remaining) if remaining > 0 => {
+                    if buf.is_empty() {
                         return Ok(Next::More);
                     }
-                    let taken =
-                        usize::try_from(left).map_or(from.len(), |left| left.min(from.len()));
-                    let left = left - taken as u64;
-                    self.expect = match self.expect {
-                        BodyPart::Exactly(_) => BodyPart::Exactly(left),
-                        _ if left == 0 => BodyPart::DataCr,
-                        _ => BodyPart::Data(left),
+                    let taken = usize::try_from(remaining)
+                        .map_or(buf.len(), |remaining| remaining.min(buf.len()));
+                    let remaining = remaining - taken as u64;
+                    self.next_part = match self.next_part {
+                        BodyPart::Exactly(_) => BodyPart::Exactly(remaining),
+                        _ if remaining == 0 => BodyPart::DataCr,
+                        _ => BodyPart::Data(remaining),
                     };
-                    return Ok(Next::Data(from.split_to(taken).freeze()));
+                    return Ok(Next::Data(buf.split_to(taken).freeze()));
                 }
                 BodyPart::Exactly(_) | BodyPart::End => return Ok(Next::End),
-                BodyPart::UntilClose if from.is_empty() => return Ok(Next::More),
-                BodyPart::UntilClose => return Ok(Next::Data(from.split().freeze())),
+                BodyPart::UntilClose if buf.is_empty() => return Ok(Next::More),
+                BodyPart::UntilClose => return Ok(Next::Data(buf.split().freeze())),
                 _ => {}
             }
-            let Some(&byte) = from.first() else {
+            let Some(&byte) = buf.first() else {
                 return Ok(Next::More);
             };
-            from.advance(1);
-            self.expect = self.framing(byte)?;
+            buf.advance(1);
+            self.next_part = self.parse_framing(byte)?;
         }
     }
 
     /// Whether the body is complete, so that another response can follow on the connection.
-    pub fn is_over(&self) -> bool {
-        matches!(self.expect, BodyPart::End | BodyPart::Exactly(0))
+    pub fn is_complete(&self) -> bool {
+        matches!(self.next_part, BodyPart::End | BodyPart::Exactly(0))
     }
 
     /// Call this when the connection closes. It fails if the body is incomplete.
     pub fn finish(&self) -> Result<(), HttpError> {
-        match self.expect {
+        match self.next_part {
             BodyPart::UntilClose => Ok(()),
-            _ if self.is_over() => Ok(()),
+            _ if self.is_complete() => Ok(()),
             _ => Err(HttpError::Truncated),
         }
     }
 
     /// Processes one byte of the framing between chunks.
-    fn framing(&mut self, byte: u8) -> Result<BodyPart, HttpError> {
-        let expect = match (self.expect, byte) {
-            (BodyPart::Size(size, some), _) => match (byte as char).to_digit(16) {
+    fn parse_framing(&mut self, byte: u8) -> Result<BodyPart, HttpError> {
+        let next_part = match (self.next_part, byte) {
+            (BodyPart::Size(size, has_digit), _) => match (byte as char).to_digit(16) {
                 // A 17th digit would overflow.
                 Some(_) if size >> 60 != 0 => return Err(HttpError::Chunk),
                 Some(digit) => BodyPart::Size(size << 4 | u64::from(digit), true),
-                None if !some => return Err(HttpError::Chunk),
+                None if !has_digit => return Err(HttpError::Chunk),
                 None => match byte {
                     b'\r' => BodyPart::SizeEnd(size),
                     b';' | b' ' | b'\t' => BodyPart::Extension(size),
@@ -235,14 +238,14 @@ impl BodyReader {
             (BodyPart::Trailer | BodyPart::TrailerRest, _) => self.ignore(BodyPart::TrailerRest)?,
             _ => return Err(HttpError::Chunk),
         };
-        Ok(expect)
+        Ok(next_part)
     }
 
     /// Counts a byte of an extension or trailer against the size limit.
-    fn ignore(&mut self, expect: BodyPart) -> Result<BodyPart, HttpError> {
-        self.lines += 1;
-        match self.lines <= HEAD_BYTES_MAX {
-            true => Ok(expect),
+    fn ignore(&mut self, next_part: BodyPart) -> Result<BodyPart, HttpError> {
+        self.ignored_bytes += 1;
+        match self.ignored_bytes <= HEAD_BYTES_MAX {
+            true => Ok(next_part),
             false => Err(HttpError::ChunkLines),
         }
     }
@@ -259,8 +262,8 @@ mod tests {
         let mut reader = BodyReader::new(BodyLength::Chunked);
         let mut buffer = BytesMut::new();
         let mut data = Vec::new();
-        for piece in bytes.chunks(step) {
-            buffer.extend_from_slice(piece);
+        for input in bytes.chunks(step) {
+            buffer.extend_from_slice(input);
             loop {
                 match reader.next(&mut buffer) {
                     Ok(Next::Data(bytes)) => data.extend_from_slice(&bytes),
@@ -292,8 +295,8 @@ mod tests {
         for step in 1..=24 {
             let mut buffer = ChunkBuffer::default();
             let mut written = Vec::new();
-            let pieces = [&b"abcdefg"[..], b"hijklmnop"].map(Bytes::from_static);
-            buffer.put_chunk(16, pieces.into_iter());
+            let buffers = [&b"abcdefg"[..], b"hijklmnop"].map(Bytes::from_static);
+            buffer.put_chunk(16, buffers.into_iter());
             while !buffer.is_empty() {
                 let mut slices = [IoSlice::new(&[]); 8];
                 let count = buffer.slices(&mut slices);
@@ -307,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn chunks_are_read_whole_from_pieces_of_any_size() {
+    fn chunks_are_decoded_from_reads_of_any_size() {
         let body = b"3\r\nabc\r\n00A;x=\"y\"\r\n0123456789\r\n1 \r\nz\r\n0\r\nTrailer: t\r\n\r";
         for step in 1..body.len() {
-            let (data, ended) = read(body, step);
+            let (data, outcome) = read(body, step);
             assert_eq!(
-                (&data[..], ended),
+                (&data[..], outcome),
                 (&b"abc0123456789z"[..], Ok(true)),
                 "{step}"
             );
@@ -342,23 +345,23 @@ mod tests {
     }
 
     #[test]
-    fn bodies_with_a_length_and_until_the_end() {
+    fn reads_fixed_length_and_close_delimited_bodies() {
         let mut reader = BodyReader::new(BodyLength::Exactly(3));
         assert_eq!(reader.finish(), Err(HttpError::Truncated));
-        assert!(!reader.is_over());
+        assert!(!reader.is_complete());
         let mut buffer = BytesMut::from("abcdef");
         assert_eq!(reader.next(&mut buffer), Ok(Next::Data("abc".into())));
         assert_eq!(reader.next(&mut buffer), Ok(Next::End));
-        assert_eq!((reader.finish(), reader.is_over()), (Ok(()), true));
+        assert_eq!((reader.finish(), reader.is_complete()), (Ok(()), true));
         let mut reader = BodyReader::new(BodyLength::UntilClose);
         assert_eq!(reader.next(&mut buffer), Ok(Next::Data("def".into())));
         assert_eq!(reader.next(&mut buffer), Ok(Next::More));
-        assert_eq!((reader.finish(), reader.is_over()), (Ok(()), false));
+        assert_eq!((reader.finish(), reader.is_complete()), (Ok(()), false));
     }
 
     proptest! {
         #[test]
-        fn written_chunks_are_read(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..300), 0..8), step in 1..400_usize) {
+        fn chunks_round_trip(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..300), 0..8), step in 1..400_usize) {
             let mut body = Vec::new();
             for chunk in &chunks {
                 body.extend_from_slice(ChunkHead::new(chunk.len()).as_ref());
@@ -370,7 +373,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_are_read_or_refused(bytes in prop::collection::vec(prop_oneof![Just(b'\r'), Just(b'\n'), Just(b'1'), any::<u8>()], 0..200), step in 1..50_usize) {
+        fn arbitrary_bytes_are_decoded_or_rejected(bytes in prop::collection::vec(prop_oneof![Just(b'\r'), Just(b'\n'), Just(b'1'), any::<u8>()], 0..200), step in 1..50_usize) {
             let (data, _) = read(&bytes, step);
             prop_assert!(data.len() <= bytes.len());
         }

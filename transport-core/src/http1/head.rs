@@ -10,41 +10,41 @@ const HEAD_BYTES: usize = 512;
 
 /// Encodes a request without a body. `path` must be a valid request target.
 pub fn request(method: &Method, path: &str, headers: &HeaderMap) -> Bytes {
-    let mut to = BytesMut::with_capacity(HEAD_BYTES);
+    let mut dst = BytesMut::with_capacity(HEAD_BYTES);
     for part in [method.as_str(), " ", path, " HTTP/1.1\r\n"] {
-        to.put_slice(part.as_bytes());
+        dst.put_slice(part.as_bytes());
     }
-    put_headers(headers, &mut to);
-    to.freeze()
+    put_headers(headers, &mut dst);
+    dst.freeze()
 }
 
 /// Encodes the head of a 200 response with a chunked body. `date` is the value of the `Date` header.
 pub fn chunked_ok(headers: &HeaderMap, date: &str) -> Bytes {
-    let mut to = BytesMut::with_capacity(HEAD_BYTES);
-    to.put_slice(b"HTTP/1.1 200 OK\r\n");
+    let mut dst = BytesMut::with_capacity(HEAD_BYTES);
+    dst.put_slice(b"HTTP/1.1 200 OK\r\n");
     for part in ["Transfer-Encoding: chunked\r\nDate: ", date, "\r\n"] {
-        to.put_slice(part.as_bytes());
+        dst.put_slice(part.as_bytes());
     }
-    put_headers(headers, &mut to);
-    to.freeze()
+    put_headers(headers, &mut dst);
+    dst.freeze()
 }
 
-fn put_headers(headers: &HeaderMap, to: &mut BytesMut) {
+fn put_headers(headers: &HeaderMap, dst: &mut BytesMut) {
     for (name, value) in headers {
-        let mut starts = true;
+        let mut is_word_start = true;
         for letter in name.as_str().bytes() {
-            to.put_u8(if starts {
+            dst.put_u8(if is_word_start {
                 letter.to_ascii_uppercase()
             } else {
                 letter
             });
-            starts = letter == b'-';
+            is_word_start = letter == b'-';
         }
-        to.put_slice(b": ");
-        to.put_slice(value.as_bytes());
-        to.put_slice(b"\r\n");
+        dst.put_slice(b": ");
+        dst.put_slice(value.as_bytes());
+        dst.put_slice(b"\r\n");
     }
-    to.put_slice(b"\r\n");
+    dst.put_slice(b"\r\n");
 }
 
 /// The status and headers of a response.
@@ -70,23 +70,23 @@ pub enum BodyLength {
 }
 
 impl ResponseHead {
-    /// Parses a head and removes it from the front of `from`. Returns `None` if it is incomplete. Informational (1xx)
+    /// Parses a head and removes it from the front of `buf`. Returns `None` if it is incomplete. Informational (1xx)
     /// responses are skipped.
-    pub fn take(from: &mut BytesMut) -> Result<Option<ResponseHead>, HttpError> {
+    pub fn take(buf: &mut BytesMut) -> Result<Option<ResponseHead>, HttpError> {
         loop {
             let mut fields = [httparse::EMPTY_HEADER; HEADERS_MAX];
             let mut parsed = httparse::Response::new(&mut fields);
-            let length = match parsed.parse(from).map_err(HttpError::Head)? {
+            let length = match parsed.parse(buf).map_err(HttpError::Head)? {
                 httparse::Status::Complete(length) if length <= HEAD_BYTES_MAX => length,
-                httparse::Status::Partial if from.len() < HEAD_BYTES_MAX => return Ok(None),
+                httparse::Status::Partial if buf.len() < HEAD_BYTES_MAX => return Ok(None),
                 _ => return Err(HttpError::HeadTooLong),
             };
             let code = parsed.code.unwrap_or_default();
             let status = StatusCode::from_u16(code).map_err(|_| HttpError::Status(code))?;
             // HTTP/1.0 does not support chunked encoding.
-            let may_chunk = parsed.version == Some(1);
+            let supports_chunked = parsed.version == Some(1);
             let headers = header_map(parsed.headers)?;
-            let _ = from.split_to(length);
+            let _ = buf.split_to(length);
             if status.is_informational() {
                 // A 101 response is invalid, because the request did not ask for a protocol upgrade.
                 if status == StatusCode::SWITCHING_PROTOCOLS {
@@ -94,7 +94,7 @@ impl ResponseHead {
                 }
                 continue;
             }
-            let length = body_length(status, &headers, may_chunk)?;
+            let length = body_length(status, &headers, supports_chunked)?;
             return Ok(Some(ResponseHead {
                 status,
                 headers,
@@ -123,7 +123,7 @@ fn header_map(fields: &[httparse::Header<'_>]) -> Result<HeaderMap, HttpError> {
 fn body_length(
     status: StatusCode,
     headers: &HeaderMap,
-    may_chunk: bool,
+    supports_chunked: bool,
 ) -> Result<BodyLength, HttpError> {
     if status == StatusCode::NO_CONTENT || status == StatusCode::NOT_MODIFIED {
         return Ok(BodyLength::Exactly(0));
@@ -136,7 +136,7 @@ fn body_length(
         let last = codings.as_bytes().rsplit(|byte| *byte == b',').next();
         let chunked = last.is_some_and(|last| last.trim_ascii().eq_ignore_ascii_case(b"chunked"));
         // Transfer codings other than `chunked` are not supported.
-        return match chunked && may_chunk {
+        return match chunked && supports_chunked {
             true => Ok(BodyLength::Chunked),
             false => Err(HttpError::Length),
         };
@@ -160,12 +160,12 @@ fn body_length(
 mod tests {
     use super::*;
 
-    fn head(text: &str) -> Result<Option<ResponseHead>, HttpError> {
+    fn parse_head(text: &str) -> Result<Option<ResponseHead>, HttpError> {
         ResponseHead::take(&mut BytesMut::from(text))
     }
 
     #[test]
-    fn a_request_is_written_as_go_writes_it() {
+    fn request_encoding_matches_go_net_http() {
         let headers = HeaderMap::from_iter([
             (header::HOST, HeaderValue::from_static("a:2380")),
             (
@@ -180,47 +180,54 @@ mod tests {
     }
 
     #[test]
-    fn a_written_answer_can_be_read() {
+    fn a_response_head_round_trips() {
         let headers = HeaderMap::from_iter([(
             HeaderName::from_static("x-server-version"),
             HeaderValue::from_static("3.6.0"),
         )]);
         let mut bytes = BytesMut::from(&chunked_ok(&headers, "Sat, 28 Nov 2026 20:00:00 GMT")[..]);
         bytes.extend_from_slice(b"rest");
-        let read = ResponseHead::take(&mut bytes).unwrap().unwrap();
+        let parsed = ResponseHead::take(&mut bytes).unwrap().unwrap();
         assert_eq!(
-            (read.status, read.length),
+            (parsed.status, parsed.length),
             (StatusCode::OK, BodyLength::Chunked)
         );
-        assert_eq!(read.headers["x-server-version"], "3.6.0");
-        assert_eq!(read.headers["date"], "Sat, 28 Nov 2026 20:00:00 GMT");
+        assert_eq!(parsed.headers["x-server-version"], "3.6.0");
+        assert_eq!(parsed.headers["date"], "Sat, 28 Nov 2026 20:00:00 GMT");
         assert_eq!(&bytes[..], b"rest");
     }
 
     #[test]
-    fn a_head_is_read_once_it_is_whole_and_never_beyond_the_limit() {
+    fn a_head_is_parsed_only_when_complete_and_within_the_limits() {
         let text = "HTTP/1.1 412 Precondition Failed\r\nContent-Length: 3\r\n\r\n";
         for cut in 0..text.len() {
-            assert_eq!(head(&text[..cut]), Ok(None), "{cut}");
+            assert_eq!(parse_head(&text[..cut]), Ok(None), "{cut}");
         }
-        assert_eq!(head(text).unwrap().unwrap().length, BodyLength::Exactly(3));
-        let endless = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(HEAD_BYTES_MAX));
-        assert_eq!(head(&endless), Err(HttpError::HeadTooLong));
-        let many = "A: b\r\n".repeat(HEADERS_MAX + 1);
         assert_eq!(
-            head(&format!("HTTP/1.1 200 OK\r\n{many}\r\n")),
+            parse_head(text).unwrap().unwrap().length,
+            BodyLength::Exactly(3)
+        );
+        let endless = format!("HTTP/1.1 200 OK\r\nX: {}", "x".repeat(HEAD_BYTES_MAX));
+        assert_eq!(parse_head(&endless), Err(HttpError::HeadTooLong));
+        let many_headers = "A: b\r\n".repeat(HEADERS_MAX + 1);
+        assert_eq!(
+            parse_head(&format!("HTTP/1.1 200 OK\r\n{many_headers}\r\n")),
             Err(HttpError::Head(httparse::Error::TooManyHeaders))
         );
-        assert!(matches!(head("\x16\x03\x01"), Err(HttpError::Head(_))));
+        assert!(matches!(
+            parse_head("\x16\x03\x01"),
+            Err(HttpError::Head(_))
+        ));
     }
 
     #[test]
     fn informational_heads_are_skipped() {
-        let read = head("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\n\r\n");
-        let read = read.unwrap().unwrap();
-        assert_eq!((read.status, read.headers.len()), (StatusCode::OK, 0));
+        let parsed =
+            parse_head("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\n\r\n");
+        let parsed = parsed.unwrap().unwrap();
+        assert_eq!((parsed.status, parsed.headers.len()), (StatusCode::OK, 0));
         assert_eq!(
-            head("HTTP/1.1 101 Switching Protocols\r\n\r\n"),
+            parse_head("HTTP/1.1 101 Switching Protocols\r\n\r\n"),
             Err(HttpError::Status(101))
         );
     }
@@ -228,7 +235,8 @@ mod tests {
     #[test]
     fn the_head_determines_the_length_of_the_body() {
         let length = |status: &str, fields: &str| {
-            head(&format!("HTTP/1.{status}\r\n{fields}\r\n")).map(|read| read.unwrap().length)
+            parse_head(&format!("HTTP/1.{status}\r\n{fields}\r\n"))
+                .map(|parsed| parsed.unwrap().length)
         };
         for (status, fields, expected) in [
             ("1 200 OK", "", Ok(BodyLength::UntilClose)),

@@ -22,9 +22,9 @@ pub const CONF_STATE_IDS_MAX: usize = 1024;
 pub const ENTRIES_MAX: usize = 8 << 20;
 
 /// Number of entries that any message may have, regardless of its size.
-const ENTRIES_FREE: usize = 64;
+const ENTRIES_ALWAYS_ALLOWED: usize = 64;
 
-/// Minimum number of encoded bytes that a message must have for each entry beyond the first [`ENTRIES_FREE`]. A real
+/// Minimum number of encoded bytes that a message must have for each entry beyond the first [`ENTRIES_ALWAYS_ALLOWED`]. A real
 /// entry has a term and an index, so it takes at least six bytes. Without this limit, a message could consist of empty
 /// entries, which take two bytes on the wire but 56 bytes in memory.
 const ENTRY_BYTES_MEAN_MIN: usize = 4;
@@ -37,7 +37,7 @@ const ENTRIES_KEY: u64 = 0x3a;
 /// etcd 3.4 and 3.5 include an empty snapshot in every message. It is dropped unless the message is a
 /// [`MessageType::Snapshot`].
 pub fn decode_message(bytes: Bytes) -> Result<Message, DecodeError> {
-    message_in(&bytes, 0, bytes.len())
+    decode_message_range(&bytes, 0, bytes.len())
 }
 
 /// Returns how many bytes of memory the entries of an encoded [`Message`] will take once decoded, not counting
@@ -56,7 +56,7 @@ pub fn entries_footprint(bytes: &Bytes) -> Result<usize, DecodeError> {
 /// Decodes an [`Entry`]. Its data is a slice of `bytes`.
 pub fn decode_entry(bytes: Bytes) -> Result<Entry, DecodeError> {
     let mut entry = Entry::default();
-    entry_into(&mut entry, &bytes, 0, bytes.len())?;
+    decode_entry_into(&mut entry, &bytes, 0, bytes.len())?;
     Ok(entry)
 }
 
@@ -106,7 +106,11 @@ pub fn decode_hard_state(bytes: Bytes) -> Result<HardState, DecodeError> {
 }
 
 /// Decodes the message in `buffer[start..end]`.
-pub(crate) fn message_in(buffer: &Bytes, start: usize, end: usize) -> Result<Message, DecodeError> {
+pub(crate) fn decode_message_range(
+    buffer: &Bytes,
+    start: usize,
+    end: usize,
+) -> Result<Message, DecodeError> {
     let mut reader = Reader::new(buffer, start, end);
     let mut message = Message::default();
     while let Some(key) = reader.key()? {
@@ -119,7 +123,7 @@ pub(crate) fn message_in(buffer: &Bytes, start: usize, end: usize) -> Result<Mes
             0x30 => message.index = reader.varint()?,
             ENTRIES_KEY => {
                 if message.entries.is_empty() {
-                    message.entries = room_for_entries(reader.clone(), end - start)?;
+                    message.entries = allocate_entries(reader.clone(), end - start)?;
                 }
                 let nested = reader.nested()?;
                 merge_entry(message.entries.push_mut(Entry::default()), nested)?;
@@ -141,7 +145,7 @@ pub(crate) fn message_in(buffer: &Bytes, start: usize, end: usize) -> Result<Mes
 }
 
 /// Decodes the entry in `buffer[start..end]` in place, because moving an entry is not cheap.
-pub(crate) fn entry_into(
+pub(crate) fn decode_entry_into(
     entry: &mut Entry,
     buffer: &Bytes,
     start: usize,
@@ -185,25 +189,28 @@ fn merge_entry_in_any_order(entry: &mut Entry, mut reader: Reader<'_>) -> Result
     Ok(())
 }
 
-/// Allocates a vector for all of a message's entries. `ahead` must be positioned just after the first entry's key.
-fn room_for_entries(ahead: Reader<'_>, message_bytes: usize) -> Result<Vec<Entry>, DecodeError> {
-    let count = count_entries(ahead)?;
-    if count > ENTRIES_MAX.min(ENTRIES_FREE + message_bytes / ENTRY_BYTES_MEAN_MIN) {
+/// Allocates a vector for all of a message's entries. `lookahead` must be positioned just after the first entry's key.
+fn allocate_entries(
+    lookahead: Reader<'_>,
+    message_bytes: usize,
+) -> Result<Vec<Entry>, DecodeError> {
+    let count = count_entries(lookahead)?;
+    if count > ENTRIES_MAX.min(ENTRIES_ALWAYS_ALLOWED + message_bytes / ENTRY_BYTES_MEAN_MIN) {
         let bytes = message_bytes;
         return Err(DecodeError::TooManyEntries { count, bytes });
     }
     Ok(Vec::with_capacity(count))
 }
 
-fn count_entries(mut ahead: Reader<'_>) -> Result<usize, DecodeError> {
-    ahead.nested()?;
+fn count_entries(mut lookahead: Reader<'_>) -> Result<usize, DecodeError> {
+    lookahead.nested()?;
     let mut count = 1;
-    while let Some(key) = ahead.key()? {
+    while let Some(key) = lookahead.key()? {
         if key == ENTRIES_KEY {
-            ahead.nested()?;
+            lookahead.nested()?;
             count += 1;
         } else {
-            ahead.skip(key, 0)?;
+            lookahead.skip(key, 0)?;
         }
     }
     Ok(count)
@@ -242,10 +249,10 @@ fn merge_metadata(
 fn merge_conf_state(state: &mut ConfState, mut reader: Reader<'_>) -> Result<(), DecodeError> {
     while let Some(key) = reader.key()? {
         match key {
-            0x08 | 0x0a => ids(&mut state.voters, key, &mut reader)?,
-            0x10 | 0x12 => ids(&mut state.learners, key, &mut reader)?,
-            0x18 | 0x1a => ids(&mut state.voters_outgoing, key, &mut reader)?,
-            0x20 | 0x22 => ids(&mut state.learners_next, key, &mut reader)?,
+            0x08 | 0x0a => merge_ids(&mut state.voters, key, &mut reader)?,
+            0x10 | 0x12 => merge_ids(&mut state.learners, key, &mut reader)?,
+            0x18 | 0x1a => merge_ids(&mut state.voters_outgoing, key, &mut reader)?,
+            0x20 | 0x22 => merge_ids(&mut state.learners_next, key, &mut reader)?,
             0x28 => state.auto_leave = reader.varint()? != 0,
             _ => reader.skip(key, 5)?,
         }
@@ -254,22 +261,22 @@ fn merge_conf_state(state: &mut ConfState, mut reader: Reader<'_>) -> Result<(),
 }
 
 /// Decodes a single ID or a packed list of IDs.
-fn ids(into: &mut Vec<u64>, key: u64, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+fn merge_ids(ids: &mut Vec<u64>, key: u64, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
     if key & 7 == super::reader::VARINT {
-        return push_id(into, reader.varint()?);
+        return push_id(ids, reader.varint()?);
     }
     let mut packed = reader.nested()?;
     while packed.remaining() > 0 {
-        push_id(into, packed.varint()?)?;
+        push_id(ids, packed.varint()?)?;
     }
     Ok(())
 }
 
-fn push_id(into: &mut Vec<u64>, id: u64) -> Result<(), DecodeError> {
-    if into.len() == CONF_STATE_IDS_MAX {
+fn push_id(ids: &mut Vec<u64>, id: u64) -> Result<(), DecodeError> {
+    if ids.len() == CONF_STATE_IDS_MAX {
         return Err(DecodeError::TooManyMembers);
     }
-    into.push(id);
+    ids.push(id);
     Ok(())
 }
 
@@ -281,11 +288,11 @@ mod tests {
     fn fields_above_twelve_are_skipped_in_every_wire_type() {
         let bytes = [
             &[0x08, 0x08, 0x10, 0x02][..],
-            &[0x68, 0x07],                   // 13: Go's vote, raft-rs' request_snapshot
-            &[0x72, 0x02, 0x08, 0x01],       // 14: Go's responses
-            &[0x70, 0x05],                   // 14: raft-rs' priority
+            &[0x68, 0x07], // 13: `vote` in etcd, `request_snapshot` in raft-rs
+            &[0x72, 0x02, 0x08, 0x01], // 14: `responses` in etcd
+            &[0x70, 0x05], // 14: `priority` in raft-rs
             &[0x79, 1, 2, 3, 4, 5, 6, 7, 8], // 15: eight bytes
-            &[0x85, 0x01, 1, 2, 3, 4],       // 16: four bytes
+            &[0x85, 0x01, 1, 2, 3, 4], // 16: four bytes
             &[0x18, 0x01],
         ]
         .concat();
@@ -300,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_an_entry_may_have_any_order_and_the_last_one_counts() {
+    fn entry_fields_decode_in_any_order_and_the_last_one_wins() {
         let expected = Entry {
             entry_type: 1,
             term: 2,
@@ -336,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_entries_are_bounded_by_the_length() {
+    fn the_number_of_empty_entries_is_bounded_by_the_message_length() {
         let few = Bytes::from(b"\x3a\x00".repeat(64));
         assert_eq!(decode_message(few).unwrap().entries.len(), 64);
         let many = Bytes::from(b"\x3a\x00".repeat(1000));
@@ -356,8 +363,8 @@ mod tests {
         let bytes =
             Bytes::from([b"\x08\x03\x62\x01x", &b"\x3a\x02\x10\x01".repeat(1000)[..]].concat());
         let entries = decode_message(bytes.clone()).unwrap().entries;
-        let taken = entries.capacity() * size_of::<Entry>();
-        assert_eq!(entries_footprint(&bytes), Ok(taken));
+        let allocated_bytes = entries.capacity() * size_of::<Entry>();
+        assert_eq!(entries_footprint(&bytes), Ok(allocated_bytes));
         assert_eq!(entries_footprint(&bytes.slice(..5)), Ok(0));
         assert_eq!(
             entries_footprint(&bytes.slice(..6)),
@@ -366,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_runs_of_entries_are_all_read() {
+    fn entries_interleaved_with_other_fields_are_all_decoded() {
         let bytes = b"\x3a\x02\x18\x01\x3a\x02\x18\x02\x40\x09\x3a\x02\x18\x03".to_vec();
         let message = decode_message(bytes.into()).unwrap();
         let indexes: Vec<u64> = message.entries.iter().map(|e| e.index).collect();
@@ -374,14 +381,17 @@ mod tests {
     }
 
     #[test]
-    fn configurations_read_packed_and_unpacked_and_bounded() {
+    fn conf_state_ids_decode_packed_or_unpacked_and_are_bounded() {
         let mixed = Bytes::from_static(&[0x08, 1, 0x0a, 2, 2, 3, 0x08, 4, 0x12, 1, 9, 0x28, 1]);
         let state = decode_conf_state(mixed).unwrap();
         assert_eq!(state.voters, [1, 2, 3, 4]);
         assert_eq!(state.learners, [9]);
         assert!(state.auto_leave);
-        let flood = Bytes::from(b"\x08\x01".repeat(CONF_STATE_IDS_MAX + 1));
-        assert_eq!(decode_conf_state(flood), Err(DecodeError::TooManyMembers));
+        let too_many_ids = Bytes::from(b"\x08\x01".repeat(CONF_STATE_IDS_MAX + 1));
+        assert_eq!(
+            decode_conf_state(too_many_ids),
+            Err(DecodeError::TooManyMembers)
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub fn encoded_len(message: &Message) -> usize {
 /// Length of an encoded message whose entries take `nested` bytes, including their keys and lengths.
 pub(crate) fn message_len(message: &Message, nested: usize) -> usize {
     let snapshot = message.snapshot.as_ref();
-    append_form_len(message, nested)
+    full_append_len(message, nested)
         + snapshot.map_or(0, |snapshot| nested_len(snapshot_len(snapshot)))
         + if message.reject { 2 } else { 0 }
         + uint_len(message.reject_hint)
@@ -31,47 +31,47 @@ pub(crate) fn message_len(message: &Message, nested: usize) -> usize {
 }
 
 /// Estimates how many bytes an [`Output`](super::Output) will copy for a message of `length` bytes, so that space can
-/// be reserved. `kept` is the number of entry bytes that are referenced rather than copied.
+/// be reserved. `referenced` is the number of entry bytes that are referenced rather than copied.
 ///
-/// The result is an estimate because `kept` is computed for a compact `msgappv2` frame, and may differ for a full
+/// The result is an estimate because `referenced` is computed for a compact `msgappv2` frame, and may differ for a full
 /// message.
-pub(crate) fn copied_len(message: &Message, length: usize, kept: usize) -> usize {
+pub(crate) fn copied_len(message: &Message, length: usize, referenced: usize) -> usize {
     let snapshot = message.snapshot.as_ref().map(|snapshot| &snapshot.data);
     let payloads = [Some(&message.context), snapshot].into_iter().flatten();
-    let long = payloads
+    let large_lengths = payloads
         .map(Bytes::len)
         .filter(|length| *length >= REFERENCE_BYTES_MIN);
-    length.saturating_sub(kept + long.sum::<usize>())
+    length.saturating_sub(referenced + large_lengths.sum::<usize>())
 }
 
-/// Appends a message to `to`, without any framing.
-pub fn encode_message(message: &Message, to: &mut impl Target) {
-    encode_with_entries(message, &message.entries[..], to);
+/// Appends a message to `dst`, without any framing.
+pub fn encode_message(message: &Message, dst: &mut impl Target) {
+    encode_with_entries(message, &message.entries[..], dst);
 }
 
 /// Like [`encode_message`], but encodes `entries` instead of the message's own entry list.
 pub(crate) fn encode_with_entries<E: MessageEntries + ?Sized>(
     message: &Message,
     entries: &E,
-    to: &mut impl Target,
+    dst: &mut impl Target,
 ) {
     let mut buffer = MessageBuffer::new();
-    buffer.uint(0x08, message.msg_type as u64);
-    buffer.uint(0x10, message.to);
-    buffer.uint(0x18, message.from);
-    buffer.uint(0x20, message.term);
-    buffer.uint(0x28, message.log_term);
-    buffer.uint(0x30, message.index);
-    entries.put_nested(&mut buffer, to);
-    buffer.uint(0x40, message.commit);
+    buffer.put_uint(0x08, message.msg_type as u64);
+    buffer.put_uint(0x10, message.to);
+    buffer.put_uint(0x18, message.from);
+    buffer.put_uint(0x20, message.term);
+    buffer.put_uint(0x28, message.log_term);
+    buffer.put_uint(0x30, message.index);
+    entries.put_nested(&mut buffer, dst);
+    buffer.put_uint(0x40, message.commit);
     if let Some(snapshot) = &message.snapshot {
         buffer.varint_field(0x4a, snapshot_len(snapshot) as u64);
-        buffer.flush(to);
-        write_snapshot(snapshot, to);
+        buffer.flush(dst);
+        write_snapshot(snapshot, dst);
     }
-    buffer.uint(0x50, u64::from(message.reject));
-    buffer.uint(0x58, message.reject_hint);
-    buffer.bytes(0x62, &message.context, to);
+    buffer.put_uint(0x50, u64::from(message.reject));
+    buffer.put_uint(0x58, message.reject_hint);
+    buffer.put_bytes(0x62, &message.context, dst);
 }
 
 /// The entries to encode with a message: either a slice or [`SharedEntries`](super::SharedEntries).
@@ -83,10 +83,10 @@ pub(crate) trait MessageEntries {
     fn last_index(&self, message: &Message) -> u64;
 
     /// Appends each entry, prefixed with its length as a big-endian 64-bit integer.
-    fn put_prefixed(&self, to: &mut impl Target);
+    fn put_prefixed(&self, dst: &mut impl Target);
 
     /// Appends each entry as a nested protobuf field. Any fields pending in `buffer` are written first.
-    fn put_nested(&self, buffer: &mut MessageBuffer, to: &mut impl Target);
+    fn put_nested(&self, buffer: &mut MessageBuffer, dst: &mut impl Target);
 }
 
 /// The number of entries in a message, and their encoded size in bytes.
@@ -98,7 +98,7 @@ pub(crate) struct EntryLengths {
     /// Size of the entries with the length prefixes of a compact `msgappv2` frame.
     pub(crate) prefixed: usize,
     /// The part of `prefixed` that an [`Output`](super::Output) does not copy.
-    pub(crate) kept: usize,
+    pub(crate) referenced: usize,
 }
 
 impl EntryLengths {
@@ -110,11 +110,11 @@ impl EntryLengths {
         self.nested += nested_len(length);
     }
 
-    /// Counts `piece` toward `kept` if it is large enough to be referenced rather than copied.
+    /// Counts `chunk` toward `referenced` if it is large enough to be referenced rather than copied.
     #[inline]
-    pub(crate) fn keep(&mut self, piece: &Bytes) {
-        if piece.len() >= REFERENCE_BYTES_MIN {
-            self.kept += piece.len();
+    pub(crate) fn add_if_referenced(&mut self, chunk: &Bytes) {
+        if chunk.len() >= REFERENCE_BYTES_MIN {
+            self.referenced += chunk.len();
         }
     }
 }
@@ -125,7 +125,7 @@ impl MessageEntries for [Entry] {
         let mut lengths = EntryLengths::default();
         for entry in self {
             lengths.add(entry_len(entry));
-            lengths.keep(&entry.data);
+            lengths.add_if_referenced(&entry.data);
         }
         lengths
     }
@@ -135,17 +135,17 @@ impl MessageEntries for [Entry] {
     }
 
     #[inline]
-    fn put_prefixed(&self, to: &mut impl Target) {
+    fn put_prefixed(&self, dst: &mut impl Target) {
         for entry in self {
-            encode_prefixed_entry(entry, to);
+            encode_prefixed_entry(entry, dst);
         }
     }
 
     #[inline]
-    fn put_nested(&self, buffer: &mut MessageBuffer, to: &mut impl Target) {
+    fn put_nested(&self, buffer: &mut MessageBuffer, dst: &mut impl Target) {
         for entry in self {
             buffer.varint_field(0x3a, entry_len(entry) as u64);
-            write_entry(buffer, entry, to);
+            write_entry(buffer, entry, dst);
         }
     }
 }
@@ -159,30 +159,30 @@ pub fn entry_len(entry: &Entry) -> usize {
         + bytes_len(&entry.data)
 }
 
-/// Appends an entry to `to`.
-pub fn encode_entry(entry: &Entry, to: &mut impl Target) {
-    write_entry(&mut EntryBuffer::new(), entry, to);
+/// Appends an entry to `dst`.
+pub fn encode_entry(entry: &Entry, dst: &mut impl Target) {
+    write_entry(&mut EntryBuffer::new(), entry, dst);
 }
 
 /// Appends an entry, prefixed with its length as a big-endian 64-bit integer. The caller must have reserved the space.
 #[inline]
-pub(crate) fn encode_prefixed_entry(entry: &Entry, to: &mut impl Target) {
+pub(crate) fn encode_prefixed_entry(entry: &Entry, dst: &mut impl Target) {
     let mut buffer = EntryBuffer::new();
     buffer.length = 8;
-    buffer.entry_scalars(entry);
+    buffer.put_entry_scalars(entry);
     if !entry.data.is_empty() {
         buffer.varint_field(0x22, entry.data.len() as u64);
     }
     let length = (buffer.length - 8 + entry.data.len()) as u64;
     buffer.bytes[..8].copy_from_slice(&length.to_be_bytes());
-    buffer.flush(to);
-    to.put_payload(&entry.data);
+    buffer.flush(dst);
+    dst.put_payload(&entry.data);
 }
 
 /// Length of an append when encoded as a full message. `entries` is the size of its entries, including their keys and
 /// lengths. etcd's sent-bytes metric counts this length even for a compact frame.
 #[inline(always)] // callers know several of the fields
-pub(crate) fn append_form_len(message: &Message, entries: usize) -> usize {
+pub(crate) fn full_append_len(message: &Message, entries: usize) -> usize {
     uint_len(message.msg_type as u64)
         + uint_len(message.to)
         + uint_len(message.from)
@@ -199,13 +199,13 @@ impl ConfChange {
     ///
     /// etcd: the gogo-generated code of raftpb, as seen in captured write-ahead logs.
     pub fn encode_gogo(&self) -> Bytes {
-        let mut to = BytesMut::with_capacity(48 + self.context.len());
+        let mut dst = BytesMut::with_capacity(48 + self.context.len());
         let mut buffer = EntryBuffer::new();
         buffer.varint_field(0x08, self.id);
         buffer.varint_field(0x10, self.change_type as u64);
         buffer.varint_field(0x18, self.node_id);
-        buffer.bytes(0x22, &self.context, &mut to);
-        to.freeze()
+        buffer.put_bytes(0x22, &self.context, &mut dst);
+        dst.freeze()
     }
 }
 
@@ -240,7 +240,7 @@ impl<const N: usize> FieldBuffer<N> {
 
     /// Adds a scalar field, unless it is zero.
     #[inline]
-    fn uint(&mut self, key: u8, value: u64) {
+    fn put_uint(&mut self, key: u8, value: u64) {
         if value != 0 {
             self.varint_field(key, value);
         }
@@ -248,71 +248,71 @@ impl<const N: usize> FieldBuffer<N> {
 
     #[inline]
     pub(crate) fn varint_field(&mut self, key: u8, mut value: u64) {
-        let mut at = self.length;
-        self.bytes[at] = key;
-        at += 1;
+        let mut offset = self.length;
+        self.bytes[offset] = key;
+        offset += 1;
         while value >= 0x80 {
-            self.bytes[at] = value as u8 | 0x80;
+            self.bytes[offset] = value as u8 | 0x80;
             value >>= 7;
-            at += 1;
+            offset += 1;
         }
-        self.bytes[at] = value as u8;
-        self.length = at + 1;
+        self.bytes[offset] = value as u8;
+        self.length = offset + 1;
     }
 
     /// Adds all fields of an entry except its data.
     #[inline]
-    fn entry_scalars(&mut self, entry: &Entry) {
-        self.uint(0x08, entry.entry_type as u64);
-        self.uint(0x10, entry.term);
-        self.uint(0x18, entry.index);
+    fn put_entry_scalars(&mut self, entry: &Entry) {
+        self.put_uint(0x08, entry.entry_type as u64);
+        self.put_uint(0x10, entry.term);
+        self.put_uint(0x18, entry.index);
     }
 
     /// Writes the buffered fields, followed by a payload field unless the payload is empty.
     #[inline]
-    fn bytes(&mut self, key: u8, payload: &Bytes, to: &mut impl Target) {
+    fn put_bytes(&mut self, key: u8, payload: &Bytes, dst: &mut impl Target) {
         if payload.is_empty() {
-            self.flush(to);
+            self.flush(dst);
         } else {
             self.varint_field(key, payload.len() as u64);
             let copied = payload.len() * usize::from(payload.len() < REFERENCE_BYTES_MIN);
-            to.reserve(self.length + copied);
-            self.flush(to);
-            to.put_payload(payload);
+            dst.reserve(self.length + copied);
+            self.flush(dst);
+            dst.put_payload(payload);
         }
     }
 
     /// Writes the buffered fields.
     #[inline]
-    pub(crate) fn flush(&mut self, to: &mut impl Target) {
-        to.put_slice(&self.bytes[..self.length]);
+    pub(crate) fn flush(&mut self, dst: &mut impl Target) {
+        dst.put_slice(&self.bytes[..self.length]);
         self.length = 0;
     }
 }
 
 #[inline]
-fn write_entry<const N: usize>(buffer: &mut FieldBuffer<N>, entry: &Entry, to: &mut impl Target) {
-    buffer.entry_scalars(entry);
-    buffer.bytes(0x22, &entry.data, to);
+fn write_entry<const N: usize>(buffer: &mut FieldBuffer<N>, entry: &Entry, dst: &mut impl Target) {
+    buffer.put_entry_scalars(entry);
+    buffer.put_bytes(0x22, &entry.data, dst);
 }
 
-fn write_snapshot(snapshot: &Snapshot, to: &mut impl Target) {
-    SnapshotBuffer::new().bytes(0x0a, &snapshot.data, to);
+fn write_snapshot(snapshot: &Snapshot, dst: &mut impl Target) {
+    SnapshotBuffer::new().put_bytes(0x0a, &snapshot.data, dst);
     if let Some(metadata) = &snapshot.metadata {
         let mut buffer = SnapshotBuffer::new();
         buffer.varint_field(0x12, metadata_len(metadata) as u64);
         if let Some(state) = &metadata.conf_state {
             buffer.varint_field(0x0a, conf_state_len(state) as u64);
-            buffer.flush(to);
-            write_conf_state(state, to);
+            buffer.flush(dst);
+            write_conf_state(state, dst);
         }
-        buffer.uint(0x10, metadata.index);
-        buffer.uint(0x18, metadata.term);
-        buffer.flush(to);
+        buffer.put_uint(0x10, metadata.index);
+        buffer.put_uint(0x18, metadata.term);
+        buffer.flush(dst);
     }
 }
 
-fn write_conf_state(state: &ConfState, to: &mut impl Target) {
+fn write_conf_state(state: &ConfState, dst: &mut impl Target) {
     for (key, ids) in [
         (0x08, &state.voters),
         (0x10, &state.learners),
@@ -322,11 +322,11 @@ fn write_conf_state(state: &ConfState, to: &mut impl Target) {
         for &id in ids {
             let mut buffer = SnapshotBuffer::new();
             buffer.varint_field(key, id);
-            buffer.flush(to);
+            buffer.flush(dst);
         }
     }
     if state.auto_leave {
-        to.put_slice(&[0x28, 1]);
+        dst.put_slice(&[0x28, 1]);
     }
 }
 
@@ -386,7 +386,7 @@ mod tests {
     use crate::raftpb::MessageType;
 
     #[test]
-    fn varint_lengths_at_their_edges() {
+    fn varint_len_is_correct_at_every_boundary() {
         for bits in 0..64u32 {
             let value = 1u64 << bits;
             assert_eq!(varint_len(value), bits as usize / 7 + 1, "{value}");
@@ -419,21 +419,21 @@ mod tests {
             context: Bytes::from_static(b"c"),
             ..Message::default()
         };
-        let mut to = BytesMut::new();
-        encode_message(&message, &mut to);
-        assert_eq!(to.len(), encoded_len(&message));
-        assert_eq!(crate::raftpb::decode_message(to.freeze()), Ok(message));
+        let mut dst = BytesMut::new();
+        encode_message(&message, &mut dst);
+        assert_eq!(dst.len(), encoded_len(&message));
+        assert_eq!(crate::raftpb::decode_message(dst.freeze()), Ok(message));
     }
 
     #[test]
     fn a_link_heartbeat_is_two_bytes() {
-        let mut to = BytesMut::new();
-        encode_message(&Message::link_heartbeat(), &mut to);
-        assert_eq!(&to[..], [0x08, MessageType::Heartbeat as u8]);
+        let mut dst = BytesMut::new();
+        encode_message(&Message::link_heartbeat(), &mut dst);
+        assert_eq!(&dst[..], [0x08, MessageType::Heartbeat as u8]);
     }
 
     #[test]
-    fn bootstrap_entries_keep_their_zeros() {
+    fn bootstrap_conf_changes_encode_zero_valued_fields() {
         let change = ConfChange {
             node_id: 300,
             context: Bytes::from_static(b"{}"),

@@ -27,7 +27,7 @@ const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=64 << 10;
 #[derive(Debug)]
 pub struct EntryCache {
     /// Index of the first entry.
-    first: u64,
+    first_index: u64,
     entries: VecDeque<CachedEntry>,
     runs: VecDeque<EncodedRun>,
     /// Sequence number of the first element of `runs`. Sequence numbers are never reused.
@@ -36,7 +36,7 @@ pub struct EntryCache {
     bytes_max: usize,
     /// The buffer into which the next `EncodedRun` is written. It is empty between calls.
     buffer: BytesMut,
-    encoded: u64,
+    encoded_count: u64,
 }
 
 /// A run of consecutive length-prefixed entries in a single buffer.
@@ -68,13 +68,18 @@ struct CachedEntry {
 
 impl CachedEntry {
     /// Whether the entry's data is referenced by `EncodedRun::payload` rather than copied.
-    fn is_kept(&self) -> bool {
+    fn is_referenced(&self) -> bool {
         self.data_len >= REFERENCE_BYTES_MIN
     }
 
     /// Length of the entry without its prefix.
     fn len(&self) -> usize {
-        self.end - self.start - 8 + if self.is_kept() { self.data_len } else { 0 }
+        self.end - self.start - 8
+            + if self.is_referenced() {
+                self.data_len
+            } else {
+                0
+            }
     }
 }
 
@@ -106,14 +111,14 @@ impl EntryCache {
     /// Creates an empty cache limited to `bytes_max` bytes. This does not allocate.
     pub fn new(bytes_max: usize) -> Self {
         EntryCache {
-            first: 0,
+            first_index: 0,
             entries: VecDeque::new(),
             runs: VecDeque::new(),
             first_run: 0,
             bytes: 0,
             bytes_max,
             buffer: BytesMut::new(),
-            encoded: 0,
+            encoded_count: 0,
         }
     }
 
@@ -129,12 +134,12 @@ impl EntryCache {
         let mut indexes = (first.index..).zip(entries);
         if first.index != message.index.wrapping_add(1)
             || indexes.any(|(index, entry)| entry.index != index)
-            || !self.begins_at(first)
+            || !self.prepare_for(first)
         {
             return None;
         }
-        let known = self.known(entries);
-        for entry in &entries[known..] {
+        let cached_count = self.retain_matching(entries);
+        for entry in &entries[cached_count..] {
             self.encode(entry);
         }
         self.close_run(Bytes::new());
@@ -148,7 +153,7 @@ impl EntryCache {
 
     /// Returns the number of entries encoded since the last call.
     pub fn take_encoded(&mut self) -> u64 {
-        std::mem::take(&mut self.encoded)
+        std::mem::take(&mut self.encoded_count)
     }
 
     /// Size of the cache, in bytes.
@@ -160,41 +165,42 @@ impl EntryCache {
     pub fn clear(&mut self) {
         *self = EntryCache {
             first_run: self.first_run + self.runs.len() as u64,
-            encoded: self.encoded,
+            encoded_count: self.encoded_count,
             ..EntryCache::new(self.bytes_max)
         };
     }
 
     /// Prepares the cache for entries starting at `entry`, clearing it if they would leave a gap. Returns false if
     /// `entry` precedes the cached range.
-    fn begins_at(&mut self, entry: &Entry) -> bool {
-        let next = self.first + self.entries.len() as u64;
+    fn prepare_for(&mut self, entry: &Entry) -> bool {
+        let next = self.first_index + self.entries.len() as u64;
         // Terms never decrease along the log, so a lower index with a higher term means that the cached entries have
         // been overwritten.
-        let is_replaced = |front: &CachedEntry| entry.index < self.first && front.term < entry.term;
+        let is_replaced =
+            |front: &CachedEntry| entry.index < self.first_index && front.term < entry.term;
         if entry.index > next || self.entries.front().is_none_or(is_replaced) {
             self.clear();
-            self.first = entry.index;
+            self.first_index = entry.index;
         }
-        entry.index >= self.first
+        entry.index >= self.first_index
     }
 
     /// Returns how many of the leading `entries` are already cached, and truncates the cache at the first mismatch.
-    fn known(&mut self, entries: &[Entry]) -> usize {
-        let at = self.offset(entries[0].index);
-        let held = self.entries.range(at..).zip(entries);
-        let known = held
+    fn retain_matching(&mut self, entries: &[Entry]) -> usize {
+        let offset = self.offset(entries[0].index);
+        let pairs = self.entries.range(offset..).zip(entries);
+        let matching_count = pairs
             .take_while(|(cached, entry)| self.is_same(cached, entry))
             .count();
-        if known < entries.len() {
-            self.truncate(at + known);
+        if matching_count < entries.len() {
+            self.truncate(offset + matching_count);
         }
-        known
+        matching_count
     }
 
     /// Position of the entry with this index in `entries`.
     fn offset(&self, index: u64) -> usize {
-        (index - self.first) as usize
+        (index - self.first_index) as usize
     }
 
     #[inline]
@@ -206,7 +212,7 @@ impl EntryCache {
         if cached.data_len != entry.data.len() {
             return false;
         }
-        if !cached.is_kept() {
+        if !cached.is_referenced() {
             return run.prefixed[cached.end - cached.data_len..cached.end] == entry.data[..];
         }
         // The cache keeps the payload alive, so the same address implies the same bytes.
@@ -219,20 +225,20 @@ impl EntryCache {
 
     fn encode(&mut self, entry: &Entry) {
         let length = entry_len(entry);
-        let is_kept = entry.data.len() >= REFERENCE_BYTES_MIN;
-        let needed = 8 + length - if is_kept { entry.data.len() } else { 0 };
+        let is_referenced = entry.data.len() >= REFERENCE_BYTES_MIN;
+        let needed = 8 + length - if is_referenced { entry.data.len() } else { 0 };
         if self.buffer.capacity() - self.buffer.len() < needed {
             self.close_run(Bytes::new());
-            let (least, most) = CHUNK_BYTES.into_inner();
-            self.buffer = BytesMut::with_capacity(self.bytes.clamp(least, most).max(needed));
+            let (min, max) = CHUNK_BYTES.into_inner();
+            self.buffer = BytesMut::with_capacity(self.bytes.clamp(min, max).max(needed));
         }
         let start = self.buffer.len();
-        let mut open = OpenRun {
+        let mut open_run = OpenRun {
             buffer: &mut self.buffer,
             payload: Bytes::new(),
         };
-        encode_prefixed_entry(entry, &mut open);
-        let payload = open.payload;
+        encode_prefixed_entry(entry, &mut open_run);
+        let payload = open_run.payload;
         debug_assert_eq!(self.buffer.len() - start, needed);
         self.entries.push_back(CachedEntry {
             term: entry.term,
@@ -243,8 +249,8 @@ impl EntryCache {
             data_len: entry.data.len(),
         });
         self.bytes += size_of::<CachedEntry>();
-        self.encoded += 1;
-        if is_kept {
+        self.encoded_count += 1;
+        if is_referenced {
             self.close_run(payload);
         }
     }
@@ -262,10 +268,10 @@ impl EntryCache {
 
     /// Returns the encoded form of `count` cached entries, starting at `index`.
     fn collect(&self, index: u64, count: usize) -> Option<SharedEntries> {
-        let at = self.offset(index);
-        let mut entries = self.entries.range(at..at + count).peekable();
+        let offset = self.offset(index);
+        let mut entries = self.entries.range(offset..offset + count).peekable();
         let mut payload = None;
-        let pieces = std::iter::from_fn(|| {
+        let chunks = std::iter::from_fn(|| {
             if let Some(payload) = payload.take() {
                 return Some((payload, 0));
             }
@@ -277,12 +283,12 @@ impl EntryCache {
                 last = next;
             }
             let run = self.run(first);
-            if last.is_kept() {
+            if last.is_referenced() {
                 payload = Some(run.payload.clone());
             }
             Some((run.prefixed.slice(first.start..last.end), nested))
         });
-        SharedEntries::new(pieces, count)
+        SharedEntries::new(chunks, count)
     }
 
     /// Keeps the first `count` entries and drops the rest, along with any buffers that no longer hold an entry.
@@ -315,7 +321,7 @@ impl EntryCache {
                 .is_some_and(|front| front.run == self.first_run)
             {
                 self.entries.pop_front();
-                self.first += 1;
+                self.first_index += 1;
                 self.bytes -= size_of::<CachedEntry>();
             }
             self.first_run += 1;

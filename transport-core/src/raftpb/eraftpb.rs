@@ -88,9 +88,9 @@ impl Message {
 
 /// The fields specific to raft-rs. They are decoded with prost so that rust-protobuf never parses network input.
 #[derive(prost::Message)]
-struct OwnFields {
+struct RaftRsFields {
     #[prost(message, repeated, tag = "7")]
-    entries: Vec<OwnEntryFields>,
+    entries: Vec<RaftRsEntryFields>,
     #[prost(uint64, tag = "13")]
     request_snapshot: u64,
     #[prost(uint64, tag = "14")]
@@ -102,24 +102,24 @@ struct OwnFields {
 }
 
 #[derive(prost::Message)]
-struct OwnEntryFields {
+struct RaftRsEntryFields {
     #[prost(bytes = "bytes", tag = "6")]
     context: Bytes,
 }
 
 /// Unwraps a wrapped message. Returns `None` if it is malformed or its type does not exist in raft-rs.
 #[cold]
-fn content(outside: Message) -> Option<theirs::Message> {
-    let common = wrapped::common_fields(&outside).ok();
+fn unwrap_message(wrapper: Message) -> Option<theirs::Message> {
+    let common = wrapped::common_fields(&wrapper).ok();
     let mut message =
         theirs::Message::try_from(common.filter(|common| !common.is_wrapped())?).ok()?;
-    let own = OwnFields::decode(outside.context).ok()?;
-    message.request_snapshot = own.request_snapshot;
-    message.deprecated_priority = own.deprecated_priority;
-    message.commit_term = own.commit_term;
-    message.priority = own.priority;
-    for (entry, own) in message.entries.iter_mut().zip(own.entries) {
-        entry.context = own.context;
+    let extra = RaftRsFields::decode(wrapper.context).ok()?;
+    message.request_snapshot = extra.request_snapshot;
+    message.deprecated_priority = extra.deprecated_priority;
+    message.commit_term = extra.commit_term;
+    message.priority = extra.priority;
+    for (entry, extra_entry) in message.entries.iter_mut().zip(extra.entries) {
+        entry.context = extra_entry.context;
     }
     Some(message)
 }
@@ -130,14 +130,14 @@ impl TryFrom<Message> for theirs::Message {
     fn try_from(mut message: Message) -> Result<Self, UnknownEnum> {
         if message.is_wrapped() {
             let unknown = UnknownEnum::MessageType(message.msg_type);
-            return content(message).ok_or(unknown);
+            return unwrap_message(message).ok_or(unknown);
         }
         let commit_term = commit_term::take(&mut message);
         let entries = message.entries.into_iter().map(TryInto::try_into);
         let entries: Vec<theirs::Entry> = entries.collect::<Result<_, _>>()?;
         // raft-rs treats even an empty snapshot as present, so remove it from messages of other types.
-        let wanted = message.msg_type == MessageType::Snapshot as i32;
-        let snapshot = message.snapshot.filter(|s| wanted || !s.is_empty());
+        let is_snapshot = message.msg_type == MessageType::Snapshot as i32;
+        let snapshot = message.snapshot.filter(|s| is_snapshot || !s.is_empty());
         Ok(theirs::Message {
             // Types up to 18 have the same numbers in both crates. raft-rs does not have the others.
             msg_type: theirs::MessageType::from_i32(message.msg_type)

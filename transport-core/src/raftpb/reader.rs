@@ -52,7 +52,7 @@ pub(super) struct Reader<'a> {
     owner: &'a Bytes,
     /// `owner`, truncated at the end of the range.
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -63,19 +63,19 @@ impl<'a> Reader<'a> {
         Reader {
             owner,
             bytes: &owner[..end],
-            at: start,
+            offset: start,
         }
     }
 
     #[inline]
     pub(super) fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.offset
     }
 
     /// The key of the next field (`number << 3 | wire type`), or `None` at the end.
     #[inline]
     pub(super) fn key(&mut self) -> Result<Option<u64>, DecodeError> {
-        if self.at == self.bytes.len() {
+        if self.offset == self.bytes.len() {
             return Ok(None);
         }
         self.varint().map(Some)
@@ -84,27 +84,27 @@ impl<'a> Reader<'a> {
     /// Consumes the next field's key if it equals `key`.
     #[inline]
     pub(super) fn take_key(&mut self, key: u8) -> bool {
-        let is_next = self.bytes.get(self.at) == Some(&key);
-        self.at += usize::from(is_next);
+        let is_next = self.bytes.get(self.offset) == Some(&key);
+        self.offset += usize::from(is_next);
         is_next
     }
 
     #[inline(always)] // keeps the reader in registers
     pub(super) fn varint(&mut self) -> Result<u64, DecodeError> {
-        let (value, length) = match self.bytes.get(self.at) {
+        let (value, length) = match self.bytes.get(self.offset) {
             Some(&byte) if byte < 0x80 => (u64::from(byte), 1),
-            _ => long_varint(&self.bytes[self.at..])?,
+            _ => long_varint(&self.bytes[self.offset..])?,
         };
-        self.at += length;
+        self.offset += length;
         Ok(value)
     }
 
     /// Reads a length, and returns the position at which the field ends.
     #[inline(always)] // keeps the reader in registers
-    fn delimited(&mut self) -> Result<usize, DecodeError> {
+    fn delimited_end(&mut self) -> Result<usize, DecodeError> {
         let length = self.varint()?;
         match usize::try_from(length) {
-            Ok(length) if length <= self.remaining() => Ok(self.at + length),
+            Ok(length) if length <= self.remaining() => Ok(self.offset + length),
             _ => Err(DecodeError::Truncated),
         }
     }
@@ -112,8 +112,8 @@ impl<'a> Reader<'a> {
     /// Reads a `bytes` field. An empty field does not keep the buffer alive.
     #[inline(always)] // keeps the reader in registers
     pub(super) fn payload(&mut self) -> Result<Bytes, DecodeError> {
-        let end = self.delimited()?;
-        let start = std::mem::replace(&mut self.at, end);
+        let end = self.delimited_end()?;
+        let start = std::mem::replace(&mut self.offset, end);
         Ok(if start == end {
             Bytes::new()
         } else {
@@ -124,41 +124,41 @@ impl<'a> Reader<'a> {
     /// Returns a reader for a nested message.
     #[inline]
     pub(super) fn nested(&mut self) -> Result<Reader<'a>, DecodeError> {
-        let end = self.delimited()?;
-        let start = std::mem::replace(&mut self.at, end);
+        let end = self.delimited_end()?;
+        let start = std::mem::replace(&mut self.offset, end);
         Ok(Reader {
             owner: self.owner,
             bytes: &self.bytes[..end],
-            at: start,
+            offset: start,
         })
     }
 
-    /// Skips an unknown field. `known` is the highest field number that the message type defines. The caller passes a
-    /// known field only if its wire type is wrong, so a field number up to `known` is an error.
-    pub(super) fn skip(&mut self, key: u64, known: u64) -> Result<(), DecodeError> {
+    /// Skips an unknown field. `max_known_field` is the highest field number that the message type defines. The caller passes a
+    /// known field only if its wire type is wrong, so a field number up to `max_known_field` is an error.
+    pub(super) fn skip(&mut self, key: u64, max_known_field: u64) -> Result<(), DecodeError> {
         let number = key >> 3;
         if number == 0 || number > 0x1fff_ffff {
             return Err(DecodeError::FieldNumber(number));
         }
         let wire_type = key & 7;
-        if number <= known {
+        if number <= max_known_field {
             return Err(DecodeError::WireType { number, wire_type });
         }
         let end = match wire_type {
             VARINT => {
                 self.varint()?;
-                self.at
+                self.offset
             }
-            FIXED64 => self.at + 8,
-            BYTES => self.delimited()?,
-            FIXED32 => self.at + 4,
+            FIXED64 => self.offset + 8,
+            BYTES => self.delimited_end()?,
+            FIXED32 => self.offset + 4,
             // Reject groups: Raft messages do not use them, and nested groups could overflow the stack.
             _ => return Err(DecodeError::WireType { number, wire_type }),
         };
         if end > self.bytes.len() {
             return Err(DecodeError::Truncated);
         }
-        self.at = end;
+        self.offset = end;
         Ok(())
     }
 }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn varints_at_their_edges() {
+    fn varints_decode_at_their_boundaries() {
         assert_eq!(read(&[0x7f]), Ok(127));
         assert_eq!(read(&[0xac, 0x02]), Ok(300));
         let mut max = [0xff; 10];
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_end_is_refused() {
+    fn a_length_beyond_the_end_is_rejected() {
         let owner = Bytes::from_static(&[0x05, 1, 2]);
         assert_eq!(
             Reader::new(&owner, 0, 3).payload(),

@@ -29,15 +29,15 @@ impl SharedEntries {
     /// Assembles the encoded form of `count` entries from a sequence of buffers. A buffer usually holds one or more
     /// entries, and is paired with the size that they would have in a full message. A large payload has its own buffer,
     /// which directly follows the buffer with the rest of its entry.
-    pub(super) fn new(pieces: impl Iterator<Item = (Bytes, usize)>, count: usize) -> Option<Self> {
+    pub(super) fn new(chunks: impl Iterator<Item = (Bytes, usize)>, count: usize) -> Option<Self> {
         let mut nested = 0;
-        let mut pieces = pieces.map(|(piece, in_message)| {
-            nested += in_message;
-            piece
+        let mut chunks = chunks.map(|(chunk, nested_bytes)| {
+            nested += nested_bytes;
+            chunk
         });
         Some(SharedEntries {
-            first: pieces.next()?,
-            others: pieces.collect(),
+            first: chunks.next()?,
+            others: chunks.collect(),
             count: count.try_into().ok()?,
             nested: nested.try_into().ok()?,
         })
@@ -51,10 +51,10 @@ impl SharedEntries {
 
     /// Size of the encoded entries, in bytes.
     pub fn bytes(&self) -> usize {
-        self.pieces().map(Bytes::len).sum()
+        self.chunks().map(Bytes::len).sum()
     }
 
-    fn pieces(&self) -> impl Iterator<Item = &Bytes> {
+    fn chunks(&self) -> impl Iterator<Item = &Bytes> {
         std::iter::once(&self.first).chain(&self.others)
     }
 }
@@ -66,9 +66,9 @@ impl MessageEntries for SharedEntries {
             nested: self.nested as usize,
             ..EntryLengths::default()
         };
-        for piece in self.pieces() {
-            lengths.prefixed += piece.len();
-            lengths.keep(piece);
+        for chunk in self.chunks() {
+            lengths.prefixed += chunk.len();
+            lengths.add_if_referenced(chunk);
         }
         lengths
     }
@@ -78,27 +78,27 @@ impl MessageEntries for SharedEntries {
     }
 
     #[inline]
-    fn put_prefixed(&self, to: &mut impl Target) {
-        self.pieces().for_each(|piece| to.put_payload(piece));
+    fn put_prefixed(&self, dst: &mut impl Target) {
+        self.chunks().for_each(|chunk| dst.put_payload(chunk));
     }
 
-    fn put_nested(&self, before: &mut MessageBuffer, to: &mut impl Target) {
-        before.flush(to);
-        let mut pieces = self.pieces();
-        while let Some(piece) = pieces.next() {
-            let mut left = &piece[..];
-            while let Some((length, rest)) = left.split_first_chunk() {
+    fn put_nested(&self, pending: &mut MessageBuffer, dst: &mut impl Target) {
+        pending.flush(dst);
+        let mut chunks = self.chunks();
+        while let Some(chunk) = chunks.next() {
+            let mut remaining = &chunk[..];
+            while let Some((length, rest)) = remaining.split_first_chunk() {
                 let length = u64::from_be_bytes(*length);
-                let mut head = EntryBuffer::new();
-                head.varint_field(0x3a, length);
-                head.flush(to);
-                let here = length.min(rest.len() as u64) as usize;
-                to.put_slice(&rest[..here]);
-                left = &rest[here..];
-                if (here as u64) < length
-                    && let Some(payload) = pieces.next()
+                let mut header = EntryBuffer::new();
+                header.varint_field(0x3a, length);
+                header.flush(dst);
+                let inline_len = length.min(rest.len() as u64) as usize;
+                dst.put_slice(&rest[..inline_len]);
+                remaining = &rest[inline_len..];
+                if (inline_len as u64) < length
+                    && let Some(payload) = chunks.next()
                 {
-                    to.put_payload(payload);
+                    dst.put_payload(payload);
                 }
             }
         }
@@ -117,10 +117,10 @@ pub fn shared_len(message: &Message, entries: &SharedEntries) -> usize {
 
 /// Like [`encode_message`](super::encode_message), but takes the entries from `entries`. The message's own entry list
 /// must be empty.
-pub fn encode_message_shared(message: &Message, entries: &SharedEntries, to: &mut impl Target) {
+pub fn encode_message_shared(message: &Message, entries: &SharedEntries, dst: &mut impl Target) {
     debug_assert!(
         message.entries.is_empty(),
         "the message has entries of its own"
     );
-    encode_with_entries(message, entries, to);
+    encode_with_entries(message, entries, dst);
 }

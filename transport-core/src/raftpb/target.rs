@@ -41,9 +41,9 @@ impl Target for BytesMut {
 /// separate buffer that references the payload's memory. Everything else is copied and coalesced.
 #[derive(Debug, Default)]
 pub struct Output {
-    pieces: VecDeque<Bytes>,
-    pieces_bytes: usize,
-    /// The bytes that follow `pieces`.
+    chunks: VecDeque<Bytes>,
+    chunk_bytes: usize,
+    /// The bytes that follow `chunks`.
     tail: BytesMut,
 }
 
@@ -55,7 +55,7 @@ impl Output {
 
     /// Size in bytes.
     pub fn len(&self) -> usize {
-        self.pieces_bytes + self.tail.len()
+        self.chunk_bytes + self.tail.len()
     }
 
     /// Whether the output is empty.
@@ -65,9 +65,9 @@ impl Output {
 
     /// Removes and returns the next buffer.
     pub fn pop(&mut self) -> Option<Bytes> {
-        if let Some(piece) = self.pieces.pop_front() {
-            self.pieces_bytes -= piece.len();
-            return Some(piece);
+        if let Some(chunk) = self.chunks.pop_front() {
+            self.chunk_bytes -= chunk.len();
+            return Some(chunk);
         }
         (!self.tail.is_empty()).then(|| self.tail.split().freeze())
     }
@@ -80,14 +80,14 @@ impl Output {
         if self.tail.capacity() > bytes_max {
             self.tail = BytesMut::new();
         }
-        if self.pieces.capacity() * size_of::<Bytes>() > bytes_max {
-            self.pieces = VecDeque::new();
+        if self.chunks.capacity() * size_of::<Bytes>() > bytes_max {
+            self.chunks = VecDeque::new();
         }
     }
 
-    fn push(&mut self, piece: Bytes) {
-        self.pieces_bytes += piece.len();
-        self.pieces.push_back(piece);
+    fn push(&mut self, chunk: Bytes) {
+        self.chunk_bytes += chunk.len();
+        self.chunks.push_back(chunk);
     }
 }
 
@@ -130,10 +130,10 @@ mod tests {
         }
         output.shrink(0);
         assert_eq!(output.len(), 100 * (4 + REFERENCE_BYTES_MIN));
-        let pieces = std::iter::from_fn(|| output.pop()).count();
-        assert_eq!(pieces, 200);
+        let chunks = std::iter::from_fn(|| output.pop()).count();
+        assert_eq!(chunks, 200);
         output.shrink(1 << 10);
-        assert_eq!(output.pieces.capacity(), 0);
+        assert_eq!(output.chunks.capacity(), 0);
         output.put_slice(b"x");
         assert_eq!(output.pop().unwrap(), &b"x"[..]);
     }

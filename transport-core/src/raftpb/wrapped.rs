@@ -19,7 +19,7 @@ use super::{
 };
 
 /// Offset that is added to a message's routing type to form the type of its wrapper.
-const WRAPPED: i32 = 0x2000;
+const WRAPPED_TYPE_OFFSET: i32 = 0x2000;
 /// Message types up to and including this one have the same meaning in etcd and raft-rs.
 const LAST_COMMON_TYPE: i32 = MessageType::RequestPreVoteResponse as i32;
 
@@ -32,9 +32,9 @@ impl Message {
     pub fn from_raft_rs_bytes(bytes: impl Into<Bytes>) -> Result<Message, DecodeError> {
         let bytes = bytes.into();
         let mut common = decode_message(bytes.clone())?;
-        let is_whole = (0..=LAST_COMMON_TYPE).contains(&common.msg_type)
+        let is_lossless = (0..=LAST_COMMON_TYPE).contains(&common.msg_type)
             && Part::Message.is_common(Reader::new(&bytes, 0, bytes.len()))?;
-        if !is_whole {
+        if !is_lossless {
             return Ok(wrap(&common, bytes));
         }
         if commit_term::is_vote(&common)
@@ -67,7 +67,7 @@ impl Message {
     /// Send wrapped messages only to members that have opted in to them.
     #[inline]
     pub fn is_wrapped(&self) -> bool {
-        (WRAPPED..=WRAPPED + LAST_COMMON_TYPE).contains(&self.msg_type)
+        (WRAPPED_TYPE_OFFSET..=WRAPPED_TYPE_OFFSET + LAST_COMMON_TYPE).contains(&self.msg_type)
     }
 
     /// The type used to select the message's channel and queue. Unlike [`kind`](Self::kind), it also works for wrapped
@@ -75,7 +75,9 @@ impl Message {
     #[inline]
     pub fn route_kind(&self) -> Option<MessageType> {
         match self.kind() {
-            None if self.is_wrapped() => MessageType::try_from(self.msg_type - WRAPPED).ok(),
+            None if self.is_wrapped() => {
+                MessageType::try_from(self.msg_type - WRAPPED_TYPE_OFFSET).ok()
+            }
             kind => kind,
         }
     }
@@ -89,7 +91,7 @@ pub(super) fn wrap(common: &Message, encoded: Bytes) -> Message {
         _ => MessageType::Append as i32,
     };
     Message {
-        msg_type: WRAPPED + route,
+        msg_type: WRAPPED_TYPE_OFFSET + route,
         to: common.to,
         from: common.from,
         term: common.term,
@@ -104,8 +106,8 @@ pub(super) fn common_fields(wrapped: &Message) -> Result<Message, DecodeError> {
     let common = decode_message(wrapped.context.clone())?;
     // The transport has validated only the wrapper's type, sender and recipient, so the inner message must match the
     // wrapper.
-    let outside = |m: &Message| (m.msg_type, m.to, m.from, m.term);
-    match outside(&wrap(&common, Bytes::new())) == outside(wrapped) {
+    let header = |m: &Message| (m.msg_type, m.to, m.from, m.term);
+    match header(&wrap(&common, Bytes::new())) == header(wrapped) {
         true => Ok(common),
         false => Err(DecodeError::WrappedMismatch),
     }
@@ -153,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_or_type_of_a_fork_is_kept_at_any_depth() {
+    fn fields_and_types_added_by_a_fork_are_preserved_at_any_depth() {
         for bytes in [
             &b"\x08\x13"[..],
             b"\x08\x03\x88\x01\x01",
@@ -170,9 +172,9 @@ mod tests {
     }
 
     #[test]
-    fn the_content_must_be_well_formed_and_match_the_outside() {
+    fn a_wrapped_message_must_be_well_formed_and_match_its_wrapper() {
         let vote = Message::from_raft_rs_bytes(&b"\x08\x05\x18\x01\x70\x01"[..]).unwrap();
-        let with = |content: &'static [u8]| {
+        let unwrap_with = |content: &'static [u8]| {
             let context = content.into();
             Message {
                 context,
@@ -180,9 +182,15 @@ mod tests {
             }
             .into_raft_rs_bytes()
         };
-        assert_eq!(with(b"\x08\x05\x18\x02"), Err(DecodeError::WrappedMismatch));
-        assert_eq!(with(b"\x08\x01\x18\x01"), Err(DecodeError::WrappedMismatch));
-        let group = with(b"\x08\x05\x18\x01\x73\x74");
+        assert_eq!(
+            unwrap_with(b"\x08\x05\x18\x02"),
+            Err(DecodeError::WrappedMismatch)
+        );
+        assert_eq!(
+            unwrap_with(b"\x08\x01\x18\x01"),
+            Err(DecodeError::WrappedMismatch)
+        );
+        let group = unwrap_with(b"\x08\x05\x18\x01\x73\x74");
         assert!(matches!(group, Err(DecodeError::WireType { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! All captures of real etcd traffic can be decoded, and encode to the same messages again.
+//! Every capture of real etcd traffic can be decoded, and its messages round-trip through the encoder.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,18 @@ use transport_core::{
     raftpb::{Message, MessageType, decode_message, encode_message},
 };
 
-use crate::support::{Exchange, exchanges, fixture, pieces, read_messages, stream_body};
+use crate::support::{
+    CapturedMessage, captured_messages, chunks, fixture, read_messages, stream_body,
+};
 
-/// The ways to feed a decoder: all at once, byte by byte, and in uneven pieces.
-const SIZES: [&[usize]; 4] = [&[usize::MAX >> 1], &[1], &[7, 1, 64, 3], &[4096]];
+/// The chunk sizes in which a decoder is fed: all at once, byte by byte, and in uneven chunks.
+const CHUNK_SIZES: [&[usize]; 4] = [&[usize::MAX >> 1], &[1], &[7, 1, 64, 3], &[4096]];
 
 fn read_append_stream(body: &Bytes, sizes: &[usize]) -> Vec<Message> {
     let mut decoder = MsgAppDecoder::new(MemberId(0x22), MemberId(0x11));
     let mut messages = Vec::new();
-    for piece in pieces(body, sizes) {
-        decoder.feed(piece);
+    for chunk in chunks(body, sizes) {
+        decoder.feed(chunk);
         while let Some(message) = decoder.next().unwrap() {
             messages.push(message);
         }
@@ -28,7 +30,7 @@ fn read_append_stream(body: &Bytes, sizes: &[usize]) -> Vec<Message> {
     messages
 }
 
-fn count(messages: &[Message]) -> BTreeMap<MessageType, usize> {
+fn count_by_type(messages: &[Message]) -> BTreeMap<MessageType, usize> {
     let mut counts = BTreeMap::new();
     for message in messages {
         *counts.entry(message.kind().unwrap()).or_default() += 1;
@@ -37,7 +39,7 @@ fn count(messages: &[Message]) -> BTreeMap<MessageType, usize> {
 }
 
 #[test]
-fn message_streams_of_all_versions() {
+fn message_streams_of_all_etcd_versions_round_trip() {
     use MessageType::*;
     let expected: [(&str, &[(MessageType, usize)]); 6] = [
         (
@@ -119,60 +121,74 @@ fn message_streams_of_all_versions() {
     ];
     for (name, counts) in expected {
         let body = stream_body(name);
-        let messages = read_messages(&body, SIZES[0]).unwrap();
-        assert_eq!(count(&messages), counts.iter().copied().collect(), "{name}");
-        for sizes in SIZES {
+        let messages = read_messages(&body, CHUNK_SIZES[0]).unwrap();
+        assert_eq!(
+            count_by_type(&messages),
+            counts.iter().copied().collect(),
+            "{name}"
+        );
+        for sizes in CHUNK_SIZES {
             assert_eq!(read_messages(&body, sizes).unwrap(), messages, "{name}");
         }
         assert!(messages.iter().all(|m| m.snapshot.is_none()), "{name}");
         assert!(messages.iter().all(|m| !m.is_local()), "{name}");
-        let mut ours = BytesMut::new();
+        let mut encoded = BytesMut::new();
         for message in &messages {
-            MessageEncoder::new().encode(message, &mut ours).unwrap();
+            MessageEncoder::new().encode(message, &mut encoded).unwrap();
         }
-        let ours = ours.freeze();
-        assert_eq!(read_messages(&ours, SIZES[0]).unwrap(), messages, "{name}");
+        let encoded = encoded.freeze();
+        assert_eq!(
+            read_messages(&encoded, CHUNK_SIZES[0]).unwrap(),
+            messages,
+            "{name}"
+        );
         assert!(
-            ours.len() <= body.len(),
+            encoded.len() <= body.len(),
             "{name}: nothing is written longer"
         );
     }
 }
 
 #[test]
-fn our_bytes_are_those_of_3_7() {
+fn encoded_bytes_match_etcd_3_7() {
     for name in [
         "message-from-3.7.3-follower.http",
         "message-from-3.7.3-leader.http",
     ] {
         let body = stream_body(name);
-        let mut ours = BytesMut::new();
-        for message in read_messages(&body, SIZES[0]).unwrap() {
-            MessageEncoder::new().encode(&message, &mut ours).unwrap();
+        let mut encoded = BytesMut::new();
+        for message in read_messages(&body, CHUNK_SIZES[0]).unwrap() {
+            MessageEncoder::new()
+                .encode(&message, &mut encoded)
+                .unwrap();
         }
-        assert_eq!(ours, body[..ours.len()], "{name}");
-        assert!(body.len() - ours.len() < 40, "{name}: one frame may be cut");
+        assert_eq!(encoded, body[..encoded.len()], "{name}");
+        assert!(
+            body.len() - encoded.len() < 40,
+            "{name}: one frame may be cut"
+        );
     }
 }
 
-/// The types of the frames in a body, read by their layout alone.
-fn tags(body: &[u8]) -> Vec<u8> {
-    let u64_at = |at: usize| u64::from_be_bytes(body[at..at + 8].try_into().unwrap()) as usize;
-    let mut at = 0;
+/// Returns the types of the frames in a body, using only the frame layout.
+fn frame_tags(body: &[u8]) -> Vec<u8> {
+    let u64_at =
+        |offset: usize| u64::from_be_bytes(body[offset..offset + 8].try_into().unwrap()) as usize;
+    let mut offset = 0;
     let mut tags = Vec::new();
-    while at < body.len() {
-        tags.push(body[at]);
-        match body[at] {
-            0 => at += 1,
+    while offset < body.len() {
+        tags.push(body[offset]);
+        match body[offset] {
+            0 => offset += 1,
             1 => {
-                let count = u64_at(at + 1);
-                at += 9;
+                let count = u64_at(offset + 1);
+                offset += 9;
                 for _ in 0..count {
-                    at += 8 + u64_at(at);
+                    offset += 8 + u64_at(offset);
                 }
-                at += 8;
+                offset += 8;
             }
-            2 => at += 9 + u64_at(at + 1),
+            2 => offset += 9 + u64_at(offset + 1),
             other => panic!("tag {other}"),
         }
     }
@@ -180,7 +196,7 @@ fn tags(body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn append_streams_of_all_versions() {
+fn append_streams_of_all_etcd_versions_round_trip() {
     for (name, heartbeats, entries) in [
         ("msgapp-from-3.4.23.http", 8, 10),
         ("msgapp-from-3.5.1.http", 8, 1),
@@ -188,13 +204,13 @@ fn append_streams_of_all_versions() {
         ("msgapp-from-3.7.3.http", 7, 56),
     ] {
         let body = stream_body(name);
-        let messages = read_append_stream(&body, SIZES[0]);
-        for sizes in SIZES {
+        let messages = read_append_stream(&body, CHUNK_SIZES[0]);
+        for sizes in CHUNK_SIZES {
             assert_eq!(read_append_stream(&body, sizes), messages, "{name}");
         }
-        let (beats, appends): (Vec<_>, Vec<_>) =
+        let (link_heartbeats, appends): (Vec<_>, Vec<_>) =
             messages.iter().partition(|m| m.is_link_heartbeat());
-        assert_eq!(beats.len(), heartbeats, "{name}");
+        assert_eq!(link_heartbeats.len(), heartbeats, "{name}");
         let indexes: Vec<u64> = appends
             .iter()
             .flat_map(|m| &m.entries)
@@ -203,36 +219,40 @@ fn append_streams_of_all_versions() {
         assert_eq!(indexes.len(), entries, "{name}");
         assert!(indexes.is_sorted_by(|a, b| a + 1 == *b), "{name}: no gap");
         for append in &appends {
-            let after = append.entries.first().map(|e| e.index);
+            let first_index = append.entries.first().map(|e| e.index);
             assert!(
-                after.is_none_or(|index| index == append.index + 1),
+                first_index.is_none_or(|index| index == append.index + 1),
                 "{name}"
             );
-            assert!(append.is_sound(), "{name}: {append:?}");
+            assert!(append.is_valid_append(), "{name}: {append:?}");
         }
 
-        let mut ours = BytesMut::new();
+        let mut encoded = BytesMut::new();
         let mut encoder = MsgAppEncoder::new();
         for message in &messages {
-            encoder.encode(message, &mut ours).unwrap();
+            encoder.encode(message, &mut encoded).unwrap();
         }
-        let ours = ours.freeze();
-        assert_eq!(read_append_stream(&ours, SIZES[0]), messages, "{name}");
+        let encoded = encoded.freeze();
         assert_eq!(
-            tags(&ours),
-            tags(&body),
+            read_append_stream(&encoded, CHUNK_SIZES[0]),
+            messages,
+            "{name}"
+        );
+        assert_eq!(
+            frame_tags(&encoded),
+            frame_tags(&body),
             "{name}: the same frames are compact"
         );
     }
 }
 
-trait Sound {
-    fn is_sound(&self) -> bool;
+trait ValidAppend {
+    fn is_valid_append(&self) -> bool;
 }
 
-impl Sound for Message {
-    /// The fields that are the same in every append of a leader.
-    fn is_sound(&self) -> bool {
+impl ValidAppend for Message {
+    /// Checks the invariants that hold for every append from a leader.
+    fn is_valid_append(&self) -> bool {
         self.msg_type == MessageType::Append as i32
             && self.term > 0
             && self.log_term <= self.term
@@ -242,13 +262,13 @@ impl Sound for Message {
     }
 }
 
-fn posts(name: &str) -> impl Iterator<Item = Exchange> {
-    let found = exchanges(name).into_iter();
-    found.filter(|e| e.start.starts_with("POST /raft "))
+fn posts(name: &str) -> impl Iterator<Item = CapturedMessage> {
+    let found = captured_messages(name).into_iter();
+    found.filter(|e| e.start_line.starts_with("POST /raft "))
 }
 
 #[test]
-fn pipeline_posts_of_all_versions() {
+fn pipeline_posts_of_all_etcd_versions_round_trip() {
     use MessageType::*;
     for (name, kinds) in [
         (
@@ -264,38 +284,38 @@ fn pipeline_posts_of_all_versions() {
         ("pipeline-post-3.6.16.http", &[HeartbeatResponse]),
         ("pipeline-post-3.7.3.http", &[Propose]),
     ] {
-        let mut seen = Vec::new();
+        let mut actual_kinds = Vec::new();
         for post in posts(name) {
             let message = decode_message(post.body.clone()).unwrap();
             let from = Headers::new(&post.headers).server_from().unwrap();
             assert_eq!(message.from, from.0, "{name}");
-            let mut ours = BytesMut::new();
-            encode_message(&message, &mut ours);
-            seen.push(message.kind().unwrap());
-            assert_eq!(decode_message(ours.freeze()), Ok(message), "{name}");
+            let mut encoded = BytesMut::new();
+            encode_message(&message, &mut encoded);
+            actual_kinds.push(message.kind().unwrap());
+            assert_eq!(decode_message(encoded.freeze()), Ok(message), "{name}");
         }
-        assert_eq!(&seen[..], kinds, "{name}");
+        assert_eq!(&actual_kinds[..], kinds, "{name}");
     }
 }
 
 #[test]
-fn snapshot_posts_of_all_versions() {
+fn snapshot_posts_of_all_etcd_versions_round_trip() {
     for (name, message_bytes, index, count, database) in [
         ("snapshot-post-head-3.5.1.http", 8117, 7207, 2, 0),
         ("snapshot-post-head-3.6.16.http", 9953, 100, 4, 1973),
         ("snapshot-post-head-3.7.3.http", 9943, 100, 4, 1984),
     ] {
-        let post = exchanges(name).remove(0);
-        for sizes in SIZES {
+        let post = captured_messages(name).remove(0);
+        for sizes in CHUNK_SIZES {
             let mut decoder = snapshot::EnvelopeDecoder::new(snapshot::ENVELOPE_BYTES_MAX);
-            let mut feed = pieces(&post.body, sizes);
+            let mut remaining_chunks = chunks(&post.body, sizes);
             let envelope = loop {
-                if let Some(found) = decoder.feed(feed.next().unwrap()).unwrap() {
+                if let Some(found) = decoder.feed(remaining_chunks.next().unwrap()).unwrap() {
                     break found;
                 }
             };
             assert_eq!(envelope.message_bytes, message_bytes, "{name}");
-            let rest = envelope.database.into_iter().chain(feed);
+            let rest = envelope.database.into_iter().chain(remaining_chunks);
             assert_eq!(rest.map(|b| b.len()).sum::<usize>(), database, "{name}");
             let message = envelope.message;
             assert_eq!(message.kind(), Some(MessageType::Snapshot));
@@ -308,17 +328,17 @@ fn snapshot_posts_of_all_versions() {
             assert!(members.contains(&message.to), "{name}");
             assert!(snapshot.data.starts_with(b"{\"Root\":"), "{name}");
 
-            let ours = snapshot::encode_envelope(&message);
+            let encoded = snapshot::encode_envelope(&message);
             let mut decoder = snapshot::EnvelopeDecoder::new(snapshot::ENVELOPE_BYTES_MAX);
-            let again = decoder.feed(ours).unwrap().unwrap();
-            assert_eq!(again.message, message, "{name}");
-            assert!(again.database.is_empty());
+            let decoded = decoder.feed(encoded).unwrap().unwrap();
+            assert_eq!(decoded.message, message, "{name}");
+            assert!(decoded.database.is_empty());
         }
     }
 }
 
 #[test]
-fn answers_of_all_versions_are_understood() {
+fn responses_of_all_etcd_versions_are_interpreted() {
     for (name, delivered) in [
         ("pipeline-answers-from-3.5.1.http", 5),
         ("pipeline-answer-3.6.16.http", 1),
@@ -327,20 +347,32 @@ fn answers_of_all_versions_are_understood() {
         ("snapshot-answer-3.6.16.http", 1),
         ("snapshot-answer-3.7.3.http", 2),
     ] {
-        let answers = exchanges(name).into_iter();
-        let verdicts = answers.map(|a| {
-            let status = a.start.split(' ').nth(1).unwrap().parse().unwrap();
-            PostVerdict::read(status, &a.body)
+        let responses = captured_messages(name).into_iter();
+        let verdicts = responses.map(|response| {
+            let status = response
+                .start_line
+                .split(' ')
+                .nth(1)
+                .unwrap()
+                .parse()
+                .unwrap();
+            PostVerdict::read(status, &response.body)
         });
         let count = verdicts.filter(|v| *v == PostVerdict::Delivered).count();
         assert_eq!(count, delivered, "{name}");
     }
     for name in ["message-from-3.4.23.http", "msgapp-from-3.7.3.http"] {
-        let answer = exchanges(name).remove(0);
-        let status = answer.start.split(' ').nth(1).unwrap().parse().unwrap();
+        let response = captured_messages(name).remove(0);
+        let status = response
+            .start_line
+            .split(' ')
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap();
         for kind in StreamKind::ALL {
             let local = Version::new(3, 6, 0);
-            let verdict = DialVerdict::read(local, kind, status, &answer.headers, b"");
+            let verdict = DialVerdict::read(local, kind, status, &response.headers, b"");
             assert_eq!(verdict, DialVerdict::Accepted, "{name}");
         }
     }

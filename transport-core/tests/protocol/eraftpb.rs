@@ -9,7 +9,7 @@ use crate::support::{entry, message, snapshot};
 
 proptest! {
     #[test]
-    fn messages_survive(mut message in message()) {
+    fn messages_round_trip(mut message in message()) {
         message.msg_type = message.msg_type.rem_euclid(19);
         for entry in &mut message.entries {
             entry.entry_type = entry.entry_type.rem_euclid(3);
@@ -24,7 +24,7 @@ proptest! {
     }
 
     #[test]
-    fn entries_and_snapshots_survive(mut entry in entry(), snapshot in snapshot()) {
+    fn entries_and_snapshots_round_trip(mut entry in entry(), snapshot in snapshot()) {
         entry.entry_type = entry.entry_type.rem_euclid(3);
         let converted = theirs::Entry::try_from(entry.clone()).unwrap();
         prop_assert_eq!(Entry::try_from(converted), Ok(entry));
@@ -34,7 +34,7 @@ proptest! {
 }
 
 #[test]
-fn hard_states_survive() {
+fn hard_states_round_trip() {
     let state = HardState {
         term: 3,
         vote: 7,
@@ -64,31 +64,34 @@ fn payloads_are_moved_not_copied() {
     let converted = theirs::Message::try_from(message).unwrap();
     assert_eq!(converted.get_entries()[0].data.as_ptr(), data.as_ptr());
     assert_eq!(converted.context.as_ptr(), context.as_ptr());
-    let back = Message::try_from(converted).unwrap();
-    assert_eq!(back.entries[0].data.as_ptr(), data.as_ptr());
-    assert_eq!(back.context.as_ptr(), context.as_ptr());
+    let round_tripped = Message::try_from(converted).unwrap();
+    assert_eq!(round_tripped.entries[0].data.as_ptr(), data.as_ptr());
+    assert_eq!(round_tripped.context.as_ptr(), context.as_ptr());
 }
 
 #[test]
-fn kinds_raft_rs_lacks_are_refused_instead_of_read_as_zero() {
+fn types_missing_from_raft_rs_are_rejected_instead_of_read_as_zero() {
     for number in [-1, 19, 20, 21, 22, 23, 24, i32::MAX] {
         let message = Message {
             msg_type: number,
             ..Message::default()
         };
-        let refused = theirs::Message::try_from(message);
-        assert_eq!(refused, Err(UnknownEnum::MessageType(number)));
+        let result = theirs::Message::try_from(message);
+        assert_eq!(result, Err(UnknownEnum::MessageType(number)));
     }
-    let odd = Entry {
+    let unknown_entry = Entry {
         entry_type: 3,
         ..Entry::default()
     };
     let message = Message {
         msg_type: MessageType::Append as i32,
-        entries: vec![odd.clone()],
+        entries: vec![unknown_entry.clone()],
         ..Message::default()
     };
-    assert_eq!(theirs::Entry::try_from(odd), Err(UnknownEnum::EntryType(3)));
+    assert_eq!(
+        theirs::Entry::try_from(unknown_entry),
+        Err(UnknownEnum::EntryType(3))
+    );
     assert_eq!(
         theirs::Message::try_from(message),
         Err(UnknownEnum::EntryType(3))
@@ -96,21 +99,21 @@ fn kinds_raft_rs_lacks_are_refused_instead_of_read_as_zero() {
 }
 
 #[test]
-fn fields_that_only_raft_rs_has_are_refused() {
+fn fields_that_only_raft_rs_has_are_rejected() {
     let entry = theirs::Entry {
         context: Bytes::from_static(b"lost"),
         ..Default::default()
     };
     let message = theirs::Message::default;
-    let refused = UnsupportedField::EntryContext;
-    assert_eq!(Entry::try_from(entry.clone()), Err(refused));
-    for (message, refused) in [
+    let expected = UnsupportedField::EntryContext;
+    assert_eq!(Entry::try_from(entry.clone()), Err(expected));
+    for (message, expected) in [
         (
             theirs::Message {
                 entries: vec![theirs::Entry::default(), entry].into(),
                 ..message()
             },
-            refused,
+            expected,
         ),
         (
             theirs::Message {
@@ -127,12 +130,12 @@ fn fields_that_only_raft_rs_has_are_refused() {
             UnsupportedField::Priority(-7),
         ),
     ] {
-        assert_eq!(Message::try_from(message), Err(refused));
+        assert_eq!(Message::try_from(message), Err(expected));
     }
 }
 
 #[test]
-fn hints_of_raft_rs_are_left_out() {
+fn raft_rs_hint_fields_are_dropped() {
     let entry = theirs::Entry {
         term: 1,
         sync_log: true,
@@ -156,19 +159,19 @@ fn hints_of_raft_rs_are_left_out() {
 }
 
 #[test]
-fn an_empty_snapshot_is_none_to_raft_rs() {
+fn an_empty_snapshot_converts_to_none_except_in_snapshot_messages() {
     let message = |kind: MessageType| Message {
         msg_type: kind as i32,
         snapshot: Some(Box::default()),
         ..Message::default()
     };
-    let has = |kind| {
+    let has_snapshot = |kind| {
         theirs::Message::try_from(message(kind))
             .unwrap()
             .has_snapshot()
     };
-    assert!(!has(MessageType::Heartbeat));
-    assert!(has(MessageType::Snapshot));
+    assert!(!has_snapshot(MessageType::Heartbeat));
+    assert!(has_snapshot(MessageType::Snapshot));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Golden bytes from the Go encoders of three generations.
+//! Golden bytes produced by the encoders of three etcd versions.
 
 use bytes::{Bytes, BytesMut};
 use transport_core::{
@@ -65,7 +65,7 @@ fn append(log_term: u64, index: u64, commit: u64, entries: &[(u64, &'static str)
 }
 
 /// The messages of the golden files, by their names in the files.
-fn named(name: &str) -> Message {
+fn golden_message(name: &str) -> Message {
     match name {
         "linkhb" => Message::link_heartbeat(),
         "hb" => heartbeat(),
@@ -77,9 +77,9 @@ fn named(name: &str) -> Message {
 }
 
 fn frame(message: &Message) -> Bytes {
-    let mut to = BytesMut::new();
-    MessageEncoder::new().encode(message, &mut to).unwrap();
-    to.freeze()
+    let mut buf = BytesMut::new();
+    MessageEncoder::new().encode(message, &mut buf).unwrap();
+    buf.freeze()
 }
 
 fn read_frame(frame: &Bytes) -> Message {
@@ -91,27 +91,32 @@ fn read_frame(frame: &Bytes) -> Message {
 }
 
 #[test]
-fn frames_of_3_5_and_3_6_read_as_the_same_messages() {
+fn etcd_3_5_and_3_6_frames_decode_to_the_same_messages() {
     for file in ["golden-35.txt", "golden-36.txt"] {
         let text = String::from_utf8(fixture(file)).unwrap();
-        let mut framed = 0;
+        let mut frame_count = 0;
         for line in text.lines().filter(|line| line.contains(" len=")) {
-            let words: Vec<&str> = line.split(' ').collect();
-            let bytes = hex(words[2]);
-            let length: usize = words[1].strip_prefix("len=").unwrap().parse().unwrap();
+            let columns: Vec<&str> = line.split(' ').collect();
+            let bytes = hex(columns[2]);
+            let length: usize = columns[1].strip_prefix("len=").unwrap().parse().unwrap();
             assert_eq!(bytes.len(), 8 + length);
             let message = read_frame(&bytes);
-            assert_eq!(message, named(words[0]), "{file}: {}", words[0]);
-            assert!(message.is_link_heartbeat() == (words[0] == "linkhb"));
+            assert_eq!(
+                message,
+                golden_message(columns[0]),
+                "{file}: {}",
+                columns[0]
+            );
+            assert!(message.is_link_heartbeat() == (columns[0] == "linkhb"));
             assert_eq!(read_frame(&frame(&message)), message);
-            framed += 1;
+            frame_count += 1;
         }
-        assert_eq!(framed, 5, "{file}");
+        assert_eq!(frame_count, 5, "{file}");
     }
 }
 
 #[test]
-fn sparse_bytes_that_old_members_decoded_are_the_ones_we_write() {
+fn encoding_matches_the_sparse_bytes_that_old_etcd_versions_decode() {
     for file in ["golden-35.txt", "golden-36.txt"] {
         let text = String::from_utf8(fixture(file)).unwrap();
         let sparse = text.lines().filter(|line| line.contains(" <nil> "));
@@ -120,30 +125,38 @@ fn sparse_bytes_that_old_members_decoded_are_the_ones_we_write() {
         assert_eq!(sparse.len(), names.len(), "{file}");
         for (bytes, name) in sparse.into_iter().zip(names) {
             let bytes = hex(bytes);
-            assert_eq!(decode_message(bytes.clone()), Ok(named(name)), "{name}");
-            let ours = frame(&named(name)).slice(8..);
+            assert_eq!(
+                decode_message(bytes.clone()),
+                Ok(golden_message(name)),
+                "{name}"
+            );
+            let encoded = frame(&golden_message(name)).slice(8..);
             // etcd writes only one zero field here: the type of the entry.
-            let sparser = if name == "app" {
+            let expected = if name == "app" {
                 hex("0803100218012005280430093a04 1005180a 4009")
             } else {
                 bytes
             };
-            assert_eq!(ours, sparser, "{name}");
+            assert_eq!(encoded, expected, "{name}");
         }
     }
 }
 
 /// etcd has no test that compares bytes with those of real members.
 #[test]
-fn message_frames_of_main_are_byte_for_byte_ours() {
+fn message_frames_match_etcd_main_byte_for_byte() {
     let text = String::from_utf8(fixture("golden-main-3.8.txt")).unwrap();
-    let mut seen = 0;
+    let mut frame_count = 0;
     for line in text.lines().filter(|line| line.starts_with("MSG ")) {
-        let words: Vec<&str> = line.split(' ').collect();
-        assert_eq!(frame(&named(words[1])), hex(words[2]), "{line}");
-        seen += 1;
+        let columns: Vec<&str> = line.split(' ').collect();
+        assert_eq!(
+            frame(&golden_message(columns[1])),
+            hex(columns[2]),
+            "{line}"
+        );
+        frame_count += 1;
     }
-    assert_eq!(seen, 4);
+    assert_eq!(frame_count, 4);
 }
 
 /// The messages of the append stream in the golden files, in order.
@@ -159,7 +172,7 @@ fn append_stream() -> [Message; 6] {
 }
 
 #[test]
-fn the_append_stream_of_main_reads_as_its_messages() {
+fn decodes_the_append_stream_of_etcd_main() {
     let text = String::from_utf8(fixture("golden-main-3.8.txt")).unwrap();
     let frames = text.lines().filter(|line| line.starts_with("V2 "));
     let frames: Vec<Bytes> = frames
@@ -176,9 +189,9 @@ fn the_append_stream_of_main_reads_as_its_messages() {
 }
 
 #[test]
-fn our_append_stream_differs_by_the_zero_types_alone() {
+fn the_append_stream_differs_from_etcd_only_by_omitting_zero_types() {
     let mut encoder = MsgAppEncoder::new();
-    for (message, ours, counted) in [
+    for (message_index, expected_hex, expected_len) in [
         (0, "00", 2),
         (
             1,
@@ -203,20 +216,22 @@ fn our_append_stream_differs_by_the_zero_types_alone() {
             23,
         ),
     ] {
-        let mut to = BytesMut::new();
-        let length = encoder.encode(&append_stream()[message], &mut to).unwrap();
-        assert_eq!(to, hex(ours), "{message}");
-        assert_eq!(length, counted, "{message}");
+        let mut buf = BytesMut::new();
+        let length = encoder
+            .encode(&append_stream()[message_index], &mut buf)
+            .unwrap();
+        assert_eq!(buf, hex(expected_hex), "{message_index}");
+        assert_eq!(length, expected_len, "{message_index}");
     }
 }
 
 /// etcd has no test for this.
 #[test]
-fn state_begins_anew_with_each_connection() {
+fn encoder_state_is_reset_for_each_connection() {
     let [_, _, abc, ..] = append_stream();
-    let mut to = BytesMut::new();
-    MsgAppEncoder::new().encode(&abc, &mut to).unwrap();
-    assert_eq!(to[0], 2, "nothing to continue from");
+    let mut buf = BytesMut::new();
+    MsgAppEncoder::new().encode(&abc, &mut buf).unwrap();
+    assert_eq!(buf[0], 2, "nothing to continue from");
     let origin = Message {
         term: 0,
         log_term: 0,
@@ -224,13 +239,13 @@ fn state_begins_anew_with_each_connection() {
         entries: Vec::new(),
         ..abc
     };
-    let mut to = BytesMut::new();
-    MsgAppEncoder::new().encode(&origin, &mut to).unwrap();
-    assert_eq!(to[0], 1, "a fresh stream stands at term 0, index 0");
+    let mut buf = BytesMut::new();
+    MsgAppEncoder::new().encode(&origin, &mut buf).unwrap();
+    assert_eq!(buf[0], 1, "a fresh stream stands at term 0, index 0");
 }
 
 #[test]
-fn the_captured_frames_of_3_4_read_as_documented() {
+fn captured_etcd_3_4_frames_decode_as_documented() {
     let body = hex(
         "00 02 0000000000000037 0803 10e88df7ee97b8a6b957 18b6c2d4e29ea4cab5b601 2002 2801 3002 \
          3a06080010021803 4002 4a0a12080a0228001000180050005800 \

@@ -1,9 +1,9 @@
-//! The rules of the handshake, in tables and with the headers of captured requests.
+//! Tests of the handshake rules, using tables of cases and the headers of captured requests.
 
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use transport_core::{ClusterId, MemberId, handshake::*};
 
-use crate::support::exchanges;
+use crate::support::captured_messages;
 
 const LOCAL: MemberId = MemberId(0xb66b_2921_ec55_2136);
 const PEER: MemberId = MemberId(0x8129_e037_1791_2765);
@@ -29,19 +29,19 @@ impl Membership for Members {
 }
 
 #[test]
-fn a_captured_stream_request_is_accepted_and_is_what_we_would_send() {
+fn a_captured_stream_request_is_accepted_and_matches_the_generated_one() {
     for (name, version) in [
         ("stream-request-3.6.16.http", Version::new(3, 6, 16)),
         ("stream-request-3.7.3.http", Version::new(3, 7, 3)),
     ] {
-        let request = exchanges(name).remove(0);
-        let theirs = Headers::new(&request.headers);
-        let to: MemberId = theirs.raft_to().unwrap().parse().unwrap();
-        let cluster: ClusterId = theirs.cluster_id().unwrap().parse().unwrap();
-        let path = request.start.split(' ').nth(1).unwrap();
+        let request = captured_messages(name).remove(0);
+        let captured = Headers::new(&request.headers);
+        let to: MemberId = captured.raft_to().unwrap().parse().unwrap();
+        let cluster: ClusterId = captured.cluster_id().unwrap().parse().unwrap();
+        let path = request.start_line.split(' ').nth(1).unwrap();
 
-        struct Everyone;
-        impl Membership for Everyone {
+        struct AllPeers;
+        impl Membership for AllPeers {
             fn is_removed(&self, _: MemberId) -> bool {
                 false
             }
@@ -50,20 +50,20 @@ fn a_captured_stream_request_is_accepted_and_is_what_we_would_send() {
             }
         }
         let local = Identity::new(to, cluster, Version::new(3, 6, 0));
-        let accepted = check_stream(&local, &Method::GET, path, &request.headers, &Everyone);
+        let accepted = check_stream(&local, &Method::GET, path, &request.headers, &AllPeers);
         let accepted = accepted.unwrap();
         assert_eq!(accepted.kind, StreamKind::MsgAppV2);
-        assert_eq!(Some(accepted.from), theirs.server_from());
+        assert_eq!(Some(accepted.from), captured.server_from());
 
-        let mut dialler = Identity::new(accepted.from, cluster, version);
-        dialler.peer_urls = theirs.peer_urls();
-        let ours = dialler.request_headers(Some(to));
-        let mut theirs = request.headers.clone();
+        let mut dialer = Identity::new(accepted.from, cluster, version);
+        dialer.peer_urls = captured.peer_urls();
+        let generated = dialer.request_headers(Some(to));
+        let mut expected = request.headers.clone();
         for name in ["host", "user-agent", "accept-encoding"] {
-            theirs.remove(name);
+            expected.remove(name);
         }
-        assert_eq!(ours, theirs);
-        assert_eq!(accepted.kind.path(dialler.id), path);
+        assert_eq!(generated, expected);
+        assert_eq!(accepted.kind.path(dialer.id), path);
     }
 }
 
@@ -75,17 +75,17 @@ fn captured_posts_are_accepted_with_their_introduction() {
         "probing-3.6.16.http",
         "probing-3.7.3.http",
     ] {
-        for request in exchanges(name) {
-            let mut words = request.start.split(' ');
+        for request in captured_messages(name) {
+            let mut words = request.start_line.split(' ');
             if words.next() != Some("POST") || words.next() == Some(PROBING_PATH) {
                 continue;
             }
-            let theirs = Headers::new(&request.headers);
-            let cluster = theirs.cluster_id().unwrap().parse().unwrap();
+            let captured = Headers::new(&request.headers);
+            let cluster = captured.cluster_id().unwrap().parse().unwrap();
             let local = Identity::new(LOCAL, cluster, Version::new(3, 6, 0));
             let introduction = check_post(&local, &Method::POST, &request.headers).unwrap();
             let introduction = introduction.unwrap();
-            assert_eq!(Some(introduction.id), theirs.server_from());
+            assert_eq!(Some(introduction.id), captured.server_from());
             assert_eq!(introduction.urls.len(), 1);
         }
     }
@@ -105,23 +105,23 @@ fn headers(changes: &[(&str, &str)]) -> HeaderMap {
     headers
 }
 
-fn stream(path: &str, changes: &[(&str, &str)]) -> Result<StreamRequest, Verdict> {
+fn check_stream_request(path: &str, changes: &[(&str, &str)]) -> Result<StreamRequest, Verdict> {
     let members = Members { removed: false };
     check_stream(&identity(), &Method::GET, path, &headers(changes), &members)
 }
 
 #[test]
-fn stream_requests_row_by_row() {
-    let good = "/raft/stream/message/8129e03717912765";
+fn stream_requests_are_validated_as_in_etcd() {
+    let valid_path = "/raft/stream/message/8129e03717912765";
     let accepted = |kind| Ok(StreamRequest { kind, from: PEER });
-    let urls = Introduction {
+    let introduction = Introduction {
         id: MemberId(0x1234),
         urls: vec!["http://a:1".into(), "http://b:2".into()],
     };
     let incompatible = || Err(Verdict::IncompatibleVersion);
     let message = || accepted(StreamKind::Message);
     for (path, changes, expected) in [
-        (good, &[][..], message()),
+        (valid_path, &[][..], message()),
         (
             "/raft/stream/msgapp/8129e03717912765",
             &[],
@@ -164,36 +164,64 @@ fn stream_requests_row_by_row() {
         (
             "/raft/stream/message/1234",
             &[("x-peerurls", "http://a:1,http://b:2")],
-            Err(Verdict::SenderNotFound(Some(urls))),
+            Err(Verdict::SenderNotFound(Some(introduction))),
         ),
-        (good, &[("x-raft-to", "")], Err(Verdict::ToFieldMismatch)),
         (
-            good,
+            valid_path,
+            &[("x-raft-to", "")],
+            Err(Verdict::ToFieldMismatch),
+        ),
+        (
+            valid_path,
             &[("x-raft-to", "B66B2921EC552136")],
             Err(Verdict::ToFieldMismatch),
         ),
         (
-            good,
+            valid_path,
             &[("x-etcd-cluster-id", "")],
             Err(Verdict::ClusterIdMismatch),
         ),
         (
-            good,
+            valid_path,
             &[("x-etcd-cluster-id", "05d9487856336506b")],
             Err(Verdict::ClusterIdMismatch),
         ),
         // The local version is 3.5.1 with a minimum of 3.0.0. Only major and minor are compared.
-        (good, &[("x-server-version", "3.0.0-alpha")], message()),
-        (good, &[("x-server-version", "4.9.9")], message()),
-        (good, &[("x-server-version", "2.9.9")], incompatible()),
-        (good, &[("x-server-version", "")], incompatible()),
-        (good, &[("x-server-version", "v3.5.0")], incompatible()),
-        (good, &[("x-min-cluster-version", "")], message()),
-        (good, &[("x-min-cluster-version", "3.5.99")], message()),
-        (good, &[("x-min-cluster-version", "3.6.0")], incompatible()),
-        (good, &[("x-min-cluster-version", "3")], incompatible()),
+        (
+            valid_path,
+            &[("x-server-version", "3.0.0-alpha")],
+            message(),
+        ),
+        (valid_path, &[("x-server-version", "4.9.9")], message()),
+        (valid_path, &[("x-server-version", "2.9.9")], incompatible()),
+        (valid_path, &[("x-server-version", "")], incompatible()),
+        (
+            valid_path,
+            &[("x-server-version", "v3.5.0")],
+            incompatible(),
+        ),
+        (valid_path, &[("x-min-cluster-version", "")], message()),
+        (
+            valid_path,
+            &[("x-min-cluster-version", "3.5.99")],
+            message(),
+        ),
+        (
+            valid_path,
+            &[("x-min-cluster-version", "3.6.0")],
+            incompatible(),
+        ),
+        (
+            valid_path,
+            &[("x-min-cluster-version", "3")],
+            incompatible(),
+        ),
     ] {
-        assert_eq!(stream(path, changes), expected, "{path} {changes:?}");
+        assert_eq!(
+            check_stream_request(path, changes),
+            expected,
+            "{path} {changes:?}"
+        );
     }
 }
 
@@ -214,13 +242,13 @@ fn an_introduction_needs_an_id_and_urls() {
         (introduction.id, &introduction.urls[..]),
         (PEER, &["http://a:1".to_owned()][..])
     );
-    let flood = "http://a:1,".repeat(1000);
-    let bounded = post(&[("x-peerurls", &flood)]).unwrap().unwrap();
+    let too_many_urls = "http://a:1,".repeat(1000);
+    let bounded = post(&[("x-peerurls", &too_many_urls)]).unwrap().unwrap();
     assert_eq!(bounded.urls.len(), 32);
 }
 
 #[test]
-fn no_verdict_is_forbidden_and_each_body_ends_in_one_line_feed() {
+fn no_rejection_has_status_403_and_each_body_ends_in_one_newline() {
     let cause = || "x".to_owned();
     for verdict in [
         Verdict::MethodNotAllowed { allow: "GET" },
@@ -251,7 +279,7 @@ fn no_verdict_is_forbidden_and_each_body_ends_in_one_line_feed() {
 }
 
 #[test]
-fn dial_answers_row_by_row() {
+fn dial_responses_map_to_the_expected_verdicts() {
     let local = Version::new(3, 6, 0);
     let code = |code| StatusCode::from_u16(code).unwrap();
     for (version, status, body, expected) in [
@@ -314,7 +342,7 @@ fn dial_answers_row_by_row() {
 }
 
 #[test]
-fn post_answers_row_by_row() {
+fn post_responses_map_to_the_expected_verdicts() {
     let code = |code| StatusCode::from_u16(code).unwrap();
     for (status, body, expected) in [
         (204, "", PostVerdict::Delivered),

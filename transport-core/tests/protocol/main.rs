@@ -1,6 +1,6 @@
-//! Tests of the protocol: bytes of real members, tables of rules, and properties of the codecs.
+//! Protocol tests: bytes captured from real members, table-driven handshake tests, and property tests of the codecs.
 //!
-//! They are one program, because each program takes seconds to build.
+//! They share one binary, because each test binary takes seconds to build.
 
 mod captures;
 #[cfg(feature = "eraftpb")]

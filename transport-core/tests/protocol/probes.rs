@@ -1,4 +1,4 @@
-//! The answers of these rules to probes of a peer port are the same as those of real members.
+//! The handshake rules respond to probes of a peer port exactly as real etcd members do.
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, StatusCode};
@@ -10,25 +10,25 @@ use transport_core::{
 
 use crate::{
     handshake::{Members, identity},
-    support::{find, fixture, header},
+    support::{find, fixture, parse_header},
 };
 
-/// An answer: status, headers and body.
-type Answer = (StatusCode, HeaderMap, String);
+/// A response: status, headers and body.
+type Response = (StatusCode, HeaderMap, String);
 
-fn answer(verdict: Verdict, endpoint: Endpoint) -> Answer {
+fn rejection_response(verdict: Verdict, endpoint: Endpoint) -> Response {
     let headers = verdict.headers(&identity(), endpoint);
     (verdict.status(), headers, verdict.body())
 }
 
-/// A peer port that consists only of the rules.
-fn serve(method: &Method, path: &str, headers: &HeaderMap, body: &[u8], removed: bool) -> Answer {
+/// Simulates a peer port using only the handshake rules.
+fn serve(method: &Method, path: &str, headers: &HeaderMap, body: &[u8], removed: bool) -> Response {
     let local = identity();
     let members = Members { removed };
     if path.starts_with(STREAM_PATH) {
         return match check_stream(&local, method, path, headers, &members) {
             Ok(_) => (StatusCode::OK, local.stream_headers(), String::new()),
-            Err(verdict) => answer(verdict, Endpoint::Stream),
+            Err(verdict) => rejection_response(verdict, Endpoint::Stream),
         };
     }
     let endpoint = match path {
@@ -37,10 +37,10 @@ fn serve(method: &Method, path: &str, headers: &HeaderMap, body: &[u8], removed:
         other => panic!("{other}"),
     };
     if let Err(verdict) = check_post(&local, method, headers) {
-        return answer(verdict, endpoint);
+        return rejection_response(verdict, endpoint);
     }
     let body = Bytes::copy_from_slice(body);
-    let refused = match endpoint {
+    let rejection = match endpoint {
         Endpoint::Raft if removed => Some(Verdict::MessageRefused),
         Endpoint::Raft => decode_message(body)
             .err()
@@ -52,8 +52,8 @@ fn serve(method: &Method, path: &str, headers: &HeaderMap, body: &[u8], removed:
             Some(Verdict::SnapshotMalformed { cause })
         }
     };
-    match refused {
-        Some(verdict) => answer(verdict, endpoint),
+    match rejection {
+        Some(verdict) => rejection_response(verdict, endpoint),
         None => (
             StatusCode::NO_CONTENT,
             local.cluster_headers(),
@@ -62,46 +62,46 @@ fn serve(method: &Method, path: &str, headers: &HeaderMap, body: &[u8], removed:
     }
 }
 
-/// A request sent with curl, and the answer of the member.
+/// A request sent with curl, and the member's response.
 struct Probe {
     method: Method,
     path: String,
     headers: HeaderMap,
     body: Vec<u8>,
     removed: bool,
-    /// `None` if the connection was closed without an answer.
-    answer: Option<Answer>,
+    /// `None` if the connection was closed without a response.
+    response: Option<Response>,
 }
 
 fn probes() -> Vec<Probe> {
     const HOST: &[u8] = b" http://127.0.0.1:12380";
     let mut rest = &fixture("http-error-probes-3.5.1.txt")[..];
-    let mut found = Vec::new();
+    let mut probes = Vec::new();
     let mut removed = false;
-    while let Some(at) = find(rest, b"##### ") {
-        removed |= find(&rest[..at], b" removed from cluster ").is_some();
-        let block = &rest[at + 5..];
-        let url = find(block, HOST).unwrap();
-        let options = &block[..url];
-        let block = &block[url + HOST.len()..];
-        let line = find(block, b"\n").unwrap();
+    while let Some(offset) = find(rest, b"##### ") {
+        removed |= find(&rest[..offset], b" removed from cluster ").is_some();
+        let block = &rest[offset + 5..];
+        let url_start = find(block, HOST).unwrap();
+        let options = &block[..url_start];
+        let block = &block[url_start + HOST.len()..];
+        let line_end = find(block, b"\n").unwrap();
         let end = find(block, b" [rc=").unwrap();
-        let path = str::from_utf8(&block[..line]).unwrap().to_owned();
-        let answer = (line < end).then(|| parse_answer(&block[line + 1..end]));
+        let path = str::from_utf8(&block[..line_end]).unwrap().to_owned();
+        let response = (line_end < end).then(|| parse_response(&block[line_end + 1..end]));
         rest = &block[end..];
         if path.starts_with(STREAM_PATH) || path == RAFT_PATH || path == SNAPSHOT_PATH {
             let (method, headers, body) = parse_options(options);
-            found.push(Probe {
+            probes.push(Probe {
                 method,
                 path,
                 headers,
                 body,
                 removed,
-                answer: answer.flatten(),
+                response: response.flatten(),
             });
         }
     }
-    found
+    probes
 }
 
 /// Parses `-X METHOD`, `-H Name:value` and `--data-binary bytes`.
@@ -109,14 +109,13 @@ fn parse_options(options: &[u8]) -> (Method, HeaderMap, Vec<u8>) {
     let mut method = Method::GET;
     let mut headers = HeaderMap::new();
     let mut body = Vec::new();
-    let mut words = options.split(|b| *b == b' ').filter(|w| !w.is_empty());
-    while let Some(option) = words.next() {
-        let value = words.next().unwrap();
+    let mut args = options.split(|b| *b == b' ').filter(|w| !w.is_empty());
+    while let Some(option) = args.next() {
+        let value = args.next().unwrap();
         match option {
             b"-X" => method = Method::from_bytes(value).unwrap(),
-            b"-H" => {
-                headers.extend([header(str::from_utf8(value).unwrap())].map(|(n, v)| (Some(n), v)))
-            }
+            b"-H" => headers
+                .extend([parse_header(str::from_utf8(value).unwrap())].map(|(n, v)| (Some(n), v))),
             b"--data-binary" => body = value.to_vec(),
             other => panic!("{}", String::from_utf8_lossy(other)),
         }
@@ -124,17 +123,17 @@ fn parse_options(options: &[u8]) -> (Method, HeaderMap, Vec<u8>) {
     (method, headers, body)
 }
 
-fn parse_answer(bytes: &[u8]) -> Option<Answer> {
+fn parse_response(bytes: &[u8]) -> Option<Response> {
     let end = find(bytes, b"\r\n\r\n")?;
     let head = str::from_utf8(&bytes[..end]).unwrap();
     let mut lines = head.split("\r\n");
     let status = lines.next()?.split(' ').nth(1)?.parse().unwrap();
     let body = String::from_utf8(bytes[end + 4..].to_vec()).unwrap();
-    Some((status, lines.map(header).collect(), body))
+    Some((status, lines.map(parse_header).collect(), body))
 }
 
 #[test]
-fn real_answers_are_ours() {
+fn responses_match_those_of_etcd() {
     let probes = probes();
     assert_eq!(probes.len(), 21);
     for probe in probes {
@@ -144,26 +143,26 @@ fn real_answers_are_ours() {
             headers,
             body,
             removed,
-            answer,
+            response,
         } = probe;
-        let what = format!("{method} {path} {headers:?}");
-        let (status, ours, text) = serve(&method, &path, &headers, &body, removed);
-        let Some((theirs_status, mut theirs, theirs_text)) = answer else {
-            // The version is malformed, and the Go handler panicked.
+        let description = format!("{method} {path} {headers:?}");
+        let (status, actual_headers, text) = serve(&method, &path, &headers, &body, removed);
+        let Some((etcd_status, mut etcd_headers, etcd_text)) = response else {
+            // The version is malformed, which made etcd's handler panic.
             assert_eq!(
                 (status, &text[..]),
                 (StatusCode::PRECONDITION_FAILED, "incompatible version\n")
             );
             continue;
         };
-        assert_eq!(status, theirs_status, "{what}");
-        assert_eq!(text, theirs_text, "{what}");
+        assert_eq!(status, etcd_status, "{description}");
+        assert_eq!(text, etcd_text, "{description}");
         // Headers that the HTTP library adds.
-        theirs.remove("date");
-        theirs.remove("transfer-encoding");
-        if let Some(length) = theirs.remove("content-length") {
-            assert_eq!(length, text.len().to_string(), "{what}");
+        etcd_headers.remove("date");
+        etcd_headers.remove("transfer-encoding");
+        if let Some(length) = etcd_headers.remove("content-length") {
+            assert_eq!(length, text.len().to_string(), "{description}");
         }
-        assert_eq!(ours, theirs, "{what}");
+        assert_eq!(actual_headers, etcd_headers, "{description}");
     }
 }

@@ -1,5 +1,5 @@
-//! Random messages survive every framing, for pieces of any size, and are the same as with prost's codec. Random bytes
-//! never cause a panic.
+//! Random messages round-trip through every framing, in chunks of any size, and match prost's codec. Random bytes never
+//! cause a panic.
 
 use bytes::{Bytes, BytesMut};
 use proptest::{collection::vec, prelude::*};
@@ -11,44 +11,44 @@ use transport_core::{
     raftpb::*,
 };
 
-use crate::support::{appends, entry, message, pieces, read_messages, snapshot};
+use crate::support::{appends, chunks, entry, message, read_messages, snapshot};
 
-fn sizes() -> impl Strategy<Value = Vec<usize>> {
+fn chunk_sizes() -> impl Strategy<Value = Vec<usize>> {
     vec(prop_oneof![1usize..20, 1000usize..50_000], 1..5)
 }
 
 /// Random bytes that often look like messages.
-fn almost_messages() -> impl Strategy<Value = Bytes> {
+fn message_like_bytes() -> impl Strategy<Value = Bytes> {
     let noise = vec(any::<u8>(), 0..200).prop_map(Bytes::from);
     let small = vec(
         prop_oneof![0u8..16, Just(0x3a), Just(0x4a), Just(0x62)],
         0..200,
     );
-    let damaged = (
+    let corrupt = (
         message(),
         any::<prop::sample::Index>(),
         any::<u8>(),
         any::<bool>(),
     );
-    let damaged = damaged.prop_map(|(message, at, byte, cut)| {
+    let corrupt = corrupt.prop_map(|(message, offset, byte, truncate)| {
         let mut bytes = message.encode_to_vec();
         if !bytes.is_empty() {
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
-            if cut {
-                bytes.truncate(at);
+            let offset = offset.index(bytes.len());
+            bytes[offset] = byte;
+            if truncate {
+                bytes.truncate(offset);
             }
         }
         Bytes::from(bytes)
     });
-    prop_oneof![noise, small.prop_map(Bytes::from), damaged]
+    prop_oneof![noise, small.prop_map(Bytes::from), corrupt]
 }
 
 fn read_appends(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut decoder = MsgAppDecoder::new(MemberId(2), MemberId(1));
     let mut messages = Vec::new();
-    for piece in pieces(body, sizes) {
-        decoder.feed(piece);
+    for chunk in chunks(body, sizes) {
+        decoder.feed(chunk);
         while let Some(message) = decoder.next()? {
             messages.push(message);
         }
@@ -56,28 +56,32 @@ fn read_appends(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameErro
     Ok(messages)
 }
 
-/// Whether a piece refers to the memory of a payload.
-fn is(piece: &Bytes, payload: &Bytes) -> bool {
-    piece.as_ptr() == payload.as_ptr() && piece.len() == payload.len()
+/// Whether a chunk refers to the memory of a payload.
+fn is_same_memory(chunk: &Bytes, payload: &Bytes) -> bool {
+    chunk.as_ptr() == payload.as_ptr() && chunk.len() == payload.len()
 }
 
-/// The joined pieces of `output`, and the number of pieces that are one of `payloads`.
-fn joined(mut output: Output, payloads: &[&Bytes]) -> (Vec<u8>, usize) {
+/// Returns the concatenated chunks of `output`, and the number of chunks that reference one of `payloads`.
+fn concat_chunks(mut output: Output, payloads: &[&Bytes]) -> (Vec<u8>, usize) {
     let mut bytes = Vec::new();
-    let mut kept = 0;
+    let mut referenced = 0;
     let length = output.len();
-    while let Some(piece) = output.pop() {
-        kept += usize::from(payloads.iter().any(|payload| is(&piece, payload)));
-        bytes.extend_from_slice(&piece);
+    while let Some(chunk) = output.pop() {
+        referenced += usize::from(
+            payloads
+                .iter()
+                .any(|payload| is_same_memory(&chunk, payload)),
+        );
+        bytes.extend_from_slice(&chunk);
     }
     assert!(output.is_empty());
     assert_eq!(bytes.len(), length);
-    (bytes, kept)
+    (bytes, referenced)
 }
 
 proptest! {
     #[test]
-    fn an_output_holds_the_bytes_of_a_buffer_and_copies_no_large_payload(
+    fn output_matches_a_plain_buffer_and_copies_no_large_payload(
         messages in vec(message(), 0..8),
         appends in appends(),
     ) {
@@ -88,11 +92,11 @@ proptest! {
             encoder.encode(message, &mut buffer).unwrap();
             encoder.encode(message, &mut output).unwrap();
         }
-        let mut whole = MsgAppEncoder::new();
-        let mut pieces = MsgAppEncoder::new();
+        let mut buffer_encoder = MsgAppEncoder::new();
+        let mut output_encoder = MsgAppEncoder::new();
         for append in &appends {
-            whole.encode(append, &mut buffer).unwrap();
-            pieces.encode(append, &mut output).unwrap();
+            buffer_encoder.encode(append, &mut buffer).unwrap();
+            output_encoder.encode(append, &mut output).unwrap();
         }
         let all = || messages.iter().chain(&appends);
         let entries = all().flat_map(|m| &m.entries).map(|e| &e.data);
@@ -103,75 +107,75 @@ proptest! {
             .chain(contexts)
             .filter(|payload| payload.len() >= REFERENCE_BYTES_MIN)
             .collect();
-        let (bytes, kept) = joined(output, &large);
+        let (bytes, referenced) = concat_chunks(output, &large);
         prop_assert!(bytes == buffer[..]);
-        prop_assert_eq!(kept, large.len());
+        prop_assert_eq!(referenced, large.len());
     }
 
     #[test]
-    fn messages_are_written_as_the_derived_codec_writes_them(message in message()) {
-        let mut ours = BytesMut::new();
-        encode_message(&message, &mut ours);
-        prop_assert_eq!(ours.len(), encoded_len(&message));
-        prop_assert_eq!(&ours[..], &message.encode_to_vec()[..]);
-        prop_assert_eq!(decode_message(ours.freeze()), Ok(message));
+    fn message_encoding_matches_prost(message in message()) {
+        let mut encoded = BytesMut::new();
+        encode_message(&message, &mut encoded);
+        prop_assert_eq!(encoded.len(), encoded_len(&message));
+        prop_assert_eq!(&encoded[..], &message.encode_to_vec()[..]);
+        prop_assert_eq!(decode_message(encoded.freeze()), Ok(message));
     }
 
     #[test]
-    fn entries_and_their_kin_survive(entry in entry(), snapshot in snapshot(), change in any::<(u64, i32, u64)>()) {
-        let mut ours = BytesMut::new();
-        encode_entry(&entry, &mut ours);
-        prop_assert_eq!(ours.len(), entry_len(&entry));
-        prop_assert_eq!(&ours[..], &entry.encode_to_vec()[..]);
-        prop_assert_eq!(decode_entry(ours.freeze()), Ok(entry.clone()));
+    fn entries_snapshots_states_and_conf_changes_round_trip(entry in entry(), snapshot in snapshot(), change in any::<(u64, i32, u64)>()) {
+        let mut encoded = BytesMut::new();
+        encode_entry(&entry, &mut encoded);
+        prop_assert_eq!(encoded.len(), entry_len(&entry));
+        prop_assert_eq!(&encoded[..], &entry.encode_to_vec()[..]);
+        prop_assert_eq!(decode_entry(encoded.freeze()), Ok(entry.clone()));
         prop_assert_eq!(decode_snapshot(snapshot.encode_to_vec().into()), Ok(snapshot.clone()));
         if let Some(state) = snapshot.metadata.and_then(|m| m.conf_state) {
             prop_assert_eq!(decode_conf_state(state.encode_to_vec().into()), Ok(state));
         }
-        let hard = HardState { term: change.0, vote: change.2, commit: entry.index };
-        prop_assert_eq!(decode_hard_state(hard.encode_to_vec().into()), Ok(hard));
+        let hard_state = HardState { term: change.0, vote: change.2, commit: entry.index };
+        prop_assert_eq!(decode_hard_state(hard_state.encode_to_vec().into()), Ok(hard_state));
         let change = ConfChange { id: change.0, change_type: change.1, node_id: change.2, context: entry.data };
         prop_assert_eq!(decode_conf_change(change.encode_to_vec().into()), Ok(change.clone()));
         prop_assert_eq!(ConfChange::decode(change.encode_gogo()), Ok(change));
     }
 
     #[test]
-    fn accepted_bytes_decode_as_with_the_derived_codec(bytes in almost_messages()) {
-        if let Ok(ours) = decode_message(bytes.clone()) {
-            let mut theirs = Message::decode(bytes).unwrap();
-            if theirs.msg_type != MessageType::Snapshot as i32 {
-                theirs.snapshot = theirs.snapshot.filter(|s| !s.is_empty());
+    fn decoding_of_accepted_bytes_matches_prost(bytes in message_like_bytes()) {
+        if let Ok(decoded) = decode_message(bytes.clone()) {
+            let mut expected = Message::decode(bytes).unwrap();
+            if expected.msg_type != MessageType::Snapshot as i32 {
+                expected.snapshot = expected.snapshot.filter(|s| !s.is_empty());
             }
-            prop_assert_eq!(ours, theirs);
+            prop_assert_eq!(decoded, expected);
         }
     }
 
     #[test]
-    fn the_message_stream_survives_any_cut(messages in vec(message(), 0..8), sizes in sizes()) {
+    fn the_message_stream_round_trips_in_chunks_of_any_size(messages in vec(message(), 0..8), sizes in chunk_sizes()) {
         let mut body = BytesMut::new();
         let mut encoder = MessageEncoder::new();
         for message in &messages {
             let before = body.len();
-            let counted = encoder.encode(message, &mut body).unwrap();
-            prop_assert_eq!(body.len() - before, 8 + counted);
+            let reported_len = encoder.encode(message, &mut body).unwrap();
+            prop_assert_eq!(body.len() - before, 8 + reported_len);
         }
         prop_assert_eq!(read_messages(&body.freeze(), &sizes), Ok(messages));
     }
 
     #[test]
-    fn the_append_stream_survives_any_cut(messages in appends(), sizes in sizes()) {
+    fn the_append_stream_round_trips_in_chunks_of_any_size(messages in appends(), sizes in chunk_sizes()) {
         let mut body = BytesMut::new();
         let mut encoder = MsgAppEncoder::new();
         for message in &messages {
-            let counted = encoder.encode(message, &mut body).unwrap();
-            prop_assert_eq!(counted, encoded_len(message));
+            let reported_len = encoder.encode(message, &mut body).unwrap();
+            prop_assert_eq!(reported_len, encoded_len(message));
         }
         prop_assert_eq!(read_appends(&body.freeze(), &sizes), Ok(messages));
     }
 
-    /// etcd has no test for this: some bytes crash its members.
+    /// etcd has no equivalent test, and some inputs crash its members.
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in almost_messages(), sizes in sizes()) {
+    fn arbitrary_bytes_never_panic(bytes in message_like_bytes(), sizes in chunk_sizes()) {
         let _ = decode_entry(bytes.clone());
         let _ = decode_conf_change(bytes.clone());
         let _ = decode_conf_state(bytes.clone());
@@ -181,11 +185,11 @@ proptest! {
             let mut framed = BytesMut::from(&length.to_be_bytes()[..]);
             framed.extend_from_slice(&bytes);
             let framed = framed.freeze();
-            let whole = read_messages(&framed, &[framed.len()]);
-            prop_assert_eq!(read_messages(&framed, &sizes).is_err(), whole.is_err());
+            let unchunked = read_messages(&framed, &[framed.len()]);
+            prop_assert_eq!(read_messages(&framed, &sizes).is_err(), unchunked.is_err());
             let mut decoder = snapshot::EnvelopeDecoder::new(1000);
-            for piece in pieces(&framed, &sizes) {
-                if !matches!(decoder.feed(piece), Ok(None)) {
+            for chunk in chunks(&framed, &sizes) {
+                if !matches!(decoder.feed(chunk), Ok(None)) {
                     break;
                 }
             }
@@ -193,15 +197,15 @@ proptest! {
                 let mut tagged = BytesMut::from(&[tag][..]);
                 tagged.extend_from_slice(&framed);
                 let tagged = tagged.freeze();
-                let whole = read_appends(&tagged, &[tagged.len()]);
-                prop_assert_eq!(read_appends(&tagged, &sizes).is_err(), whole.is_err());
+                let unchunked = read_appends(&tagged, &[tagged.len()]);
+                prop_assert_eq!(read_appends(&tagged, &sizes).is_err(), unchunked.is_err());
             }
         }
         let _ = read_appends(&bytes, &sizes);
     }
 
     #[test]
-    fn ids_are_read_as_printed(id in any::<u64>()) {
+    fn ids_round_trip_through_strings(id in any::<u64>()) {
         prop_assert_eq!(MemberId(id).to_string().parse(), Ok(MemberId(id)));
         prop_assert_eq!(ClusterId(id).to_string(), format!("{id:x}"));
     }
@@ -214,10 +218,10 @@ proptest! {
         for name in ["x-server-version", "x-min-cluster-version", "x-server-from", "x-peerurls"] {
             headers.insert(name, value.clone());
         }
-        let read = Headers::new(&headers);
-        if let Ok(version) = read.server_version() {
+        let parsed = Headers::new(&headers);
+        if let Ok(version) = parsed.server_version() {
             prop_assert_eq!(version.to_string().parse::<Version>(), Ok(version));
         }
-        let _ = (read.server_from(), read.peer_urls());
+        let _ = (parsed.server_from(), parsed.peer_urls());
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the example `recorded_stream` on recordings of Go members.
+//! Runs the `recorded_stream` example on recordings of etcd members.
 
 #[path = "../../examples/recorded_stream.rs"]
 mod example;
@@ -9,23 +9,23 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 
-fn join(recording: &[u8], kind: StreamKind) -> Result<Vec<Message>, String> {
-    example::join(recording, kind, MemberId(0x22), MemberId(0x11))
+fn decode(recording: &[u8], kind: StreamKind) -> Result<Vec<Message>, String> {
+    example::decode_recording(recording, kind, MemberId(0x22), MemberId(0x11))
         .map_err(|error| error.to_string())
 }
 
 #[test]
-fn recordings_of_go_members_are_joined_and_read_to_their_end() {
-    let messages = join(
+fn etcd_recordings_are_decoded_completely() {
+    let messages = decode(
         &crate::support::fixture("message-from-3.6.16-leader.http"),
         StreamKind::Message,
     )
     .unwrap();
     assert_eq!(messages.len(), 145);
     assert!(messages.iter().any(Message::is_link_heartbeat));
-    let votes = |kind| messages.iter().filter(|m| m.kind() == Some(kind)).count();
-    assert_eq!(votes(MessageType::RequestVote), 1);
-    let messages = join(
+    let count_kind = |kind| messages.iter().filter(|m| m.kind() == Some(kind)).count();
+    assert_eq!(count_kind(MessageType::RequestVote), 1);
+    let messages = decode(
         &crate::support::fixture("msgapp-from-3.6.16.http"),
         StreamKind::MsgAppV2,
     )
@@ -41,18 +41,18 @@ fn recordings_of_go_members_are_joined_and_read_to_their_end() {
 }
 
 #[test]
-fn other_recordings_are_refused() {
-    let refused = b"HTTP/1.1 410 Gone\r\nX-Server-Version: 3.6.16\r\n\r\n";
+fn other_recordings_are_rejected() {
+    let rejected = b"HTTP/1.1 410 Gone\r\nX-Server-Version: 3.6.16\r\n\r\n";
     assert!(
-        join(refused, StreamKind::Message)
+        decode(rejected, StreamKind::Message)
             .unwrap_err()
             .contains("Removed")
     );
     let foreign = b"HTTP/1.1 200 OK\r\nServer: something\r\n\r\n";
     assert!(
-        join(foreign, StreamKind::Message)
+        decode(foreign, StreamKind::Message)
             .unwrap_err()
             .contains("Unsupported")
     );
-    assert!(join(b"SSH-2.0-OpenSSH_9.9\r\n", StreamKind::Message).is_err());
+    assert!(decode(b"SSH-2.0-OpenSSH_9.9\r\n", StreamKind::Message).is_err());
 }

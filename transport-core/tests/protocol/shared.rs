@@ -1,4 +1,4 @@
-//! Entries from the cache have the same bytes as newly encoded ones, for all followers and all changes of the log.
+//! Cached entries have the same bytes as newly encoded ones, for every follower and after any change to the log.
 
 use bytes::{Bytes, BytesMut};
 use proptest::{collection::vec, prelude::*};
@@ -36,47 +36,48 @@ fn append(entries: &[Entry]) -> Message {
     }
 }
 
-fn all(mut output: Output) -> Vec<u8> {
-    let pieces = std::iter::from_fn(|| output.pop());
-    pieces.flat_map(|piece| piece.to_vec()).collect()
+fn concat_chunks(mut output: Output) -> Vec<u8> {
+    let chunks = std::iter::from_fn(|| output.pop());
+    chunks.flat_map(|chunk| chunk.to_vec()).collect()
 }
 
-/// The streams of a follower: with shared entries, and with entries that are always encoded again.
+/// A follower's streams. Each pair has one encoder that always encodes the entries again, and one that uses shared
+/// entries.
 #[derive(Default)]
 struct Follower {
-    compact: [MsgAppEncoder; 2],
-    whole: [MessageEncoder; 2],
+    msgapp_encoders: [MsgAppEncoder; 2],
+    message_encoders: [MessageEncoder; 2],
 }
 
 impl Follower {
-    /// Whether the entries were shared.
+    /// Encodes the entries both ways and compares the results. Returns whether the entries were shared.
     fn send(&mut self, cache: &mut EntryCache, entries: &[Entry]) -> bool {
         let plain = append(entries);
-        let mut bare = plain.clone();
-        let Some(shared) = cache.share(&mut bare) else {
-            assert_eq!(bare, plain, "as it was");
+        let mut without_entries = plain.clone();
+        let Some(shared) = cache.share(&mut without_entries) else {
+            assert_eq!(without_entries, plain, "as it was");
             // Without shared entries there is nothing to compare, but the stream must advance.
-            for encoder in &mut self.compact {
+            for encoder in &mut self.msgapp_encoders {
                 encoder.encode(&plain, &mut BytesMut::new()).unwrap();
             }
             return false;
         };
         assert_eq!(shared.len(), entries.len());
-        assert!(bare.entries.is_empty());
+        assert!(without_entries.entries.is_empty());
         let mut outputs = [(); 6].map(|()| Output::new());
         let [a, b, c, d, e, f] = &mut outputs;
         assert_eq!(
-            self.compact[0].encode(&plain, a),
-            self.compact[1].encode_shared(&bare, &shared, b)
+            self.msgapp_encoders[0].encode(&plain, a),
+            self.msgapp_encoders[1].encode_shared(&without_entries, &shared, b)
         );
         assert_eq!(
-            self.whole[0].encode(&plain, c),
-            self.whole[1].encode_shared(&bare, &shared, d)
+            self.message_encoders[0].encode(&plain, c),
+            self.message_encoders[1].encode_shared(&without_entries, &shared, d)
         );
         encode_message(&plain, e);
-        encode_message_shared(&bare, &shared, f);
-        assert_eq!(f.len(), shared_len(&bare, &shared));
-        let [a, b, c, d, e, f] = outputs.map(all);
+        encode_message_shared(&without_entries, &shared, f);
+        assert_eq!(f.len(), shared_len(&without_entries, &shared));
+        let [a, b, c, d, e, f] = outputs.map(concat_chunks);
         assert!(a == b, "compact or whole, on the append stream");
         assert!(c == d, "on the message stream");
         assert!(e == f, "by itself");
@@ -88,20 +89,20 @@ impl Follower {
 #[derive(Clone, Debug)]
 enum Step {
     Propose(Vec<(i32, usize)>),
-    /// The last entries of the log are replaced, in a later term or in the same one. The latter never happens in raft.
+    /// The last entries of the log are replaced, in a later term or in the same one. The latter never happens in Raft.
     Rewrite {
-        back: u64,
-        later: bool,
+        removed: u64,
+        is_new_term: bool,
         sizes: Vec<usize>,
     },
     Send {
         follower: usize,
-        most: usize,
+        max_entries: usize,
     },
-    /// A follower falls back by this many entries.
-    Back {
+    /// A follower's position moves back by this many entries.
+    Rewind {
         follower: usize,
-        by: u64,
+        count: u64,
     },
     Reconnect {
         follower: usize,
@@ -117,11 +118,19 @@ fn step() -> impl Strategy<Value = Step> {
     let follower = || 0usize..4;
     let propose = vec((0i32..3, size()), 1..12).prop_map(Step::Propose);
     let rewrite = (0u64..12, any::<bool>(), vec(size(), 0..6));
-    let rewrite = rewrite.prop_map(|(back, later, sizes)| Step::Rewrite { back, later, sizes });
-    let send = (follower(), 1usize..20).prop_map(|(follower, most)| Step::Send { follower, most });
-    let back = (follower(), 1u64..30).prop_map(|(follower, by)| Step::Back { follower, by });
+    let rewrite = rewrite.prop_map(|(removed, is_new_term, sizes)| Step::Rewrite {
+        removed,
+        is_new_term,
+        sizes,
+    });
+    let send = (follower(), 1usize..20).prop_map(|(follower, max_entries)| Step::Send {
+        follower,
+        max_entries,
+    });
+    let rewind =
+        (follower(), 1u64..30).prop_map(|(follower, count)| Step::Rewind { follower, count });
     let reconnect = follower().prop_map(|follower| Step::Reconnect { follower });
-    prop_oneof![4 => propose, 1 => rewrite, 12 => send, 1 => back, 1 => reconnect, 1 => Just(Step::Clear)]
+    prop_oneof![4 => propose, 1 => rewrite, 12 => send, 1 => rewind, 1 => reconnect, 1 => Just(Step::Clear)]
 }
 
 proptest! {
@@ -143,25 +152,25 @@ proptest! {
         };
         for step in steps {
             match step {
-                Step::Propose(new) => {
-                    new.into_iter().for_each(|(kind, size)| add(&mut log, term, kind, size));
+                Step::Propose(proposals) => {
+                    proposals.into_iter().for_each(|(kind, size)| add(&mut log, term, kind, size));
                 }
-                Step::Rewrite { back, later, sizes } => {
-                    log.truncate(log.len().saturating_sub(back as usize));
-                    term += u64::from(later);
+                Step::Rewrite { removed, is_new_term, sizes } => {
+                    log.truncate(log.len().saturating_sub(removed as usize));
+                    term += u64::from(is_new_term);
                     sizes.into_iter().for_each(|size| add(&mut log, term, 0, size));
                     let end = log.len() as u64;
                     positions.iter_mut().for_each(|position| *position = end.min(*position));
                 }
-                Step::Send { follower, most } => {
+                Step::Send { follower, max_entries } => {
                     let from = positions[follower] as usize;
-                    let to = log.len().min(from + most);
+                    let to = log.len().min(from + max_entries);
                     followers[follower].send(&mut cache, &log[from..to]);
                     positions[follower] = to as u64;
                     prop_assert!(cache.bytes() <= bound);
                 }
-                Step::Back { follower, by } => {
-                    positions[follower] = positions[follower].saturating_sub(by);
+                Step::Rewind { follower, count } => {
+                    positions[follower] = positions[follower].saturating_sub(count);
                 }
                 Step::Reconnect { follower } => followers[follower] = Follower::default(),
                 Step::Clear => cache.clear(),
@@ -170,19 +179,19 @@ proptest! {
     }
 
     #[test]
-    fn any_entries_are_shared_as_they_are(mut entries in vec(entry(), 1..8), first in any::<u64>(), gap in 0usize..20) {
+    fn arbitrary_entries_are_shared_only_if_contiguous(mut entries in vec(entry(), 1..8), first in any::<u64>(), gap in 0usize..20) {
         let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
         prop_assert!(cache.share(&mut append(&entries[..0])).is_none());
-        for (at, entry) in entries.iter_mut().enumerate() {
-            let skipped = u64::from(at >= gap && gap > 0);
-            entry.index = first.wrapping_add(at as u64 + skipped);
+        for (i, entry) in entries.iter_mut().enumerate() {
+            let skipped = u64::from(i >= gap && gap > 0);
+            entry.index = first.wrapping_add(i as u64 + skipped);
         }
         let count = entries.len();
-        let whole = first.checked_add(count as u64).is_some() && (gap == 0 || gap >= count);
+        let is_contiguous = first.checked_add(count as u64).is_some() && (gap == 0 || gap >= count);
         for _ in 0..2 {
-            prop_assert_eq!(Follower::default().send(&mut cache, &entries), whole);
+            prop_assert_eq!(Follower::default().send(&mut cache, &entries), is_contiguous);
         }
-        prop_assert_eq!(cache.take_encoded(), if whole { count as u64 } else { 0 });
+        prop_assert_eq!(cache.take_encoded(), if is_contiguous { count as u64 } else { 0 });
     }
 }
 
@@ -206,36 +215,36 @@ fn four_followers_cost_one_encode_of_each_entry() {
 }
 
 #[test]
-fn an_entry_is_not_taken_for_another_of_the_same_index_and_term() {
+fn an_entry_is_not_mistaken_for_another_with_the_same_index_and_term() {
     let large = REFERENCE_BYTES_MIN;
     let sizes = [0, 1, 64, 65, large - 1, large, large + 1];
-    for old in sizes {
-        for new in sizes {
-            for (same_bytes, before) in [(true, 3), (false, 3), (true, 0), (false, 0)] {
+    for old_size in sizes {
+        for new_size in sizes {
+            for (same_bytes, preceding_size) in [(true, 3), (false, 3), (true, 0), (false, 0)] {
                 let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
                 // Another entry follows the checked one, and its payload ends the run.
-                let held = entries(7, 1, &[before, old, large]);
+                let cached = entries(7, 1, &[preceding_size, old_size, large]);
                 let mut follower = Follower::default();
-                assert!(follower.send(&mut cache, &held));
+                assert!(follower.send(&mut cache, &cached));
                 assert_eq!(cache.take_encoded(), 3);
-                let mut other = entries(7, 1, &[before, new, large]);
+                let mut other = entries(7, 1, &[preceding_size, new_size, large]);
                 if !same_bytes {
-                    other[1].data = Bytes::from(vec![99; new]);
+                    other[1].data = Bytes::from(vec![99; new_size]);
                 }
                 assert!(follower.send(&mut cache, &other));
-                let is_same = other[1].data == held[1].data;
+                let is_same = other[1].data == cached[1].data;
                 assert_eq!(cache.take_encoded(), if is_same { 0 } else { 2 });
             }
         }
     }
-    let held = entries(7, 1, &[64]);
+    let cached = entries(7, 1, &[64]);
     for change in [
         |entry: &mut Entry| entry.term = 2,
         |entry: &mut Entry| entry.entry_type = 1,
     ] {
         let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
-        assert!(Follower::default().send(&mut cache, &held));
-        let mut other = held.clone();
+        assert!(Follower::default().send(&mut cache, &cached));
+        let mut other = cached.clone();
         change(&mut other[0]);
         assert!(Follower::default().send(&mut cache, &other));
         assert_eq!(cache.take_encoded(), 2);
@@ -243,7 +252,7 @@ fn an_entry_is_not_taken_for_another_of_the_same_index_and_term() {
 }
 
 #[test]
-fn the_cache_keeps_the_newest_within_its_bound() {
+fn the_cache_retains_the_newest_entries_within_its_limit() {
     let bound = 100_000;
     let mut cache = EntryCache::new(bound);
     let mut follower = Follower::default();
@@ -261,8 +270,8 @@ fn the_cache_keeps_the_newest_within_its_bound() {
     assert!(follower.send(&mut cache, &new));
     assert_eq!(cache.take_encoded(), 3);
     // One message exceeds the limit of the cache.
-    let most = entries(8, 2, &[1000; 200]);
-    assert!(follower.send(&mut cache, &most));
+    let oversized = entries(8, 2, &[1000; 200]);
+    assert!(follower.send(&mut cache, &oversized));
     assert!(cache.bytes() <= bound);
     assert_eq!(cache.take_encoded(), 200);
     cache.clear();
@@ -274,12 +283,14 @@ fn the_cache_keeps_the_newest_within_its_bound() {
 fn no_large_payload_is_copied() {
     let mut cache = EntryCache::new(ENTRY_CACHE_BYTES);
     let log = entries(1, 1, &[10, REFERENCE_BYTES_MIN, 20]);
-    let mut bare = append(&log);
-    let shared = cache.share(&mut bare).unwrap();
+    let mut without_entries = append(&log);
+    let shared = cache.share(&mut without_entries).unwrap();
     let mut output = Output::new();
     let mut encoder = MsgAppEncoder::new();
-    encoder.encode_shared(&bare, &shared, &mut output).unwrap();
-    let pieces = std::iter::from_fn(|| output.pop());
-    let kept = pieces.filter(|piece| piece.as_ptr() == log[1].data.as_ptr());
-    assert_eq!(kept.count(), 1);
+    encoder
+        .encode_shared(&without_entries, &shared, &mut output)
+        .unwrap();
+    let chunks = std::iter::from_fn(|| output.pop());
+    let referenced = chunks.filter(|chunk| chunk.as_ptr() == log[1].data.as_ptr());
+    assert_eq!(referenced.count(), 1);
 }

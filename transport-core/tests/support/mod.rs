@@ -21,30 +21,30 @@ pub(crate) fn fixture(name: &str) -> Vec<u8> {
     fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// A request or answer in a capture.
+/// A request or response in a capture.
 #[derive(Debug)]
-pub(crate) struct Exchange {
+pub(crate) struct CapturedMessage {
     /// The request line or status line.
-    pub start: String,
+    pub start_line: String,
     pub headers: HeaderMap,
     /// The body without chunk framing, as far as it was captured.
     pub body: Bytes,
 }
 
-/// All requests and answers in a capture, in order.
-pub(crate) fn exchanges(name: &str) -> Vec<Exchange> {
+/// Returns all requests and responses in a capture, in order.
+pub(crate) fn captured_messages(name: &str) -> Vec<CapturedMessage> {
     let raw = fixture(name);
     let mut rest = &raw[..];
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     while !rest.is_empty() {
         let end = find(rest, b"\r\n\r\n").unwrap_or_else(|| panic!("{name}: no head"));
         let head = str::from_utf8(&rest[..end]).unwrap();
         let mut lines = head.split("\r\n");
-        let start = lines.next().unwrap().to_owned();
-        let headers: HeaderMap = lines.map(header).collect();
+        let start_line = lines.next().unwrap().to_owned();
+        let headers: HeaderMap = lines.map(parse_header).collect();
         rest = &rest[end + 4..];
         let body = if headers.contains_key("transfer-encoding") {
-            unchunk(&mut rest)
+            decode_chunked(&mut rest)
         } else {
             let length = headers.get("content-length");
             let length = length.map_or(0, |v| v.to_str().unwrap().parse().unwrap());
@@ -53,29 +53,29 @@ pub(crate) fn exchanges(name: &str) -> Vec<Exchange> {
             body.to_vec()
         };
         let body = body.into();
-        found.push(Exchange {
-            start,
+        messages.push(CapturedMessage {
+            start_line,
             headers,
             body,
         });
     }
-    found
+    messages
 }
 
-/// The body of the only answer in the capture of a stream.
+/// Returns the body of the only response in the capture of a stream.
 pub(crate) fn stream_body(name: &str) -> Bytes {
-    let mut found = exchanges(name);
-    assert_eq!(found.len(), 1, "{name}");
-    found.remove(0).body
+    let mut messages = captured_messages(name);
+    assert_eq!(messages.len(), 1, "{name}");
+    messages.remove(0).body
 }
 
 /// Splits `name: value`.
-pub(crate) fn header(line: &str) -> (HeaderName, HeaderValue) {
+pub(crate) fn parse_header(line: &str) -> (HeaderName, HeaderValue) {
     let (name, value) = line.split_once(':').expect(line);
     (name.parse().unwrap(), value.trim().parse().unwrap())
 }
 
-fn unchunk(rest: &mut &[u8]) -> Vec<u8> {
+fn decode_chunked(rest: &mut &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     while let Some(end) = find(rest, b"\r\n") {
         let size = str::from_utf8(&rest[..end]).unwrap();
@@ -104,7 +104,7 @@ pub(crate) fn hex(text: &str) -> Bytes {
         .collect()
 }
 
-/// Numbers whose varints have all lengths.
+/// Generates numbers that cover every varint length.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         Just(0),
@@ -154,7 +154,7 @@ pub(crate) fn snapshot() -> impl Strategy<Value = Snapshot> {
     (payload(), option::of(metadata)).prop_map(|(data, metadata)| Snapshot { data, metadata })
 }
 
-/// Any message that is the same after decoding. Only a snapshot message may have an empty snapshot.
+/// Generates any message that round-trips unchanged. Only a snapshot message may have an empty snapshot.
 pub(crate) fn message() -> impl Strategy<Value = Message> {
     let kind = prop_oneof![8 => 0i32..24, 1 => any::<i32>()];
     let head = (kind, number(), number(), number(), number(), number());
@@ -196,16 +196,16 @@ pub(crate) fn appends() -> impl Strategy<Value = Vec<Message>> {
         let mut index = 0;
         let mut commit = 0;
         let mut messages = Vec::new();
-        for (payloads, more, event) in steps {
+        for (payloads, delta, event) in steps {
             let log_term = term;
             match event {
-                0 => term += more,
-                1 => index = u64::wrapping_add(index, more),
-                2 => index = u64::saturating_sub(index, more),
+                0 => term += delta,
+                1 => index = u64::wrapping_add(index, delta),
+                2 => index = u64::saturating_sub(index, delta),
                 3 => messages.push(Message::link_heartbeat()),
                 _ => {}
             }
-            commit += more;
+            commit += delta;
             let from_index = index;
             let entries: Vec<Entry> = payloads
                 .into_iter()
@@ -235,12 +235,12 @@ pub(crate) fn appends() -> impl Strategy<Value = Vec<Message>> {
     })
 }
 
-/// Decodes the body of a message stream that arrives in [`pieces`].
+/// Decodes the body of a message stream that arrives in [`chunks`].
 pub(crate) fn read_messages(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut decoder = MessageDecoder::new();
     let mut messages = Vec::new();
-    for piece in pieces(body, sizes) {
-        decoder.feed(piece);
+    for chunk in chunks(body, sizes) {
+        decoder.feed(chunk);
         while let Some(message) = decoder.next()? {
             messages.push(message);
         }
@@ -248,13 +248,13 @@ pub(crate) fn read_messages(body: &Bytes, sizes: &[usize]) -> Result<Vec<Message
     Ok(messages)
 }
 
-/// Cuts `bytes` into pieces whose sizes repeat `sizes`.
-pub(crate) fn pieces<'a>(bytes: &'a Bytes, sizes: &'a [usize]) -> impl Iterator<Item = Bytes> + 'a {
-    let mut at = 0;
+/// Splits `bytes` into chunks, cycling through `sizes`.
+pub(crate) fn chunks<'a>(bytes: &'a Bytes, sizes: &'a [usize]) -> impl Iterator<Item = Bytes> + 'a {
+    let mut offset = 0;
     let mut sizes = sizes.iter().cycle();
     std::iter::from_fn(move || {
-        let start = at;
-        at = bytes.len().min(at + *sizes.next().unwrap_or(&1));
-        (start < bytes.len()).then(|| bytes.slice(start..at))
+        let start = offset;
+        offset = bytes.len().min(offset + *sizes.next().unwrap_or(&1));
+        (start < bytes.len()).then(|| bytes.slice(start..offset))
     })
 }

@@ -1,7 +1,8 @@
 //! The load of a run: the number of messages in flight, and the measured cost.
 //!
-//! With a window of 1, the receiver answers each message, and the answer triggers the next one. With a larger window,
-//! the sender fills it in batches, and continues when half of it is free. At the end of a run no message is in flight.
+//! With a window of 1, the receiver responds to each message, and the response triggers the next one. With a larger
+//! window, the sender fills it in batches, and continues when half of it is free. At the end of a run no message is in
+//! flight.
 
 use std::{
     sync::{
@@ -14,31 +15,31 @@ use std::{
 use rustix::time::{ClockId, clock_gettime};
 use tokio::{sync::Notify, time::timeout};
 
-use crate::counting::allocations;
+use crate::allocator::allocations;
 
-/// Most messages per call of `send`.
+/// Maximum number of messages per call to `send`.
 pub(crate) const BATCH_MAX: u64 = 64;
 /// A run without progress for this long has failed.
-const STUCK: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that both ends of a run share.
 #[derive(Default)]
 pub(crate) struct Load {
     pub sent: AtomicU64,
-    done: AtomicU64,
+    received: AtomicU64,
     /// The sender waits until at most this many messages are in flight: half of the window, and none at the end.
     limit: AtomicU64,
-    /// Whether the receiver answers.
+    /// Whether the receiver responds to each message.
     pub is_round_trip: AtomicBool,
-    /// Whether the time of the run is over.
-    over: AtomicBool,
+    /// Whether the run's duration has elapsed.
+    is_finished: AtomicBool,
     wake: Notify,
 }
 
 impl Load {
     /// Counts messages at the receiver.
-    pub(crate) fn arrived(&self, messages: u64) {
-        let before = self.done.fetch_add(messages, SeqCst);
+    pub(crate) fn record_received(&self, messages: u64) {
+        let before = self.received.fetch_add(messages, SeqCst);
         let sent = self.sent.load(SeqCst);
         let limit = self.limit.load(SeqCst);
         if sent > before + limit && sent <= before + messages + limit {
@@ -46,113 +47,113 @@ impl Load {
         }
     }
 
-    /// Counts an answer at the sender. Returns whether to send the next message.
-    pub(crate) fn answered(&self) -> bool {
-        let over = self.over.load(SeqCst);
-        if over {
+    /// Records a response at the sender. Returns whether to send the next message.
+    pub(crate) fn record_response(&self) -> bool {
+        let is_finished = self.is_finished.load(SeqCst);
+        if is_finished {
             self.wake.notify_one();
         } else {
             self.sent.fetch_add(1, SeqCst);
         }
-        !over
+        !is_finished
     }
 
     fn in_flight(&self) -> u64 {
-        self.sent.load(SeqCst) - self.done.load(SeqCst)
+        self.sent.load(SeqCst) - self.received.load(SeqCst)
     }
 }
 
 /// Transports the messages of a run.
-pub(crate) trait Carrier: Send + Sync + 'static {
+pub(crate) trait BenchTransport: Send + Sync + 'static {
     /// The state of its runs.
     fn load(&self) -> &Load;
     /// Sets the size of the payloads.
     fn prepare(&self, size: usize);
     /// Sends this many messages.
     fn send(&self, messages: u64) -> impl Future<Output = ()> + Send;
-    /// Allocations that only create the messages to send.
-    fn own_allocations(&self, messages: u64, batches: u64) -> u64;
+    /// Returns the number of allocations that were made only to create the messages.
+    fn harness_allocations(&self, messages: u64, batches: u64) -> u64;
 }
 
 /// Runs once and returns the results as JSON.
-pub(crate) async fn run<C: Carrier>(
-    carrier: Arc<C>,
+pub(crate) async fn run<C: BenchTransport>(
+    transport: Arc<C>,
     size: usize,
     window: u64,
-    length: Duration,
+    duration: Duration,
 ) -> Result<String, String> {
-    carrier.prepare(size);
-    let load = carrier.load();
-    for counter in [&load.sent, &load.done] {
+    transport.prepare(size);
+    let load = transport.load();
+    for counter in [&load.sent, &load.received] {
         counter.store(0, SeqCst);
     }
     load.limit.store(window / 2, SeqCst);
-    load.over.store(false, SeqCst);
+    load.is_finished.store(false, SeqCst);
     load.is_round_trip.store(window == 1, SeqCst);
     let allocs = allocations();
     let cpu = cpu_ns();
-    let begun = Instant::now();
-    let running = async {
+    let started = Instant::now();
+    let workload = async {
         if window == 1 {
-            round_trips(&*carrier, length).await
+            round_trips(&*transport, duration).await
         } else {
-            fill(&*carrier, window, begun + length).await
+            fill_window(&*transport, window, started + duration).await
         }
     };
-    let batches = timeout(length + STUCK, running)
+    let batches = timeout(duration + STALL_TIMEOUT, workload)
         .await
         .map_err(|_| format!("a message was lost: {} in flight", load.in_flight()))?;
-    let elapsed = begun.elapsed();
+    let elapsed = started.elapsed();
     let messages = load.sent.load(SeqCst);
-    let own = carrier.own_allocations(messages, batches);
+    let harness_allocs = transport.harness_allocations(messages, batches);
     Ok(format!(
         r#"{{"messages":{messages},"ns":{},"cpu_ns":{},"allocs":{}}}"#,
         elapsed.as_nanos(),
         cpu_ns() - cpu,
-        (allocations() - allocs).saturating_sub(own),
+        (allocations() - allocs).saturating_sub(harness_allocs),
     ))
 }
 
-/// Sends one message at a time and waits for its answer. Returns the number of batches.
-async fn round_trips<C: Carrier>(carrier: &C, length: Duration) -> u64 {
-    let load = carrier.load();
+/// Sends one message at a time and waits for its response. Returns the number of batches.
+async fn round_trips<C: BenchTransport>(transport: &C, duration: Duration) -> u64 {
+    let load = transport.load();
     load.sent.store(1, SeqCst);
-    carrier.send(1).await;
-    tokio::time::sleep(length).await;
-    load.over.store(true, SeqCst);
+    transport.send(1).await;
+    tokio::time::sleep(duration).await;
+    load.is_finished.store(true, SeqCst);
     load.wake.notified().await;
     2 * load.sent.load(SeqCst)
 }
 
 /// Keeps the window filled. Returns the number of batches.
-async fn fill<C: Carrier>(carrier: &C, window: u64, deadline: Instant) -> u64 {
-    let load = carrier.load();
+async fn fill_window<C: BenchTransport>(transport: &C, window: u64, deadline: Instant) -> u64 {
+    let load = transport.load();
     let mut batches = 0;
     loop {
-        let more = Instant::now() < deadline;
-        if !more {
+        let is_running = Instant::now() < deadline;
+        if !is_running {
             load.limit.store(0, SeqCst);
         }
         while load.in_flight() > load.limit.load(SeqCst) {
             load.wake.notified().await;
         }
-        if !more {
+        if !is_running {
             return batches;
         }
-        let mut room = window - load.in_flight();
-        while room > 0 {
-            let batch = room.min(BATCH_MAX);
-            room -= batch;
+        let mut available = window - load.in_flight();
+        while available > 0 {
+            let batch = available.min(BATCH_MAX);
+            available -= batch;
             batches += 1;
             load.sent.fetch_add(batch, SeqCst);
-            carrier.send(batch).await;
+            transport.send(batch).await;
         }
     }
 }
 
 /// User and system time of the process.
 fn cpu_ns() -> u64 {
-    let spent = clock_gettime(ClockId::ProcessCPUTime);
+    let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
     // The CPU time of a process starts at zero.
-    spent.tv_sec as u64 * 1_000_000_000 + spent.tv_nsec as u64
+    cpu_time.tv_sec as u64 * 1_000_000_000 + cpu_time.tv_nsec as u64
 }

@@ -1,12 +1,12 @@
 //! Measures the transport under load, and plain TCP with the same bytes. `cargo xtask bench transport` runs this
-//! program.
+//! binary.
 //!
-//! Two transports in one process exchange appends of one entry over loopback. A message counts when the receiver's
-//! `process` is called. The first argument is `transport` or `tcp`. Each line on stdin, `SIZE WINDOW MILLISECONDS`, is
-//! one run, and its result is a line of JSON. `xtask/peers/bench` has the same workload for Go's transport; keep both
-//! the same.
+//! Two transports in one process exchange single-entry appends over loopback. A message is counted when the receiver's
+//! `process` is called. The first argument is `transport` or `tcp`. Each line on stdin, `SIZE WINDOW MILLISECONDS`,
+//! starts one run, whose result is a line of JSON. `xtask/peers/bench` has the same workload for etcd's transport; keep
+//! the two in sync.
 
-mod counting;
+mod allocator;
 mod load;
 mod pair;
 mod tcp;
@@ -18,17 +18,17 @@ use std::{
     time::Duration,
 };
 
-use load::{Carrier, run};
+use load::{BenchTransport, run};
 
 #[global_allocator]
-static ALLOCATOR: counting::Counting = counting::Counting;
+static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
 fn main() -> ExitCode {
-    // `cargo bench` and `cargo test` run this program without arguments, and then there is nothing to measure.
-    let Some(carrier) = std::env::args().nth(1).filter(|arg| !arg.starts_with("--")) else {
+    // `cargo bench` and `cargo test` run this binary without arguments, in which case there is nothing to measure.
+    let Some(transport_name) = std::env::args().nth(1).filter(|arg| !arg.starts_with("--")) else {
         return ExitCode::SUCCESS;
     };
-    match serve(&carrier) {
+    match serve(&transport_name) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("bench: {error}");
@@ -37,27 +37,30 @@ fn main() -> ExitCode {
     }
 }
 
-fn serve(carrier: &str) -> Result<(), String> {
+fn serve(transport_name: &str) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start a runtime: {error}"))?;
-    match carrier {
+    match transport_name {
         "transport" => {
             let pair = runtime.block_on(pair::TransportPair::start())?;
-            answer(&runtime, &Arc::new(pair))
+            run_from_stdin(&runtime, &Arc::new(pair))
         }
         "tcp" => {
             let tcp = runtime
                 .block_on(tcp::Tcp::start())
                 .map_err(|error| error.to_string())?;
-            answer(&runtime, &Arc::new(tcp))
+            run_from_stdin(&runtime, &Arc::new(tcp))
         }
         other => Err(format!("nothing is called `{other}`")),
     }
 }
 
-fn answer<C: Carrier>(runtime: &tokio::runtime::Runtime, carrier: &Arc<C>) -> Result<(), String> {
+fn run_from_stdin<C: BenchTransport>(
+    runtime: &tokio::runtime::Runtime,
+    transport: &Arc<C>,
+) -> Result<(), String> {
     for line in io::stdin().lock().lines() {
         let line = line.map_err(|error| error.to_string())?;
         let numbers: Vec<u64> = line
@@ -67,13 +70,14 @@ fn answer<C: Carrier>(runtime: &tokio::runtime::Runtime, carrier: &Arc<C>) -> Re
         let [size, window, milliseconds] = numbers[..] else {
             return Err(format!("cannot read `{line}`"));
         };
-        let length = Duration::from_millis(milliseconds);
+        let duration = Duration::from_millis(milliseconds);
         // The sender is a task, as in Go. The thread that blocks here is not a worker of the runtime.
-        let sending = runtime.spawn(run(Arc::clone(carrier), size as usize, window, length));
-        let told = runtime
-            .block_on(sending)
+        let sender_task =
+            runtime.spawn(run(Arc::clone(transport), size as usize, window, duration));
+        let report = runtime
+            .block_on(sender_task)
             .map_err(|error| error.to_string())??;
-        println!("{told}");
+        println!("{report}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Two of our transports that are peers of each other.
+//! Two `transport-http` transports that are peers of each other.
 
 use std::{
     sync::{
@@ -16,10 +16,10 @@ use transport_core::{
     raftpb::{Message, MessageType},
 };
 use transport_http::{
-    ProcessError, Raft, SharedRecorder, SnapshotStatus, Transport, TransportConfig, Tried,
+    ProcessError, Raft, SharedRecorder, SnapshotStatus, Transport, TransportConfig, TryProcess,
 };
 
-use crate::load::{Carrier, Load};
+use crate::load::{BenchTransport, Load};
 
 const SENDER: u64 = 1;
 const RECEIVER: u64 = 2;
@@ -36,7 +36,7 @@ struct Shared {
 
 impl Shared {
     /// The next appends of the log.
-    fn next(&self, count: u64) -> Vec<Message> {
+    fn next_appends(&self, count: u64) -> Vec<Message> {
         let first = self.index.fetch_add(count, Relaxed);
         let data = self.data.lock();
         let append = |index| {
@@ -47,20 +47,22 @@ impl Shared {
     }
 }
 
-/// The raft of one member.
+/// A stand-in for one member's Raft node.
 struct Member {
     shared: Arc<Shared>,
-    own: OnceLock<Transport<Member>>,
+    transport: OnceLock<Transport<Member>>,
 }
 
 impl Member {
     fn step(&self, message: &Message) {
-        let Some(own) = self.own.get() else { return };
+        let Some(transport) = self.transport.get() else {
+            return;
+        };
         let load = &self.shared.load;
         if message.msg_type == MessageType::Append as i32 {
-            load.arrived(1);
+            load.record_received(1);
             if load.is_round_trip.load(Relaxed) {
-                own.send(vec![Message {
+                transport.send(vec![Message {
                     msg_type: MessageType::AppendResponse as i32,
                     from: RECEIVER,
                     to: SENDER,
@@ -69,8 +71,8 @@ impl Member {
                     ..Message::default()
                 }]);
             }
-        } else if load.answered() {
-            own.send(self.shared.next(1));
+        } else if load.record_response() {
+            transport.send(self.shared.next_appends(1));
         }
     }
 }
@@ -81,9 +83,9 @@ impl Raft for Member {
         Ok(())
     }
 
-    fn try_process(&self, message: Message) -> Tried {
+    fn try_process(&self, message: Message) -> TryProcess {
         self.step(&message);
-        Tried::Done(Ok(()))
+        TryProcess::Done(Ok(()))
     }
 
     fn is_id_removed(&self, _: MemberId) -> bool {
@@ -108,7 +110,7 @@ impl TransportPair {
         for id in [SENDER, RECEIVER] {
             let raft = Arc::new(Member {
                 shared: Arc::clone(&shared),
-                own: OnceLock::new(),
+                transport: OnceLock::new(),
             });
             let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
             let mut config = TransportConfig::new(MemberId(id), ClusterId(7));
@@ -121,14 +123,14 @@ impl TransportPair {
                 .listen("127.0.0.1:0")
                 .await
                 .map_err(|error| error.to_string())?;
-            if raft.own.set(transport.clone()).is_err() {
+            if raft.transport.set(transport.clone()).is_err() {
                 return Err("a member got two transports".into());
             }
             members.push((transport, format!("http://{url}")));
         }
-        for (at, id) in [(0, RECEIVER), (1, SENDER)] {
-            let url = members[1 - at].1.clone();
-            members[at]
+        for (i, id) in [(0, RECEIVER), (1, SENDER)] {
+            let url = members[1 - i].1.clone();
+            members[i]
                 .0
                 .add_peer(MemberId(id), &[url])
                 .map_err(|error| error.to_string())?;
@@ -139,15 +141,14 @@ impl TransportPair {
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        // The first stream makes the peer active. This waits for the other streams, as long as the benchmark of Go
-        // does.
+        // The first stream makes the peer active. Wait for the other streams for as long as the Go benchmark does.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let sender = members.swap_remove(0).0;
         Ok(TransportPair { shared, sender })
     }
 }
 
-impl Carrier for TransportPair {
+impl BenchTransport for TransportPair {
     fn load(&self) -> &Load {
         &self.shared.load
     }
@@ -157,10 +158,10 @@ impl Carrier for TransportPair {
     }
 
     async fn send(&self, messages: u64) {
-        self.sender.send(self.shared.next(messages));
+        self.sender.send(self.shared.next_appends(messages));
     }
 
-    fn own_allocations(&self, messages: u64, batches: u64) -> u64 {
+    fn harness_allocations(&self, messages: u64, batches: u64) -> u64 {
         // One for the entries of each message, and one for the list of each batch.
         messages + batches
     }

@@ -19,12 +19,12 @@ use transport_core::frame::MsgAppEncoder;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::load::{BATCH_MAX, Carrier, Load};
+use crate::load::{BATCH_MAX, BenchTransport, Load};
 
 /// Size of a write, and of the read buffer.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Size of an answer: a length and a small message.
-const ANSWER_BYTES: usize = 22;
+/// Size of a response: a length prefix and a small message.
+const RESPONSE_BYTES: usize = 22;
 
 pub(crate) struct Tcp {
     shared: Arc<Shared>,
@@ -36,49 +36,53 @@ struct Shared {
     frame_bytes: AtomicUsize,
     /// The frames of one batch.
     frames: SyncMutex<Bytes>,
-    there: Mutex<Option<OwnedWriteHalf>>,
+    request_writer: Mutex<Option<OwnedWriteHalf>>,
 }
 
 impl Shared {
     async fn send(&self, messages: u64) -> io::Result<()> {
         let frames = self.frames.lock().clone();
         let bytes = &frames[..messages as usize * self.frame_bytes.load(SeqCst)];
-        let mut there = self.there.lock().await;
-        let there = there.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        let mut request_writer = self.request_writer.lock().await;
+        let request_writer = request_writer.as_mut().ok_or(io::ErrorKind::NotConnected)?;
         for chunk in bytes.chunks(CHUNK_BYTES) {
-            there.write_all(chunk).await?;
+            request_writer.write_all(chunk).await?;
         }
         Ok(())
     }
 
-    /// Counts received messages, and answers them in a round trip.
-    async fn receive(&self, mut from: TcpStream, mut back: TcpStream) -> io::Result<()> {
+    /// Counts received messages, and responds to them in round-trip mode.
+    async fn receive(
+        &self,
+        mut request_reader: TcpStream,
+        mut response_writer: TcpStream,
+    ) -> io::Result<()> {
         let mut buffer = vec![0; CHUNK_BYTES];
-        let mut over = 0;
+        let mut leftover_bytes = 0;
         loop {
-            let read = from.read(&mut buffer).await?;
+            let read = request_reader.read(&mut buffer).await?;
             if read == 0 {
                 return Ok(());
             }
             let frame = self.frame_bytes.load(SeqCst);
-            let messages = (over + read) / frame;
-            over = (over + read) % frame;
+            let messages = (leftover_bytes + read) / frame;
+            leftover_bytes = (leftover_bytes + read) % frame;
             if messages == 0 {
                 continue;
             }
-            self.load.arrived(messages as u64);
+            self.load.record_received(messages as u64);
             if self.load.is_round_trip.load(SeqCst) {
-                back.write_all(&[0; ANSWER_BYTES]).await?;
+                response_writer.write_all(&[0; RESPONSE_BYTES]).await?;
             }
         }
     }
 
     /// Sends the next message of a round trip.
-    async fn turn(&self, mut answers: TcpStream) -> io::Result<()> {
-        let mut buffer = [0; ANSWER_BYTES];
+    async fn send_on_response(&self, mut response_reader: TcpStream) -> io::Result<()> {
+        let mut buffer = [0; RESPONSE_BYTES];
         loop {
-            answers.read_exact(&mut buffer).await?;
-            if self.load.answered() {
+            response_reader.read_exact(&mut buffer).await?;
+            if self.load.record_response() {
                 self.send(1).await?;
             }
         }
@@ -87,29 +91,29 @@ impl Shared {
 
 impl Tcp {
     pub(crate) async fn start() -> io::Result<Tcp> {
-        let (there, from) = connected().await?;
-        let (back, answers) = connected().await?;
+        let (request_writer, request_reader) = connected_pair().await?;
+        let (response_writer, response_reader) = connected_pair().await?;
         let shared = Arc::<Shared>::default();
-        let (_, there) = there.into_split();
-        *shared.there.lock().await = Some(there);
+        let (_, request_writer) = request_writer.into_split();
+        *shared.request_writer.lock().await = Some(request_writer);
         let receiver = Arc::clone(&shared);
-        tokio::spawn(async move { receiver.receive(from, back).await });
+        tokio::spawn(async move { receiver.receive(request_reader, response_writer).await });
         let sender = Arc::clone(&shared);
-        tokio::spawn(async move { sender.turn(answers).await });
+        tokio::spawn(async move { sender.send_on_response(response_reader).await });
         Ok(Tcp { shared })
     }
 }
 
-async fn connected() -> io::Result<(TcpStream, TcpStream)> {
+async fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let near = TcpStream::connect(listener.local_addr()?).await?;
-    let (far, _) = listener.accept().await?;
-    near.set_nodelay(true)?;
-    far.set_nodelay(true)?;
-    Ok((near, far))
+    let client = TcpStream::connect(listener.local_addr()?).await?;
+    let (server, _) = listener.accept().await?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    Ok((client, server))
 }
 
-impl Carrier for Tcp {
+impl BenchTransport for Tcp {
     fn load(&self) -> &Load {
         &self.shared.load
     }
@@ -136,7 +140,7 @@ impl Carrier for Tcp {
         }
     }
 
-    fn own_allocations(&self, _: u64, _: u64) -> u64 {
+    fn harness_allocations(&self, _: u64, _: u64) -> u64 {
         0
     }
 }

@@ -10,10 +10,10 @@ use transport_http_net::internal::{Dns, builtin_lookup, reverse_lookup};
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     for argument in env::args().skip(1) {
-        let found = lookup(&argument)
+        let results = lookup(&argument)
             .await
             .inspect_err(|error| eprintln!("{error}"));
-        println!("{}", found.unwrap_or_default().join(" "));
+        println!("{}", results.unwrap_or_default().join(" "));
     }
 }
 
@@ -28,11 +28,11 @@ async fn lookup(argument: &str) -> io::Result<Vec<String>> {
         }
         Some(("srv", name)) => {
             let services = Dns::system().services(name).await?.into_iter();
-            let mut found: Vec<_> = services
+            let mut results: Vec<_> = services
                 .map(|(host, port)| format!("{host}:{port}"))
                 .collect();
-            found.sort();
-            Ok(found)
+            results.sort();
+            Ok(results)
         }
         _ => {
             let addresses = builtin_lookup(argument, 0)?.into_iter();

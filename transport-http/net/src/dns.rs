@@ -59,11 +59,14 @@ impl Dns {
     /// mishandle the other.
     pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         self.search(host, |name| async move {
-            let family = async |kind| self.query(&name, kind).await?.addresses();
+            let lookup_family = async |kind| self.query(&name, kind).await?.addresses();
             let families = if self.settings.single_request {
-                (family(Rtype::A).await, family(Rtype::AAAA).await)
+                (
+                    lookup_family(Rtype::A).await,
+                    lookup_family(Rtype::AAAA).await,
+                )
             } else {
-                tokio::join!(family(Rtype::A), family(Rtype::AAAA))
+                tokio::join!(lookup_family(Rtype::A), lookup_family(Rtype::AAAA))
             };
             match families {
                 (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
@@ -97,7 +100,7 @@ impl Dns {
     where
         F: Future<Output = io::Result<T>>,
     {
-        let mut failure = no_such_host();
+        let mut lookup_error = no_such_host();
         for candidate in name::candidates(name, &self.settings) {
             // A search domain can make the name invalid, for example too long.
             let Some(encoded) = name::encode(&candidate) else {
@@ -105,11 +108,11 @@ impl Dns {
             };
             match lookup(encoded).await {
                 Ok(found) => return Ok(found),
-                Err(error) if candidate == name => failure = error,
+                Err(error) if candidate == name => lookup_error = error,
                 Err(_) => {}
             }
         }
-        Err(failure)
+        Err(lookup_error)
     }
 
     /// Asks the servers in turn until one gives a definite response. The error is `NotFound` if the name does not exist
@@ -123,17 +126,18 @@ impl Dns {
             0
         };
         let servers = settings.servers.iter().cycle().skip(first);
-        let mut failure = no_such_host();
+        let mut last_error = no_such_host();
         for &server in servers.take(count * settings.attempts) {
             let response = exchange::exchange(server, name, kind, settings).await;
             match response.and_then(|response| Answer::from_response(response, kind)) {
                 Ok(answer) => return answer.ok_or_else(no_such_host),
                 Err(error) => {
-                    failure = io::Error::new(error.kind(), format!("name server {server}: {error}"))
+                    last_error =
+                        io::Error::new(error.kind(), format!("name server {server}: {error}"))
                 }
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{fmt, net::SocketAddr, sync::OnceLock};
 use tracing::field;
 use transport_core::metrics::{Counter, SharedRecorder};
 
-use super::{introduction::Introduction, log_gate::LogGate};
+use super::{log_limiter::LogGate, presented_identity::Introduction};
 use crate::error::{HandshakeCause, HandshakeError};
 
 transport_core::declare_metrics! {
@@ -17,7 +17,7 @@ transport_core::declare_metrics! {
 
 /// The failure causes that a monitoring alert covers. Their series are initialised to 0, because a rate query would
 /// otherwise miss the first failure.
-const ALERTED: [HandshakeCause; 4] = [
+const ALERTED_CAUSES: [HandshakeCause; 4] = [
     HandshakeCause::UnknownAuthority,
     HandshakeCause::Expired,
     HandshakeCause::Revoked,
@@ -50,9 +50,9 @@ pub struct HandshakeFailures {
     side: Side,
     recorder: SharedRecorder,
     /// One counter per cause. A counter is registered on its first failure, or at startup if the cause is in
-    /// [`ALERTED`].
+    /// [`ALERTED_CAUSES`].
     counters: [OnceLock<Counter>; HandshakeCause::ALL.len()],
-    gates: [LogGate; HandshakeCause::ALL.len()],
+    log_limiters: [LogGate; HandshakeCause::ALL.len()],
 }
 
 impl HandshakeFailures {
@@ -62,9 +62,9 @@ impl HandshakeFailures {
             side,
             recorder,
             counters: Default::default(),
-            gates: Default::default(),
+            log_limiters: Default::default(),
         };
-        for cause in ALERTED {
+        for cause in ALERTED_CAUSES {
             failures.counter(cause).increment(0);
         }
         failures
@@ -81,17 +81,17 @@ impl HandshakeFailures {
         remote: SocketAddr,
         handshake: impl Future<Output = Result<T, HandshakeError>>,
     ) -> Result<T, HandshakeError> {
-        let watched = async {
-            let done = handshake.await;
-            done.inspect_err(|error| self.rejected(remote, error))
+        let observed = async {
+            let result = handshake.await;
+            result.inspect_err(|error| self.rejected(remote, error))
         };
-        Introduction::scope(watched).await
+        Introduction::scope(observed).await
     }
 
     /// Records an incoming connection that was rejected.
     pub fn rejected(&self, remote: SocketAddr, error: &HandshakeError) {
-        let introduction = Introduction::take();
-        let held_back = self.record(error.cause);
+        let identity = Introduction::take();
+        let suppressed = self.record(error.cause);
         let endpoint = match self.side {
             Side::Client => "client",
             Side::Accept | Side::Dial => "peer",
@@ -103,15 +103,15 @@ impl HandshakeFailures {
             HandshakeCause::Closed | HandshakeCause::Evicted
         ) {
             tracing::debug!("remote-addr" = %remote, error = %error, "rejected connection on {endpoint} endpoint");
-        } else if let Some(held_back) = held_back {
+        } else if let Some(suppressed) = suppressed {
             tracing::warn!(
                 "remote-addr" = %remote,
-                "server-name" = introduction.server_name,
-                "ip-addresses" = introduction.ip_addresses.as_ref().map(field::debug),
-                "dns-names" = introduction.dns_names.as_ref().map(field::debug),
+                "server-name" = identity.server_name,
+                "ip-addresses" = identity.ip_addresses.as_ref().map(field::debug),
+                "dns-names" = identity.dns_names.as_ref().map(field::debug),
                 cause = error.cause.as_str(),
                 error = %error,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "rejected connection on {endpoint} endpoint"
             );
         }
@@ -120,12 +120,12 @@ impl HandshakeFailures {
     /// Records a failed TLS handshake with a peer that this member dialled.
     #[doc(hidden)]
     pub fn dialled(&self, url: &dyn fmt::Display, error: &HandshakeError) {
-        if let Some(held_back) = self.record(error.cause) {
+        if let Some(suppressed) = self.record(error.cause) {
             tracing::warn!(
                 url = %url,
                 cause = error.cause.as_str(),
                 error = %error,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "TLS handshake with a peer failed"
             );
         }
@@ -134,7 +134,7 @@ impl HandshakeFailures {
     /// Counts a failure, and returns the result of [`LogGate::open`] for its cause.
     fn record(&self, cause: HandshakeCause) -> Option<u64> {
         self.counter(cause).increment(1);
-        self.gates[cause as usize].open()
+        self.log_limiters[cause as usize].open()
     }
 
     fn counter(&self, cause: HandshakeCause) -> &Counter {
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn causes_are_listed_in_declaration_order() {
-        for (at, cause) in HandshakeCause::ALL.into_iter().enumerate() {
-            assert_eq!(cause as usize, at);
+        for (index, cause) in HandshakeCause::ALL.into_iter().enumerate() {
+            assert_eq!(cause as usize, index);
         }
     }
 }

@@ -13,10 +13,10 @@ mod connector;
 mod dns;
 mod error;
 mod handshakes;
-mod introduction;
-mod log_gate;
+mod log_limiter;
 mod lookup;
 mod pin;
+mod presented_identity;
 mod race;
 mod resolver;
 mod system_files;
@@ -50,10 +50,10 @@ pub mod internal {
     };
     pub use crate::{
         handshakes::{FAILURES, METRICS, Side},
-        introduction::Introduction,
-        log_gate::LogGate,
+        log_limiter::LogGate,
         lookup::{lookup, reverse_lookup},
         pin::{AddressPin, ReachedAddresses},
+        presented_identity::Introduction,
         race::race,
         resolver::Resolver,
     };

@@ -33,7 +33,7 @@ impl ReachedAddresses {
     /// Makes the connector that reached `url` prefer the same address for it. Returns `None` if the host of `url` was
     /// never resolved, as with an IP address, a Unix socket or a connector that tunnels through a proxy.
     pub fn pin(self, url: &PeerUrl) -> Option<AddressPin> {
-        let (pinned, route) = self.0.into_iter().find(|(_, route)| route.is_for(url))?;
+        let (pinned, route) = self.0.into_iter().find(|(_, route)| route.matches(url))?;
         let route = Arc::new(route);
         let mut routes = pinned.0.lock();
         routes.retain(|route| route.strong_count() > 0);
@@ -58,12 +58,12 @@ impl PinnedAddresses {
     pub(crate) fn get(&self, url: &PeerUrl) -> Option<SocketAddr> {
         let routes = self.0.lock();
         let mut live = routes.iter().filter_map(Weak::upgrade);
-        let route = live.rfind(|route| route.is_for(url))?;
+        let route = live.rfind(|route| route.matches(url))?;
         Some(route.address)
     }
 
     /// Offers `address` for pinning. Does nothing outside [`ReachedAddresses::record`].
-    pub(crate) fn reached(&self, url: &PeerUrl, address: SocketAddr) {
+    pub(crate) fn record_reached(&self, url: &PeerUrl, address: SocketAddr) {
         if url.host().parse::<IpAddr>().is_ok() {
             return;
         }
@@ -88,7 +88,7 @@ struct Route {
 
 impl Route {
     /// Ignores the scheme, because TLS passes its URLs on without it.
-    fn is_for(&self, url: &PeerUrl) -> bool {
+    fn matches(&self, url: &PeerUrl) -> bool {
         url.socket().is_none() && self.host == url.host() && self.port == url.port()
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     ) -> Option<AddressPin> {
         let dial = async {
             for (text, address) in connected {
-                pinned.reached(&url(text), *address);
+                pinned.record_reached(&url(text), *address);
             }
         };
         ReachedAddresses::record(dial).await.1.pin(&url(winner))

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 /// header cannot open hundreds of sockets.
 const ATTEMPTS_MAX: usize = 8;
 /// How long an attempt runs before the next one starts (RFC 8305, section 5).
-const STAGGER: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs the attempts with staggered starts, returns the first success, and drops the other attempts. Each attempt
 /// starts when the previous one has failed or has run for 250 ms. Returns the first error if all fail, and `None` if
@@ -25,17 +25,17 @@ where
     let mut waiting = attempts.into_iter().take(ATTEMPTS_MAX);
     let mut running: Vec<Pin<Box<F>>> = Vec::new();
     let mut first_error = None;
-    let mut timer = pin!(sleep(STAGGER));
+    let mut timer = pin!(sleep(ATTEMPT_DELAY));
     poll_fn(|cx| {
         loop {
             let before = running.len();
-            let mut at = 0;
-            while let Some(attempt) = running.get_mut(at) {
+            let mut index = 0;
+            while let Some(attempt) = running.get_mut(index) {
                 match attempt.as_mut().poll(cx) {
-                    Poll::Pending => at += 1,
-                    Poll::Ready(Ok(won)) => return Poll::Ready(Some(Ok(won))),
+                    Poll::Pending => index += 1,
+                    Poll::Ready(Ok(value)) => return Poll::Ready(Some(Ok(value))),
                     Poll::Ready(Err(error)) => {
-                        drop(running.swap_remove(at));
+                        drop(running.swap_remove(index));
                         first_error.get_or_insert(error);
                     }
                 }
@@ -47,7 +47,7 @@ where
             match waiting.next() {
                 Some(next) => {
                     running.push(Box::pin(next));
-                    timer.as_mut().reset(Instant::now() + STAGGER);
+                    timer.as_mut().reset(Instant::now() + ATTEMPT_DELAY);
                 }
                 None if running.is_empty() => return Poll::Ready(first_error.take().map(Err)),
                 None => return Poll::Pending,
@@ -61,7 +61,7 @@ where
 mod tests {
     use super::*;
 
-    /// Ends after `millis` with its number.
+    /// Returns its number after `millis`.
     async fn attempt(number: u32, millis: u64, succeeds: bool) -> Result<u32, u32> {
         sleep(Duration::from_millis(millis)).await;
         if succeeds { Ok(number) } else { Err(number) }
@@ -87,14 +87,14 @@ mod tests {
             // All fail: the error of the first failure.
             (vec![(400, false), (10, false)], Some(Err(1)), 400),
         ] {
-            let begun = Instant::now();
-            let started = attempts.iter().enumerate();
-            let started = started.map(|(n, &(millis, ok))| attempt(n as u32, millis, ok));
-            assert_eq!(race(started.collect()).await, outcome, "{attempts:?}");
-            let took = begun.elapsed().as_millis();
+            let start = Instant::now();
+            let futures = attempts.iter().enumerate();
+            let futures = futures.map(|(n, &(millis, ok))| attempt(n as u32, millis, ok));
+            assert_eq!(race(futures.collect()).await, outcome, "{attempts:?}");
+            let elapsed_ms = start.elapsed().as_millis();
             assert!(
-                (millis..=millis + 5).contains(&took),
-                "{attempts:?}: {took}"
+                (millis..=millis + 5).contains(&elapsed_ms),
+                "{attempts:?}: {elapsed_ms}"
             );
         }
     }

@@ -21,26 +21,26 @@ use crate::lookup::lookup_host;
 
 /// How long a result is cached: long enough for concurrent dials to share it, and short enough to pick up address
 /// changes quickly.
-const CACHED: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached hosts. When the cache is full of pending lookups, a dial to a new host fails. A cluster has
 /// only a handful of hosts, so the limit can only be reached through URLs that senders supply in request headers.
 const HOSTS_MAX: usize = 256;
 
 /// Asks the system for the addresses of a host. Blocks. The result has socket addresses with port 0, because an
 /// [`IpAddr`] cannot hold the zone of a link-local IPv6 address.
-type Ask = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// A pending or completed lookup. Clones resolve to the same result.
-type Lookup = Shared<BoxFuture<'static, Resolved>>;
+type Lookup = Shared<BoxFuture<'static, LookupOutcome>>;
 
 /// A lookup's completion time and result.
-type Resolved = (Instant, Result<Arc<[SocketAddr]>, Arc<io::Error>>);
+type LookupOutcome = (Instant, Result<Arc<[SocketAddr]>, Arc<io::Error>>);
 
 /// Resolves hosts with the system resolver, which blocks a thread and cannot be cancelled. If a dial gives up, its
 /// lookup keeps running, and the next dial to that host reuses it.
 pub struct Resolver {
     hosts: Mutex<HashMap<String, Lookup>>,
-    ask: Arc<Ask>,
+    lookup_fn: Arc<LookupFn>,
 }
 
 impl Default for Resolver {
@@ -50,19 +50,24 @@ impl Default for Resolver {
 }
 
 impl Resolver {
-    /// A resolver that looks hosts up with `ask`, which may block.
-    pub fn new(ask: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static) -> Self {
+    /// A resolver that looks hosts up with `lookup_fn`, which may block.
+    pub fn new(
+        lookup_fn: impl Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync + 'static,
+    ) -> Self {
         Resolver::with_zones(move |host| {
-            Ok(ask(host)?.into_iter().map(|ip| (ip, 0).into()).collect())
+            Ok(lookup_fn(host)?
+                .into_iter()
+                .map(|ip| (ip, 0).into())
+                .collect())
         })
     }
 
     fn with_zones(
-        ask: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+        lookup_fn: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Self {
         Resolver {
             hosts: Mutex::default(),
-            ask: Arc::new(ask),
+            lookup_fn: Arc::new(lookup_fn),
         }
     }
 
@@ -95,8 +100,12 @@ impl Resolver {
     /// Returns the pending or cached lookup for `host`. Starts a new lookup if there is none or its result has expired.
     fn lookup(&self, host: &str) -> io::Result<Lookup> {
         let mut hosts = self.hosts.lock();
-        let is_old = |lookup: &Lookup| lookup.peek().is_some_and(|(at, _)| at.elapsed() >= CACHED);
-        if let Some(lookup) = hosts.get(host).filter(|lookup| !is_old(lookup)) {
+        let is_expired = |lookup: &Lookup| {
+            lookup
+                .peek()
+                .is_some_and(|(resolved_at, _)| resolved_at.elapsed() >= CACHE_TTL)
+        };
+        if let Some(lookup) = hosts.get(host).filter(|lookup| !is_expired(lookup)) {
             return Ok(lookup.clone());
         }
         if hosts.len() >= HOSTS_MAX {
@@ -105,17 +114,17 @@ impl Resolver {
         if hosts.len() >= HOSTS_MAX {
             return Err(io::Error::other("too many hosts are being looked up"));
         }
-        let ask = Arc::clone(&self.ask);
+        let lookup_fn = Arc::clone(&self.lookup_fn);
         let name = host.to_owned();
-        let asking = tokio::task::spawn_blocking(move || ask(&name));
+        let task = tokio::task::spawn_blocking(move || lookup_fn(&name));
         let lookup = async move {
-            let found = asking.await.unwrap_or_else(|error| Err(error.into()));
-            let resolved = match found {
+            let result = task.await.unwrap_or_else(|error| Err(error.into()));
+            let resolved = match result {
                 Ok(addresses) if addresses.is_empty() => {
                     let kind = io::ErrorKind::NotFound;
                     Err(io::Error::new(kind, "the host has no address"))
                 }
-                found => found.map(alternate_families),
+                result => result.map(alternate_families),
             };
             (Instant::now(), resolved.map_err(Arc::new))
         };
@@ -133,13 +142,13 @@ fn alternate_families(addresses: Vec<SocketAddr>) -> Arc<[SocketAddr]> {
         .into_iter()
         .partition(|address| address.is_ipv6() == first_is_v6);
     let mut second = second.into_iter();
-    let mut mixed = Vec::new();
+    let mut interleaved = Vec::new();
     for address in first {
-        mixed.push(address);
-        mixed.extend(second.next());
+        interleaved.push(address);
+        interleaved.extend(second.next());
     }
-    mixed.extend(second);
-    mixed.into()
+    interleaved.extend(second);
+    interleaved.into()
 }
 
 impl fmt::Debug for Resolver {
@@ -164,28 +173,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dials_that_give_up_leave_one_lookup_behind() {
+    async fn cancelled_dials_share_one_lookup() {
         let lookups = Arc::new(AtomicUsize::new(0));
-        let (answer, answers) = mpsc::channel();
-        let answers = Mutex::new(answers);
-        let counted = Arc::clone(&lookups);
+        let (response_tx, response_rx) = mpsc::channel();
+        let response_rx = Mutex::new(response_rx);
+        let counter = Arc::clone(&lookups);
         let resolver = Resolver::new(move |_| {
-            counted.fetch_add(1, Ordering::SeqCst);
-            answers.lock().recv().map_err(io::Error::other)
+            counter.fetch_add(1, Ordering::SeqCst);
+            response_rx.lock().recv().map_err(io::Error::other)
         });
         for _ in 0..5 {
-            let gives_up = tokio::time::timeout(Duration::from_millis(1), resolver.resolve("a"));
-            assert!(gives_up.await.is_err());
+            let attempt = tokio::time::timeout(Duration::from_millis(1), resolver.resolve("a"));
+            assert!(attempt.await.is_err());
         }
-        answer.send(vec![ip("10.0.0.1")]).unwrap();
-        let both = tokio::join!(resolver.resolve("a"), resolver.resolve("a"));
-        assert_eq!(*both.0.unwrap(), [ip("10.0.0.1")]);
-        assert_eq!(*both.1.unwrap(), [ip("10.0.0.1")]);
+        response_tx.send(vec![ip("10.0.0.1")]).unwrap();
+        let results = tokio::join!(resolver.resolve("a"), resolver.resolve("a"));
+        assert_eq!(*results.0.unwrap(), [ip("10.0.0.1")]);
+        assert_eq!(*results.1.unwrap(), [ip("10.0.0.1")]);
         assert_eq!(lookups.load(Ordering::SeqCst), 1);
         tokio::time::pause();
-        tokio::time::advance(CACHED).await;
+        tokio::time::advance(CACHE_TTL).await;
         tokio::time::resume();
-        answer.send(vec![]).unwrap();
+        response_tx.send(vec![]).unwrap();
         let error = resolver.resolve("a").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
         assert_eq!(lookups.load(Ordering::SeqCst), 2);
@@ -212,16 +221,16 @@ mod tests {
         let sorted = ["::1", "::2", "::3", "1.1.1.1", "2.2.2.2"].map(ip);
         let expected = ["::1", "1.1.1.1", "::2", "2.2.2.2", "::3"].map(ip);
         assert_eq!(*alternate_families(sorted.to_vec()), expected);
-        let four = ["1.1.1.1", "::1"].map(ip);
-        assert_eq!(*alternate_families(four.to_vec()), four);
+        let ipv4_first = ["1.1.1.1", "::1"].map(ip);
+        assert_eq!(*alternate_families(ipv4_first.to_vec()), ipv4_first);
     }
 
     #[tokio::test]
     async fn the_zone_of_an_address_is_kept() {
-        let listed = Resolver::with_zones(|_| Ok(vec!["[fe80::1%7]:0".parse().unwrap()]));
-        for (resolver, host) in [(listed, "name"), (Resolver::default(), "fe80::1%7")] {
-            let found = resolver.socket_addresses(host, 2380).await.unwrap();
-            assert_eq!(found, ["[fe80::1%7]:2380".parse().unwrap()]);
+        let stub_resolver = Resolver::with_zones(|_| Ok(vec!["[fe80::1%7]:0".parse().unwrap()]));
+        for (resolver, host) in [(stub_resolver, "name"), (Resolver::default(), "fe80::1%7")] {
+            let addresses = resolver.socket_addresses(host, 2380).await.unwrap();
+            assert_eq!(addresses, ["[fe80::1%7]:2380".parse().unwrap()]);
         }
     }
 }

@@ -58,34 +58,38 @@ impl TcpConnector {
     pub async fn connect_to_address(&self, address: &str) -> io::Result<TcpStream> {
         let (host, port) = split_address(address)?;
         let addresses = self.resolver.socket_addresses(host, port).await?;
-        Ok(self.open_any(&addresses).await?.0)
+        Ok(self.connect_any(&addresses).await?.0)
     }
 
     /// Connects to the pinned address of `url`, or else to the addresses of its host.
     ///
     /// A pinned address can stop accepting connections while its stream stays open, as a draining proxy does. The
     /// lookup therefore remains as a second attempt, which cannot delay the first.
-    async fn reach(&self, url: &PeerUrl) -> io::Result<(TcpStream, SocketAddr)> {
+    async fn connect_to_url(&self, url: &PeerUrl) -> io::Result<(TcpStream, SocketAddr)> {
         let attempt = async |pinned: Option<SocketAddr>| {
             let host = url.host_with_zone();
             let addresses = match pinned {
                 Some(address) => vec![address],
                 None => self.resolver.socket_addresses(&host, url.port()).await?,
             };
-            self.open_any(&addresses).await
+            self.connect_any(&addresses).await
         };
-        let Some(pinned) = self.pinned.get(url).filter(|to| self.can_reach(to.ip())) else {
+        let Some(pinned) = self
+            .pinned
+            .get(url)
+            .filter(|address| self.can_reach(address.ip()))
+        else {
             return attempt(None).await;
         };
         let attempts = vec![attempt(Some(pinned)), attempt(None)];
         race(attempts).await.unwrap_or_else(no_address)
     }
 
-    async fn open_any(&self, addresses: &[SocketAddr]) -> io::Result<(TcpStream, SocketAddr)> {
+    async fn connect_any(&self, addresses: &[SocketAddr]) -> io::Result<(TcpStream, SocketAddr)> {
         let attempts = addresses
             .iter()
             .filter(|address| self.can_reach(address.ip()))
-            .map(|&address| async move { Ok((self.open(address).await?, address)) });
+            .map(|&address| async move { Ok((self.connect_socket(address).await?, address)) });
         race(attempts.collect()).await.unwrap_or_else(no_address)
     }
 
@@ -95,7 +99,7 @@ impl TcpConnector {
             .is_none_or(|local| local.is_ipv4() == remote.to_canonical().is_ipv4())
     }
 
-    async fn open(&self, mut remote: SocketAddr) -> io::Result<TcpStream> {
+    async fn connect_socket(&self, mut remote: SocketAddr) -> io::Result<TcpStream> {
         let Some(local) = self.local else {
             return TcpStream::connect(remote).await;
         };
@@ -104,8 +108,8 @@ impl TcpConnector {
             IpAddr::V6(_) => TcpSocket::new_v6()?,
         };
         socket.bind((local, 0).into()).map_err(|error| {
-            let text = format!("cannot bind to the local address {local}: {error}");
-            io::Error::new(error.kind(), text)
+            let message = format!("cannot bind to the local address {local}: {error}");
+            io::Error::new(error.kind(), message)
         })?;
         remote.set_ip(remote.ip().to_canonical());
         socket.connect(remote).await
@@ -115,9 +119,9 @@ impl TcpConnector {
 /// The result of a dial without attempts. The resolver returns at least one address or an error, so this happens only
 /// if [`TcpConnector::can_reach`] excludes them all.
 fn no_address<T>() -> io::Result<T> {
-    let text =
+    let message =
         "no suitable address found: the peer and the local address use different IP versions";
-    Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text))
+    Err(io::Error::new(io::ErrorKind::AddrNotAvailable, message))
 }
 
 impl Connector for TcpConnector {
@@ -132,10 +136,10 @@ impl Connector for TcpConnector {
             if let Some(path) = url.socket() {
                 return Ok(Box::new(tokio::net::UnixStream::connect(path).await?) as BoxIo);
             }
-            let (stream, address) = self.reach(url).await?;
-            self.pinned.reached(url, address);
+            let (stream, address) = self.connect_to_url(url).await?;
+            self.pinned.record_reached(url, address);
             // Not every system supports all options, and the connection works without them.
-            let _ = tune(&stream, user_timeout);
+            let _ = set_socket_options(&stream, user_timeout);
             Ok(Box::new(stream) as BoxIo)
         })
     }
@@ -150,18 +154,18 @@ impl Connector for TcpConnector {
 
 impl Acceptor for TcpListener {
     async fn accept(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
-        let (stream, remote) = accept_tuned(self, user_timeout).await?;
-        let handshake = Box::pin(begin_plain(stream, user_timeout));
+        let (stream, remote) = accept_with_options(self, user_timeout).await?;
+        let handshake = Box::pin(plain_handshake(stream, user_timeout));
         Ok(Accepted { remote, handshake })
     }
 
     async fn accept_to_wrap(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
-        let (stream, remote) = accept_tuned(self, user_timeout).await?;
+        let (stream, remote) = accept_with_options(self, user_timeout).await?;
         Ok(Accepted::ready(stream, remote))
     }
 }
 
-async fn accept_tuned(
+async fn accept_with_options(
     listener: &TcpListener,
     user_timeout: Duration,
 ) -> io::Result<(TcpStream, SocketAddr)> {
@@ -169,7 +173,7 @@ async fn accept_tuned(
     // An IPv6 socket shows IPv4 peers as `::ffff:10.0.0.1`, but certificates and URLs have `10.0.0.1`.
     remote.set_ip(remote.ip().to_canonical());
     // This fails if the peer has already closed the connection; the first read will notice.
-    let _ = tune(&stream, user_timeout);
+    let _ = set_socket_options(&stream, user_timeout);
     Ok((stream, remote))
 }
 
@@ -178,16 +182,19 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Waits for the first byte of a plain connection, and rejects a TLS client with an error that names the cause. Without
 /// this check the log would only say that the bytes are not HTTP.
-async fn begin_plain(stream: TcpStream, within: Duration) -> Result<BoxIo, HandshakeError> {
-    let closed = |what: String| HandshakeError::new(HandshakeCause::Closed, what);
-    let mut first = [0];
-    match timeout(within, stream.peek(&mut first)).await {
-        Err(_) => Err(closed(format!("received no data within {within:?}"))),
+async fn plain_handshake(
+    stream: TcpStream,
+    read_timeout: Duration,
+) -> Result<BoxIo, HandshakeError> {
+    let closed = |message: String| HandshakeError::new(HandshakeCause::Closed, message);
+    let mut first_byte = [0];
+    match timeout(read_timeout, stream.peek(&mut first_byte)).await {
+        Err(_) => Err(closed(format!("received no data within {read_timeout:?}"))),
         Ok(Err(error)) => Err(closed(error.to_string())),
         Ok(Ok(0)) => Err(closed(
             "the peer closed the connection without sending data".into(),
         )),
-        Ok(Ok(_)) if first[0] == TLS_HANDSHAKE => Err(HandshakeError::new(
+        Ok(Ok(_)) if first_byte[0] == TLS_HANDSHAKE => Err(HandshakeError::new(
             HandshakeCause::SchemeMismatch,
             "the peer connected with https, but this member's peer URL uses http; use the same scheme on both sides",
         )),
@@ -196,7 +203,7 @@ async fn begin_plain(stream: TcpStream, within: Duration) -> Result<BoxIo, Hands
 }
 
 /// Sets the options of a peer socket.
-fn tune(stream: &TcpStream, user_timeout: Duration) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream, user_timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     socket.set_tcp_keepalive(

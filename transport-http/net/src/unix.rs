@@ -22,7 +22,7 @@ pub struct UnixSocket {
     /// The path as passed to `bind`.
     path: PathBuf,
     /// The absolute path, in case the process changes its working directory.
-    file: PathBuf,
+    absolute_path: PathBuf,
 }
 
 impl UnixSocket {
@@ -36,7 +36,7 @@ impl UnixSocket {
         Ok(UnixSocket {
             listener: UnixListener::bind(path)?,
             path: path.to_owned(),
-            file: path::absolute(path)?,
+            absolute_path: path::absolute(path)?,
         })
     }
 
@@ -55,10 +55,10 @@ impl UnixSocket {
 
 /// Removes a socket on which nobody listens.
 fn remove_stale(path: &Path) -> io::Result<()> {
-    let Ok(found) = fs::metadata(path) else {
+    let Ok(metadata) = fs::metadata(path) else {
         return Ok(());
     };
-    if !found.file_type().is_socket() {
+    if !metadata.file_type().is_socket() {
         let reason = "the file exists and is not a socket; move it away, or choose another path";
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
     }
@@ -75,7 +75,7 @@ impl Drop for UnixSocket {
     fn drop(&mut self) {
         // Remove the file before closing the socket, because once the socket is closed, another process may bind the
         // same path. Errors are ignored, since the file may already be gone.
-        let _ = fs::remove_file(&self.file);
+        let _ = fs::remove_file(&self.absolute_path);
     }
 }
 

@@ -39,24 +39,24 @@ impl PeerUrl {
         if authority.contains(['/', '?', '#']) {
             return Err(UrlError::Path(text.to_owned()));
         }
-        let broken = || UrlError::HostPort(text.to_owned());
-        let (host, port) = authority.rsplit_once(':').ok_or_else(broken)?;
+        let invalid = || UrlError::HostPort(text.to_owned());
+        let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
         let (inner, zone) = match host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'))
         {
-            Some(literal) => split_ipv6(literal).ok_or_else(broken)?,
-            None if host.contains(':') => return Err(broken()),
+            Some(literal) => split_ipv6(literal).ok_or_else(invalid)?,
+            None if host.contains(':') => return Err(invalid()),
             None => (host, None),
         };
-        let plain = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
+        let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
         if inner.is_empty()
-            || !inner.chars().all(plain)
+            || !inner.chars().all(is_host_char)
             || !port.bytes().all(|digit| digit.is_ascii_digit())
         {
-            return Err(broken());
+            return Err(invalid());
         }
-        let port = port.parse().map_err(|_| broken())?;
+        let port = port.parse().map_err(|_| invalid())?;
         Ok(PeerUrl {
             text: text.to_owned(),
             https,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unix_socket_has_a_name_for_its_file_and_its_certificate() {
+    fn a_unix_socket_url_yields_a_file_name_and_a_certificate_name() {
         let url = PeerUrl::parse("unixs://localhost:2380").unwrap();
         assert_eq!(url.socket(), Some(Path::new("localhost:2380")));
         assert_eq!((url.host(), url.is_https()), ("localhost", true));
@@ -234,12 +234,12 @@ mod tests {
             url.to_plain(),
             PeerUrl::parse("unix://localhost:2380").unwrap()
         );
-        for elsewhere in [
+        for invalid in [
             "unix:///run/etcd:1",
             "unix://run/etcd:1",
             "unix://etcd.sock",
         ] {
-            assert!(PeerUrl::parse(elsewhere).is_err(), "{elsewhere}");
+            assert!(PeerUrl::parse(invalid).is_err(), "{invalid}");
         }
         let url = PeerUrl::of_socket(Path::new("/run/etcd.sock"), false);
         assert_eq!(url.as_str(), "unix:///run/etcd.sock");

@@ -13,22 +13,22 @@ use tokio::time::{Instant, timeout};
 use super::{
     Connector, PeerUrl, TcpConnector,
     dialer::{Dialer, READ_BYTES},
-    http_connection::{HttpConnection, deadline, has_hung_up},
+    http_connection::{HttpConnection, deadline_error, is_connection_closed},
     url_picker::{FailedUrls, UrlOrder},
 };
 use crate::error::ClientError;
 
 /// How long an idle connection stays in the pool. This is shorter than the idle timeout of servers.
-const IDLE_MAX: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Sends requests to other members. It opens a connection per request, unless [`keeping`](Client::keeping) is set.
+/// Sends requests to other members. It opens a connection per request, unless [`with_pool`](Client::with_pool) is set.
 ///
 /// [`TransportConfig::client`](crate::TransportConfig::client) returns a client with the transport's connection
 /// settings.
 #[derive(Clone)]
 pub struct Client {
     dialer: Dialer,
-    kept: Arc<KeptConnections>,
+    pool: Arc<ConnectionPool>,
     order: Arc<dyn UrlOrder>,
 }
 
@@ -38,22 +38,22 @@ impl Client {
     }
 
     pub(crate) fn with_order(dialer: Dialer, order: Arc<dyn UrlOrder>) -> Self {
-        let kept = Arc::default();
+        let pool = Arc::default();
         Client {
             dialer,
-            kept,
+            pool,
             order,
         }
     }
 
     /// Creates a plain TCP client. `io_timeout` applies to connecting and to each write.
     pub fn plain(io_timeout: Duration) -> Self {
-        Client::over(Arc::new(TcpConnector::default()), io_timeout)
+        Client::with_connector(Arc::new(TcpConnector::default()), io_timeout)
     }
 
     /// Creates a client that uses `connector`. `io_timeout` applies to connecting and to each write. The TLS handshake
     /// timeout is 10 s.
-    pub fn over(connector: Arc<dyn Connector>, io_timeout: Duration) -> Self {
+    pub fn with_connector(connector: Arc<dyn Connector>, io_timeout: Duration) -> Self {
         Client::new(Dialer {
             connector,
             dial_timeout: io_timeout,
@@ -65,12 +65,12 @@ impl Client {
     }
 
     /// Keeps up to `max` idle connections for later requests. Clones of the client share them.
-    pub fn keeping(self, max: usize) -> Self {
-        let kept = Arc::new(KeptConnections {
+    pub fn with_pool(self, max: usize) -> Self {
+        let pool = Arc::new(ConnectionPool {
             max,
             idle: Mutex::default(),
         });
-        Client { kept, ..self }
+        Client { pool, ..self }
     }
 
     /// Returns a member's URLs in the order in which to try them, starting with the one that last worked. Clones of the
@@ -88,7 +88,7 @@ impl Client {
     pub async fn send(
         &self,
         request: Request<Bytes>,
-        within: Duration,
+        time_limit: Duration,
         body_limit: usize,
     ) -> Result<Response<Bytes>, ClientError> {
         let (head, body) = request.into_parts();
@@ -99,41 +99,41 @@ impl Client {
             .map_or("", |authority| authority.as_str());
         let url = Arc::new(PeerUrl::parse(&format!("{scheme}://{authority}"))?);
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let on = |mut connection: HttpConnection| async {
+        let send_on = |mut connection: HttpConnection| async {
             let headers = head.headers.clone();
             let body = body.clone();
-            let sent = connection.send(&head.method, path, headers, body, within);
-            let answer = sent.await?;
-            let body = connection.collect(within, body_limit).await?;
-            self.kept.keep(connection);
+            let sending = connection.send(&head.method, path, headers, body, time_limit);
+            let response_head = sending.await?;
+            let body = connection.collect(time_limit, body_limit).await?;
+            self.pool.put(connection);
             let mut response = Response::new(body);
-            *response.status_mut() = answer.status;
-            *response.headers_mut() = answer.headers;
+            *response.status_mut() = response_head.status;
+            *response.headers_mut() = response_head.headers;
             Ok(response)
         };
         let mut is_connecting = false;
         let exchange = async {
-            if let Some(connection) = self.kept.take(&url).await {
-                match on(connection).await {
+            if let Some(connection) = self.pool.take(&url).await {
+                match send_on(connection).await {
                     // A proxy may close a connection between requests. Like Go's HTTP client, retry only read-only
                     // requests.
-                    Err(error) if head.method.is_safe() && has_hung_up(&error) => {}
-                    answered => return answered,
+                    Err(error) if head.method.is_safe() && is_connection_closed(&error) => {}
+                    result => return result,
                 }
             }
             is_connecting = true;
             let connection = self.dialer.connect(&url).await?;
             is_connecting = false;
-            on(connection).await
+            send_on(connection).await
         };
-        let answered = timeout(within, exchange).await;
+        let result = timeout(time_limit, exchange).await;
         // A slow or invalid response says nothing against the URL, and the next one may be unreachable.
-        let has_gone_silent = matches!(&answered, Ok(Err(ClientError::Broken { source, .. }))
+        let timed_out = matches!(&result, Ok(Err(ClientError::Broken { source, .. }))
             if source.kind() == io::ErrorKind::TimedOut);
-        if is_connecting || has_gone_silent {
-            self.order.failed(&url);
+        if is_connecting || timed_out {
+            self.order.record_failure(&url);
         }
-        answered.unwrap_or_else(|_| Err(deadline(&url, "answer", within)))
+        result.unwrap_or_else(|_| Err(deadline_error(&url, "answer", time_limit)))
     }
 
     /// Sends a GET request with [`send`](Self::send).
@@ -141,7 +141,7 @@ impl Client {
         &self,
         url: &str,
         headers: HeaderMap,
-        within: Duration,
+        time_limit: Duration,
         body_limit: usize,
     ) -> Result<(StatusCode, HeaderMap, Bytes), ClientError> {
         let mut request = Request::new(Bytes::new());
@@ -153,7 +153,10 @@ impl Client {
             });
         *request.uri_mut() = uri?;
         *request.headers_mut() = headers;
-        let (head, body) = self.send(request, within, body_limit).await?.into_parts();
+        let (head, body) = self
+            .send(request, time_limit, body_limit)
+            .await?
+            .into_parts();
         Ok((head.status, head.headers, body))
     }
 }
@@ -162,31 +165,33 @@ impl Client {
 pub async fn get(
     url: &str,
     headers: HeaderMap,
-    within: Duration,
+    time_limit: Duration,
     body_limit: usize,
 ) -> Result<(StatusCode, HeaderMap, Bytes), ClientError> {
-    Client::plain(within)
-        .get(url, headers, within, body_limit)
+    Client::plain(time_limit)
+        .get(url, headers, time_limit, body_limit)
         .await
 }
 
 /// Idle connections.
 #[derive(Default)]
-struct KeptConnections {
+struct ConnectionPool {
     max: usize,
     /// Connections and the time each became idle, oldest first.
     idle: Mutex<Vec<(Instant, HttpConnection)>>,
 }
 
-impl KeptConnections {
+impl ConnectionPool {
     /// Removes and returns the most recently used connection to `url` that is still open.
     async fn take(&self, url: &Arc<PeerUrl>) -> Option<HttpConnection> {
         loop {
             let mut connection = {
                 let mut idle = self.idle.lock();
-                idle.retain(|(since, _)| since.elapsed() < IDLE_MAX);
-                let at = idle.iter().rposition(|(_, kept)| kept.url() == url)?;
-                idle.remove(at).1
+                idle.retain(|(idle_since, _)| idle_since.elapsed() < IDLE_TIMEOUT);
+                let index = idle
+                    .iter()
+                    .rposition(|(_, connection)| connection.url() == url)?;
+                idle.remove(index).1
             };
             if connection.probe().await {
                 return Some(connection);
@@ -196,7 +201,7 @@ impl KeptConnections {
 
     /// Returns a connection to the pool after its response has been fully read. If the pool is full, closes the
     /// connection that has been idle longest.
-    fn keep(&self, connection: HttpConnection) {
+    fn put(&self, connection: HttpConnection) {
         let mut idle = self.idle.lock();
         idle.push((Instant::now(), connection));
         if idle.len() > self.max {

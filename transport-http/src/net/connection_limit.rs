@@ -19,13 +19,13 @@ use tokio_util::sync::CancellationToken;
 use transport_http_net::internal::LogGate;
 
 /// How often a waiting connection checks for an idle connection to evict.
-const RETRY: Duration = Duration::from_millis(250);
-/// How long a client may accept nothing of its responses before its connection counts as idle. This is long because a
-/// receiver reopens its TCP window only after it has freed a large part of its buffer, so a slow reader can look
-/// motionless for many seconds.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a client may accept no response data before its connection counts as idle. This is long because a receiver
+/// reopens its TCP window only after it has freed a large part of its buffer, so a slow reader can appear stalled for
+/// many seconds.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
-/// How long a delivery may take on a full port for probes. A probe waits this long for each port's worth of slow
-/// clients ahead of it.
+/// How long a delivery may take on a probe port that is at its connection limit. A probe waits this long for each full
+/// set of slow clients ahead of it.
 const PROBE_PORT_DELIVERY_MAX: Duration = Duration::from_secs(2);
 
 /// Reports whether a connection's responses have reached its client.
@@ -78,16 +78,16 @@ struct LimitState {
     permits: Arc<Semaphore>,
     idle: Mutex<IdleConnections>,
     /// The connections that may be evicted during a request, by admission number. Empty unless the port is for probes.
-    reporting: Mutex<BTreeMap<u64, Arc<Connection>>>,
+    interruptible: Mutex<BTreeMap<u64, Arc<Connection>>>,
     /// When one of those connections was last evicted.
     interrupted_at: Mutex<Option<Instant>>,
-    full: LogGate,
+    limit_reached_log: LogGate,
 }
 
 /// The connections without an open request, oldest first.
 #[derive(Default)]
 struct IdleConnections {
-    next: u64,
+    last_sequence: u64,
     pending: BTreeMap<u64, Arc<Connection>>,
     used: BTreeMap<u64, Arc<Connection>>,
 }
@@ -108,17 +108,17 @@ impl Connection {
 impl ConnectionLimit {
     /// Allows `max` connections. `endpoint` is the port's name in the log.
     pub fn new(endpoint: &'static str, max: usize) -> ConnectionLimit {
-        ConnectionLimit::with(endpoint, max, false)
+        ConnectionLimit::build(endpoint, max, false)
     }
 
     /// Like [`new`](Self::new), for a port whose requests can be repeated and whose probes must not wait. At the limit,
     /// a delivery that has taken two seconds is interrupted, even if it is making progress.
     #[doc(hidden)]
     pub fn for_probes(endpoint: &'static str, max: usize) -> ConnectionLimit {
-        ConnectionLimit::with(endpoint, max, true)
+        ConnectionLimit::build(endpoint, max, true)
     }
 
-    fn with(endpoint: &'static str, max: usize, is_for_probes: bool) -> ConnectionLimit {
+    fn build(endpoint: &'static str, max: usize, is_for_probes: bool) -> ConnectionLimit {
         let max = max.clamp(1, Semaphore::MAX_PERMITS);
         ConnectionLimit(Arc::new(LimitState {
             endpoint,
@@ -126,24 +126,24 @@ impl ConnectionLimit {
             is_for_probes,
             permits: Arc::new(Semaphore::new(max)),
             idle: Mutex::default(),
-            reporting: Mutex::default(),
+            interruptible: Mutex::default(),
             interrupted_at: Mutex::default(),
-            full: LogGate::default(),
+            limit_reached_log: LogGate::default(),
         }))
     }
 
     /// Waits until an accepted connection may be served. Cancel-safe.
     pub async fn admit(&self) -> ConnectionPermit {
         let shared = &self.0;
-        let free = Arc::clone(&shared.permits).try_acquire_owned().ok();
-        let permit = match free {
+        let available = Arc::clone(&shared.permits).try_acquire_owned().ok();
+        let permit = match available {
             Some(permit) => Some(permit),
             None => {
-                let mut freed = pin!(Arc::clone(&shared.permits).acquire_owned());
+                let mut acquire = pin!(Arc::clone(&shared.permits).acquire_owned());
                 loop {
-                    self.make_room();
+                    self.evict_one();
                     // The semaphore is never closed.
-                    if let Ok(permit) = timeout(RETRY, &mut freed).await {
+                    if let Ok(permit) = timeout(RETRY_INTERVAL, &mut acquire).await {
                         break permit.ok();
                     }
                 }
@@ -154,11 +154,11 @@ impl ConnectionLimit {
             evicted: CancellationToken::new(),
             delivery: OnceLock::new(),
         });
-        let number = self.enter(&connection, true);
+        let sequence = self.mark_idle(&connection, true);
         ConnectionPermit(Arc::new(Permit {
-            usage: Mutex::new(Usage::Idle(number)),
+            usage: Mutex::new(Usage::Idle(sequence)),
             has_had_request: AtomicBool::new(false),
-            number,
+            sequence,
             connection,
             limit: self.clone(),
             _permit: permit,
@@ -166,42 +166,42 @@ impl ConnectionLimit {
     }
 
     /// Registers a connection as idle and returns its sequence number.
-    fn enter(&self, connection: &Arc<Connection>, is_pending: bool) -> u64 {
+    fn mark_idle(&self, connection: &Arc<Connection>, is_pending: bool) -> u64 {
         let mut idle = self.0.idle.lock();
-        idle.next += 1;
-        let number = idle.next;
+        idle.last_sequence += 1;
+        let sequence = idle.last_sequence;
         let queue = if is_pending {
             &mut idle.pending
         } else {
             &mut idle.used
         };
-        queue.insert(number, Arc::clone(connection));
-        number
+        queue.insert(sequence, Arc::clone(connection));
+        sequence
     }
 
-    fn leave(&self, number: u64) {
+    fn unmark_idle(&self, sequence: u64) {
         let mut idle = self.0.idle.lock();
         idle.used
-            .remove(&number)
-            .or_else(|| idle.pending.remove(&number));
+            .remove(&sequence)
+            .or_else(|| idle.pending.remove(&sequence));
     }
 
     /// Evicts a connection, if there is a suitable one, and logs that the limit is reached.
-    fn make_room(&self) {
+    fn evict_one(&self) {
         let shared = &self.0;
-        let outcome = match shared.choose() {
+        let outcome = match shared.choose_victim() {
             Some((connection, outcome)) => {
                 connection.evicted.cancel();
                 outcome
             }
             None => "all connections are in use; new ones wait until one closes",
         };
-        if let Some(held_back) = shared.full.open() {
+        if let Some(suppressed) = shared.limit_reached_log.open() {
             tracing::warn!(
                 endpoint = shared.endpoint,
                 limit = shared.max,
                 outcome,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "too many connections"
             );
         }
@@ -210,10 +210,10 @@ impl ConnectionLimit {
 
 impl LimitState {
     /// Chooses the connection to evict, and describes the choice for the log.
-    fn choose(&self) -> Option<(Arc<Connection>, &'static str)> {
+    fn choose_victim(&self) -> Option<(Arc<Connection>, &'static str)> {
         const OLDEST: &str = "closed the oldest idle connection";
         const SLOW: &str = "closed a connection whose client reads too slowly";
-        let is_recent = |at: Instant| at.elapsed() < RETRY;
+        let is_recent = |instant: Instant| instant.elapsed() < RETRY_INTERVAL;
         // Slow clients are replaced together. The resulting burst of pending connections is not a flood.
         let is_replacing = self.interrupted_at.lock().is_some_and(is_recent);
         let oldest = {
@@ -221,16 +221,16 @@ impl LimitState {
             if idle.pending.len() > self.max / 4 && !is_replacing {
                 idle.pending.pop_first().map(|(_, oldest)| oldest)
             } else {
-                let unneeded = idle.used.iter().find(|(_, connection)| {
-                    match self.state_of(connection.undelivered()) {
+                let evictable = idle.used.iter().find(|(_, connection)| {
+                    match self.delivery_state(connection.undelivered()) {
                         DeliveryState::Done => true,
                         DeliveryState::InProgress => false,
                         // A port for probes interrupts a delivery only if no connection is idle.
                         DeliveryState::Overdue => !self.is_for_probes,
                     }
                 });
-                let number = unneeded.map(|(number, _)| *number);
-                number.and_then(|number| idle.used.remove(&number))
+                let sequence = evictable.map(|(sequence, _)| *sequence);
+                sequence.and_then(|sequence| idle.used.remove(&sequence))
             }
         };
         if let Some(oldest) = oldest {
@@ -239,7 +239,7 @@ impl LimitState {
         let longest = self.longest_delivery();
         let is_delivering = longest.is_some();
         if let Some((undelivered, slow)) = longest
-            && self.state_of(Some(undelivered)) == DeliveryState::Overdue
+            && self.delivery_state(Some(undelivered)) == DeliveryState::Overdue
         {
             *self.interrupted_at.lock() = Some(Instant::now());
             return Some((slow, SLOW));
@@ -253,8 +253,8 @@ impl LimitState {
 
     /// Finds the oldest delivery on a port for probes, whether or not its request is still open.
     fn longest_delivery(&self) -> Option<(Undelivered, Arc<Connection>)> {
-        let reporting = self.reporting.lock();
-        let (undelivered, connection) = reporting
+        let interruptible = self.interruptible.lock();
+        let (undelivered, connection) = interruptible
             .values()
             .filter(|connection| !connection.evicted.is_cancelled())
             .filter_map(|connection| Some((connection.undelivered()?, connection)))
@@ -262,7 +262,7 @@ impl LimitState {
         Some((undelivered, Arc::clone(connection)))
     }
 
-    fn state_of(&self, undelivered: Option<Undelivered>) -> DeliveryState {
+    fn delivery_state(&self, undelivered: Option<Undelivered>) -> DeliveryState {
         let Some(Undelivered { age, stalled_for }) = undelivered else {
             return DeliveryState::Done;
         };
@@ -283,7 +283,7 @@ struct Permit {
     usage: Mutex<Usage>,
     has_had_request: AtomicBool,
     /// The sequence number that the connection got when it was admitted.
-    number: u64,
+    sequence: u64,
     connection: Arc<Connection>,
     limit: ConnectionLimit,
     _permit: Option<OwnedSemaphorePermit>,
@@ -305,25 +305,28 @@ impl ConnectionPermit {
 
     /// Marks the connection as in use until the returned guard is dropped.
     #[doc(hidden)]
-    pub fn begin_request(&self) -> OpenRequest {
+    pub fn start_request(&self) -> OpenRequest {
         self.0.add_request();
         OpenRequest(Arc::clone(&self.0))
     }
 
     /// Lets the limit check whether the connection is still delivering a response. Only the first call has an effect.
     #[doc(hidden)]
-    pub fn report(&self, delivery: Weak<dyn Delivery>) {
+    pub fn track_delivery(&self, delivery: Weak<dyn Delivery>) {
         let permit = &self.0;
         if permit.connection.delivery.set(delivery).is_ok() && permit.limit.0.is_for_probes {
-            let mut reporting = permit.limit.0.reporting.lock();
-            reporting.insert(permit.number, Arc::clone(&permit.connection));
+            let mut interruptible = permit.limit.0.interruptible.lock();
+            interruptible.insert(permit.sequence, Arc::clone(&permit.connection));
         }
     }
 
     /// Whether the connection is still delivering a response.
     #[doc(hidden)]
     pub fn delivery(&self) -> DeliveryState {
-        self.0.limit.0.state_of(self.0.connection.undelivered())
+        self.0
+            .limit
+            .0
+            .delivery_state(self.0.connection.undelivered())
     }
 
     /// Whether the connection has an open request.
@@ -349,8 +352,8 @@ impl Permit {
         self.has_had_request.store(true, Relaxed);
         let mut usage = self.usage.lock();
         *usage = match *usage {
-            Usage::Idle(number) => {
-                self.limit.leave(number);
+            Usage::Idle(sequence) => {
+                self.limit.unmark_idle(sequence);
                 Usage::Busy(1)
             }
             Usage::Busy(requests) => Usage::Busy(requests.saturating_add(1)),
@@ -360,10 +363,10 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        if let Usage::Idle(number) = *self.usage.get_mut() {
-            self.limit.leave(number);
+        if let Usage::Idle(sequence) = *self.usage.get_mut() {
+            self.limit.unmark_idle(sequence);
         }
-        self.limit.0.reporting.lock().remove(&self.number);
+        self.limit.0.interruptible.lock().remove(&self.sequence);
     }
 }
 
@@ -377,7 +380,7 @@ impl Drop for OpenRequest {
         let mut usage = permit.usage.lock();
         *usage = match *usage {
             Usage::Busy(requests @ 2..) => Usage::Busy(requests - 1),
-            _ => Usage::Idle(permit.limit.enter(&permit.connection, false)),
+            _ => Usage::Idle(permit.limit.mark_idle(&permit.connection, false)),
         };
     }
 }
@@ -389,7 +392,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_oldest_pending_connection_makes_room() {
+    async fn the_oldest_pending_connection_is_evicted() {
         let limit = ConnectionLimit::new("test", 3);
         let active = limit.admit().await;
         active.activate();
@@ -419,15 +422,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_connection_that_has_been_idle_longest_makes_room() {
+    async fn the_longest_idle_connection_is_evicted() {
         let limit = ConnectionLimit::new("test", 2);
         let first = limit.admit().await;
         let second = limit.admit().await;
-        let open = [&first, &first, &second].map(ConnectionPermit::begin_request);
+        let requests = [&first, &first, &second].map(ConnectionPermit::start_request);
         let mut admission = pin!(limit.admit());
-        assert!(timeout(10 * RETRY, &mut admission).await.is_err());
-        let [one, _another, of_second] = open;
-        drop((one, of_second));
+        assert!(timeout(10 * RETRY_INTERVAL, &mut admission).await.is_err());
+        let [first_request, _still_open, second_request] = requests;
+        drop((first_request, second_request));
         tokio::select! {
             () = second.evicted() => drop(second),
             _ = &mut admission => panic!("there is no room yet"),
@@ -437,9 +440,9 @@ mod tests {
     }
 
     /// A client that has accepted nothing since this time.
-    struct Silent(Instant);
+    struct StalledClient(Instant);
 
-    impl Delivery for Silent {
+    impl Delivery for StalledClient {
         fn undelivered(&self) -> Option<Undelivered> {
             let age = self.0.elapsed();
             Some(Undelivered {
@@ -450,11 +453,11 @@ mod tests {
     }
 
     /// Admits a connection whose only request has ended, but whose client does not read the response.
-    async fn unread(limit: &ConnectionLimit) -> (ConnectionPermit, Arc<dyn Delivery>) {
+    async fn admit_stalled(limit: &ConnectionLimit) -> (ConnectionPermit, Arc<dyn Delivery>) {
         let permit = limit.admit().await;
-        let delivery: Arc<dyn Delivery> = Arc::new(Silent(Instant::now()));
-        permit.report(Arc::downgrade(&delivery));
-        drop(permit.begin_request());
+        let delivery: Arc<dyn Delivery> = Arc::new(StalledClient(Instant::now()));
+        permit.track_delivery(Arc::downgrade(&delivery));
+        drop(permit.start_request());
         (permit, delivery)
     }
 
@@ -463,46 +466,46 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idle_connections_make_room_before_stalled_ones_until_those_are_abandoned() {
-        for (pause, is_abandoned) in [(ABANDONED_AFTER / 2, false), (ABANDONED_AFTER, true)] {
+    async fn idle_connections_are_evicted_before_stalled_ones_until_those_are_abandoned() {
+        for (delay, is_abandoned) in [(ABANDONED_AFTER / 2, false), (ABANDONED_AFTER, true)] {
             let limit = ConnectionLimit::new("test", 2);
-            let (stalled, _delivery) = unread(&limit).await;
+            let (stalled, _delivery) = admit_stalled(&limit).await;
             let idle = limit.admit().await;
-            drop(idle.begin_request());
-            tokio::time::sleep(pause).await;
-            limit.make_room();
+            drop(idle.start_request());
+            tokio::time::sleep(delay).await;
+            limit.evict_one();
             assert_eq!(is_evicted(&stalled), is_abandoned);
             assert_eq!(is_evicted(&idle), !is_abandoned);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_deliveries_make_room_for_probes_which_may_then_send_a_request() {
+    async fn slow_deliveries_are_evicted_for_probes_which_get_time_to_send_a_request() {
         let limit = ConnectionLimit::for_probes("test", 4);
-        let mut crowd = Vec::new();
+        let mut slow_clients = Vec::new();
         for _ in 0..4 {
-            crowd.push(unread(&limit).await);
+            slow_clients.push(admit_stalled(&limit).await);
         }
-        let open = crowd[0].0.begin_request();
-        limit.make_room();
-        assert!(!crowd.iter().any(|(permit, _)| is_evicted(permit)));
+        let request = slow_clients[0].0.start_request();
+        limit.evict_one();
+        assert!(!slow_clients.iter().any(|(permit, _)| is_evicted(permit)));
 
         tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
-        let mut open = Some(open);
-        let mut successors = Vec::new();
-        for left in (0..4).rev() {
-            limit.make_room();
-            open.take_if(|_| is_evicted(&crowd[0].0));
-            crowd.retain(|(permit, _)| !is_evicted(permit));
-            assert_eq!(crowd.len(), left);
-            successors.push(limit.admit().await);
+        let mut request = Some(request);
+        let mut probes = Vec::new();
+        for remaining in (0..4).rev() {
+            limit.evict_one();
+            request.take_if(|_| is_evicted(&slow_clients[0].0));
+            slow_clients.retain(|(permit, _)| !is_evicted(permit));
+            assert_eq!(slow_clients.len(), remaining);
+            probes.push(limit.admit().await);
         }
-        limit.make_room();
-        assert!(!successors.iter().any(is_evicted));
-        assert!(limit.0.reporting.lock().is_empty());
+        limit.evict_one();
+        assert!(!probes.iter().any(is_evicted));
+        assert!(limit.0.interruptible.lock().is_empty());
 
         tokio::time::sleep(PROBE_PORT_DELIVERY_MAX).await;
-        limit.make_room();
-        assert!(is_evicted(&successors[0]));
+        limit.evict_one();
+        assert!(is_evicted(&probes[0]));
     }
 }

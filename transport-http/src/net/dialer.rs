@@ -9,7 +9,7 @@ use transport_http_net::{UrlError, internal::race};
 
 use super::{
     Connector, PeerUrl,
-    http_connection::{HttpConnection, deadline},
+    http_connection::{HttpConnection, deadline_error},
     url_picker::UrlPicker,
     write_deadline::WriteDeadline,
 };
@@ -57,30 +57,30 @@ impl Dialer {
             .map(|url| self.connect(url).inspect_err(&inspect))
             .collect();
         // A picker always has a URL.
-        let none = || Err(UrlError::None.into());
-        let connected = race(attempts).await.unwrap_or_else(none);
+        let no_urls = || Err(UrlError::None.into());
+        let connected = race(attempts).await.unwrap_or_else(no_urls);
         match &connected {
             Ok(connection) => picker.prefer(connection.url()),
-            Err(_) => picker.unreachable(&urls[0]),
+            Err(_) => picker.mark_unreachable(&urls[0]),
         }
         connected
     }
 
     /// Connects to one URL. Cancel-safe like [`connect_any`](Self::connect_any).
     pub(crate) async fn connect(&self, url: &Arc<PeerUrl>) -> Result<HttpConnection, ClientError> {
-        let failed = |source| ClientError::Connect {
+        let connect_error = |source| ClientError::Connect {
             url: url.to_string(),
             source,
         };
         let connecting = self.connector.dial(url, self.user_timeout);
         let handshake = timeout(self.dial_timeout, connecting)
             .await
-            .map_err(|_| deadline(url, "connection", self.dial_timeout))?
-            .map_err(failed)?;
+            .map_err(|_| deadline_error(url, "connection", self.dial_timeout))?
+            .map_err(connect_error)?;
         let io = timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
-            .map_err(|_| deadline(url, "TLS handshake", HANDSHAKE_TIMEOUT))?
-            .map_err(failed)?;
+            .map_err(|_| deadline_error(url, "TLS handshake", HANDSHAKE_TIMEOUT))?
+            .map_err(connect_error)?;
         let io = WriteDeadline::new(io, self.write_timeout);
         HttpConnection::new(
             Arc::clone(url),

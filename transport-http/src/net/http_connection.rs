@@ -33,15 +33,15 @@ use transport_core::http1::{HEAD_BYTES_MAX, HttpError};
 #[allow(unused_imports, reason = "used only before hyper 1.12")]
 use super::header_limit::HeaderLimitFallback as _;
 use super::{PeerUrl, write_deadline::WriteDeadline};
-use crate::error::{ClientError, EndedAfterHandshake};
+use crate::error::{ClientError, ClosedAfterHandshake};
 
 /// Maximum size in bytes of the response to a stream, message or snapshot request. A larger response fails the request.
 /// Error messages are typically a few dozen bytes.
-pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 10;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// How long a server may take to reject a client certificate. The server may first need to look up the certificate's
 /// names in DNS.
-const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(5);
+const CERT_REJECTION_DELAY_MAX: Duration = Duration::from_secs(5);
 
 type RequestBody = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -54,7 +54,7 @@ pub(crate) struct HttpConnection {
     url: Arc<PeerUrl>,
     /// Added to every request that does not set them itself.
     default_headers: Arc<HeaderMap>,
-    opened: Instant,
+    opened_at: Instant,
     sender: SendRequest<RequestBody>,
     /// Drives the socket I/O. `None` once the connection has closed.
     driver: Option<Box<Connection<TokioIo<WriteDeadline>, RequestBody>>>,
@@ -70,7 +70,7 @@ impl HttpConnection {
         read_bytes: usize,
         default_headers: Arc<HeaderMap>,
     ) -> Result<Self, ClientError> {
-        let is_write_blocked = io.is_blocked();
+        let is_write_blocked = io.blocked_flag();
         let handshake = Builder::new()
             // Match the header case that Go uses.
             .title_case_headers(true)
@@ -81,11 +81,11 @@ impl HttpConnection {
             .handshake(TokioIo::new(io));
         let (sender, driver) = handshake
             .await
-            .map_err(|error| failed(&url, error, false))?;
+            .map_err(|error| classify_error(&url, error, false))?;
         Ok(HttpConnection {
             url,
             default_headers,
-            opened: Instant::now(),
+            opened_at: Instant::now(),
             sender,
             driver: Some(Box::new(driver)),
             is_write_blocked,
@@ -108,8 +108,8 @@ impl HttpConnection {
     }
 
     /// Takes the cached connection if it is connected to `url` and reusable.
-    pub(crate) async fn reuse(kept: &mut Option<Self>, url: &PeerUrl) -> Option<Self> {
-        let mut connection = kept.take()?;
+    pub(crate) async fn reuse(cached: &mut Option<Self>, url: &PeerUrl) -> Option<Self> {
+        let mut connection = cached.take()?;
         (*connection.url == *url && connection.probe().await).then_some(connection)
     }
 
@@ -120,17 +120,17 @@ impl HttpConnection {
         path: &str,
         mut headers: HeaderMap,
         body: Bytes,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Parts, ClientError> {
         if *method != Method::GET || !body.is_empty() {
             headers.insert(header::CONTENT_LENGTH, body.len().into());
         }
-        (self.send_body(method, path, headers, Full::new(body), within)).await
+        (self.send_body(method, path, headers, Full::new(body), time_limit)).await
     }
 
     /// Sends a request and reads the response head, which may arrive before the request has been fully sent.
     ///
-    /// Fails if a write stalls for the write timeout, or if the head does not arrive `within` the given time after the
+    /// Fails if a write stalls for the write timeout, or if the head does not arrive `time_limit` the given time after the
     /// last byte of the request.
     pub(crate) async fn send_body(
         &mut self,
@@ -138,12 +138,12 @@ impl HttpConnection {
         path: &str,
         mut headers: HeaderMap,
         body: impl Body<Data = Bytes, Error = Infallible> + Send + 'static,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<Parts, ClientError> {
         // hyper drops the body once it has consumed it, which we detect through this `Arc`'s reference count.
-        let unsent = Arc::new(());
-        let in_body = Arc::clone(&unsent);
-        let body = body.map_err(move |never| (never, &in_body).0);
+        let body_token = Arc::new(());
+        let token_in_body = Arc::clone(&body_token);
+        let body = body.map_err(move |never| (never, &token_in_body).0);
         let request = Request::builder().method(method).uri(path);
         let request = request.header(header::HOST, self.url.authority());
         let mut request = (request.body(body.boxed_unsync())).map_err(|source| {
@@ -155,33 +155,35 @@ impl HttpConnection {
         }
         headers.remove(header::HOST);
         request.headers_mut().extend(headers);
-        let mut answer = pin!(self.sender.send_request(request));
+        let mut response = pin!(self.sender.send_request(request));
         let mut timer = pin!(None);
-        let answered = poll_fn(|cx| {
+        let exchange = poll_fn(|cx| {
             self.drive(cx);
-            if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
-                return Poll::Ready(answer.map_err(|error| self.unanswered(error)));
+            if let Poll::Ready(response) = response.as_mut().poll(cx) {
+                return Poll::Ready(response.map_err(|error| self.no_response_error(error)));
             }
-            let is_sent = Arc::strong_count(&unsent) == 1 && !self.is_write_blocked.load(Relaxed);
+            let is_sent =
+                Arc::strong_count(&body_token) == 1 && !self.is_write_blocked.load(Relaxed);
             if is_sent && timer.is_none() {
-                timer.set(Some(sleep(within)));
+                timer.set(Some(sleep(time_limit)));
             }
-            let late = (timer.as_mut().as_pin_mut()).map_or(Poll::Pending, |timer| timer.poll(cx));
-            late.map(|()| Err(deadline(&self.url, "answer", within)))
+            let timed_out =
+                (timer.as_mut().as_pin_mut()).map_or(Poll::Pending, |timer| timer.poll(cx));
+            timed_out.map(|()| Err(deadline_error(&self.url, "answer", time_limit)))
         });
-        let (head, body) = answered.await?.into_parts();
+        let (head, body) = exchange.await?.into_parts();
         self.body = Some(body);
         Ok(head)
     }
 
     /// Converts hyper's error for a request that received no response into a `ClientError`.
-    fn unanswered(&self, error: hyper::Error) -> ClientError {
-        let error = failed(&self.url, error, false);
-        let is_new = self.body.is_none() && self.opened.elapsed() < REFUSAL_DELAY_MAX;
-        let may_be_refused = has_hung_up(&error) && is_new && self.url.is_https();
+    fn no_response_error(&self, error: hyper::Error) -> ClientError {
+        let error = classify_error(&self.url, error, false);
+        let is_new = self.body.is_none() && self.opened_at.elapsed() < CERT_REJECTION_DELAY_MAX;
+        let may_be_rejected = is_connection_closed(&error) && is_new && self.url.is_https();
         match error {
-            ClientError::Broken { url, source } if may_be_refused => {
-                let source = io::Error::new(source.kind(), EndedAfterHandshake(source));
+            ClientError::Broken { url, source } if may_be_rejected => {
+                let source = io::Error::new(source.kind(), ClosedAfterHandshake(source));
                 ClientError::Broken { url, source }
             }
             other => other,
@@ -191,23 +193,23 @@ impl HttpConnection {
     /// Reads the full response body. Fails if it exceeds `limit` bytes.
     pub(crate) async fn collect(
         &mut self,
-        within: Duration,
+        time_limit: Duration,
         limit: usize,
     ) -> Result<Bytes, ClientError> {
         let reading = async {
-            let mut whole = BytesMut::new();
+            let mut body = BytesMut::new();
             while let Some(chunk) = poll_fn(|cx| self.poll_chunk(cx)).await {
                 let chunk = chunk?;
-                if chunk.len() > limit - whole.len() {
+                if chunk.len() > limit - body.len() {
                     let url = self.url.to_string();
                     return Err(ClientError::TooLong { url, limit });
                 }
-                whole.extend_from_slice(&chunk);
+                body.extend_from_slice(&chunk);
             }
-            Ok(whole.freeze())
+            Ok(body.freeze())
         };
-        let read = timeout(within, reading).await;
-        read.unwrap_or_else(|_| Err(deadline(&self.url, "end of the response", within)))
+        let result = timeout(time_limit, reading).await;
+        result.unwrap_or_else(|_| Err(deadline_error(&self.url, "end of the response", time_limit)))
     }
 
     /// Returns the next chunk of the body, or `None` at its end.
@@ -218,12 +220,12 @@ impl HttpConnection {
         // hyper's connection driver and the response body wake each other for every chunk. Both run on this task, so
         // those wake-ups would reschedule it needlessly. Poll with a no-op waker first, and register the task's waker
         // only if no chunk is ready.
-        let quiet = &mut Context::from_waker(Waker::noop());
-        self.drive(quiet);
-        let mut frame = self.poll_body(quiet);
+        let noop_cx = &mut Context::from_waker(Waker::noop());
+        self.drive(noop_cx);
+        let mut frame = self.poll_body(noop_cx);
         if frame.is_pending() {
             self.drive(cx);
-            frame = self.poll_body(quiet);
+            frame = self.poll_body(noop_cx);
         }
         frame
     }
@@ -235,7 +237,7 @@ impl HttpConnection {
         Poll::Ready(match ready!(Pin::new(body).poll_frame(cx)) {
             // Trailers end the body.
             Some(Ok(frame)) => frame.into_data().ok().map(Ok),
-            Some(Err(error)) => Some(Err(failed(&self.url, error, true))),
+            Some(Err(error)) => Some(Err(classify_error(&self.url, error, true))),
             None => None,
         })
     }
@@ -247,7 +249,7 @@ impl HttpConnection {
 }
 
 /// Whether the other side has closed the connection.
-pub(crate) fn has_hung_up(error: &ClientError) -> bool {
+pub(crate) fn is_connection_closed(error: &ClientError) -> bool {
     match error {
         ClientError::Broken { source, .. } => source.kind() != io::ErrorKind::TimedOut,
         ClientError::Protocol { source, .. } => matches!(source, HttpError::Truncated),
@@ -257,13 +259,13 @@ pub(crate) fn has_hung_up(error: &ClientError) -> bool {
 }
 
 /// Classifies a hyper error by its cause.
-fn failed(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
+fn classify_error(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
     let url = url.to_string();
     let causes = iter::successors(Some(&error as &dyn Error), |error| (*error).source());
     for cause in causes {
         let malformed = || HttpError::Malformed(cause.to_string());
-        let of_io = cause.downcast_ref().map(io::Error::kind);
-        let source = match (of_io, cause.downcast_ref::<hyper::Error>()) {
+        let io_kind = cause.downcast_ref().map(io::Error::kind);
+        let source = match (io_kind, cause.downcast_ref::<hyper::Error>()) {
             // hyper reports a malformed body as an I/O error.
             (Some(UnexpectedEof), _) if is_in_body => HttpError::Truncated,
             (Some(InvalidInput | InvalidData), _) if is_in_body => malformed(),
@@ -282,7 +284,7 @@ fn failed(url: &PeerUrl, error: hyper::Error, is_in_body: bool) -> ClientError {
 }
 
 /// Builds a timeout error.
-pub(crate) fn deadline(url: &PeerUrl, what: &'static str, after: Duration) -> ClientError {
+pub(crate) fn deadline_error(url: &PeerUrl, what: &'static str, after: Duration) -> ClientError {
     let url = url.to_string();
     ClientError::Deadline { url, what, after }
 }

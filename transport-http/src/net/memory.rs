@@ -81,7 +81,7 @@ struct NetworkState {
 /// Injected faults shared by a group of connections.
 #[derive(Default)]
 struct Faults {
-    swallowed: AtomicBool,
+    blackholed: AtomicBool,
     cut: CancellationToken,
 }
 
@@ -91,18 +91,18 @@ impl MemoryNetwork {
         let mut listeners = self.shared.listeners.lock();
         if listeners
             .get(&address)
-            .is_some_and(|open| !open.is_closed())
+            .is_some_and(|listener| !listener.is_closed())
         {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        let (sender, waiting) = mpsc::channel(BACKLOG_MAX);
+        let (sender, backlog) = mpsc::channel(BACKLOG_MAX);
         listeners.insert(address, sender);
-        Ok(MemoryListener { address, waiting })
+        Ok(MemoryListener { address, backlog })
     }
 
     /// A handle to the same network whose connections have `local` as their source address. By default the source
     /// address is the destination address.
-    pub fn seen_from(&self, local: IpAddr) -> MemoryNetwork {
+    pub fn with_source_address(&self, local: IpAddr) -> MemoryNetwork {
         MemoryNetwork {
             local: Some(local),
             ..self.clone()
@@ -122,7 +122,7 @@ impl MemoryNetwork {
     /// Makes all open connections accept writes and deliver nothing, without closing them. New connections work.
     pub fn swallow(&self) {
         self.replace_faults()
-            .swallowed
+            .blackholed
             .store(true, Ordering::SeqCst);
     }
 
@@ -138,16 +138,16 @@ impl Connector for MemoryNetwork {
             url.require_plain()?;
             let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
             let address: SocketAddr = url.authority().parse().map_err(|_| refused())?;
-            let known = self.shared.listeners.lock().get(&address).cloned();
-            let listener = known.ok_or_else(refused)?;
-            let (near, far) = tokio::io::duplex(CONNECTION_BYTES_MAX);
+            let registered = self.shared.listeners.lock().get(&address).cloned();
+            let listener = registered.ok_or_else(refused)?;
+            let (client, server) = tokio::io::duplex(CONNECTION_BYTES_MAX);
             let faults = Arc::clone(&self.shared.faults.lock());
-            let near = MemoryIo::new(near, &faults);
+            let client = MemoryIo::new(client, &faults);
             let from = self.local.map_or(address, |local| (local, 0).into());
-            let accepted = Accepted::ready(MemoryIo::new(far, &faults), from);
+            let accepted = Accepted::ready(MemoryIo::new(server, &faults), from);
             listener.send(accepted).await.map_err(|_| refused())?;
             self.shared.opened.fetch_add(1, Ordering::SeqCst);
-            Ok(Box::new(near) as BoxIo)
+            Ok(Box::new(client) as BoxIo)
         })
     }
 }
@@ -155,7 +155,7 @@ impl Connector for MemoryNetwork {
 /// Accepts the connections to one address of a [`MemoryNetwork`].
 pub struct MemoryListener {
     address: SocketAddr,
-    waiting: mpsc::Receiver<Accepted>,
+    backlog: mpsc::Receiver<Accepted>,
 }
 
 impl MemoryListener {
@@ -167,7 +167,7 @@ impl MemoryListener {
 
 impl Acceptor for MemoryListener {
     async fn accept(&mut self, _: Duration) -> io::Result<Accepted> {
-        match self.waiting.recv().await {
+        match self.backlog.recv().await {
             Some(accepted) => Ok(accepted),
             // All handles of the network are dropped, so no connection can arrive.
             None => std::future::pending().await,
@@ -191,15 +191,15 @@ impl MemoryIo {
         }
     }
 
-    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+    fn check_reset(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.cut.as_mut().poll(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionReset.into()),
             Poll::Pending => Ok(()),
         }
     }
 
-    fn is_swallowed(&self) -> bool {
-        self.faults.swallowed.load(Ordering::SeqCst)
+    fn is_blackholed(&self) -> bool {
+        self.faults.blackholed.load(Ordering::SeqCst)
     }
 }
 
@@ -209,7 +209,7 @@ impl AsyncRead for MemoryIo {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check(cx)?;
+        self.check_reset(cx)?;
         Pin::new(&mut self.io).poll_read(cx, buf)
     }
 }
@@ -220,8 +220,8 @@ impl AsyncWrite for MemoryIo {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check(cx)?;
-        if self.is_swallowed() {
+        self.check_reset(cx)?;
+        if self.is_blackholed() {
             return Poll::Ready(Ok(buf.len()));
         }
         Pin::new(&mut self.io).poll_write(cx, buf)
@@ -232,8 +232,8 @@ impl AsyncWrite for MemoryIo {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check(cx)?;
-        if self.is_swallowed() {
+        self.check_reset(cx)?;
+        if self.is_blackholed() {
             return Poll::Ready(Ok(bufs.iter().map(|buf| buf.len()).sum()));
         }
         Pin::new(&mut self.io).poll_write_vectored(cx, bufs)
@@ -248,7 +248,7 @@ impl AsyncWrite for MemoryIo {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.is_swallowed() {
+        if self.is_blackholed() {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.io).poll_shutdown(cx)
@@ -267,9 +267,9 @@ mod tests {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let mut listener = network.listen(address).unwrap();
         let url = PeerUrl::parse("http://127.0.0.1:1").unwrap();
-        let near = network.connect(&url, TIMEOUT).await.unwrap();
+        let client = network.connect(&url, TIMEOUT).await.unwrap();
         let accepted = listener.accept(TIMEOUT).await.unwrap();
-        (near, accepted.handshake.await.unwrap())
+        (client, accepted.handshake.await.unwrap())
     }
 
     #[tokio::test]
@@ -277,8 +277,8 @@ mod tests {
         let network = MemoryNetwork::default();
         let url = PeerUrl::parse("http://127.0.0.1:1").unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
-        let refused = network.connect(&url, TIMEOUT).await.err().unwrap();
-        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+        let error = network.connect(&url, TIMEOUT).await.err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         let listener = network.listen(address).unwrap();
         assert_eq!(listener.local_addr(), address);
         assert!(network.listen(address).is_err());
@@ -289,34 +289,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_is_seen_at_both_ends_and_spares_new_connections() {
+    async fn a_cut_resets_both_ends_but_not_new_connections() {
         let network = MemoryNetwork::default();
-        let (mut near, mut far) = connection(&network).await;
-        near.write_all(b"ping").await.unwrap();
-        let mut read = [0; 4];
-        far.read_exact(&mut read).await.unwrap();
-        let waiting = tokio::spawn(async move { far.read_u8().await });
+        let (mut client, mut server) = connection(&network).await;
+        client.write_all(b"ping").await.unwrap();
+        let mut buf = [0; 4];
+        server.read_exact(&mut buf).await.unwrap();
+        let reader = tokio::spawn(async move { server.read_u8().await });
         tokio::task::yield_now().await;
         network.cut();
-        let error = waiting.await.unwrap().unwrap_err();
+        let error = reader.await.unwrap().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
-        assert!(near.write_all(b"ping").await.is_err());
-        let (mut near, mut far) = connection(&network).await;
-        near.write_all(b"pong").await.unwrap();
-        far.read_exact(&mut read).await.unwrap();
-        assert_eq!((&read, network.opened()), (b"pong", 2));
+        assert!(client.write_all(b"ping").await.is_err());
+        let (mut client, mut server) = connection(&network).await;
+        client.write_all(b"pong").await.unwrap();
+        server.read_exact(&mut buf).await.unwrap();
+        assert_eq!((&buf, network.opened()), (b"pong", 2));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn swallowed_bytes_are_accepted_and_never_arrive() {
+    async fn blackholed_bytes_are_accepted_and_never_arrive() {
         let network = MemoryNetwork::default();
-        let (mut near, mut far) = connection(&network).await;
+        let (mut client, mut server) = connection(&network).await;
         network.swallow();
-        near.write_all(&[0; 2 * CONNECTION_BYTES_MAX])
+        client
+            .write_all(&[0; 2 * CONNECTION_BYTES_MAX])
             .await
             .unwrap();
-        near.shutdown().await.unwrap();
-        let silent = tokio::time::timeout(TIMEOUT, far.read_u8()).await;
-        assert!(silent.is_err());
+        client.shutdown().await.unwrap();
+        let result = tokio::time::timeout(TIMEOUT, server.read_u8()).await;
+        assert!(result.is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Which URL is picked, and when connections are reused.
+//! Tests of URL selection and connection reuse.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
@@ -12,22 +12,22 @@ use super::{
 };
 use crate::error::ClientError;
 
-const LIMIT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects to one end of a pipe, once.
-struct Pipe(parking_lot::Mutex<Option<DuplexStream>>);
+/// Connects to one end of an in-memory pipe. Can be used only once.
+struct PipeConnector(parking_lot::Mutex<Option<DuplexStream>>);
 
-impl Connector for Pipe {
+impl Connector for PipeConnector {
     fn connect<'a>(&'a self, _: &'a PeerUrl, _: Duration) -> BoxFuture<'a, std::io::Result<BoxIo>> {
         let io = self.0.lock().take();
         Box::pin(async move { Ok(Box::new(io.unwrap()) as BoxIo) })
     }
 }
 
-/// Connecting to the host `hole` never ends. Any other host is connected at once.
-struct Hole;
+/// Connecting to the host `hole` hangs forever. Any other host connects immediately.
+struct BlackholeConnector;
 
-impl Connector for Hole {
+impl Connector for BlackholeConnector {
     fn connect<'a>(
         &'a self,
         url: &'a PeerUrl,
@@ -43,31 +43,32 @@ impl Connector for Hole {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_url_that_answers_first_is_picked_from_then_on() {
-    let dialer = dialer(Hole);
+async fn the_first_url_to_connect_becomes_the_current_url() {
+    let dialer = dialer(BlackholeConnector);
     let urls = PeerUrl::parse_list(&["http://a:1", "http://hole:1", "http://z:1"]).unwrap();
     let picker = UrlPicker::new(urls);
-    let dialled = async || dialer.connect_any(&picker).await.unwrap().url().to_string();
-    assert_eq!(dialled().await, "http://a:1");
-    picker.unreachable(&picker.pick());
+    let dial = async || dialer.connect_any(&picker).await.unwrap().url().to_string();
+    assert_eq!(dial().await, "http://a:1");
+    picker.mark_unreachable(&picker.pick());
     assert_eq!(picker.pick().as_str(), "http://hole:1");
-    let begun = tokio::time::Instant::now();
-    assert_eq!(dialled().await, "http://z:1");
-    assert!(begun.elapsed() < Duration::from_millis(300));
+    let started = tokio::time::Instant::now();
+    assert_eq!(dial().await, "http://z:1");
+    assert!(started.elapsed() < Duration::from_millis(300));
     assert_eq!(picker.pick().as_str(), "http://z:1");
-    let holes = UrlPicker::new(PeerUrl::parse_list(&["http://hole:1", "http://hole:2"]).unwrap());
-    let begun = tokio::time::Instant::now();
-    assert!(dialer.connect_any(&holes).await.is_err());
-    assert!(begun.elapsed() < LIMIT + Duration::from_millis(300));
+    let unreachable_picker =
+        UrlPicker::new(PeerUrl::parse_list(&["http://hole:1", "http://hole:2"]).unwrap());
+    let started = tokio::time::Instant::now();
+    assert!(dialer.connect_any(&unreachable_picker).await.is_err());
+    assert!(started.elapsed() < TIMEOUT + Duration::from_millis(300));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_tries_the_url_that_failed_most_recently_last() {
-    let client = Client::new(dialer(Hole));
+    let client = Client::new(dialer(BlackholeConnector));
     let urls = ["http://hole:1", "http://hole:2"].map(String::from);
     for (first, second) in [(0, 1), (1, 0), (0, 1)] {
         assert_eq!(client.by_preference(&urls), [&urls[first], &urls[second]]);
-        let response = client.get(&urls[first], HeaderMap::new(), LIMIT, 0).await;
+        let response = client.get(&urls[first], HeaderMap::new(), TIMEOUT, 0).await;
         assert!(response.is_err());
     }
 }
@@ -75,10 +76,10 @@ async fn a_client_tries_the_url_that_failed_most_recently_last() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_response_or_a_hang_up_does_not_count_against_the_url() {
     let urls = ["http://a:1", "http://b:1"].map(String::from);
-    let (near, _far) = tokio::io::duplex(64 << 10);
-    let slow = dialer(Pipe(parking_lot::Mutex::new(Some(near))));
-    for client in [slow, dialer(Hole)].map(Client::new) {
-        let response = client.get(&urls[0], HeaderMap::new(), LIMIT, 0).await;
+    let (client_io, _server_io) = tokio::io::duplex(64 << 10);
+    let slow = dialer(PipeConnector(parking_lot::Mutex::new(Some(client_io))));
+    for client in [slow, dialer(BlackholeConnector)].map(Client::new) {
+        let response = client.get(&urls[0], HeaderMap::new(), TIMEOUT, 0).await;
         assert!(response.is_err());
         assert_eq!(client.by_preference(&urls), [&urls[0], &urls[1]]);
     }
@@ -87,182 +88,188 @@ async fn a_slow_response_or_a_hang_up_does_not_count_against_the_url() {
 fn dialer(connector: impl Connector) -> Dialer {
     Dialer {
         connector: Arc::new(connector),
-        dial_timeout: LIMIT,
-        write_timeout: LIMIT,
-        user_timeout: LIMIT,
+        dial_timeout: TIMEOUT,
+        write_timeout: TIMEOUT,
+        user_timeout: TIMEOUT,
         read_bytes: dialer::READ_BYTES,
         headers: Arc::default(),
     }
 }
 
-async fn connected() -> (HttpConnection, DuplexStream) {
-    let (near, far) = tokio::io::duplex(64 << 10);
-    let dialer = dialer(Pipe(parking_lot::Mutex::new(Some(near))));
+async fn connect() -> (HttpConnection, DuplexStream) {
+    let (client_io, server_io) = tokio::io::duplex(64 << 10);
+    let dialer = dialer(PipeConnector(parking_lot::Mutex::new(Some(client_io))));
     let url = Arc::new(PeerUrl::parse("http://a:1").unwrap());
-    (dialer.connect(&url).await.unwrap(), far)
+    (dialer.connect(&url).await.unwrap(), server_io)
 }
 
-/// Posts a message, and returns the status and the body of the answer.
+/// Posts a message, and returns the status and body of the response.
 async fn exchange(connection: &mut HttpConnection) -> Result<(StatusCode, Bytes), ClientError> {
     let headers = HeaderMap::new();
     let message = Bytes::from_static(b"message");
-    let sent = connection.send(&Method::POST, "/raft", headers, message, LIMIT);
-    let status = sent.await?.status;
-    Ok((status, connection.collect(LIMIT, 1024).await?))
+    let sending = connection.send(&Method::POST, "/raft", headers, message, TIMEOUT);
+    let status = sending.await?.status;
+    Ok((status, connection.collect(TIMEOUT, 1024).await?))
 }
 
-/// Reads one request, then answers it or closes the connection.
-async fn serve(far: &mut DuplexStream, answer: Option<&[u8]>) {
-    let mut read = Vec::new();
-    while !read.ends_with(b"message") {
-        assert!(far.read_buf(&mut read).await.unwrap() > 0);
+/// Reads one request, then responds to it or closes the connection.
+async fn serve(server_io: &mut DuplexStream, response: Option<&[u8]>) {
+    let mut request = Vec::new();
+    while !request.ends_with(b"message") {
+        assert!(server_io.read_buf(&mut request).await.unwrap() > 0);
     }
-    match answer {
-        Some(answer) => far.write_all(answer).await.unwrap(),
-        None => far.shutdown().await.unwrap(),
+    match response {
+        Some(response) => server_io.write_all(response).await.unwrap(),
+        None => server_io.shutdown().await.unwrap(),
     }
 }
 
 #[tokio::test]
-async fn a_connection_takes_requests_until_the_server_closes_it() {
-    let answer: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
-    let (mut connection, mut far) = connected().await;
-    let (answered, ()) = tokio::join!(exchange(&mut connection), serve(&mut far, Some(answer)));
-    assert_eq!(answered.unwrap().0, StatusCode::NO_CONTENT);
+async fn a_connection_is_reusable_until_the_server_closes_it() {
+    let response: &[u8] = b"HTTP/1.1 204 No Content\r\n\r\n";
+    let (mut connection, mut server_io) = connect().await;
+    let (result, ()) = tokio::join!(
+        exchange(&mut connection),
+        serve(&mut server_io, Some(response))
+    );
+    assert_eq!(result.unwrap().0, StatusCode::NO_CONTENT);
     assert!(connection.probe().await);
-    // Read and not answered: the server may have processed it.
-    let (read, ()) = tokio::join!(exchange(&mut connection), serve(&mut far, None));
-    assert!(read.is_err() && !connection.probe().await);
+    // The server reads the request but does not respond, so it may have processed it.
+    let (result, ()) = tokio::join!(exchange(&mut connection), serve(&mut server_io, None));
+    assert!(result.is_err() && !connection.probe().await);
 
-    let (mut connection, mut far) = connected().await;
-    let (answered, ()) = tokio::join!(exchange(&mut connection), serve(&mut far, Some(answer)));
-    answered.unwrap();
-    // Closed while the connection was idle.
-    drop(far);
+    let (mut connection, mut server_io) = connect().await;
+    let (result, ()) = tokio::join!(
+        exchange(&mut connection),
+        serve(&mut server_io, Some(response))
+    );
+    result.unwrap();
+    // The server closes the connection while it is idle.
+    drop(server_io);
     assert!(!connection.probe().await);
 }
 
 #[tokio::test]
-async fn half_an_answer_is_an_error() {
-    let (mut connection, mut far) = connected().await;
+async fn a_truncated_response_is_an_error() {
+    let (mut connection, mut server_io) = connect().await;
     let head: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 9\r\n\r\nerr";
-    let (broken, ()) = tokio::join!(exchange(&mut connection), async {
-        serve(&mut far, Some(head)).await;
-        far.shutdown().await.unwrap();
+    let (result, ()) = tokio::join!(exchange(&mut connection), async {
+        serve(&mut server_io, Some(head)).await;
+        server_io.shutdown().await.unwrap();
     });
-    assert!(broken.is_err() && !connection.probe().await);
+    assert!(result.is_err() && !connection.probe().await);
 }
 
 #[tokio::test]
-async fn errors_are_sorted_by_their_cause() {
-    let long = format!("HTTP/1.1 200 OK\r\nA: {}\r\n\r\n", "a".repeat(20_000));
+async fn errors_are_classified_by_cause() {
+    let oversized_head = format!("HTTP/1.1 200 OK\r\nA: {}\r\n\r\n", "a".repeat(20_000));
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
-    for (answer, text) in [
+    for (response, expected) in [
         ("", "unexpected EOF"),
         ("HTTP/1.1 200 OK\r\n", "unexpected EOF"),
         ("SSH-2.0\r\n\r\n", "malformed HTTP response"),
-        (&long, "headers have more than"),
+        (&oversized_head, "headers have more than"),
         (&format!("{chunked}5\r\nab"), "unexpected EOF"),
         (&format!("{chunked}no size\r\n"), "malformed HTTP response"),
     ] {
-        let (mut connection, mut far) = connected().await;
-        let (answered, ()) = tokio::join!(exchange(&mut connection), async {
-            serve(&mut far, Some(answer.as_bytes())).await;
-            far.shutdown().await.unwrap();
+        let (mut connection, mut server_io) = connect().await;
+        let (result, ()) = tokio::join!(exchange(&mut connection), async {
+            serve(&mut server_io, Some(response.as_bytes())).await;
+            server_io.shutdown().await.unwrap();
         });
-        let error = answered.unwrap_err();
+        let error = result.unwrap_err();
         assert!(matches!(error, ClientError::Protocol { .. }), "{error:?}");
-        assert!(error.to_string().contains(text), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
-/// Posts more than the pipe holds.
+/// Posts a body that is larger than the pipe's buffer.
 async fn post_large(connection: &mut HttpConnection) -> Result<StatusCode, ClientError> {
     let headers = HeaderMap::new();
     let message = vec![0; 1 << 20].into();
-    let sent = connection.send(&Method::POST, "/raft", headers, message, LIMIT);
-    Ok(sent.await?.status)
+    let sending = connection.send(&Method::POST, "/raft", headers, message, TIMEOUT);
+    Ok(sending.await?.status)
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_before_the_end_of_the_request_is_read() {
-    let (mut connection, mut far) = connected().await;
-    let begun = tokio::time::Instant::now();
+async fn a_response_is_read_before_the_request_is_fully_sent() {
+    let (mut connection, mut server_io) = connect().await;
+    let started = tokio::time::Instant::now();
     let (status, ()) = tokio::join!(post_large(&mut connection), async {
-        far.read_u8().await.unwrap();
-        let answer = b"HTTP/1.1 412 Precondition Failed\r\nContent-Length: 2\r\n\r\nno";
-        far.write_all(answer).await.unwrap();
+        server_io.read_u8().await.unwrap();
+        let response = b"HTTP/1.1 412 Precondition Failed\r\nContent-Length: 2\r\n\r\nno";
+        server_io.write_all(response).await.unwrap();
     });
     assert_eq!(status.unwrap(), StatusCode::PRECONDITION_FAILED);
-    assert_eq!(connection.collect(LIMIT, 1024).await.unwrap(), "no");
-    assert_eq!(begun.elapsed(), Duration::ZERO);
+    assert_eq!(connection.collect(TIMEOUT, 1024).await.unwrap(), "no");
+    assert_eq!(started.elapsed(), Duration::ZERO);
     assert!(!connection.probe().await, "half a request is left");
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_for_the_answer_begins_after_the_last_byte_of_the_request() {
-    let (mut connection, mut far) = connected().await;
+async fn the_response_timeout_starts_after_the_last_byte_of_the_request() {
+    let (mut connection, mut server_io) = connect().await;
     let slow_reader = async {
-        let mut piece = vec![0; 64 << 10];
+        let mut chunk = vec![0; 64 << 10];
         for _ in 0..16 {
-            tokio::time::sleep(LIMIT / 2).await;
-            far.read_exact(&mut piece).await.unwrap();
+            tokio::time::sleep(TIMEOUT / 2).await;
+            server_io.read_exact(&mut chunk).await.unwrap();
         }
         tokio::time::Instant::now()
     };
-    let (status, taken) = tokio::join!(post_large(&mut connection), slow_reader);
+    let (status, fully_read_at) = tokio::join!(post_large(&mut connection), slow_reader);
     assert!(
         matches!(status, Err(ClientError::Deadline { .. })),
         "{status:?}"
     );
-    assert_eq!(taken.elapsed(), LIMIT);
+    assert_eq!(fully_read_at.elapsed(), TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_is_not_read_fails_after_the_write_timeout() {
-    let (mut connection, _far) = connected().await;
+    let (mut connection, _server_io) = connect().await;
     let error = post_large(&mut connection).await.unwrap_err();
-    let is_late = matches!(&error, ClientError::Broken { source, .. } if source.kind() == std::io::ErrorKind::TimedOut);
-    assert!(is_late, "{error:?}");
+    let timed_out = matches!(&error, ClientError::Broken { source, .. } if source.kind() == std::io::ErrorKind::TimedOut);
+    assert!(timed_out, "{error:?}");
 }
 
-/// Collects the far end of each connection that is opened.
-struct Collecting(Arc<parking_lot::Mutex<Vec<DuplexStream>>>);
+/// Collects the server end of each connection that is opened.
+struct RecordingConnector(Arc<parking_lot::Mutex<Vec<DuplexStream>>>);
 
-impl Connector for Collecting {
+impl Connector for RecordingConnector {
     fn connect<'a>(&'a self, _: &'a PeerUrl, _: Duration) -> BoxFuture<'a, std::io::Result<BoxIo>> {
-        let (near, far) = tokio::io::duplex(64 << 10);
-        self.0.lock().push(far);
-        Box::pin(async move { Ok(Box::new(near) as BoxIo) })
+        let (client_io, server_io) = tokio::io::duplex(64 << 10);
+        self.0.lock().push(server_io);
+        Box::pin(async move { Ok(Box::new(client_io) as BoxIo) })
     }
 }
 
 #[tokio::test]
-async fn a_client_that_keeps_connections_opens_another_only_if_it_must() {
+async fn a_pooling_client_opens_a_new_connection_only_when_needed() {
     let opened = Arc::new(parking_lot::Mutex::new(Vec::new()));
-    let connector = Arc::new(Collecting(opened.clone()));
-    let client = Client::over(connector, LIMIT).keeping(1);
-    let ask = async |url: &str| {
+    let connector = Arc::new(RecordingConnector(opened.clone()));
+    let client = Client::with_connector(connector, TIMEOUT).with_pool(1);
+    let post = async |url: &str| {
         let request = Request::post(url).body(Bytes::from_static(b"message"));
-        let answered = client.send(request.unwrap(), LIMIT, 1024).await;
-        answered.unwrap().status()
+        let result = client.send(request.unwrap(), TIMEOUT, 1024).await;
+        result.unwrap().status()
     };
     let serve_last = async || {
-        let mut far = loop {
-            if let Some(far) = opened.lock().pop() {
-                break far;
+        let mut server_io = loop {
+            if let Some(server_io) = opened.lock().pop() {
+                break server_io;
             }
             tokio::task::yield_now().await;
         };
-        serve(&mut far, Some(b"HTTP/1.1 204 No Content\r\n\r\n")).await;
-        far
+        serve(&mut server_io, Some(b"HTTP/1.1 204 No Content\r\n\r\n")).await;
+        server_io
     };
-    let (_, far) = tokio::join!(ask("http://a:1/x"), serve_last());
-    opened.lock().push(far);
-    let (_, far) = tokio::join!(ask("http://a:1/y"), serve_last());
+    let (_, server_io) = tokio::join!(post("http://a:1/x"), serve_last());
+    opened.lock().push(server_io);
+    let (_, server_io) = tokio::join!(post("http://a:1/y"), serve_last());
     assert!(opened.lock().is_empty(), "the second request opened none");
-    // The server closes the kept connection.
-    drop(far);
-    let (status, _) = tokio::join!(ask("http://a:1/z"), serve_last());
+    // The server closes the pooled connection.
+    drop(server_io);
+    let (status, _) = tokio::join!(post("http://a:1/z"), serve_last());
     assert_eq!(status, StatusCode::NO_CONTENT);
 }

@@ -24,19 +24,19 @@ impl UrlPicker {
 
     /// Replaces the list and picks its first URL, unless it still contains the current one.
     pub(crate) fn update(&self, urls: Vec<PeerUrl>) {
-        let mut known = self.0.lock();
+        let mut current = self.0.lock();
         let updated = UrlPicker::new(urls);
-        updated.prefer(&known[0]);
-        *known = updated.0.into_inner();
+        updated.prefer(&current[0]);
+        *current = updated.0.into_inner();
     }
 
     /// Whether the list consists of exactly these URLs, in any order.
-    pub(crate) fn has_same(&self, urls: &[PeerUrl]) -> bool {
-        let known = self.0.lock();
-        known.iter().all(|url| urls.contains(url))
+    pub(crate) fn has_same_urls(&self, urls: &[PeerUrl]) -> bool {
+        let current = self.0.lock();
+        current.iter().all(|url| urls.contains(url))
             && urls
                 .iter()
-                .all(|url| known.iter().any(|known| **known == *url))
+                .all(|url| current.iter().any(|known| **known == *url))
     }
 
     /// The picked URL.
@@ -57,13 +57,13 @@ impl UrlPicker {
     /// Makes `url` current after a successful connection, if it is still in the list.
     pub(crate) fn prefer(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
-        if let Some(at) = urls.iter().position(|known| **known == *url) {
-            urls.rotate_left(at);
+        if let Some(index) = urls.iter().position(|known| **known == *url) {
+            urls.rotate_left(index);
         }
     }
 
     /// Advances to the next URL if the failed `url` is still current.
-    pub(crate) fn unreachable(&self, url: &PeerUrl) {
+    pub(crate) fn mark_unreachable(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
         if *urls[0] == *url {
             urls.rotate_left(1);
@@ -78,7 +78,7 @@ pub(crate) trait UrlOrder: Send + Sync {
 
     /// Records that `url` is unreachable. A client that tries the URLs in turn thereby leaves the one that worked in front.
     /// Successes are not recorded, because queries to all URLs in parallel would keep changing the order.
-    fn failed(&self, url: &PeerUrl);
+    fn record_failure(&self, url: &PeerUrl);
 }
 
 /// Maximum number of URLs in [`FailedUrls`].
@@ -90,11 +90,11 @@ pub(crate) struct FailedUrls(Mutex<VecDeque<PeerUrl>>);
 
 impl UrlOrder for FailedUrls {
     fn rank(&self, url: &str) -> usize {
-        let at = self.0.lock().iter().position(|known| known.as_str() == url);
-        at.map_or(0, |at| at + 1)
+        let index = self.0.lock().iter().position(|known| known.as_str() == url);
+        index.map_or(0, |index| index + 1)
     }
 
-    fn failed(&self, url: &PeerUrl) {
+    fn record_failure(&self, url: &PeerUrl) {
         let mut urls = self.0.lock();
         urls.retain(|known| known != url);
         if urls.len() == FAILED_URLS_MAX {
@@ -123,16 +123,16 @@ mod tests {
     fn an_unreachable_url_rotates_once() {
         let picker = picker(&["http://a:1", "http://b:1"]);
         let first = picker.pick();
-        picker.unreachable(&first);
-        picker.unreachable(&first);
+        picker.mark_unreachable(&first);
+        picker.mark_unreachable(&first);
         let second = picker.pick();
         assert_eq!(second.as_str(), "http://b:1");
-        picker.unreachable(&second);
+        picker.mark_unreachable(&second);
         assert_eq!(picker.pick().as_str(), "http://a:1");
     }
 
     #[test]
-    fn the_preferred_url_is_picked_and_the_first_candidate() {
+    fn the_preferred_url_is_picked_and_listed_first() {
         let picker = picker(&["http://a:1", "http://b:1", "http://c:1"]);
         picker.prefer(&PeerUrl::parse("http://b:1").unwrap());
         assert_eq!(picker.pick().as_str(), "http://b:1");
@@ -151,12 +151,12 @@ mod tests {
     }
 
     #[test]
-    fn an_update_starts_over() {
+    fn an_update_without_the_current_url_picks_the_first_url() {
         let picker = picker(&["http://a:1", "http://b:1"]);
-        picker.unreachable(&picker.pick());
+        picker.mark_unreachable(&picker.pick());
         picker.update(PeerUrl::parse_list(&["http://d:1", "http://c:1"]).unwrap());
         assert_eq!(picker.pick().as_str(), "http://c:1");
-        picker.unreachable(&PeerUrl::parse("http://a:1").unwrap());
+        picker.mark_unreachable(&PeerUrl::parse("http://a:1").unwrap());
         assert_eq!(picker.pick().as_str(), "http://c:1");
     }
 }

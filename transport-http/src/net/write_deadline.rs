@@ -38,13 +38,13 @@ impl WriteDeadline {
     }
 
     /// Returns a flag that is set while a write is blocked. It remains usable after the stream is moved into hyper.
-    pub(crate) fn is_blocked(&self) -> Arc<AtomicBool> {
+    pub(crate) fn blocked_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.is_blocked)
     }
 
     /// Applies the write timeout to the result of polling a write: a write that has been pending for the whole timeout
     /// fails.
-    fn bound<T>(
+    fn apply_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
         outcome: Poll<io::Result<T>>,
@@ -86,7 +86,7 @@ impl AsyncWrite for WriteDeadline {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.io).poll_write(cx, buf);
-        self.bound(cx, outcome)
+        self.apply_timeout(cx, outcome)
     }
 
     fn poll_write_vectored(
@@ -95,7 +95,7 @@ impl AsyncWrite for WriteDeadline {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
-        self.bound(cx, outcome)
+        self.apply_timeout(cx, outcome)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -104,12 +104,12 @@ impl AsyncWrite for WriteDeadline {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let outcome = Pin::new(&mut self.io).poll_flush(cx);
-        self.bound(cx, outcome)
+        self.apply_timeout(cx, outcome)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let outcome = Pin::new(&mut self.io).poll_shutdown(cx);
-        self.bound(cx, outcome)
+        self.apply_timeout(cx, outcome)
     }
 }
 
@@ -118,13 +118,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_that_nobody_takes_fails_at_its_deadline() {
+    async fn a_blocked_write_fails_at_its_deadline() {
         use tokio::io::AsyncWriteExt;
-        let (near, _far) = tokio::io::duplex(4);
-        let mut io = WriteDeadline::new(Box::new(near), Duration::from_secs(5));
-        let begun = Instant::now();
+        let (client, _server) = tokio::io::duplex(4);
+        let mut io = WriteDeadline::new(Box::new(client), Duration::from_secs(5));
+        let started = Instant::now();
         let error = io.write_all(&[0; 64]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert_eq!(begun.elapsed().as_secs(), 5);
+        assert_eq!(started.elapsed().as_secs(), 5);
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Activity {
     disconnected: Counter,
     /// Publishes link events. They are sent while `status` is locked, so subscribers see them in the order of the
     /// status changes.
-    links: broadcast::Sender<LinkEvent>,
+    link_events: broadcast::Sender<LinkEvent>,
     pub(crate) sent_bytes: AtomicU64,
     pub(crate) received_bytes: AtomicU64,
     pub(crate) send_failures: AtomicU64,
@@ -64,7 +64,7 @@ impl Activity {
         local: MemberId,
         peer: MemberId,
         metrics: &PeerMetrics,
-        links: broadcast::Sender<LinkEvent>,
+        link_events: broadcast::Sender<LinkEvent>,
     ) -> Self {
         Activity {
             local,
@@ -72,7 +72,7 @@ impl Activity {
             status: Mutex::default(),
             active: metrics.active.clone(),
             disconnected: metrics.disconnected.clone(),
-            links,
+            link_events,
             sent_bytes: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
             send_failures: AtomicU64::new(0),
@@ -86,7 +86,7 @@ impl Activity {
             return;
         }
         self.active.increment(1.0);
-        self.tell(LinkEvent::Up(self.peer));
+        self.publish(LinkEvent::Up(self.peer));
         drop(status);
         tracing::info!("local-member-id" = %self.local, "peer-id" = %self.peer, "peer became active");
     }
@@ -140,7 +140,7 @@ impl Activity {
         self.active.decrement(1.0);
         self.disconnected.increment(1);
         let peer = self.peer;
-        self.tell(LinkEvent::Down { peer, cause });
+        self.publish(LinkEvent::Down { peer, cause });
         Transition::Deactivated
     }
 
@@ -163,17 +163,17 @@ impl Activity {
             self.active.decrement(1.0);
             let peer = self.peer;
             let cause = "the peer was removed, or the transport was stopped".into();
-            self.tell(LinkEvent::Down { peer, cause });
+            self.publish(LinkEvent::Down { peer, cause });
         }
         status.is_closed = true;
     }
 
-    pub(crate) fn tell(&self, event: LinkEvent) {
+    pub(crate) fn publish(&self, event: LinkEvent) {
         // Fails only if nobody has subscribed to link events.
-        let _ = self.links.send(event);
+        let _ = self.link_events.send(event);
     }
 
-    pub(crate) fn measured(&self, round_trip: Duration) {
+    pub(crate) fn record_round_trip(&self, round_trip: Duration) {
         self.status.lock().round_trip = Some(round_trip);
     }
 

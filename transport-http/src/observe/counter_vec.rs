@@ -14,13 +14,13 @@ pub(crate) struct CounterVec {
     labels: Vec<(&'static str, String)>,
     /// Name of the label that varies.
     label: &'static str,
-    first: OnceLock<Box<Counted>>,
+    head: OnceLock<Box<CounterNode>>,
 }
 
-struct Counted {
+struct CounterNode {
     value: &'static str,
     counter: Counter,
-    next: OnceLock<Box<Counted>>,
+    next: OnceLock<Box<CounterNode>>,
 }
 
 impl CounterVec {
@@ -30,13 +30,13 @@ impl CounterVec {
         labels: &Labels<'_>,
         label: &'static str,
     ) -> Self {
-        let owned = |&(name, value): &(&'static str, &str)| (name, value.to_owned());
+        let to_owned = |&(name, value): &(&'static str, &str)| (name, value.to_owned());
         CounterVec {
             recorder: recorder.clone(),
             metric,
-            labels: labels.iter().map(owned).collect(),
+            labels: labels.iter().map(to_owned).collect(),
             label,
-            first: OnceLock::new(),
+            head: OnceLock::new(),
         }
     }
 
@@ -49,29 +49,29 @@ impl CounterVec {
         self
     }
 
-    /// Adds `by` to the counter of `value`.
-    pub(crate) fn count(&self, value: &'static str, by: usize) {
-        if by == 0 {
+    /// Adds `amount` to the counter of `value`.
+    pub(crate) fn count(&self, value: &'static str, amount: usize) {
+        if amount == 0 {
             return;
         }
-        let mut at = &self.first;
+        let mut slot = &self.head;
         loop {
-            let counted = at.get_or_init(|| Box::new(self.register(value)));
-            if counted.value == value {
-                return counted.counter.increment(by as u64);
+            let node = slot.get_or_init(|| Box::new(self.register(value)));
+            if node.value == value {
+                return node.counter.increment(amount as u64);
             }
-            at = &counted.next;
+            slot = &node.next;
         }
     }
 
     #[cold]
-    fn register(&self, value: &'static str) -> Counted {
-        let fixed = self
+    fn register(&self, value: &'static str) -> CounterNode {
+        let fixed_labels = self
             .labels
             .iter()
             .map(|(name, value)| (*name, value.as_str()));
-        let labels: Vec<_> = fixed.chain([(self.label, value)]).collect();
-        Counted {
+        let labels: Vec<_> = fixed_labels.chain([(self.label, value)]).collect();
+        CounterNode {
             value,
             counter: self.metric.counter(&self.recorder, &labels),
             next: OnceLock::new(),

@@ -1,6 +1,6 @@
 //! Log fields that describe a dropped or rejected message.
 
-use transport_core::{lane::DropReason, raftpb::Message};
+use transport_core::{priority_queue::DropReason, raftpb::Message};
 
 /// The names of `raftpb.MessageType` in etcd, by number.
 const TYPE_NAMES: [&str; 24] = [

@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use transport_core::{
     MemberId,
-    lane::DropReason,
     metrics::{Counter, Gauge, Histogram, SharedRecorder},
+    priority_queue::DropReason,
 };
 use transport_http_net::{HandshakeFailures, internal::Side};
 
 use super::{
     counter_vec::CounterVec,
-    ended_series::{EndedSeries, RemoteLabel},
     progress::Progress,
     registry::*,
+    stale_series::{RemoteLabel, StaleSeries},
 };
 
 /// The `From` label of a snapshot whose sender is neither a peer nor a remote.
@@ -25,18 +25,18 @@ pub(crate) const UNKNOWN_SNAPSHOT_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
 const UNKNOWN_REMOTE: &str = "unknown";
 
 /// The drop reasons that indicate overload. A monitoring alert covers them.
-const OVERLOAD: [DropReason; 4] = [
+const OVERLOAD_REASONS: [DropReason; 4] = [
     DropReason::ControlFull,
     DropReason::BulkFull,
     DropReason::ProcessFull,
     DropReason::TooLong,
 ];
 /// The reasons why a stream can close. A monitoring alert covers all of them.
-pub(crate) const STREAM_ENDS: [&str; 4] = ["ended", "connection", "frame", "silent"];
+pub(crate) const STREAM_CLOSE_REASONS: [&str; 4] = ["ended", "connection", "frame", "silent"];
 
 /// Only one in this many batches is timed, because reading the clock and updating the histogram cost as much as
 /// handling a small message.
-pub(crate) const TIMED_EVERY: u32 = 16;
+pub(crate) const TIMING_SAMPLE_INTERVAL: u32 = 16;
 
 /// The metrics of one transport.
 pub(crate) struct Metrics {
@@ -51,9 +51,9 @@ pub(crate) struct Metrics {
     /// Counts messages dropped because the recipient is neither a peer nor a remote.
     pub(crate) unrouted: DroppedMessages,
     /// Counts dropped messages that were posted by a member that is neither a peer nor a remote.
-    pub(crate) posted_by_strangers: DroppedMessages,
+    pub(crate) posted_by_unknown_peers: DroppedMessages,
     /// The series of removed peers.
-    pub(crate) ended: EndedSeries,
+    pub(crate) stale_series: StaleSeries,
 }
 
 impl Metrics {
@@ -61,10 +61,10 @@ impl Metrics {
         Metrics {
             handshakes: HandshakeFailures::new(recorder.clone(), Side::Accept),
             unrouted: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "none", &[]),
-            posted_by_strangers: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "post", &[]),
+            posted_by_unknown_peers: DroppedMessages::new(&recorder, UNKNOWN_REMOTE, "post", &[]),
             entry_encodes: ENTRY_ENCODES.counter(&recorder, &[]),
             received_heartbeat_bytes: RECEIVED_BYTES.counter(&recorder, &[("From", "0")]),
-            ended: EndedSeries::default(),
+            stale_series: StaleSeries::default(),
             recorder,
             local: local.to_string(),
         }
@@ -72,34 +72,34 @@ impl Metrics {
 
     /// Handles for a peer, or for a remote that the application added.
     pub(crate) fn peer(&self, id: MemberId) -> PeerMetrics {
-        self.handles(self.ended.begin(id))
+        self.handles(self.stale_series.register(id))
     }
 
     /// Returns the metric handles for a remote that was learned from request headers. Only a limited number of such
     /// remotes get their own series.
-    pub(crate) fn introduced(&self, id: MemberId) -> PeerMetrics {
-        self.handles(self.ended.begin_bounded(id))
+    pub(crate) fn discovered_remote(&self, id: MemberId) -> PeerMetrics {
+        self.handles(self.stale_series.register_bounded(id))
     }
 
     fn handles(&self, label: RemoteLabel) -> PeerMetrics {
         let remote = label.as_str();
-        let pair = [("Local", self.local.as_str()), ("Remote", remote)];
+        let labels = [("Local", self.local.as_str()), ("Remote", remote)];
         PeerMetrics {
-            active: ACTIVE_PEERS.gauge(&self.recorder, &pair),
-            disconnected: DISCONNECTED_PEERS.counter(&self.recorder, &pair),
+            active: ACTIVE_PEERS.gauge(&self.recorder, &labels),
+            disconnected: DISCONNECTED_PEERS.counter(&self.recorder, &labels),
             sent_bytes: SENT_BYTES.counter(&self.recorder, &[("To", remote)]),
             sent_failures: SENT_FAILURES.counter(&self.recorder, &[("To", remote)]),
             received_bytes: RECEIVED_BYTES.counter(&self.recorder, &[("From", remote)]),
             received_failures: RECEIVED_FAILURES.counter(&self.recorder, &[("From", remote)]),
             round_trip: ROUND_TRIP_SECONDS.histogram(&self.recorder, &[("To", remote)]),
-            posted: DroppedMessages::new(&self.recorder, remote, "post", &[]),
+            dropped_posts: DroppedMessages::new(&self.recorder, remote, "post", &[]),
             recorder: self.recorder.clone(),
             remote: label,
         }
     }
 
     /// Counts a rejected request. Rejections are rare, so the counter is resolved each time.
-    pub(crate) fn request_refused(&self, endpoint: &'static str, cause: &'static str) {
+    pub(crate) fn request_rejected(&self, endpoint: &'static str, cause: &'static str) {
         let labels = [("endpoint", endpoint), ("cause", cause)];
         REFUSED_REQUESTS
             .counter(&self.recorder, &labels)
@@ -114,7 +114,7 @@ impl Metrics {
     }
 
     /// Counts a snapshot that was rejected before its sender was known.
-    pub(crate) fn snapshot_refused(&self) {
+    pub(crate) fn snapshot_rejected(&self) {
         let label = [("From", UNKNOWN_SNAPSHOT_SENDER)];
         SNAPSHOT_RECEIVE_FAILURES
             .counter(&self.recorder, &label)
@@ -184,7 +184,7 @@ pub(crate) struct PeerMetrics {
     pub(crate) received_failures: Counter,
     pub(crate) round_trip: Histogram,
     /// Posted messages that were not delivered to Raft.
-    pub(crate) posted: DroppedMessages,
+    pub(crate) dropped_posts: DroppedMessages,
     recorder: SharedRecorder,
     remote: RemoteLabel,
 }
@@ -197,7 +197,7 @@ impl PeerMetrics {
         QueueMetrics {
             bytes: QUEUE_BYTES.gauge(&self.recorder, &labels),
             wait: QUEUE_WAIT_SECONDS.histogram(&self.recorder, &labels[1..]),
-            dropped: DroppedMessages::new(&self.recorder, remote, queue, &OVERLOAD),
+            dropped: DroppedMessages::new(&self.recorder, remote, queue, &OVERLOAD_REASONS),
         }
     }
 
@@ -217,7 +217,7 @@ impl PeerMetrics {
         let labels = [("Remote", self.remote.as_str()), ("stream", stream)];
         StreamInMetrics {
             reconnects: CounterVec::new(&self.recorder, &RECONNECTS, &labels, "cause")
-                .starting_at_zero(STREAM_ENDS),
+                .starting_at_zero(STREAM_CLOSE_REASONS),
             dial_failures: CounterVec::new(&self.recorder, &DIAL_FAILURES, &labels, "cause"),
             decode_seconds: DECODE_SECONDS.histogram(&self.recorder, &labels[1..]),
         }

@@ -60,7 +60,7 @@ transport_core::declare_metrics! {
     SNAP_DB_SAVE_SECONDS = Histogram Seconds "etcd_snap_db_save_total_duration_seconds" [] in SNAPSHOT_TIMES,
         "Time taken to receive a database snapshot and save it durably under its final name.",
         "High values indicate a large database, a slow network or a slow disk.";
-    SNAP_DB_FSYNC_SECONDS = Histogram Seconds "etcd_snap_db_fsync_duration_seconds" [] in Buckets::USUAL,
+    SNAP_DB_FSYNC_SECONDS = Histogram Seconds "etcd_snap_db_fsync_duration_seconds" [] in Buckets::DEFAULT,
         "Latency of the fsync of a received database snapshot.",
         "Values of a second or more mean that the disk is slower than the network.";
     SNAPSHOT_BYTES = Gauge Bytes "rafthttp_snapshot_bytes" [Remote, direction],

@@ -30,16 +30,16 @@ pub(super) fn encode(
     let mut body = BytesMut::with_capacity(first.encoded_len());
     first.encode(&mut body);
     let mut messages = 1;
-    let mut encoded_entries = first.own_entries();
-    let mut end = last_index(first);
+    let mut encoded_entries = first.unencoded_entries();
+    let mut prev_index = last_index(first);
     while let Some(mut next) = rest.next_if(|next| {
-        is_same_flow(first.as_ref(), next.as_ref())
-            && next.as_ref().index == end
+        is_from_same_log(first.as_ref(), next.as_ref())
+            && next.as_ref().index == prev_index
             && body.len() + next.encoded_len() <= MERGED_BYTES_MAX
     }) {
-        end = last_index(&next);
+        prev_index = last_index(&next);
         messages += 1;
-        encoded_entries += next.own_entries();
+        encoded_entries += next.unencoded_entries();
         // Zero values are not encoded, so the merged message keeps the index and log term of the first append.
         next.as_mut().index = 0;
         next.as_mut().log_term = 0;
@@ -53,9 +53,9 @@ pub(super) fn encode(
 }
 
 /// Whether both messages are appends from the same leader and term, and therefore from the same log.
-fn is_same_flow(one: &Message, other: &Message) -> bool {
-    let flow = |message: &Message| (message.msg_type, message.from, message.term);
-    one.kind() == Some(MessageType::Append) && flow(one) == flow(other)
+fn is_from_same_log(first: &Message, second: &Message) -> bool {
+    let origin = |message: &Message| (message.msg_type, message.from, message.term);
+    first.kind() == Some(MessageType::Append) && origin(first) == origin(second)
 }
 
 fn last_index(append: &EncodedMessage) -> u64 {

@@ -17,36 +17,40 @@ pub(crate) enum PostError {
     #[error("cluster ID mismatch")]
     ClusterIdMismatch,
     #[error("the peer does not accept messages with fields that only raft-rs has")]
-    TakesNoWrapped,
+    WrappedNotAccepted,
     #[error("unexpected status {0}: {1:?}")]
     Status(StatusCode, String),
 }
 
 /// Returns `Ok` if the peer's Raft has accepted the message. Logs the same rejections as etcd's `checkPostResponse`.
-pub(crate) fn check_answer(peer: &PeerContext, head: &Parts, body: &[u8]) -> Result<(), PostError> {
+pub(crate) fn check_response(
+    peer: &PeerContext,
+    head: &Parts,
+    body: &[u8],
+) -> Result<(), PostError> {
     let env = &peer.env;
     let status = head.status;
     match PostVerdict::read(status, body) {
         PostVerdict::Delivered => Ok(()),
         PostVerdict::Removed if env.is_from_member(&head.headers) => Err(PostError::Removed),
         PostVerdict::IncompatibleVersion => {
-            if let Some(held_back) = peer.ignored_posts.open() {
+            if let Some(suppressed) = peer.ignored_posts_log.open() {
                 tracing::error!(
                     "remote-peer-id" = %peer.id,
                     error = %PostError::IncompatibleVersion,
-                    "held-back" = held_back,
+                    "held-back" = suppressed,
                     "request sent was ignored by peer"
                 );
             }
             Err(PostError::IncompatibleVersion)
         }
         PostVerdict::ClusterIdMismatch => {
-            if let Some(held_back) = peer.ignored_posts.open() {
+            if let Some(suppressed) = peer.ignored_posts_log.open() {
                 tracing::error!(
                     "remote-peer-id" = %peer.id,
                     "remote-peer-cluster-id" = Headers::new(&head.headers).cluster_id().unwrap_or_default(),
                     "local-member-cluster-id" = %env.config.cluster_id,
-                    "held-back" = held_back,
+                    "held-back" = suppressed,
                     "request sent was ignored due to cluster ID mismatch"
                 );
             }

@@ -8,7 +8,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use transport_core::{
-    lane::{Class, DropReason, NotQueued},
+    priority_queue::{Class, DropReason, NotQueued},
     raftpb::MessageType,
 };
 
@@ -16,7 +16,7 @@ use super::merge::MERGED_BYTES_MAX;
 use crate::{
     config::TransportConfig,
     observe::metrics::{DroppedMessages, QueueMetrics},
-    queue::{encoded_message::EncodedMessage, metered_lane::MeteredLane},
+    queue::{encoded_message::EncodedMessage, metered_queue::MeteredQueue},
 };
 
 /// Maximum number of concurrent POSTs per peer or remote. Further messages wait in the queue.
@@ -28,7 +28,7 @@ const MESSAGES_MAX: usize = 64;
 const PROPOSALS_MAX: usize = 4096;
 /// How long an idle worker keeps its connection while waiting for a message. A server with etcd's read timeout would
 /// close the connection soon afterwards.
-const IDLE_MAX: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Messages that wait for a worker.
 ///
@@ -39,17 +39,17 @@ pub(crate) struct PipelineQueue {
     /// Whether this queue carries only Raft appends, in order. Such a queue has a single worker, and is limited in
     /// bytes but not in number of messages.
     pub(crate) is_ordered: bool,
-    arrived: Notify,
+    notify: Notify,
     pub(crate) dropped: DroppedMessages,
 }
 
 struct PipelineState {
-    lane: MeteredLane<EncodedMessage>,
+    messages: MeteredQueue<EncodedMessage>,
     /// Number of proposals in `lane`.
     proposals: usize,
     workers: usize,
     /// Number of workers that are waiting for a message.
-    idle: usize,
+    idle_workers: usize,
 }
 
 impl PipelineQueue {
@@ -64,12 +64,12 @@ impl PipelineQueue {
             is_ordered,
             dropped: metrics.dropped.clone(),
             state: Mutex::new(PipelineState {
-                lane: MeteredLane::new(budget, config.budget.clone(), metrics),
+                messages: MeteredQueue::new(budget, config.budget.clone(), metrics),
                 proposals: 0,
                 workers: 0,
-                idle: 0,
+                idle_workers: 0,
             }),
-            arrived: Notify::new(),
+            notify: Notify::new(),
         }
     }
 
@@ -90,15 +90,15 @@ impl PipelineQueue {
         let is_full = if is_proposal {
             state.proposals >= PROPOSALS_MAX
         } else {
-            state.lane.len() - state.proposals >= MESSAGES_MAX
+            state.messages.len() - state.proposals >= MESSAGES_MAX
         };
         if is_full && !is_heartbeat && !self.is_ordered {
-            return Err(state.lane.refuse(message, DropReason::BulkFull));
+            return Err(state.messages.reject(message, DropReason::BulkFull));
         }
-        state.lane.push(message)?;
+        state.messages.push(message)?;
         state.proposals += usize::from(is_proposal);
         let workers_max = if self.is_ordered { 1 } else { WORKERS_MAX };
-        if state.lane.len() > state.idle && state.workers < workers_max {
+        if state.messages.len() > state.idle_workers && state.workers < workers_max {
             state.workers += 1;
             // Called under the lock, so that a concurrent stop waits for the new task.
             start_worker();
@@ -106,34 +106,34 @@ impl PipelineQueue {
         }
         drop(state);
         // Wake the worker that became idle last, because it has the most recently used connection.
-        self.arrived.notify_last();
+        self.notify.notify_last();
         Ok(())
     }
 
     /// Returns the number of queued messages and their size in bytes.
     pub(crate) fn depth(&self) -> (usize, usize) {
         let state = self.state.lock();
-        (state.lane.len(), state.lane.bytes())
+        (state.messages.len(), state.messages.bytes())
     }
 
     /// Whether no message is queued or being sent.
     pub(crate) fn is_flushed(&self) -> bool {
         let state = self.state.lock();
-        state.lane.is_empty() && state.idle == state.workers
+        state.messages.is_empty() && state.idle_workers == state.workers
     }
 
     /// Drops all messages, and rejects new ones. Returns the dropped messages.
     pub(crate) fn stop(&self) -> Vec<EncodedMessage> {
         let mut state = self.state.lock();
         state.proposals = 0;
-        state.lane.stop()
+        state.messages.stop()
     }
 
     /// Drops all messages, and returns their number.
     pub(crate) fn clear(&self, reason: DropReason) -> usize {
         let mut state = self.state.lock();
         state.proposals = 0;
-        state.lane.clear(reason)
+        state.messages.clear(reason)
     }
 
     /// Drops and returns all messages if more than [`MESSAGES_MAX`] proposals are queued. Call it when a connection
@@ -143,40 +143,43 @@ impl PipelineQueue {
         let mut dropped = Vec::new();
         if state.proposals > MESSAGES_MAX {
             state.proposals = 0;
-            state.lane.drain(usize::MAX, &mut dropped);
+            state.messages.drain(usize::MAX, &mut dropped);
             self.dropped
                 .count(DropReason::ConnectionLost, dropped.len());
         }
         dropped
     }
 
-    /// Waits for the next message and moves it to `into`. A queued heartbeat and heartbeat response are moved together,
-    /// and an ordered queue moves a batch of appends. Returns false if no message arrived within [`IDLE_MAX`], in which
+    /// Waits for the next message and moves it to `out`. A queued heartbeat and heartbeat response are moved together,
+    /// and an ordered queue moves a batch of appends. Returns false if no message arrived within [`IDLE_TIMEOUT`], in which
     /// case the worker must exit.
-    pub(crate) async fn pop(&self, into: &mut Vec<EncodedMessage>) -> bool {
-        let until = Instant::now() + IDLE_MAX;
+    pub(crate) async fn pop(&self, out: &mut Vec<EncodedMessage>) -> bool {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
         let bytes_max = if self.is_ordered { MERGED_BYTES_MAX } else { 1 };
-        self.state.lock().idle += 1;
+        self.state.lock().idle_workers += 1;
         loop {
-            let arrived = self.arrived.notified();
-            let is_late = Instant::now() >= until;
+            let notified = self.notify.notified();
+            let timed_out = Instant::now() >= deadline;
             {
                 let mut state = self.state.lock();
-                let start = into.len();
-                let has_come = state.lane.drain(bytes_max, into) > 0;
-                state.proposals -= into[start..].iter().filter(|it| is_proposal(it)).count();
-                if has_come || is_late {
-                    state.idle -= 1;
-                    state.workers -= usize::from(!has_come);
-                    if !state.lane.is_empty() {
+                let start = out.len();
+                let has_messages = state.messages.drain(bytes_max, out) > 0;
+                state.proposals -= out[start..]
+                    .iter()
+                    .filter(|message| is_proposal(message))
+                    .count();
+                if has_messages || timed_out {
+                    state.idle_workers -= 1;
+                    state.workers -= usize::from(!has_messages);
+                    if !state.messages.is_empty() {
                         // Notifications are coalesced when no worker is waiting, so wake the next worker here.
-                        self.arrived.notify_last();
+                        self.notify.notify_last();
                     }
-                    return has_come;
+                    return has_messages;
                 }
             }
             // The next iteration checks the deadline.
-            let _ = timeout_at(until, arrived).await;
+            let _ = timeout_at(deadline, notified).await;
         }
     }
 }

@@ -17,13 +17,13 @@ use transport_core::{
         Endpoint, Headers, PROBING_PATH, RAFT_PATH, SNAPSHOT_PATH, STREAM_PATH, Verdict,
         check_post, check_stream,
     },
-    lane::{DropReason, SharedBudget},
+    priority_queue::{DropReason, SharedBudget},
     raftpb::{Message, MessageType, decode_message, entries_footprint},
 };
 
 use super::{request_body::TimedBody, response_body::PeerBody};
 use crate::{
-    environment::refusals::RefusalLog,
+    environment::rejections::RejectionLog,
     prober,
     raft::{ProcessError, Raft},
     snapshot::transfer,
@@ -45,14 +45,14 @@ impl<R: Raft> Transport<R> {
         let rest = request.uri().path().strip_prefix(RAFT_PATH);
         match rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
             true => Ok(self
-                .answer(request.map(PeerBody::boxed), Some(remote))
+                .handle(request.map(PeerBody::boxed), Some(remote))
                 .await),
             false => Err(request),
         }
     }
 
     /// Handles any request. Unknown paths get 404.
-    pub(super) async fn answer(
+    pub(super) async fn handle(
         &self,
         request: Request<PeerBody>,
         remote: Option<SocketAddr>,
@@ -64,38 +64,38 @@ impl<R: Raft> Transport<R> {
             RAFT_PATH => Endpoint::Raft,
             SNAPSHOT_PATH => Endpoint::Snapshot,
             wrapped::PATH if self.0.env.takes_wrapped => match *request.method() {
-                http::Method::GET => return self.accepts_wrapped(),
+                http::Method::GET => return self.accepts_wrapped_response(),
                 _ => Endpoint::Raft,
             },
-            PROBING_PATH => return plain(StatusCode::OK, prober::answer()),
+            PROBING_PATH => return text_response(StatusCode::OK, prober::response_body()),
             STREAM_PATH => return redirect_to_streams(&request),
             path => match path.strip_prefix(STREAM_PATH) {
                 Some(rest) if rest.starts_with('/') => Endpoint::Stream,
                 _ => return not_found(),
             },
         };
-        let answer = match endpoint {
+        let result = match endpoint {
             Endpoint::Raft => self.serve_message(request).await,
             Endpoint::Snapshot => self.serve_snapshot(transfer, request).await,
             Endpoint::Stream => self.serve_stream(&request),
         };
-        answer.unwrap_or_else(|verdict| self.refuse(&verdict, endpoint, remote))
+        result.unwrap_or_else(|verdict| self.reject(&verdict, endpoint, remote))
     }
 
-    fn accepts_wrapped(&self) -> Response<PeerBody> {
-        let mut response = self.delivered();
-        response.headers_mut().extend([wrapped::ACCEPTED]);
+    fn accepts_wrapped_response(&self) -> Response<PeerBody> {
+        let mut response = self.delivered_response();
+        response.headers_mut().extend([wrapped::SUPPORT_HEADER]);
         response
     }
 
-    fn refuse(
+    fn reject(
         &self,
         verdict: &Verdict,
         endpoint: Endpoint,
         remote: Option<SocketAddr>,
     ) -> Response<PeerBody> {
         let metrics = &self.0.env.metrics;
-        metrics.request_refused(endpoint_label(endpoint), cause_label(verdict));
+        metrics.request_rejected(endpoint_label(endpoint), cause_label(verdict));
         tracing::debug!(remote = remote.map(tracing::field::display), endpoint = ?endpoint, reason = %verdict.text(), "refused a peer request");
         let mut response = Response::new(PeerBody::from(verdict.body()));
         *response.status_mut() = verdict.status();
@@ -115,18 +115,20 @@ impl<R: Raft> Transport<R> {
         let stream = checked.inspect_err(|verdict| {
             self.0
                 .env
-                .refusals
-                .stream(verdict, request.uri().path(), request.headers());
+                .rejections
+                .rejected_stream(verdict, request.uri().path(), request.headers());
             if let Verdict::SenderNotFound(Some(introduction)) = verdict {
-                self.introduce(introduction);
+                self.discover_remote(introduction);
             }
         })?;
-        let roster = self.roster();
-        let peer = roster.peers.get(&stream.from.0);
-        let end = request.extensions().get().cloned().unwrap_or_default();
+        let peer_table = self.peer_table();
+        let peer = peer_table.peers.get(&stream.from.0);
+        let connection_close = request.extensions().get().cloned().unwrap_or_default();
         let takes_wrapped = wrapped::is_accepted(request.headers());
         let body = peer
-            .and_then(|peer| StreamBody::attach(peer.outbox(stream.kind), end, takes_wrapped))
+            .and_then(|peer| {
+                StreamBody::attach(peer.outbox(stream.kind), connection_close, takes_wrapped)
+            })
             // The peer was removed since the check, or is being stopped.
             .ok_or(Verdict::SenderNotFound(None))?;
         peer.iter()
@@ -141,15 +143,15 @@ impl<R: Raft> Transport<R> {
         request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
         let shared = &self.0;
-        let log = &shared.env.refusals;
+        let log = &shared.env.rejections;
         let checked = check_post(&shared.env.identity, request.method(), request.headers());
         let introduction =
             checked.inspect_err(|verdict| log.incompatible(verdict, request.headers()))?;
         introduction
             .iter()
-            .for_each(|introduction| self.introduce(introduction));
+            .for_each(|introduction| self.discover_remote(introduction));
         let from = Headers::new(request.headers()).server_from();
-        let (bytes, mut reserved) = self
+        let (bytes, mut reservation) = self
             .read_message(request)
             .await
             .inspect_err(|_| self.count_received_failure(from))?;
@@ -160,37 +162,37 @@ impl<R: Raft> Transport<R> {
         })?;
         if message.is_wrapped() {
             let limit = shared.env.config.limits.post_body_bytes;
-            reserved.take_for_entries(&message.context, limit, log)?;
+            reservation.reserve_for_entries(&message.context, limit, log)?;
         }
-        let sender = self.roster().context(MemberId(message.from)).cloned();
+        let sender = self.peer_table().context(MemberId(message.from)).cloned();
         if let Some(sender) = &sender {
             sender.count_received(length);
         } else if introduction.is_none() {
-            self.warn_of_missing_urls(MemberId(message.from));
+            self.warn_about_missing_urls(MemberId(message.from));
         }
-        let dropped = |reason| match &sender {
-            Some(sender) => sender.metrics.posted.count(reason, 1),
-            None => shared.env.metrics.posted_by_strangers.count(reason, 1),
+        let count_dropped = |reason| match &sender {
+            Some(sender) => sender.metrics.dropped_posts.count(reason, 1),
+            None => shared.env.metrics.posted_by_unknown_peers.count(reason, 1),
         };
-        if let Destination::Nowhere(reason) = Destination::of(&message, &shared.env) {
+        if let Destination::Discard(reason) = Destination::for_message(&message, &shared.env) {
             // Raft would accept and ignore such a message, so respond with success.
-            dropped(reason);
-            return Ok(self.delivered());
+            count_dropped(reason);
+            return Ok(self.delivered_response());
         }
         let limits = &shared.env.config.limits;
         let deadline = match message.route_kind() {
             Some(MessageType::Snapshot) => limits.snapshot_answer_timeout,
             _ => limits.post_timeout,
         };
-        let processed = self.process(message, deadline).await;
-        processed.map_err(|error| {
-            dropped(match error {
+        let result = self.process(message, deadline).await;
+        result.map_err(|error| {
+            count_dropped(match error {
                 ProcessError::Stopped => DropReason::Stopped,
                 _ => DropReason::Refused,
             });
             Verdict::MessageRefused
         })?;
-        Ok(self.delivered())
+        Ok(self.delivered_response())
     }
 
     /// Reads the body of a posted message. The returned reservation covers the memory for the body and for the decoded
@@ -201,66 +203,67 @@ impl<R: Raft> Transport<R> {
     ) -> Result<(Bytes, Reservation), Verdict> {
         let shared = &self.0;
         let config = &shared.env.config;
-        let log = &shared.env.refusals;
+        let log = &shared.env.rejections;
         let limit = config.limits.post_body_bytes;
-        let mut reserved = Reservation {
-            budget: shared.posted.clone(),
+        let mut reservation = Reservation {
+            budget: shared.post_budget.clone(),
             bytes: 0,
         };
         let mut body = TimedBody::new(request.into_body(), &config.limits, config.read_timeout);
-        let mut whole = BytesMut::new();
-        let mut first = None;
+        let mut buffer = BytesMut::new();
+        let mut first_chunk = None;
         while let Some(chunk) = body.chunk().await {
             let chunk = chunk.map_err(|error| log.unreadable(error))?;
-            let over = whole.len() + first.as_ref().map_or(0, Bytes::len) + chunk.len() > limit;
-            if over {
+            let exceeds_limit =
+                buffer.len() + first_chunk.as_ref().map_or(0, Bytes::len) + chunk.len() > limit;
+            if exceeds_limit {
                 return Err(log.unreadable(format_args!("the message exceeds {limit} bytes")));
             }
-            if !reserved.take(chunk.len()) {
+            if !reservation.try_reserve(chunk.len()) {
                 return Err(
                     log.unreadable("the memory limit for incoming Raft messages has been reached")
                 );
             }
             // Most bodies arrive in a single chunk, which is not copied.
-            match first.take() {
-                None if whole.is_empty() => first = Some(chunk),
-                None => whole.extend_from_slice(&chunk),
-                Some(begin) => {
-                    whole.extend_from_slice(&begin);
-                    whole.extend_from_slice(&chunk);
+            match first_chunk.take() {
+                None if buffer.is_empty() => first_chunk = Some(chunk),
+                None => buffer.extend_from_slice(&chunk),
+                Some(previous) => {
+                    buffer.extend_from_slice(&previous);
+                    buffer.extend_from_slice(&chunk);
                 }
             }
         }
-        let whole = first.unwrap_or_else(|| whole.freeze());
-        reserved.take_for_entries(&whole, limit, log)?;
-        Ok((whole, reserved))
+        let bytes = first_chunk.unwrap_or_else(|| buffer.freeze());
+        reservation.reserve_for_entries(&bytes, limit, log)?;
+        Ok((bytes, reservation))
     }
 
     /// Passes a message to Raft. Fails if Raft takes too long or the transport is stopped.
     pub(super) async fn process(
         &self,
         message: Message,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<(), ProcessError> {
         let shared = &self.0;
         let is_snapshot = message.route_kind() == Some(MessageType::Snapshot);
         let snapshot_sender = is_snapshot.then_some(MemberId(message.from));
-        let processing = tokio::time::timeout(within, shared.owner.process(message));
-        let processed = tokio::select! {
+        let processing = tokio::time::timeout(time_limit, shared.raft_handle.process(message));
+        let result = tokio::select! {
             biased;
             () = shared.env.cancel.cancelled() => return Err(ProcessError::Stopped),
-            processed = processing => processed,
+            result = processing => result,
         };
-        let processed = processed.unwrap_or_else(|_| {
+        let result = result.unwrap_or_else(|_| {
             Err(ProcessError::Dropped(format!(
-                "raft did not accept the message within {within:?}"
+                "raft did not accept the message within {time_limit:?}"
             )))
         });
-        processed.inspect_err(|error| shared.env.refusals.unprocessed(error, snapshot_sender))
+        result.inspect_err(|error| shared.env.rejections.unprocessed(error, snapshot_sender))
     }
 
     /// Builds the response for an accepted message or snapshot.
-    pub(super) fn delivered(&self) -> Response<PeerBody> {
+    pub(super) fn delivered_response(&self) -> Response<PeerBody> {
         let mut response = Response::new(PeerBody::empty());
         *response.status_mut() = StatusCode::NO_CONTENT;
         *response.headers_mut() = self.0.env.identity.cluster_headers();
@@ -270,7 +273,7 @@ impl<R: Raft> Transport<R> {
     /// Counts a failure to receive a message. The sender's ID is used as a label only if it belongs to a known peer or
     /// remote, because arbitrary IDs would make the metric's cardinality unbounded.
     pub(super) fn count_received_failure(&self, from: Option<MemberId>) {
-        match from.and_then(|from| self.roster().context(from).cloned()) {
+        match from.and_then(|from| self.peer_table().context(from).cloned()) {
             Some(sender) => sender.metrics.received_failures.increment(1),
             None => self.0.env.metrics.received_failure_unknown(),
         }
@@ -313,14 +316,14 @@ struct Reservation {
 
 impl Reservation {
     /// Reserves memory for a message's decoded entries. An entry that is 4 bytes on the wire takes 56 bytes in memory.
-    fn take_for_entries(
+    fn reserve_for_entries(
         &mut self,
         encoded: &Bytes,
         limit: usize,
-        log: &RefusalLog,
+        log: &RejectionLog,
     ) -> Result<(), Verdict> {
         let entries = entries_footprint(encoded).map_err(|error| log.malformed(error))?;
-        match self.bytes + entries <= limit && self.take(entries) {
+        match self.bytes + entries <= limit && self.try_reserve(entries) {
             true => Ok(()),
             false => Err(log.unreadable(
                 "the decoded entries would exceed the memory limit for incoming Raft messages",
@@ -328,29 +331,31 @@ impl Reservation {
         }
     }
 
-    fn take(&mut self, bytes: usize) -> bool {
-        let taken = self.budget.take(bytes);
-        self.bytes += if taken { bytes } else { 0 };
-        taken
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        let reserved = self.budget.try_reserve(bytes);
+        self.bytes += if reserved { bytes } else { 0 };
+        reserved
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.give(self.bytes);
+        self.budget.release(self.bytes);
     }
 }
 
-fn plain(status: StatusCode, body: impl Into<PeerBody>) -> Response<PeerBody> {
+fn text_response(status: StatusCode, body: impl Into<PeerBody>) -> Response<PeerBody> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
-    let plain = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(header::CONTENT_TYPE, plain);
+    let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, content_type);
     response
 }
 
 pub(super) fn not_found() -> Response<PeerBody> {
-    let mut response = plain(StatusCode::NOT_FOUND, "404 page not found\n");
+    let mut response = text_response(StatusCode::NOT_FOUND, "404 page not found\n");
     response.headers_mut().insert(
         header::X_CONTENT_TYPE_OPTIONS,
         HeaderValue::from_static("nosniff"),

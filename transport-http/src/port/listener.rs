@@ -35,7 +35,7 @@ use crate::{
         write_deadline::WriteDeadline,
     },
     raft::Raft,
-    stream::{outbox::ConnectionEnd, writer::StreamWriter},
+    stream::{outbox::CloseHandle, writer::StreamWriter},
     transport::Transport,
 };
 
@@ -65,9 +65,9 @@ impl<R: Raft> Transport<R> {
         if env.cancel.is_cancelled() {
             return Err(io::Error::other("the transport is stopped"));
         }
-        let other = |_| async { not_found() };
+        let fallback = |_| async { not_found() };
         let shutdown = env.cancel.clone();
-        env.spawn(serve_peers(listener, self.clone(), other, shutdown));
+        env.spawn(serve_peers(listener, self.clone(), fallback, shutdown));
         Ok(address)
     }
 }
@@ -93,7 +93,7 @@ pub async fn serve_peers<A, R, F, Fut>(
         shutdown,
     });
     let connections = TaskTracker::new();
-    let refused = LogGate::default();
+    let accept_error_log = LogGate::default();
     loop {
         let accepting = async {
             let user_timeout = port.transport.config().read_timeout;
@@ -107,8 +107,8 @@ pub async fn serve_peers<A, R, F, Fut>(
                 connections.spawn(Arc::clone(&port).serve_accepted(accepted, permit));
             }
             Some(Err(error)) => {
-                if let Some(held_back) = refused.open() {
-                    tracing::warn!(error = %error, "held-back" = held_back, "failed to accept a peer connection");
+                if let Some(suppressed) = accept_error_log.open() {
+                    tracing::warn!(error = %error, "held-back" = suppressed, "failed to accept a peer connection");
                 }
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
@@ -156,13 +156,13 @@ where
     /// Completes the handshake, then serves the connection until it closes or is evicted.
     async fn serve_accepted(self: Arc<Self>, accepted: Accepted, permit: ConnectionPermit) {
         let remote = accepted.remote;
-        let served = async {
+        let serving = async {
             if let Some(io) = self.finish_handshake(accepted).await {
                 self.serve(io, remote, Some(permit.clone())).await;
             }
         };
         tokio::select! {
-            () = served => {}
+            () = serving => {}
             () = permit.evicted() => if permit.is_pending() {
                 let error = HandshakeError::new(
                     HandshakeCause::Evicted,
@@ -177,17 +177,19 @@ where
     /// Waits for the handshake of an accepted connection. Returns `None` if it fails or takes too long, or if the port
     /// closes.
     async fn finish_handshake(&self, accepted: Accepted) -> Option<BoxIo> {
-        let within = self.transport.config().limits.handshake_timeout;
+        let time_limit = self.transport.config().limits.handshake_timeout;
         let handshake = async {
-            let late = |_| {
-                let message = format!("no handshake within {within:?}");
+            let timeout_error = |_| {
+                let message = format!("no handshake within {time_limit:?}");
                 HandshakeError::new(HandshakeCause::Timeout, message)
             };
-            timeout(within, accepted.handshake).await.map_err(late)?
+            timeout(time_limit, accepted.handshake)
+                .await
+                .map_err(timeout_error)?
         };
         let failures = &self.transport.0.env.metrics.handshakes;
-        let watched = failures.watch(accepted.remote, handshake);
-        self.shutdown.run_until_cancelled(watched).await?.ok()
+        let observed = failures.watch(accepted.remote, handshake);
+        self.shutdown.run_until_cancelled(observed).await?.ok()
     }
 
     /// Serves a connection. The connection limit treats it as in use during each request, and permanently once it
@@ -198,12 +200,12 @@ where
         remote: SocketAddr,
         permit: Option<ConnectionPermit>,
     ) {
-        let end = ConnectionEnd::default();
+        let connection_close = CloseHandle::default();
         let serving = async {
-            let requests = self.serve_requests(io, remote, end.clone(), permit);
+            let requests = self.serve_requests(io, remote, connection_close.clone(), permit);
             match requests.await.map_err(|error| error.to_string())? {
-                Some(stream) => match self.with_grace(stream.run()).await {
-                    Some(ended) => ended.map_err(|error| error.to_string()),
+                Some(stream) => match self.with_grace_period(stream.run()).await {
+                    Some(result) => result.map_err(|error| error.to_string()),
                     None => Ok(()),
                 },
                 None => Ok(()),
@@ -211,7 +213,7 @@ where
         };
         // Check for cancellation first. A stream that is blocked on its socket would otherwise not notice that a newer
         // connection has replaced it.
-        if let Some(Err(error)) = end.0.run_until_cancelled(serving).await {
+        if let Some(Err(error)) = connection_close.0.run_until_cancelled(serving).await {
             // The peer has closed the connection or does not speak HTTP.
             tracing::debug!(remote = %remote, error, "peer connection ended");
         }
@@ -224,25 +226,25 @@ where
         self: &Arc<Self>,
         io: BoxIo,
         remote: SocketAddr,
-        end: ConnectionEnd,
+        connection_close: CloseHandle,
         permit: Option<ConnectionPermit>,
     ) -> hyper::Result<Option<StreamWriter>> {
         let config = self.transport.config();
-        let accepted = Arc::new(Mutex::new(None));
+        let accepted_stream = Arc::new(Mutex::new(None));
         let port = Arc::clone(self);
-        let accepting = Arc::clone(&accepted);
+        let stream_slot = Arc::clone(&accepted_stream);
         let service = service_fn(move |mut request: Request<HyperBody>| {
             let port = Arc::clone(&port);
-            let accepting = Arc::clone(&accepting);
-            let open = permit.as_ref().map(ConnectionPermit::begin_request);
+            let stream_slot = Arc::clone(&stream_slot);
+            let request_guard = permit.as_ref().map(ConnectionPermit::start_request);
             let permit = permit.clone();
             // Only a GET can request a stream.
             if request.method() == Method::GET {
-                request.extensions_mut().insert(end.clone());
+                request.extensions_mut().insert(connection_close.clone());
             }
             let version = request.version();
             async move {
-                let _open = open;
+                let _request_guard = request_guard;
                 let response = match port.transport.serve(request, remote).await {
                     Ok(response) => response,
                     Err(request) => (port.fallback)(request).await,
@@ -256,7 +258,7 @@ where
                     return Ok::<_, Infallible>(response);
                 }
                 let (head, body) = response.into_parts();
-                *accepting.lock() = body.into_stream().map(|body| (head.headers, body));
+                *stream_slot.lock() = body.into_stream().map(|body| (head.headers, body));
                 pending().await
             }
         });
@@ -275,13 +277,18 @@ where
                 // Let the current request finish, and then close the connection.
                 Pin::new(&mut connection).graceful_shutdown();
             }
-            let ended = Pin::new(&mut connection).poll(cx);
-            match accepted.lock().take() {
+            let result = Pin::new(&mut connection).poll(cx);
+            match accepted_stream.lock().take() {
                 Some(stream) => Poll::Ready(Ok(Some(stream))),
-                None => ended.map_ok(|()| None),
+                None => result.map_ok(|()| None),
             }
         });
-        let Some((headers, body)) = self.with_grace(requests).await.transpose()?.flatten() else {
+        let Some((headers, body)) = self
+            .with_grace_period(requests)
+            .await
+            .transpose()?
+            .flatten()
+        else {
             return Ok(None);
         };
         // hyper has not written any of the response. Any bytes it read past the request are discarded.
@@ -290,11 +297,11 @@ where
     }
 
     /// Runs `work` to completion, but gives up [`SHUTDOWN_GRACE`] after the port closes.
-    async fn with_grace<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    async fn with_grace_period<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         tokio::select! {
             biased;
-            done = work.as_mut() => Some(done),
+            output = work.as_mut() => Some(output),
             () = self.shutdown.cancelled() => timeout(SHUTDOWN_GRACE, work).await.ok(),
         }
     }

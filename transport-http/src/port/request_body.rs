@@ -15,7 +15,7 @@ use crate::config::Limits;
 /// Only time spent waiting for the sender counts. Local disk time does not.
 pub(crate) struct TimedBody {
     body: PeerBody,
-    silence_max: Duration,
+    idle_timeout: Duration,
     progress: BodyProgress,
 }
 
@@ -42,16 +42,16 @@ impl BodyProgress {
     }
 }
 
-fn too_slow(text: &'static str) -> Option<io::Result<Bytes>> {
-    Some(Err(io::Error::new(io::ErrorKind::TimedOut, text)))
+fn too_slow(message: &'static str) -> Option<io::Result<Bytes>> {
+    Some(Err(io::Error::new(io::ErrorKind::TimedOut, message)))
 }
 
 impl TimedBody {
-    /// Wraps `body`, allowing the sender to be silent for at most `silence_max`.
-    pub(crate) fn new(body: PeerBody, limits: &Limits, silence_max: Duration) -> Self {
+    /// Wraps `body`, allowing the sender to be silent for at most `idle_timeout`.
+    pub(crate) fn new(body: PeerBody, limits: &Limits, idle_timeout: Duration) -> Self {
         TimedBody {
             body,
-            silence_max,
+            idle_timeout,
             progress: BodyProgress {
                 bytes_min: limits.body_progress_bytes,
                 window: limits.body_progress_window,
@@ -64,13 +64,13 @@ impl TimedBody {
     /// Returns the next chunk, or `None` at the end of a complete body.
     pub(crate) async fn chunk(&mut self) -> Option<io::Result<Bytes>> {
         loop {
-            let begun = Instant::now();
-            let frame = match timeout(self.silence_max, self.body.frame()).await {
+            let started = Instant::now();
+            let frame = match timeout(self.idle_timeout, self.body.frame()).await {
                 Ok(frame) => frame?,
                 Err(_) => return too_slow("the peer stopped sending the request body"),
             };
             match frame.map(http_body::Frame::into_data) {
-                Ok(Ok(data)) if self.progress.add(data.len(), begun.elapsed()) => {
+                Ok(Ok(data)) if self.progress.add(data.len(), started.elapsed()) => {
                     return Some(Ok(data));
                 }
                 Ok(Ok(_)) => return too_slow("the peer is sending the request body too slowly"),
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_window_needs_its_bytes() {
+    fn each_window_must_reach_the_minimum_byte_count() {
         let mut progress = BodyProgress {
             bytes_min: 100,
             window: Duration::from_secs(10),

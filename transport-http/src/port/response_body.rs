@@ -18,7 +18,7 @@ use crate::stream::{outbox::WriteLimit, writer::StreamBody};
 pub struct PeerBody(BodyKind);
 
 enum BodyKind {
-    Piece(Option<Bytes>),
+    Full(Option<Bytes>),
     Stream(Box<StreamBody>),
     Boxed(UnsyncBoxBody<Bytes, io::Error>),
 }
@@ -26,7 +26,7 @@ enum BodyKind {
 impl PeerBody {
     /// Creates an empty body.
     pub fn empty() -> Self {
-        PeerBody(BodyKind::Piece(None))
+        PeerBody(BodyKind::Full(None))
     }
 
     /// Wraps an arbitrary body.
@@ -51,7 +51,7 @@ impl PeerBody {
     pub(crate) fn into_stream(self) -> Option<Box<StreamBody>> {
         match self.0 {
             BodyKind::Stream(stream) => Some(stream),
-            BodyKind::Piece(_) | BodyKind::Boxed(_) => None,
+            BodyKind::Full(_) | BodyKind::Boxed(_) => None,
         }
     }
 }
@@ -64,7 +64,7 @@ impl Default for PeerBody {
 
 impl From<Bytes> for PeerBody {
     fn from(bytes: Bytes) -> Self {
-        PeerBody(BodyKind::Piece((!bytes.is_empty()).then_some(bytes)))
+        PeerBody(BodyKind::Full((!bytes.is_empty()).then_some(bytes)))
     }
 }
 
@@ -95,16 +95,16 @@ impl Body for PeerBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut self.0 {
-            BodyKind::Piece(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
+            BodyKind::Full(bytes) => Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes)))),
             BodyKind::Stream(stream) => {
-                let piece = match stream.next_piece() {
-                    Some(piece) => Some(piece),
+                let chunk = match stream.next_buffer() {
+                    Some(chunk) => Some(chunk),
                     None => match ready!(stream.poll_frame(cx, WriteLimit::All)) {
-                        Some(_) => stream.next_piece(),
+                        Some(_) => stream.next_buffer(),
                         None => None,
                     },
                 };
-                Poll::Ready(piece.map(|piece| Ok(Frame::data(piece))))
+                Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
             }
             BodyKind::Boxed(body) => Pin::new(body).poll_frame(cx),
         }
@@ -112,7 +112,7 @@ impl Body for PeerBody {
 
     fn is_end_stream(&self) -> bool {
         match &self.0 {
-            BodyKind::Piece(bytes) => bytes.is_none(),
+            BodyKind::Full(bytes) => bytes.is_none(),
             BodyKind::Stream(_) => false,
             BodyKind::Boxed(body) => body.is_end_stream(),
         }
@@ -120,7 +120,7 @@ impl Body for PeerBody {
 
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
-            BodyKind::Piece(bytes) => {
+            BodyKind::Full(bytes) => {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }
             BodyKind::Stream(_) => SizeHint::default(),
@@ -132,7 +132,7 @@ impl Body for PeerBody {
 impl fmt::Debug for PeerBody {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match &self.0 {
-            BodyKind::Piece(_) => "piece",
+            BodyKind::Full(_) => "piece",
             BodyKind::Stream(_) => "stream",
             BodyKind::Boxed(_) => "boxed",
         };

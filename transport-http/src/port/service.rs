@@ -34,6 +34,6 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let transport = self.clone();
         let request = request.map(PeerBody::boxed);
-        Box::pin(async move { Ok(transport.answer(request, None).await) })
+        Box::pin(async move { Ok(transport.handle(request, None).await) })
     }
 }

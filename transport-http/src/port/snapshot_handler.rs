@@ -16,7 +16,9 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_receiver::{Pieces, check, envelope, feed, pieces, save},
+    snapshot_receiver::{
+        ChunkReceiver, check_envelope, chunk_channel, decode_envelope, feed, save,
+    },
 };
 use crate::{
     observe::{
@@ -25,7 +27,7 @@ use crate::{
         progress::Progress,
     },
     raft::{ProcessError, Raft},
-    snapshot::{incoming::unsaved, traits::snapshot_index},
+    snapshot::{incoming::save_failed, traits::snapshot_index},
     transport::Transport,
 };
 
@@ -39,37 +41,40 @@ impl<R: Raft> Transport<R> {
         let receiving = async {
             match transfer {
                 Some(id) => self.serve_transfer(id, request).await,
-                None => self.serve_whole(request).await,
+                None => self.serve_single_request(request).await,
             }
         };
         tokio::select! {
             biased;
-            () = self.0.env.cancel.cancelled() => Err(refused(ProcessError::Stopped)),
-            answer = receiving => answer,
+            () = self.0.env.cancel.cancelled() => Err(rejected(ProcessError::Stopped)),
+            result = receiving => result,
         }
     }
 
     /// Receives a snapshot in a single request. If the future is dropped, the writer task exits and deletes its file.
-    async fn serve_whole(&self, request: Request<PeerBody>) -> Result<Response<PeerBody>, Verdict> {
+    async fn serve_single_request(
+        &self,
+        request: Request<PeerBody>,
+    ) -> Result<Response<PeerBody>, Verdict> {
         let from = self.check_sender(request.method(), request.headers())?;
         let mut body = self.snapshot_body(request);
         // Acquire the receive permit before reading the Raft message, because even the message may be large.
         let _permit = self.receive_permit()?;
         let mut envelope = self.read_envelope(from, &mut body).await?;
-        let first = std::mem::take(&mut envelope.database);
+        let initial_chunks = std::mem::take(&mut envelope.database);
         if self.admit_snapshot(&envelope.message).is_ok() {
-            self.0.transfers.give_way(envelope.message.term)?;
+            self.0.transfers.preempt(envelope.message.term)?;
         }
-        let (sender, received) = pieces(self.0.env.cancel.clone());
+        let (sender, receiver) = chunk_channel(self.0.env.cancel.clone());
         let feeding = async {
-            feed(sender, first, &mut body).await;
+            feed(sender, initial_chunks, &mut body).await;
             std::future::pending().await
         };
         tokio::select! {
-            received = self.receive_snapshot(envelope, None, received) => received?,
+            result = self.receive_snapshot(envelope, None, receiver) => result?,
             never = feeding => never,
         }
-        Ok(self.delivered())
+        Ok(self.delivered_response())
     }
 
     /// Checks the head of a request, and returns its sender.
@@ -80,12 +85,12 @@ impl<R: Raft> Transport<R> {
     ) -> Result<Option<MemberId>, Verdict> {
         let env = &self.0.env;
         let introduction = check_post(&env.identity, method, headers).inspect_err(|verdict| {
-            env.metrics.snapshot_refused();
-            env.refusals.incompatible(verdict, headers);
+            env.metrics.snapshot_rejected();
+            env.rejections.incompatible(verdict, headers);
         })?;
         introduction
             .iter()
-            .for_each(|introduction| self.introduce(introduction));
+            .for_each(|introduction| self.discover_remote(introduction));
         Ok(Headers::new(headers).server_from())
     }
 
@@ -99,8 +104,8 @@ impl<R: Raft> Transport<R> {
     pub(super) fn receive_permit(&self) -> Result<OwnedSemaphorePermit, Verdict> {
         let permit = Arc::clone(&self.0.snapshot_receives).try_acquire_owned();
         permit.map_err(|_| {
-            self.0.env.metrics.snapshot_refused();
-            unsaved("too many snapshots are being received")
+            self.0.env.metrics.snapshot_rejected();
+            save_failed("too many snapshots are being received")
         })
     }
 
@@ -110,12 +115,15 @@ impl<R: Raft> Transport<R> {
         body: &mut TimedBody,
     ) -> Result<Envelope, Verdict> {
         let env = &self.0.env;
-        let received = envelope(body, env.config.limits.snapshot_envelope_bytes).await;
-        let kind = received.as_ref().ok().map(|it| message_type(&it.message));
-        received.and_then(check).inspect_err(|verdict| {
-            env.refusals.envelope(verdict, from, kind);
+        let received = decode_envelope(body, env.config.limits.snapshot_envelope_bytes).await;
+        let kind = received
+            .as_ref()
+            .ok()
+            .map(|envelope| message_type(&envelope.message));
+        received.and_then(check_envelope).inspect_err(|verdict| {
+            env.rejections.invalid_envelope(verdict, from, kind);
             self.count_received_failure(from);
-            env.metrics.snapshot_refused();
+            env.metrics.snapshot_rejected();
         })
     }
 
@@ -124,7 +132,7 @@ impl<R: Raft> Transport<R> {
         &self,
         envelope: Envelope,
         length: Option<u64>,
-        pieces: Pieces,
+        chunks: ChunkReceiver,
     ) -> Result<(), Verdict> {
         let shared = &self.0;
         let Envelope {
@@ -133,21 +141,25 @@ impl<R: Raft> Transport<R> {
             ..
         } = envelope;
         let sender = MemberId(message.from);
-        let known = self.roster().context(sender).cloned();
-        let label = match known {
+        let peer = self.peer_table().context(sender).cloned();
+        let label = match peer {
             Some(_) => sender.to_string(),
             None => UNKNOWN_SNAPSHOT_SENDER.to_owned(),
         };
-        let counted = ReceivedSnapshot::begin(shared.env.metrics.snapshot_receive(&label));
-        let count = |bytes| known.iter().for_each(|known| known.count_received(bytes));
+        let metrics_guard = ReceivedSnapshot::start(shared.env.metrics.snapshot_receive(&label));
+        let count = |bytes| peer.iter().for_each(|peer| peer.count_received(bytes));
         count(message_bytes);
         self.admit_snapshot(&message)?;
         let progress = (shared.env.metrics).progress(sender, &label, "receive", length);
-        let bytes = self.save_snapshot(&message, pieces, progress).await?;
+        let bytes = self.save_snapshot(&message, chunks, progress).await?;
         count(bytes);
-        let deadline = shared.env.config.limits.snapshot_answer_timeout_for(bytes);
-        self.process(message, deadline).await.map_err(refused)?;
-        counted.succeed();
+        let deadline = shared
+            .env
+            .config
+            .limits
+            .snapshot_response_timeout_for(bytes);
+        self.process(message, deadline).await.map_err(rejected)?;
+        metrics_guard.succeed();
         Ok(())
     }
 
@@ -155,7 +167,7 @@ impl<R: Raft> Transport<R> {
     async fn save_snapshot(
         &self,
         message: &Message,
-        pieces: Pieces,
+        chunks: ChunkReceiver,
         progress: Progress,
     ) -> Result<u64, Verdict> {
         let shared = &self.0;
@@ -168,7 +180,7 @@ impl<R: Raft> Transport<R> {
             "incoming-snapshot-index" = index,
             "receiving database snapshot"
         );
-        let saved = save(&shared.env, message, pieces, progress).await;
+        let saved = save(&shared.env, message, chunks, progress).await;
         match &saved {
             Ok(bytes) => tracing::info!(
                 "local-member-id" = %local,
@@ -195,18 +207,18 @@ impl<R: Raft> Transport<R> {
         let to = MemberId(message.to);
         let error = if to != shared.env.config.id {
             ProcessError::NotForUs(to)
-        } else if shared.owner.is_id_removed(from) {
+        } else if shared.raft_handle.is_id_removed(from) {
             ProcessError::Removed(from)
         } else {
             return Ok(());
         };
-        shared.env.refusals.misdirected(&error);
-        Err(refused(error))
+        shared.env.rejections.misdirected(&error);
+        Err(rejected(error))
     }
 }
 
 /// Builds the response for a snapshot that Raft rejects.
-pub(super) fn refused(error: ProcessError) -> Verdict {
+pub(super) fn rejected(error: ProcessError) -> Verdict {
     let cause = error.to_string();
     Verdict::SnapshotRefused { cause }
 }
@@ -215,16 +227,16 @@ pub(super) fn refused(error: ProcessError) -> Verdict {
 /// [`succeed`](Self::succeed) is called, so that interrupted transfers are counted too.
 struct ReceivedSnapshot {
     metrics: SnapshotMetrics,
-    begun: Instant,
+    started_at: Instant,
     succeeded: bool,
 }
 
 impl ReceivedSnapshot {
-    fn begin(metrics: SnapshotMetrics) -> Self {
+    fn start(metrics: SnapshotMetrics) -> Self {
         metrics.inflights.increment(1.0);
         ReceivedSnapshot {
             metrics,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             succeeded: false,
         }
     }
@@ -239,7 +251,7 @@ impl Drop for ReceivedSnapshot {
         self.metrics.inflights.decrement(1.0);
         if self.succeeded {
             self.metrics.success.increment(1);
-            self.metrics.seconds.record(self.begun.elapsed());
+            self.metrics.seconds.record(self.started_at.elapsed());
         } else {
             self.metrics.failures.increment(1);
         }

@@ -21,8 +21,8 @@ use crate::{
     observe::progress::Progress,
     snapshot::{
         compression::decompress,
-        disk::step,
-        incoming::{Piece, unsaved},
+        disk::run_blocking,
+        incoming::{Chunk, save_failed},
         traits::{SnapshotSink, SnapshotWriter},
         transfer::RESUME_TIMEOUT,
     },
@@ -32,14 +32,14 @@ use crate::{
 const SPACE_CHECK_BYTES: usize = 1 << 20;
 /// Maximum number of chunks buffered between the socket and the disk, and written in one batch. A chunk is at most one
 /// block or the size of hyper's read buffer. A full queue applies backpressure.
-const PIECES_AHEAD_MAX: usize = 4;
+const BUFFERED_CHUNKS_MAX: usize = 4;
 
-/// Reads the message that precedes the database, up to `limit` bytes. Pass the result to [`check`].
-pub(crate) async fn envelope(body: &mut TimedBody, limit: u64) -> Result<Envelope, Verdict> {
+/// Reads the message that precedes the database, up to `limit` bytes. Pass the result to [`check_envelope`].
+pub(crate) async fn decode_envelope(body: &mut TimedBody, limit: u64) -> Result<Envelope, Verdict> {
     let mut decoder = EnvelopeDecoder::new(limit);
-    while let Some(piece) = body.chunk().await {
-        let piece = piece.map_err(malformed)?;
-        if let Some(envelope) = decoder.feed(piece).map_err(malformed)? {
+    while let Some(chunk) = body.chunk().await {
+        let chunk = chunk.map_err(malformed)?;
+        if let Some(envelope) = decoder.feed(chunk).map_err(malformed)? {
             return Ok(envelope);
         }
     }
@@ -53,7 +53,7 @@ pub(super) fn malformed(cause: impl ToString) -> Verdict {
 }
 
 /// Rejects a message that is not a complete snapshot.
-pub(super) fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
+pub(super) fn check_envelope(envelope: Envelope) -> Result<Envelope, Verdict> {
     if envelope.message.kind() != Some(MessageType::Snapshot) {
         return Err(Verdict::SnapshotWrongType);
     }
@@ -70,34 +70,36 @@ pub(super) fn check(envelope: Envelope) -> Result<Envelope, Verdict> {
 }
 
 /// The writer task's end of the chunk queue.
-pub(super) struct Pieces {
-    received: mpsc::Receiver<Piece>,
+pub(super) struct ChunkReceiver {
+    receiver: mpsc::Receiver<Chunk>,
     cancel: CancellationToken,
 }
 
 /// Creates a chunk queue that is closed by `cancel`.
-pub(super) fn pieces(cancel: CancellationToken) -> (mpsc::Sender<Piece>, Pieces) {
-    let (sender, received) = mpsc::channel(PIECES_AHEAD_MAX);
-    (sender, Pieces { received, cancel })
+pub(super) fn chunk_channel(cancel: CancellationToken) -> (mpsc::Sender<Chunk>, ChunkReceiver) {
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+    (sender, ChunkReceiver { receiver, cancel })
 }
 
-impl Pieces {
+impl ChunkReceiver {
     /// Waits for at least one chunk.
-    async fn next(&mut self, within: Duration) -> Vec<Piece> {
-        let mut pieces = Vec::with_capacity(PIECES_AHEAD_MAX);
+    async fn next(&mut self, time_limit: Duration) -> Vec<Chunk> {
+        let mut batch = Vec::with_capacity(BUFFERED_CHUNKS_MAX);
         let receiving = timeout(
-            within,
-            self.received.recv_many(&mut pieces, PIECES_AHEAD_MAX),
+            time_limit,
+            self.receiver.recv_many(&mut batch, BUFFERED_CHUNKS_MAX),
         );
         let error = match self.cancel.run_until_cancelled(receiving).await {
-            Some(Ok(1..)) => return pieces,
+            Some(Ok(1..)) => return batch,
             Some(Ok(0)) => io::ErrorKind::ConnectionAborted.into(),
-            Some(Err(_)) => io::Error::other(format!("received no snapshot data for {within:?}")),
+            Some(Err(_)) => {
+                io::Error::other(format!("received no snapshot data for {time_limit:?}"))
+            }
             None => io::Error::other(
                 "the transfer was superseded by another snapshot or leader, or the transport was stopped",
             ),
         };
-        vec![Piece::Broken(error)]
+        vec![Chunk::Failed(error)]
     }
 }
 
@@ -105,33 +107,40 @@ impl Pieces {
 pub(super) async fn save(
     env: &Environment,
     message: &Message,
-    pieces: Pieces,
+    chunks: ChunkReceiver,
     progress: Progress,
 ) -> Result<u64, Verdict> {
     let sink = Arc::clone(&env.config.snapshot_sink);
     let limits = &env.config.limits;
     let reserve = limits.snapshot_disk_reserve_bytes;
     let message = message.clone();
-    let begin = move |sink| DatabaseWriter::begin(sink, reserve, &message, progress);
+    let create_writer = move |sink| DatabaseWriter::create(sink, reserve, &message, progress);
     // The writer task's timeout is longer than the request handler's, so that the handler detects a silent sender
     // first.
-    let within = RESUME_TIMEOUT.max(limits.snapshot_chunk_timeout.saturating_mul(2));
-    let saving = (env.tracker).spawn_on(write(sink, begin, pieces, within), &env.runtime);
-    saving.await.map_err(unsaved)?.map_err(unsaved)
+    let time_limit = RESUME_TIMEOUT.max(limits.snapshot_chunk_timeout.saturating_mul(2));
+    let saving = (env.tracker).spawn_on(
+        write_database(sink, create_writer, chunks, time_limit),
+        &env.runtime,
+    );
+    saving.await.map_err(save_failed)?.map_err(save_failed)
 }
 
 /// Forwards a request body to the writer task until the body ends or the task exits.
-pub(super) async fn feed(pieces: mpsc::Sender<Piece>, first: Vec<Bytes>, body: &mut TimedBody) {
-    let mut first = first.into_iter();
-    while let Ok(room) = pieces.reserve().await {
-        let next = match first.next() {
-            Some(piece) => Some(Ok(piece)),
+pub(super) async fn feed(
+    chunks: mpsc::Sender<Chunk>,
+    initial_chunks: Vec<Bytes>,
+    body: &mut TimedBody,
+) {
+    let mut initial_chunks = initial_chunks.into_iter();
+    while let Ok(permit) = chunks.reserve().await {
+        let next = match initial_chunks.next() {
+            Some(chunk) => Some(Ok(chunk)),
             None => body.chunk().await,
         };
         match next {
-            Some(Ok(piece)) => room.send(Piece::Plain(piece)),
-            Some(Err(error)) => return room.send(Piece::Broken(error)),
-            None => return room.send(Piece::End),
+            Some(Ok(chunk)) => permit.send(Chunk::Plain(chunk)),
+            Some(Err(error)) => return permit.send(Chunk::Failed(error)),
+            None => return permit.send(Chunk::End),
         }
     }
 }
@@ -155,12 +164,12 @@ struct DatabaseWriter {
     writer: Box<dyn SnapshotWriter>,
     reserve: u64,
     /// Bytes written since the last check of the free space.
-    unchecked: usize,
+    unchecked_bytes: usize,
     progress: Progress,
 }
 
 impl DatabaseWriter {
-    fn begin(
+    fn create(
         sink: Arc<dyn SnapshotSink>,
         reserve: u64,
         message: &Message,
@@ -171,48 +180,49 @@ impl DatabaseWriter {
             writer: sink.create(message)?,
             sink,
             reserve,
-            unchecked: 0,
+            unchecked_bytes: 0,
             progress,
         })
     }
 
     fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        self.unchecked += data.len();
-        if self.unchecked >= SPACE_CHECK_BYTES {
+        self.unchecked_bytes += data.len();
+        if self.unchecked_bytes >= SPACE_CHECK_BYTES {
             check_space(&*self.sink, self.reserve)?;
-            self.unchecked = 0;
+            self.unchecked_bytes = 0;
         }
-        self.progress.set(self.progress.done() + data.len() as u64);
+        self.progress
+            .set(self.progress.transferred() + data.len() as u64);
         self.writer.write(data)
     }
 }
 
 /// Writes chunks to the sink until the database is complete.
-async fn write(
+async fn write_database(
     sink: Arc<dyn SnapshotSink>,
-    begin: impl FnOnce(Arc<dyn SnapshotSink>) -> io::Result<DatabaseWriter> + Send + 'static,
-    mut pieces: Pieces,
-    within: Duration,
+    create_writer: impl FnOnce(Arc<dyn SnapshotSink>) -> io::Result<DatabaseWriter> + Send + 'static,
+    mut chunks: ChunkReceiver,
+    time_limit: Duration,
 ) -> io::Result<u64> {
     let blocks = sink.blocks();
-    let mut writing = step(blocks, move || begin(sink)).await?;
+    let mut database = run_blocking(blocks, move || create_writer(sink)).await?;
     loop {
-        let next = pieces.next(within).await;
+        let batch = chunks.next(time_limit).await;
         // The writer is moved into the closure so that, after an error, it is dropped on the blocking thread. Dropping
         // it deletes the file.
-        let written = step(blocks, move || {
-            for piece in next {
-                match piece {
-                    Piece::Plain(data) => writing.write(&data)?,
-                    Piece::Block(block) => writing.write(&decompress(block)?)?,
-                    Piece::End => return writing.writer.commit().map(ControlFlow::Break),
-                    Piece::Broken(error) => return Err(error),
+        let write_step = run_blocking(blocks, move || {
+            for chunk in batch {
+                match chunk {
+                    Chunk::Plain(data) => database.write(&data)?,
+                    Chunk::Block(block) => database.write(&decompress(block)?)?,
+                    Chunk::End => return database.writer.commit().map(ControlFlow::Break),
+                    Chunk::Failed(error) => return Err(error),
                 }
             }
-            Ok(ControlFlow::Continue(writing))
+            Ok(ControlFlow::Continue(database))
         });
-        match written.await? {
-            ControlFlow::Continue(rest) => writing = rest,
+        match write_step.await? {
+            ControlFlow::Continue(unfinished) => database = unfinished,
             ControlFlow::Break(bytes) => return Ok(bytes),
         }
     }

@@ -22,14 +22,14 @@ use transport_core::{
 use super::{
     request_body::TimedBody,
     response_body::PeerBody,
-    snapshot_handler::refused,
-    snapshot_receiver::{malformed, pieces},
+    snapshot_handler::rejected,
+    snapshot_receiver::{chunk_channel, malformed},
 };
 use crate::{
     raft::Raft,
     snapshot::{
         compression,
-        incoming::{Piece, Transfer, unsaved},
+        incoming::{Chunk, Transfer, save_failed},
         traits::snapshot_index,
         transfer::{self, ACCEPTS_TERMS, ACCEPTS_ZSTD, LENGTH, OFFSET},
     },
@@ -40,20 +40,22 @@ use crate::{
 async fn feed(
     transfer: &Transfer,
     offset: &mut u64,
-    first: Vec<Bytes>,
+    initial_chunks: Vec<Bytes>,
     body: &mut TimedBody,
 ) -> io::Result<()> {
     let mut decoder = BlockDecoder::new(*offset, transfer.length);
-    first.into_iter().for_each(|piece| decoder.feed(piece));
+    initial_chunks
+        .into_iter()
+        .for_each(|chunk| decoder.feed(chunk));
     // If the writer task has exited, the loop ends without an error. The task's own result reports the cause.
-    while let Ok(room) = transfer.pieces.reserve().await {
+    while let Ok(permit) = transfer.chunks.reserve().await {
         if let Some(block) = decoder.next_block().map_err(io::Error::other)? {
             *offset += block.length as u64;
-            room.send(Piece::Block(block));
-        } else if let Some(piece) = body.chunk().await {
-            decoder.feed(piece?);
+            permit.send(Chunk::Block(block));
+        } else if let Some(chunk) = body.chunk().await {
+            decoder.feed(chunk?);
         } else if *offset == transfer.length {
-            room.send(Piece::End);
+            permit.send(Chunk::End);
             break;
         } else {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -62,8 +64,8 @@ async fn feed(
     Ok(())
 }
 
-fn is_replaced() -> Verdict {
-    unsaved("a newer request has taken over this snapshot transfer")
+fn superseded() -> Verdict {
+    save_failed("a newer request has taken over this snapshot transfer")
 }
 
 impl<R: Raft> Transport<R> {
@@ -73,59 +75,60 @@ impl<R: Raft> Transport<R> {
         id: u64,
         request: Request<PeerBody>,
     ) -> Result<Response<PeerBody>, Verdict> {
-        let known = self.0.transfers.find(id);
+        let existing = self.0.transfers.find(id);
         if request.method() == Method::GET {
             self.check_sender(&Method::POST, request.headers())?;
-            return self.offer(known.as_deref()).await;
+            return self.report_resume_offset(existing.as_deref()).await;
         }
         let from = self.check_sender(request.method(), request.headers())?;
-        let length = transfer::number(request.headers(), &LENGTH);
+        let length = transfer::numeric_header(request.headers(), &LENGTH);
         let length = length.ok_or_else(|| malformed("the length of the database is missing"))?;
         let mut body = self.snapshot_body(request);
-        let (transfer, first, resumed) = match known {
-            Some(known) => {
+        let (transfer, initial_chunks, resumed) = match existing {
+            Some(existing) => {
                 // The transfer already holds a permit, and allows one request at a time.
-                let (_alone, replaced) = known.take_over().await;
+                let (_exclusive, replaced) = existing.take_over().await;
                 let reading = replaced.run_until_cancelled(self.read_envelope(from, &mut body));
                 let Envelope {
                     message, database, ..
-                } = reading.await.ok_or_else(is_replaced)??;
-                if (MemberId(message.from), snapshot_index(&message)) != (known.sender, known.index)
+                } = reading.await.ok_or_else(superseded)??;
+                if (MemberId(message.from), snapshot_index(&message))
+                    != (existing.sender, existing.index)
                 {
                     return Err(malformed(
                         "cannot resume a transfer that was started for a different snapshot",
                     ));
                 }
-                known.term.fetch_max(message.term, Relaxed);
-                (Arc::clone(&known), database, Some(message))
+                existing.term.fetch_max(message.term, Relaxed);
+                (Arc::clone(&existing), database, Some(message))
             }
             None => {
                 // Acquire the receive permit before reading the Raft message, because even the message may be large.
                 let permit = self.receive_permit()?;
                 let mut envelope = self.read_envelope(from, &mut body).await?;
-                let first = std::mem::take(&mut envelope.database);
+                let initial_chunks = std::mem::take(&mut envelope.database);
                 (
-                    self.begin_transfer(id, length, envelope, permit)?,
-                    first,
+                    self.start_transfer(id, length, envelope, permit)?,
+                    initial_chunks,
                     None,
                 )
             }
         };
         let (mut offset, replaced) = transfer.take_over().await;
         let feeding = async {
-            if let Err(error) = feed(&transfer, &mut offset, first, &mut body).await {
+            if let Err(error) = feed(&transfer, &mut offset, initial_chunks, &mut body).await {
                 let mut response = Response::new(PeerBody::from(error.to_string()));
                 *response.status_mut() = transfer::INTERRUPTED;
                 return Ok(response);
             }
-            transfer.ended().await?;
+            transfer.wait_for_outcome().await?;
             if let Some(message) = resumed {
                 self.deliver_in_later_term(&transfer, message).await?;
             }
-            Ok(self.delivered())
+            Ok(self.delivered_response())
         };
-        let answer = replaced.run_until_cancelled(feeding).await;
-        answer.ok_or_else(is_replaced)?
+        let result = replaced.run_until_cancelled(feeding).await;
+        result.ok_or_else(superseded)?
     }
 
     /// Passes the snapshot message to Raft again if its term is newer than the last one delivered. This is needed after
@@ -137,31 +140,34 @@ impl<R: Raft> Transport<R> {
     ) -> Result<(), Verdict> {
         let term = message.term;
         let limits = &self.config().limits;
-        let within = limits.snapshot_answer_timeout_for(transfer.length);
+        let time_limit = limits.snapshot_response_timeout_for(transfer.length);
         if term > transfer.delivered_term.load(Relaxed) {
-            self.process(message, within).await.map_err(refused)?;
+            self.process(message, time_limit).await.map_err(rejected)?;
             transfer.delivered_term.store(term, Relaxed);
         }
         Ok(())
     }
 
-    async fn offer(&self, known: Option<&Transfer>) -> Result<Response<PeerBody>, Verdict> {
+    async fn report_resume_offset(
+        &self,
+        existing: Option<&Transfer>,
+    ) -> Result<Response<PeerBody>, Verdict> {
         let mut offset = 0;
-        if let Some(known) = known {
-            offset = *known.take_over().await.0;
-            known.outcome.borrow().clone().transpose()?;
+        if let Some(existing) = existing {
+            offset = *existing.take_over().await.0;
+            existing.outcome.borrow().clone().transpose()?;
         }
         let mut response = Response::new(PeerBody::empty());
         let headers = response.headers_mut();
         *headers = self.0.env.identity.cluster_headers();
         headers.insert(OFFSET, offset.into());
         headers.extend([ACCEPTS_TERMS]);
-        let accepts_zstd = compression::IS_BUILT && self.0.env.config.compresses_snapshots;
+        let accepts_zstd = compression::IS_AVAILABLE && self.0.env.config.compresses_snapshots;
         headers.extend(accepts_zstd.then_some(ACCEPTS_ZSTD));
         Ok(response)
     }
 
-    fn begin_transfer(
+    fn start_transfer(
         &self,
         id: u64,
         length: u64,
@@ -171,8 +177,8 @@ impl<R: Raft> Transport<R> {
         self.admit_snapshot(&envelope.message)?;
         let term = envelope.message.term;
         let cancel = self.0.env.cancel.child_token();
-        let (sender, received) = pieces(cancel.clone());
-        let (ended, outcome) = watch::channel(None);
+        let (sender, receiver) = chunk_channel(cancel.clone());
+        let (outcome_tx, outcome) = watch::channel(None);
         let transfer = Arc::new(Transfer {
             id,
             sender: MemberId(envelope.message.from),
@@ -182,7 +188,7 @@ impl<R: Raft> Transport<R> {
             length,
             offset: AsyncMutex::new(0),
             request: Mutex::default(),
-            pieces: sender,
+            chunks: sender,
             outcome,
             cancel,
         });
@@ -190,14 +196,14 @@ impl<R: Raft> Transport<R> {
             .transfers
             .replace(term, Some(Arc::clone(&transfer)))?;
         let leader = *self.0.env.leader.borrow();
-        self.0.transfers.end_if_replaced(leader);
+        self.0.transfers.cancel_if_leader_changed(leader);
         let transport = self.clone();
         self.0.env.spawn(async move {
             let outcome = transport
-                .receive_snapshot(envelope, Some(length), received)
+                .receive_snapshot(envelope, Some(length), receiver)
                 .await;
             drop(permit);
-            ended.send_replace(Some(outcome));
+            outcome_tx.send_replace(Some(outcome));
         });
         Ok(transfer)
     }

@@ -8,8 +8,8 @@ use std::{mem, vec};
 use bytes::BytesMut;
 use parking_lot::Mutex;
 use transport_core::{
-    lane::{Queued, footprint},
     metrics::Counter,
+    priority_queue::{Queued, footprint},
     raftpb::{
         ENTRY_CACHE_BYTES, EntryCache, Message, MessageType, SharedEntries, encode_message,
         encode_message_shared, encoded_len, shared_len,
@@ -35,10 +35,10 @@ impl EncodedMessage {
     }
 
     /// Appends the message, without any framing.
-    pub(crate) fn encode(&self, to: &mut BytesMut) {
+    pub(crate) fn encode(&self, buf: &mut BytesMut) {
         match &self.entries {
-            None => encode_message(&self.message, to),
-            Some(entries) => encode_message_shared(&self.message, entries, to),
+            None => encode_message(&self.message, buf),
+            Some(entries) => encode_message_shared(&self.message, entries, buf),
         }
     }
 
@@ -57,7 +57,7 @@ impl EncodedMessage {
 
     /// Number of log entries in this message that have not been encoded yet. Only appends count, because the entries in
     /// a read request or a proposal do not come from the log.
-    pub(crate) fn own_entries(&self) -> u64 {
+    pub(crate) fn unencoded_entries(&self) -> u64 {
         match is_append(&self.message) {
             true => self.message.entries.len() as u64,
             false => 0,
@@ -120,13 +120,13 @@ impl<'a> EncodedMessages<'a> {
         self.next_if(|_| true)
     }
 
-    /// Takes the next message if `belongs` returns true for it.
+    /// Takes the next message if `predicate` returns true for it.
     #[inline]
     pub(crate) fn next_if(
         &mut self,
-        belongs: impl FnOnce(&Message) -> bool,
+        predicate: impl FnOnce(&Message) -> bool,
     ) -> Option<EncodedMessage> {
-        let message = self.messages.next_if(belongs)?;
+        let message = self.messages.next_if(predicate)?;
         let entries = self.entries.next().flatten();
         Some(EncodedMessage { message, entries })
     }
@@ -141,10 +141,10 @@ impl MessageBatch<'_> {
         self.0.as_slice().first()
     }
 
-    /// Takes the next message if `belongs` returns true for it.
+    /// Takes the next message if `predicate` returns true for it.
     #[inline]
-    pub(crate) fn next_if(&mut self, belongs: impl FnOnce(&Message) -> bool) -> Option<Message> {
-        if self.first().is_some_and(belongs) {
+    pub(crate) fn next_if(&mut self, predicate: impl FnOnce(&Message) -> bool) -> Option<Message> {
+        if self.first().is_some_and(predicate) {
             self.0.next()
         } else {
             None

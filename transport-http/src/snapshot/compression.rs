@@ -8,10 +8,10 @@ use bytes::Bytes;
 use transport_core::frame::block::Block;
 
 /// Whether this build has the feature `zstd`.
-pub(crate) const IS_BUILT: bool = cfg!(feature = "zstd");
+pub(crate) const IS_AVAILABLE: bool = cfg!(feature = "zstd");
 
 /// Link speed, in bytes per second, above which compression would become the bottleneck.
-const FAST_LINK: f64 = 150e6;
+const FAST_LINK_BYTES_PER_SECOND: f64 = 150e6;
 
 /// The measured link throughput for one request.
 #[derive(Default)]
@@ -27,8 +27,8 @@ impl LinkSpeed {
         self.waited += waited;
     }
 
-    pub(crate) fn is_the_limit(&self) -> bool {
-        self.waited.as_secs_f64() * FAST_LINK > self.bytes as f64
+    pub(crate) fn is_bottleneck(&self) -> bool {
+        self.waited.as_secs_f64() * FAST_LINK_BYTES_PER_SECOND > self.bytes as f64
     }
 }
 
@@ -37,8 +37,8 @@ impl LinkSpeed {
 pub(crate) fn compress(plain: Bytes) -> Bytes {
     /// The fastest of zstd's usual levels.
     const LEVEL: i32 = 1;
-    let packed = zstd::bulk::compress(&plain, LEVEL).ok();
-    (packed.filter(|packed| packed.len() < plain.len())).map_or(plain, Bytes::from)
+    let compressed = zstd::bulk::compress(&plain, LEVEL).ok();
+    (compressed.filter(|compressed| compressed.len() < plain.len())).map_or(plain, Bytes::from)
 }
 
 #[cfg(not(feature = "zstd"))]
@@ -57,8 +57,8 @@ pub(crate) fn decompress(block: Block) -> io::Result<Bytes> {
     {
         return Ok(plain.into());
     }
-    let text = format!("cannot decompress the block at byte {}", block.offset);
-    Err(io::Error::new(io::ErrorKind::InvalidData, text))
+    let message = format!("cannot decompress the block at byte {}", block.offset);
+    Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }
 
 #[cfg(all(test, feature = "zstd"))]
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_must_have_the_length_that_it_announces() {
+    fn a_block_must_decompress_to_its_declared_length() {
         let plain = Bytes::from(vec![7; 1000]);
         let block = |length| Block {
             offset: 0,

@@ -4,15 +4,15 @@
 
 use std::io;
 
-/// Runs `work` on a blocking thread if `blocks` is set. Otherwise runs it inline, which keeps tests with a simulated
+/// Runs `work` on a blocking thread if `may_block` is set. Otherwise runs it inline, which keeps tests with a simulated
 /// clock deterministic.
-pub(crate) async fn step<T: Send + 'static>(
-    blocks: bool,
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    may_block: bool,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    if !blocks {
+    if !may_block {
         return work();
     }
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(io::Error::other(error)))
+    let result = tokio::task::spawn_blocking(work).await;
+    result.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

@@ -34,8 +34,8 @@ impl SnapshotFile {
             Ok(SnapshotFile { file, len })
         };
         open().map_err(|error| {
-            let text = format!("cannot open the snapshot {}: {error}", path.display());
-            io::Error::new(error.kind(), text)
+            let message = format!("cannot open the snapshot {}: {error}", path.display());
+            io::Error::new(error.kind(), message)
         })
     }
 }

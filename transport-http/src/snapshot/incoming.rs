@@ -25,13 +25,13 @@ use transport_core::{MemberId, frame::block::Block, handshake::Verdict};
 use super::leader::{KnownLeader, SenderRole};
 
 /// An item that a request handler sends to the writer task.
-pub(crate) enum Piece {
+pub(crate) enum Chunk {
     Plain(Bytes),
     Block(Block),
     /// The database is complete.
     End,
     /// The transfer failed before the database was complete.
-    Broken(io::Error),
+    Failed(io::Error),
 }
 
 /// Holds the most recent incoming snapshot transfer, if any.
@@ -53,7 +53,7 @@ pub(crate) struct Transfer {
     pub(crate) offset: AsyncMutex<u64>,
     /// Cancels the request that is supplying data, whose connection may have died silently.
     pub(crate) request: Mutex<CancellationToken>,
-    pub(crate) pieces: mpsc::Sender<Piece>,
+    pub(crate) chunks: mpsc::Sender<Chunk>,
     /// `None` until the writer task has finished.
     pub(crate) outcome: watch::Receiver<Option<Result<(), Verdict>>>,
     /// Cancels the writer task, unless it already has the complete database.
@@ -62,33 +62,33 @@ pub(crate) struct Transfer {
 
 impl Transfers {
     pub(crate) fn find(&self, id: u64) -> Option<Arc<Transfer>> {
-        self.0.lock().clone().filter(|known| known.id == id)
+        self.0.lock().clone().filter(|transfer| transfer.id == id)
     }
 
     /// Cancels the current transfer in favour of a snapshot from `term`, and replaces it with `next`.
     pub(crate) fn replace(&self, term: u64, next: Option<Arc<Transfer>>) -> Result<(), Verdict> {
-        let mut known = self.0.lock();
-        if let Some(known) = &*known {
-            if known.term.load(Relaxed) > term && known.outcome.borrow().is_none() {
-                return Err(unsaved("a newer leader is already sending a snapshot"));
+        let mut current = self.0.lock();
+        if let Some(transfer) = &*current {
+            if transfer.term.load(Relaxed) > term && transfer.outcome.borrow().is_none() {
+                return Err(save_failed("a newer leader is already sending a snapshot"));
             }
-            known.cancel.cancel();
+            transfer.cancel.cancel();
         }
-        *known = next;
+        *current = next;
         Ok(())
     }
 
     /// Cancels the transfer if a member other than its sender is now the leader.
-    pub(crate) fn end_if_replaced(&self, leader: KnownLeader) {
-        if let Some(known) = &*self.0.lock()
-            && leader.role_of(known.sender, known.term.load(Relaxed)) == SenderRole::Replaced
+    pub(crate) fn cancel_if_leader_changed(&self, leader: KnownLeader) {
+        if let Some(transfer) = &*self.0.lock()
+            && leader.role_of(transfer.sender, transfer.term.load(Relaxed)) == SenderRole::Replaced
         {
-            known.cancel.cancel();
+            transfer.cancel.cancel();
         }
     }
 
     /// Cancels the current transfer in favour of a non-resumable snapshot.
-    pub(crate) fn give_way(&self, term: u64) -> Result<(), Verdict> {
+    pub(crate) fn preempt(&self, term: u64) -> Result<(), Verdict> {
         self.replace(term, None)
     }
 }
@@ -97,22 +97,22 @@ impl Transfer {
     /// Cancels the request that is currently supplying data, so that the caller's request can replace it. Returns the
     /// locked offset, and a token that is cancelled if a later request replaces the caller's.
     pub(crate) async fn take_over(&self) -> (MutexGuard<'_, u64>, CancellationToken) {
-        let own = self.cancel.child_token();
-        std::mem::replace(&mut *self.request.lock(), own.clone()).cancel();
-        (self.offset.lock().await, own)
+        let token = self.cancel.child_token();
+        std::mem::replace(&mut *self.request.lock(), token.clone()).cancel();
+        (self.offset.lock().await, token)
     }
 
     /// Waits for the outcome.
-    pub(crate) async fn ended(&self) -> Result<(), Verdict> {
+    pub(crate) async fn wait_for_outcome(&self) -> Result<(), Verdict> {
         let mut outcome = self.outcome.clone();
-        let ended = outcome.wait_for(Option::is_some).await;
-        (ended.ok().and_then(|ended| ended.clone()))
-            .unwrap_or(Err(unsaved("the transport is stopped")))
+        let finished = outcome.wait_for(Option::is_some).await;
+        (finished.ok().and_then(|outcome| outcome.clone()))
+            .unwrap_or(Err(save_failed("the transport is stopped")))
     }
 }
 
 /// Builds the response for a database that cannot be stored.
-pub(crate) fn unsaved(cause: impl ToString) -> Verdict {
+pub(crate) fn save_failed(cause: impl ToString) -> Verdict {
     Verdict::SnapshotUnsaved {
         cause: cause.to_string(),
     }

@@ -13,9 +13,9 @@ pub(crate) struct KnownLeader {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SenderRole {
     /// The sender is the leader in this term.
-    Leads(u64),
+    Leader(u64),
     /// There is no leader, so the sender may be re-elected.
-    Waits,
+    AwaitingElection,
     /// Another member is the leader.
     Replaced,
 }
@@ -24,10 +24,10 @@ impl KnownLeader {
     /// Returns the current role of a member that was the leader in `term`.
     pub(crate) fn role_of(self, sender: MemberId, term: u64) -> SenderRole {
         match self.id {
-            _ if self.term < term.max(1) => SenderRole::Leads(term),
-            Some(id) if id == sender => SenderRole::Leads(self.term),
+            _ if self.term < term.max(1) => SenderRole::Leader(term),
+            Some(id) if id == sender => SenderRole::Leader(self.term),
             Some(_) => SenderRole::Replaced,
-            None => SenderRole::Waits,
+            None => SenderRole::AwaitingElection,
         }
     }
 }

@@ -14,8 +14,8 @@ const CHUNKS_PER_SECOND: u64 = 4;
 /// Number of bytes per rate limiter token. A token per byte would be inaccurate, because `governor` rounds the time per
 /// token to nanoseconds.
 const CELL_BYTES: u64 = 1 << 10;
-/// A timer may fire up to `1 / LATE_PARTS` seconds late without reducing throughput.
-const LATE_PARTS: u64 = 100;
+/// A timer may fire up to `1 / TIMER_SLACK_DIVISOR` seconds late without reducing throughput.
+const TIMER_SLACK_DIVISOR: u64 = 100;
 
 /// Limits the bytes per second of all snapshots together, so that they leave room for heartbeats and appends.
 ///
@@ -36,7 +36,10 @@ impl SnapshotLimiter {
         };
         let rate_limit = (bytes_per_second > 0).then(|| {
             let period = Duration::from_secs_f64(CELL_BYTES as f64 / bytes_per_second as f64);
-            RateLimit::new(period, cells(chunk_bytes + bytes_per_second / LATE_PARTS))
+            RateLimit::new(
+                period,
+                cells(chunk_bytes + bytes_per_second / TIMER_SLACK_DIVISOR),
+            )
         });
         SnapshotLimiter {
             rate_limit: rate_limit.map(Mutex::new),
@@ -68,16 +71,19 @@ mod tests {
         for rate in [100 << 10, 400 << 20] {
             let limiter = SnapshotLimiter::new(rate);
             advance(Duration::from_secs(60)).await;
-            let begun = Instant::now();
+            let started = Instant::now();
             let send = || async {
                 for _ in 0..5 * rate / limiter.chunk_bytes as u64 {
                     limiter.wait(limiter.chunk_bytes).await;
                 }
-                begun.elapsed().as_millis()
+                started.elapsed().as_millis()
             };
-            let (one, other) = tokio::join!(send(), send());
-            let in_time = |took| (9200..10_100).contains(&took);
-            assert!(in_time(one) && in_time(other), "{one} {other}");
+            let (first_ms, second_ms) = tokio::join!(send(), send());
+            let is_in_range = |elapsed_ms| (9200..10_100).contains(&elapsed_ms);
+            assert!(
+                is_in_range(first_ms) && is_in_range(second_ms),
+                "{first_ms} {second_ms}"
+            );
         }
     }
 

@@ -30,12 +30,12 @@ use crate::observe::registry::{SNAP_DB_FSYNC_SECONDS, SNAP_DB_SAVE_SECONDS};
 pub struct SnapDir {
     dir: PathBuf,
     /// Number of temporary files created so far, which is used to give each a unique name.
-    created: AtomicU64,
-    times: SaveTimes,
+    temp_file_count: AtomicU64,
+    metrics: SaveMetrics,
 }
 
 #[derive(Clone)]
-struct SaveTimes {
+struct SaveMetrics {
     save: Histogram,
     fsync: Histogram,
 }
@@ -43,14 +43,14 @@ struct SaveTimes {
 impl SnapDir {
     /// Stores databases in `dir`, which must exist.
     pub fn new(dir: impl Into<PathBuf>, recorder: &SharedRecorder) -> Self {
-        let times = SaveTimes {
+        let metrics = SaveMetrics {
             save: SNAP_DB_SAVE_SECONDS.histogram(recorder, &[]),
             fsync: SNAP_DB_FSYNC_SECONDS.histogram(recorder, &[]),
         };
         SnapDir {
             dir: dir.into(),
-            created: AtomicU64::new(0),
-            times,
+            temp_file_count: AtomicU64::new(0),
+            metrics,
         }
     }
 
@@ -59,10 +59,10 @@ impl SnapDir {
         format!("{index:016x}.snap.db")
     }
 
-    fn temporary(&self) -> io::Result<(PathBuf, File)> {
+    fn create_temp_file(&self) -> io::Result<(PathBuf, File)> {
         // Skip names left behind by an earlier process.
         loop {
-            let number = self.created.fetch_add(1, Ordering::Relaxed);
+            let number = self.temp_file_count.fetch_add(1, Ordering::Relaxed);
             let path = self.dir.join(format!("tmp{}-{number}", std::process::id()));
             let mut options = OpenOptions::new();
             options.write(true).create_new(true);
@@ -85,14 +85,14 @@ impl SnapshotSink for SnapDir {
                 "the snapshot has no index",
             ));
         }
-        let (temporary, file) = self.temporary()?;
+        let (temp_path, file) = self.create_temp_file()?;
         Ok(Box::new(DatabaseFile {
             target: self.dir.join(SnapDir::file_name(index)),
-            temporary: TemporaryFile(Some(temporary)),
+            temp_file: TemporaryFile(Some(temp_path)),
             file,
             written: 0,
-            begun: Instant::now(),
-            times: self.times.clone(),
+            started_at: Instant::now(),
+            metrics: self.metrics.clone(),
         }))
     }
 
@@ -100,8 +100,8 @@ impl SnapshotSink for SnapDir {
     fn free_bytes(&self) -> io::Result<Option<u64>> {
         // Some file systems do not report free space, or report only zeros. A full disk then shows up as a write error.
         let space = rustix::io::retry_on_intr(|| rustix::fs::statvfs(&self.dir)).ok();
-        let known = space.filter(|space| space.f_blocks > 0 || space.f_bavail > 0);
-        Ok(known.map(|space| space.f_bavail.saturating_mul(space.f_frsize)))
+        let reported = space.filter(|space| space.f_blocks > 0 || space.f_bavail > 0);
+        Ok(reported.map(|space| space.f_bavail.saturating_mul(space.f_frsize)))
     }
 }
 
@@ -111,7 +111,7 @@ struct TemporaryFile(Option<PathBuf>);
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Some(path) = self.0.take()
-            && let Err(error) = uninterrupted(|| fs::remove_file(&path))
+            && let Err(error) = retry_on_interrupt(|| fs::remove_file(&path))
         {
             tracing::warn!(path = %path.display(), %error, "failed to remove temporary snapshot file");
         }
@@ -121,11 +121,11 @@ impl Drop for TemporaryFile {
 /// A database that is being written.
 struct DatabaseFile {
     target: PathBuf,
-    temporary: TemporaryFile,
+    temp_file: TemporaryFile,
     file: File,
     written: u64,
-    begun: Instant,
-    times: SaveTimes,
+    started_at: Instant,
+    metrics: SaveMetrics,
 }
 
 impl SnapshotWriter for DatabaseFile {
@@ -136,19 +136,19 @@ impl SnapshotWriter for DatabaseFile {
     }
 
     fn commit(mut self: Box<Self>) -> io::Result<u64> {
-        let sync = Instant::now();
+        let sync_started = Instant::now();
         self.file.sync_all()?;
-        self.times.fsync.record(sync.elapsed());
-        if !uninterrupted(|| self.target.try_exists())?
-            && let Some(path) = &self.temporary.0
+        self.metrics.fsync.record(sync_started.elapsed());
+        if !retry_on_interrupt(|| self.target.try_exists())?
+            && let Some(path) = &self.temp_file.0
         {
-            uninterrupted(|| fs::rename(path, &self.target))?;
-            self.temporary.0 = None;
+            retry_on_interrupt(|| fs::rename(path, &self.target))?;
+            self.temp_file.0 = None;
             failpoint!("snapDBRenameBeforeDirSync");
         }
         // Sync even if the file already existed, because its directory entry may not be durable yet.
         sync_dir(self.target.parent().unwrap_or(Path::new(".")))?;
-        self.times.save.record(self.begun.elapsed());
+        self.metrics.save.record(self.started_at.elapsed());
         Ok(self.written)
     }
 }
@@ -165,12 +165,12 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     match File::open(dir)?.sync_all() {
         // Some file systems, such as SMB and shared folders of virtual machines, cannot sync a directory.
         Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
-        synced => synced,
+        result => result,
     }
 }
 
 /// Retries a system call that was interrupted by a signal, as can happen on network file systems.
-fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+fn retry_on_interrupt<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -103,7 +103,7 @@ impl OutgoingSnapshot {
 }
 
 /// Notifies the application of whether the peer accepted a snapshot.
-pub(crate) fn tell(done: Option<oneshot::Sender<bool>>, accepted: bool) {
+pub(crate) fn notify_done(done: Option<oneshot::Sender<bool>>, accepted: bool) {
     if let Some(done) = done {
         // The receiver of this channel may be gone.
         let _ = done.send(accepted);

@@ -35,6 +35,6 @@ pub(crate) const INTERRUPTED: StatusCode = StatusCode::REQUEST_TIMEOUT;
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parses a numeric header.
-pub(crate) fn number(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
+pub(crate) fn numeric_header(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     headers.get(name)?.to_str().ok()?.parse().ok()
 }

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
-use crate::snapshot::{disk::step, traits::SnapshotSource};
+use crate::snapshot::{disk::run_blocking, traits::SnapshotSource};
 
 /// The permits needed to send a snapshot: one from the per-peer limit and one from the per-transport limit.
 pub(super) type SnapshotSlot = [OwnedSemaphorePermit; 2];
@@ -14,16 +14,16 @@ pub(super) type SnapshotSlot = [OwnedSemaphorePermit; 2];
 /// An open database. Each read specifies its offset, because a read for a failed request may still be running.
 pub(super) struct Database {
     /// `None` once the database is closed.
-    open: Arc<Mutex<Option<Open>>>,
+    state: Arc<Mutex<Option<OpenSource>>>,
     pub(super) len: u64,
-    blocks: bool,
+    may_block: bool,
     /// Timeout for each read.
-    within: Duration,
+    read_timeout: Duration,
 }
 
-struct Open {
+struct OpenSource {
     source: Box<dyn SnapshotSource>,
-    at: u64,
+    position: u64,
     /// The send permits, which stay held while a thread is reading. If that thread hangs on a failed disk, further
     /// snapshots to the peer are rejected instead of hanging more threads.
     _slot: SnapshotSlot,
@@ -33,15 +33,15 @@ impl Database {
     pub(super) fn new(
         source: Box<dyn SnapshotSource>,
         slot: SnapshotSlot,
-        within: Duration,
+        read_timeout: Duration,
     ) -> Self {
         Database {
             len: source.len(),
-            blocks: source.blocks(),
-            within,
-            open: Arc::new(Mutex::new(Some(Open {
+            may_block: source.blocks(),
+            read_timeout,
+            state: Arc::new(Mutex::new(Some(OpenSource {
                 source,
-                at: 0,
+                position: 0,
                 _slot: slot,
             }))),
         }
@@ -50,61 +50,65 @@ impl Database {
     /// Seeks to the start of the source, and returns false if it does not support seeking. Call this before the first
     /// read.
     pub(super) async fn try_rewind(&self) -> bool {
-        self.with(|open| open.source.seek(0)).await.is_ok()
+        self.with_source(|open| open.source.seek(0)).await.is_ok()
     }
 
-    /// Reads `bytes` at `offset`, and passes them through `then` on the same thread. Fails if the source has fewer or more
+    /// Reads `bytes` at `offset`, and passes them through `transform` on the same thread. Fails if the source has fewer or more
     /// bytes than announced.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         offset: u64,
         bytes: usize,
-        then: impl FnOnce(Bytes) -> T + Send + 'static,
+        transform: impl FnOnce(Bytes) -> T + Send + 'static,
     ) -> io::Result<T> {
         let end = offset + bytes as u64;
         let is_last = end == self.len;
-        self.with(move |open| {
-            if open.at != offset {
+        self.with_source(move |open| {
+            if open.position != offset {
                 open.source.seek(offset)?;
             }
             // After an error, the position is unknown.
-            open.at = u64::MAX;
+            open.position = u64::MAX;
             let chunk = read_exactly(&mut *open.source, bytes)?;
             if is_last && open.source.read(&mut [0])? > 0 {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "expected EOF"));
             }
-            open.at = end;
-            Ok(then(chunk))
+            open.position = end;
+            Ok(transform(chunk))
         })
         .await
     }
 
     /// Closes the source and releases the send permits. Like reading, closing may block on disk I/O.
     pub(super) async fn close(self) {
-        let open = self.open;
-        let within = self.within;
-        let closing = step(self.blocks, move || {
+        let state = self.state;
+        let read_timeout = self.read_timeout;
+        let closing = run_blocking(self.may_block, move || {
             // A read for a failed request may still hold a reference, so dropping this one would release nothing.
-            drop(open.try_lock_for(within).and_then(|mut open| open.take()));
+            drop(
+                state
+                    .try_lock_for(read_timeout)
+                    .and_then(|mut open| open.take()),
+            );
             Ok(())
         });
         // If a thread is stuck in the source, it keeps the send permits, so the next snapshot is rejected.
-        let _ = timeout(within, closing).await;
+        let _ = timeout(read_timeout, closing).await;
     }
 
-    async fn with<T: Send + 'static>(
+    async fn with_source<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Open) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&mut OpenSource) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let open = Arc::clone(&self.open);
-        let within = self.within;
-        let working = step(self.blocks, move || {
-            let mut open = open.lock();
+        let state = Arc::clone(&self.state);
+        let read_timeout = self.read_timeout;
+        let working = run_blocking(self.may_block, move || {
+            let mut open = state.lock();
             work(open.as_mut().ok_or(io::ErrorKind::NotConnected)?)
         });
-        timeout(within, working).await.unwrap_or_else(|_| {
-            let text = format!("no progress for {within:?}");
-            Err(io::Error::new(io::ErrorKind::TimedOut, text))
+        timeout(read_timeout, working).await.unwrap_or_else(|_| {
+            let message = format!("no progress for {read_timeout:?}");
+            Err(io::Error::new(io::ErrorKind::TimedOut, message))
         })
     }
 }

@@ -34,10 +34,10 @@ use crate::{
     error::ClientError,
     net::{
         dialer::Dialer,
-        http_connection::{ANSWER_BYTES_MAX, HttpConnection, has_hung_up},
+        http_connection::{HttpConnection, RESPONSE_BYTES_MAX, is_connection_closed},
     },
     observe::progress::Progress,
-    pipeline::post_error::{PostError, check_answer},
+    pipeline::post_error::{PostError, check_response},
     snapshot::{
         compression::{self, LinkSpeed},
         leader::{KnownLeader, SenderRole},
@@ -46,18 +46,18 @@ use crate::{
 };
 
 /// Timeout for reading a response body after its head has arrived.
-const ANSWER_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts to query the resume offset if the receiver keeps closing the connection. After that, the
 /// snapshot is sent as a single, non-resumable POST.
-const HANG_UPS_MAX: usize = 3;
+const OFFSET_QUERY_ATTEMPTS_MAX: usize = 3;
 /// Pause before a transfer resumes.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
     /// The receiver has rejected the snapshot.
     #[error(transparent)]
-    Refused(PostError),
+    Rejected(PostError),
     /// The connection failed or was too slow, or the response came from a proxy.
     #[error(transparent)]
     Link(PostError),
@@ -68,7 +68,7 @@ pub(super) enum SendError {
     #[error("the peer was stopped, or the snapshot is from an earlier Raft term")]
     Stopped,
     #[error("the Raft term changed during the snapshot transfer")]
-    TermOver,
+    TermChanged,
 }
 
 impl From<ClientError> for SendError {
@@ -79,10 +79,10 @@ impl From<ClientError> for SendError {
 
 /// The GET response from a receiver that supports resumable transfers.
 #[derive(Clone, Copy)]
-struct Offer {
+struct ResumeInfo {
     offset: u64,
     compresses: bool,
-    outlives_term: bool,
+    resumes_across_terms: bool,
 }
 
 /// An in-flight snapshot upload to a peer.
@@ -96,7 +96,7 @@ pub(super) struct Upload<'a> {
     /// upload cannot be resumed.
     confirmed: Option<(u64, Instant)>,
     /// When the upload was interrupted. Reset to `None` as soon as the receiver reports an offset again.
-    broken_at: Option<Instant>,
+    interrupted_at: Option<Instant>,
 }
 
 impl<'a> Upload<'a> {
@@ -113,7 +113,7 @@ impl<'a> Upload<'a> {
             message,
             database,
             confirmed: None,
-            broken_at: None,
+            interrupted_at: None,
         }
     }
 
@@ -121,28 +121,28 @@ impl<'a> Upload<'a> {
     pub(super) async fn run(mut self) -> Result<(), SendError> {
         let can_seek = self.database.try_rewind().await;
         let mut leader = self.peer.env.leader.subscribe();
-        let own = self.peer.env.config.id;
+        let local_id = self.peer.env.config.id;
         // Whether the upload can pause during an election. It cannot once data is being sent to a receiver that is
         // unable to resume in a later term.
         let can_pause = AtomicBool::new(true);
         loop {
             let term = self.message.term;
-            let role = |known: &KnownLeader| known.role_of(own, term);
-            let interrupts = |known: &KnownLeader| match role(known) {
-                SenderRole::Waits => can_pause.load(Relaxed),
-                role => role != SenderRole::Leads(term),
+            let role = |current: &KnownLeader| current.role_of(local_id, term);
+            let interrupts = |current: &KnownLeader| match role(current) {
+                SenderRole::AwaitingElection => can_pause.load(Relaxed),
+                role => role != SenderRole::Leader(term),
             };
             tokio::select! {
                 biased;
                 _ = leader.wait_for(interrupts) => {}
-                ended = self.run_in_term(can_seek, &can_pause) => return ended,
+                result = self.run_in_term(can_seek, &can_pause) => return result,
             }
-            let decided = leader.wait_for(|known| role(known) != SenderRole::Waits);
+            let decided = leader.wait_for(|current| role(current) != SenderRole::AwaitingElection);
             match timeout(RESUME_TIMEOUT, decided).await {
-                Ok(Ok(known)) if can_pause.load(Relaxed) && known.id == Some(own) => {
-                    self.message.term = known.term
+                Ok(Ok(current)) if can_pause.load(Relaxed) && current.id == Some(local_id) => {
+                    self.message.term = current.term
                 }
-                _ => return Err(SendError::TermOver),
+                _ => return Err(SendError::TermChanged),
             }
         }
     }
@@ -156,96 +156,110 @@ impl<'a> Upload<'a> {
         loop {
             let error = match self.attempt(can_seek, can_pause).await {
                 Err(SendError::Link(error)) if self.confirmed.is_some() => error,
-                ended => return ended,
+                result => return result,
             };
-            if self.broken_at.is_none() {
+            if self.interrupted_at.is_none() {
                 tracing::warn!("remote-peer-id" = %self.peer.id, %error, "database snapshot was interrupted; trying to resume");
             }
-            if self.broken_at.get_or_insert_with(Instant::now).elapsed() >= RESUME_TIMEOUT {
+            if self
+                .interrupted_at
+                .get_or_insert_with(Instant::now)
+                .elapsed()
+                >= RESUME_TIMEOUT
+            {
                 return Err(SendError::Link(error));
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Makes one attempt to upload the snapshot. After a failure, the URL picker advances to the peer's next URL.
     async fn attempt(&mut self, can_seek: bool, can_pause: &AtomicBool) -> Result<(), SendError> {
         let PeerContext { env, picker, .. } = self.peer;
-        let offer = match can_seek {
-            true => self.offer().await?,
+        let resume = match can_seek {
+            true => self.query_resume_info().await?,
             false => None,
         };
         // The receiver stops reading while its disk stalls, so allow a long write timeout. A resumable transfer is
         // cheap to interrupt, so it keeps the short TCP user timeout and detects a dead connection as quickly as a
         // stream does.
-        let patient = env.config.limits.snapshot_chunk_timeout;
+        let chunk_timeout = env.config.limits.snapshot_chunk_timeout;
         let dialer = Dialer {
-            write_timeout: patient,
-            user_timeout: offer.map_or(patient, |_| env.dialer.user_timeout),
+            write_timeout: chunk_timeout,
+            user_timeout: resume.map_or(chunk_timeout, |_| env.dialer.user_timeout),
             ..env.dialer.clone()
         };
-        self.confirmed = offer.and(self.confirmed);
+        self.confirmed = resume.and(self.confirmed);
         let mut connection = dialer.connect_any(picker).await?;
-        can_pause.store(offer.is_some_and(|offer| offer.outlives_term), Relaxed);
-        let posted = self.post(&mut connection, offer).await;
-        posted.inspect_err(|_| picker.unreachable(connection.url()))
+        can_pause.store(
+            resume.is_some_and(|resume| resume.resumes_across_terms),
+            Relaxed,
+        );
+        let result = self.post(&mut connection, resume).await;
+        result.inspect_err(|_| picker.mark_unreachable(connection.url()))
     }
 
-    /// Queries the resume offset with [`ask`](Self::ask), retrying if the connection is closed. Returns `None` if the
+    /// Queries the resume offset with [`query_offset`](Self::query_offset), retrying if the connection is closed. Returns `None` if the
     /// receiver does not support resumable transfers or if every attempt is closed. A proxy may close connections for
     /// paths that etcd does not use.
-    async fn offer(&mut self) -> Result<Option<Offer>, SendError> {
+    async fn query_resume_info(&mut self) -> Result<Option<ResumeInfo>, SendError> {
         let PeerContext { env, picker, .. } = self.peer;
-        for _ in 0..HANG_UPS_MAX {
+        for _ in 0..OFFSET_QUERY_ATTEMPTS_MAX {
             let mut connection = env.dialer.connect_any(picker).await?;
-            match self.ask(&mut connection).await {
+            match self.query_offset(&mut connection).await {
                 Err(SendError::Link(PostError::Client(error)))
-                    if self.confirmed.is_none() && has_hung_up(&error) => {}
-                asked => return asked.inspect_err(|_| picker.unreachable(connection.url())),
+                    if self.confirmed.is_none() && is_connection_closed(&error) => {}
+                result => return result.inspect_err(|_| picker.mark_unreachable(connection.url())),
             }
         }
         Ok(None)
     }
 
     /// Queries the resume offset. Returns `None` if the receiver does not support resumable transfers.
-    async fn ask(&mut self, connection: &mut HttpConnection) -> Result<Option<Offer>, SendError> {
+    async fn query_offset(
+        &mut self,
+        connection: &mut HttpConnection,
+    ) -> Result<Option<ResumeInfo>, SendError> {
         let env = &self.peer.env;
         let headers = env.identity.request_headers(None);
-        let within = env.config.read_timeout;
-        let asking = connection.send(&Method::GET, &self.path, headers, Bytes::new(), within);
-        let head = asking.await?;
-        let text = connection
-            .collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX)
+        let time_limit = env.config.read_timeout;
+        let request = connection.send(&Method::GET, &self.path, headers, Bytes::new(), time_limit);
+        let head = request.await?;
+        let response_body = connection
+            .collect(RESPONSE_BODY_TIMEOUT, RESPONSE_BYTES_MAX)
             .await;
-        let offset = transfer::number(&head.headers, &OFFSET);
+        let offset = transfer::numeric_header(&head.headers, &OFFSET);
         let Some(offset) = offset.filter(|offset| *offset <= self.database.len) else {
             // The receiver reported an offset earlier but no longer does. A 404 may mean that it was replaced by an
             // etcd member, so only other statuses are checked for errors.
             if self.confirmed.is_some() && head.status != StatusCode::NOT_FOUND {
-                self.judge(&head, &text.unwrap_or_default())?;
+                self.check_result(&head, &response_body.unwrap_or_default())?;
             }
             return Ok(None);
         };
-        let kept = self.confirmed.filter(|(before, _)| offset <= *before);
-        let grown_at = kept.map_or_else(Instant::now, |(_, at)| at);
-        let mut stall_max = RESUME_TIMEOUT;
+        let unchanged = self.confirmed.filter(|(previous, _)| offset <= *previous);
+        let advanced_at = unchanged.map_or_else(Instant::now, |(_, instant)| instant);
+        let mut stall_timeout = RESUME_TIMEOUT;
         if offset == self.database.len {
             // The offset cannot grow while the receiver syncs and verifies the database.
-            stall_max = stall_max.max(env.config.limits.snapshot_answer_timeout_for(offset));
+            stall_timeout =
+                stall_timeout.max(env.config.limits.snapshot_response_timeout_for(offset));
         }
-        if grown_at.elapsed() >= stall_max {
-            return Err(SendError::NoProgress(stall_max));
+        if advanced_at.elapsed() >= stall_timeout {
+            return Err(SendError::NoProgress(stall_timeout));
         }
-        self.broken_at = None;
-        if self.confirmed.replace((offset, grown_at)).is_some() {
+        self.interrupted_at = None;
+        if self.confirmed.replace((offset, advanced_at)).is_some() {
             env.metrics.snapshot_resumed(self.peer.id);
             tracing::info!("remote-peer-id" = %self.peer.id, offset, "resuming database snapshot");
         }
         let accepts_zstd = head.headers.get(ACCEPTS_ZSTD.0) == Some(&ACCEPTS_ZSTD.1);
-        Ok(Some(Offer {
+        Ok(Some(ResumeInfo {
             offset,
-            compresses: accepts_zstd && compression::IS_BUILT && env.config.compresses_snapshots,
-            outlives_term: head.headers.get(ACCEPTS_TERMS.0) == Some(&ACCEPTS_TERMS.1),
+            compresses: accepts_zstd
+                && compression::IS_AVAILABLE
+                && env.config.compresses_snapshots,
+            resumes_across_terms: head.headers.get(ACCEPTS_TERMS.0) == Some(&ACCEPTS_TERMS.1),
         }))
     }
 
@@ -253,61 +267,62 @@ impl<'a> Upload<'a> {
     async fn post(
         &mut self,
         connection: &mut HttpConnection,
-        offer: Option<Offer>,
+        resume: Option<ResumeInfo>,
     ) -> Result<(), SendError> {
         let env = &self.peer.env;
         let mut headers: HeaderMap = env.identity.request_headers(None);
-        let octets = HeaderValue::from_static("application/octet-stream");
-        headers.insert(header::CONTENT_TYPE, octets);
-        headers.extend(offer.map(|_| (LENGTH, self.database.len.into())));
-        let path = offer.map_or(SNAPSHOT_PATH.into(), |_| self.path.clone());
+        let content_type = HeaderValue::from_static("application/octet-stream");
+        headers.insert(header::CONTENT_TYPE, content_type);
+        headers.extend(resume.map(|_| (LENGTH, self.database.len.into())));
+        let path = resume.map_or(SNAPSHOT_PATH.into(), |_| self.path.clone());
         let (chunks, mut receiver) = mpsc::channel::<Vec<Bytes>>(1);
         let rest = stream::poll_fn(move |cx| receiver.poll_recv(cx)).flat_map(stream::iter);
         let body = stream::iter([encode_envelope(&self.message)]).chain(rest);
         let body = StreamBody::new(body.map(|chunk| Ok(Frame::data(chunk))));
-        let within = env
+        let time_limit = env
             .config
             .limits
-            .snapshot_answer_timeout_for(self.database.len);
+            .snapshot_response_timeout_for(self.database.len);
         let head = tokio::select! {
             biased;
             // Stop polling the connection after a read error, or it would finish the request as if the body were
             // complete.
-            Err(error) = self.read(offer, chunks) => return Err(error.into()),
+            Err(error) = self.read_database(resume, chunks) => return Err(error.into()),
             // A receiver that rejects the snapshot responds without waiting for the body.
-            head = connection.send_body(&Method::POST, &path, headers, body, within) => head?,
+            head = connection.send_body(&Method::POST, &path, headers, body, time_limit) => head?,
         };
-        let text = connection.collect(ANSWER_BODY_TIMEOUT, ANSWER_BYTES_MAX);
+        let response_body = connection.collect(RESPONSE_BODY_TIMEOUT, RESPONSE_BYTES_MAX);
         // If the body cannot be read, the status alone is enough to build the error.
-        self.judge(&head, &text.await.unwrap_or_default())
+        self.check_result(&head, &response_body.await.unwrap_or_default())
     }
 
-    fn judge(&self, head: &Parts, text: &[u8]) -> Result<(), SendError> {
+    fn check_result(&self, head: &Parts, response_body: &[u8]) -> Result<(), SendError> {
         let env = &self.peer.env;
         let is_final = env.is_from_member(&head.headers) && head.status != transfer::INTERRUPTED;
-        check_answer(self.peer, head, text).map_err(|error| match is_final {
-            true => SendError::Refused(error),
+        check_response(self.peer, head, response_body).map_err(|error| match is_final {
+            true => SendError::Rejected(error),
             false => SendError::Link(error),
         })
     }
 
     /// Reads the database and passes it to the connection in chunks. Each chunk is read while the previous one is being
     /// written.
-    async fn read(
+    async fn read_database(
         &mut self,
-        offer: Option<Offer>,
+        resume: Option<ResumeInfo>,
         chunks: mpsc::Sender<Vec<Bytes>>,
     ) -> io::Result<()> {
         let limiter = &self.peer.env.snapshot_limiter;
-        let mut offset = offer.map_or(0, |offer| offer.offset);
+        let mut offset = resume.map_or(0, |resume| resume.offset);
         let mut speed = LinkSpeed::default();
-        let mut sent = (0, Instant::now());
+        let mut last_chunk = (0, Instant::now());
         // The connection has a deadline for each write, and reports its own errors.
-        while let Ok(room) = chunks.reserve().await {
-            speed.add(sent.0, sent.1.elapsed());
-            let compresses = offer.is_some_and(|offer| offer.compresses) && speed.is_the_limit();
+        while let Ok(permit) = chunks.reserve().await {
+            speed.add(last_chunk.0, last_chunk.1.elapsed());
+            let compresses =
+                resume.is_some_and(|resume| resume.compresses) && speed.is_bottleneck();
             let length = (self.database.len - offset).min(limiter.chunk_bytes as u64) as usize;
-            let frame = move |plain| match offer {
+            let frame = move |plain| match resume {
                 Some(_) if length > 0 => {
                     let payload = if compresses {
                         compression::compress(plain)
@@ -324,9 +339,9 @@ impl<'a> Upload<'a> {
                 _ => vec![plain],
             };
             let parts = self.database.read(offset, length, frame).await?;
-            sent = (parts.last().map_or(0, Bytes::len), Instant::now());
-            limiter.wait(sent.0).await;
-            room.send(parts);
+            last_chunk = (parts.last().map_or(0, Bytes::len), Instant::now());
+            limiter.wait(last_chunk.0).await;
+            permit.send(parts);
             offset += length as u64;
             self.progress.set(offset);
             if offset == self.database.len {

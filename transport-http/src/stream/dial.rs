@@ -24,8 +24,8 @@ use transport_http_net::internal::{AddressPin, ReachedAddresses};
 
 use crate::{
     environment::PeerContext,
-    error::{ClientError, EndedAfterHandshake},
-    net::http_connection::{ANSWER_BYTES_MAX, HttpConnection},
+    error::{ClientError, ClosedAfterHandshake},
+    net::http_connection::{HttpConnection, RESPONSE_BYTES_MAX},
     rate_limit::RateLimit,
     wrapped,
 };
@@ -55,11 +55,11 @@ pub(crate) enum DialError {
 
 impl DialError {
     /// Whether the peer rejected the stream, or appears to have rejected this member's certificate.
-    pub(crate) fn is_refusal(&self) -> bool {
+    pub(crate) fn is_rejection(&self) -> bool {
         match self {
             DialError::Client(ClientError::Broken { source, .. }) => source
                 .get_ref()
-                .is_some_and(|cause| cause.is::<EndedAfterHandshake>()),
+                .is_some_and(|cause| cause.is::<ClosedAfterHandshake>()),
             DialError::Client(_) | DialError::NotListening(_) => false,
             _ => true,
         }
@@ -135,8 +135,8 @@ pub(crate) async fn dial(peer: &PeerContext, kind: StreamKind) -> Result<OpenStr
         connected => connected?,
     };
     let url = Arc::clone(connection.url());
-    let requested = request_stream(peer, kind, connection).await;
-    let response = requested.inspect_err(|_| picker.unreachable(&url))?;
+    let result = request_stream(peer, kind, connection).await;
+    let response = result.inspect_err(|_| picker.mark_unreachable(&url))?;
     // Only now has the server at this address shown that it is this member of this cluster.
     let _pin = reached.pin(&url);
     Ok(OpenStream { response, _pin })
@@ -154,10 +154,10 @@ async fn request_stream(
     let env = &peer.env;
     let config = &peer.env.config;
     let mut headers = env.identity.request_headers(Some(peer.id));
-    headers.extend(env.takes_wrapped.then_some(wrapped::ACCEPTED));
+    headers.extend(env.takes_wrapped.then_some(wrapped::SUPPORT_HEADER));
     let path = kind.path(config.id);
-    let within = config.read_timeout;
-    let request = connection.send(&Method::GET, &path, headers, Bytes::new(), within);
+    let time_limit = config.read_timeout;
+    let request = connection.send(&Method::GET, &path, headers, Bytes::new(), time_limit);
     let head = request.await?;
     // An authentication layer sends no version header, so its response would be mistaken for that of an old member.
     if matches!(
@@ -167,8 +167,8 @@ async fn request_stream(
         return Err(DialError::Status(head.status));
     }
     // The body of a 200 is not read, because it may never end.
-    let text = match DialVerdict::needs_body(head.status) {
-        true => connection.collect(within, ANSWER_BYTES_MAX).await?,
+    let body = match DialVerdict::needs_body(head.status) {
+        true => connection.collect(time_limit, RESPONSE_BYTES_MAX).await?,
         false => Bytes::new(),
     };
     let verdict = DialVerdict::read(
@@ -176,7 +176,7 @@ async fn request_stream(
         kind,
         head.status,
         &head.headers,
-        &text,
+        &body,
     );
     match verdict {
         DialVerdict::Accepted => Ok(connection),
@@ -202,33 +202,33 @@ mod tests {
 
     use super::*;
 
-    async fn waits(rate_limit: &DialLimit, count: usize) -> Vec<u64> {
+    async fn dial_times_ms(rate_limit: &DialLimit, count: usize) -> Vec<u64> {
         let start = Instant::now();
-        let mut at = Vec::new();
+        let mut times = Vec::new();
         for _ in 0..count {
             rate_limit.wait().await;
-            at.push((start.elapsed().as_millis() as u64 + 5) / 10 * 10);
+            times.push((start.elapsed().as_millis() as u64 + 5) / 10 * 10);
         }
-        at
+        times
     }
 
     #[tokio::test(start_paused = true)]
-    async fn first_at_once_then_every_100_ms() {
+    async fn the_first_dial_is_immediate_and_later_ones_are_100_ms_apart() {
         let rate_limit = DialLimit::new(0.0);
-        assert_eq!(waits(&rate_limit, 4).await, [0, 100, 200, 300]);
+        assert_eq!(dial_times_ms(&rate_limit, 4).await, [0, 100, 200, 300]);
         // Idle time does not add to the burst.
         tokio::time::sleep(Duration::from_millis(450)).await;
-        assert_eq!(waits(&rate_limit, 3).await, [0, 100, 200]);
+        assert_eq!(dial_times_ms(&rate_limit, 3).await, [0, 100, 200]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_frequency_is_per_second() {
-        assert_eq!(waits(&DialLimit::new(2.0), 3).await, [0, 500, 1000]);
-        assert_eq!(waits(&DialLimit::new(f64::NAN), 2).await, [0, 100]);
+        assert_eq!(dial_times_ms(&DialLimit::new(2.0), 3).await, [0, 500, 1000]);
+        assert_eq!(dial_times_ms(&DialLimit::new(f64::NAN), 2).await, [0, 100]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cancelled_wait_is_no_dial() {
+    async fn a_cancelled_wait_does_not_count_as_a_dial() {
         let rate_limit = DialLimit::new(10.0);
         rate_limit.wait().await;
         let start = Instant::now();

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use transport_core::{
     MemberId,
-    lane::{Budget, DropReason, NotQueued, TRANSFER_ANNOUNCEMENT},
+    priority_queue::{Budget, DropReason, NotQueued, TRANSFER_ANNOUNCEMENT},
     raftpb::{Message, MessageType},
 };
 use transport_http_net::internal::LogGate;
@@ -21,9 +21,9 @@ use crate::{
     },
     queue::{
         encoded_message::MessageBatch,
-        metered_lane::{MeteredLane, TakenOut},
+        metered_queue::{InFlightMessages, MeteredQueue},
     },
-    raft::{Owner, ProcessError, Raft},
+    raft::{ProcessError, Raft, RaftHandle},
 };
 
 /// Maximum number of bytes that a worker dequeues in one batch, unless a single message is larger. The rest stay in the
@@ -31,7 +31,7 @@ use crate::{
 const BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Capacity, in messages, that a worker's batch buffer retains while the worker is idle.
-const IDLE_BATCH: usize = 32;
+const IDLE_BATCH_CAPACITY: usize = 32;
 
 /// Two queues for one peer: proposals, and all other messages.
 ///
@@ -45,8 +45,8 @@ pub(crate) struct Inbox {
     peer: Arc<PeerContext>,
     receive: ReceiveQueue,
     proposals: ReceiveQueue,
-    refused: LogGate,
-    failed: LogGate,
+    not_queued_log: LogGate,
+    not_processed_log: LogGate,
 }
 
 /// The queue for a received message.
@@ -55,16 +55,16 @@ pub(crate) enum Destination {
     Receive,
     Proposal,
     /// The message is dropped.
-    Nowhere(DropReason),
+    Discard(DropReason),
 }
 
 impl Destination {
     #[inline]
-    pub(crate) fn of(message: &Message, env: &Environment) -> Destination {
+    pub(crate) fn for_message(message: &Message, env: &Environment) -> Destination {
         let wrapped = || message.route_kind().filter(|_| env.takes_wrapped);
         match message.kind().or_else(wrapped) {
-            None => Destination::Nowhere(DropReason::UnknownType),
-            Some(kind) if kind.is_local() => Destination::Nowhere(DropReason::LocalType),
+            None => Destination::Discard(DropReason::UnknownType),
+            Some(kind) if kind.is_local() => Destination::Discard(DropReason::LocalType),
             Some(MessageType::Propose) => Destination::Proposal,
             // This response tells the leader that no more proposals follow, so it must not overtake any.
             Some(MessageType::HeartbeatResponse) if message.context == TRANSFER_ANNOUNCEMENT => {
@@ -79,12 +79,12 @@ struct ReceiveQueue {
     /// The queue's name in metrics and logs.
     name: &'static str,
     state: Mutex<ReceiveState>,
-    arrived: Notify,
+    notify: Notify,
     dropped: DroppedMessages,
 }
 
 struct ReceiveState {
-    lane: MeteredLane,
+    queue: MeteredQueue,
     /// Whether the worker is still processing messages that it has dequeued.
     busy: bool,
 }
@@ -96,43 +96,47 @@ impl ReceiveQueue {
             name,
             dropped: metrics.dropped.clone(),
             state: Mutex::new(ReceiveState {
-                lane: MeteredLane::new(budget, peer.env.config.budget.clone(), metrics),
+                queue: MeteredQueue::new(budget, peer.env.config.budget.clone(), metrics),
                 busy: false,
             }),
-            arrived: Notify::new(),
+            notify: Notify::new(),
         }
     }
 
     /// Whether all messages that were queued have been processed.
     fn is_idle(&self) -> bool {
         let state = self.state.lock();
-        !state.busy && state.lane.is_empty()
+        !state.busy && state.queue.is_empty()
     }
 
-    /// Queues messages. Those that do not fit are counted and passed to `refused`.
-    fn push_all(&self, messages: impl Iterator<Item = Message>, refused: impl FnMut(NotQueued)) {
+    /// Queues messages. Those that do not fit are counted and passed to `on_rejected`.
+    fn push_all(
+        &self,
+        messages: impl Iterator<Item = Message>,
+        on_rejected: impl FnMut(NotQueued),
+    ) {
         let mut state = self.state.lock();
-        let was_empty = state.lane.is_empty();
-        let queued = state.lane.push_all(messages, refused);
+        let was_empty = state.queue.is_empty();
+        let queued = state.queue.push_all(messages, on_rejected);
         drop(state);
         if queued && was_empty {
-            self.arrived.notify_one();
+            self.notify.notify_one();
         }
     }
 
-    async fn take(&self, into: &mut Vec<Message>) {
+    async fn take(&self, out: &mut Vec<Message>) {
         loop {
-            let arrived = self.arrived.notified();
+            let notified = self.notify.notified();
             {
                 let mut state = self.state.lock();
-                state.busy = state.lane.drain(BATCH_BYTES_MAX, into) > 0;
+                state.busy = state.queue.drain(BATCH_BYTES_MAX, out) > 0;
                 if state.busy {
                     return;
                 }
             }
             // Frees the memory of a large batch while the worker waits.
-            into.shrink_to(IDLE_BATCH);
-            arrived.await;
+            out.shrink_to(IDLE_BATCH_CAPACITY);
+            notified.await;
         }
     }
 }
@@ -144,27 +148,27 @@ impl Inbox {
             peer: Arc::clone(peer),
             receive: ReceiveQueue::new(peer, limits.receive, "receive"),
             proposals: ReceiveQueue::new(peer, limits.proposal, "proposal"),
-            refused: LogGate::default(),
-            failed: LogGate::default(),
+            not_queued_log: LogGate::default(),
+            not_processed_log: LogGate::default(),
         }
     }
 
     /// Starts the worker of each queue.
-    pub(crate) fn start<R: Raft>(self: &Arc<Self>, owner: &Arc<Owner<R>>) {
+    pub(crate) fn start<R: Raft>(self: &Arc<Self>, raft_handle: &Arc<RaftHandle<R>>) {
         let queues: [fn(&Inbox) -> &ReceiveQueue; 2] =
             [|inbox| &inbox.receive, |inbox| &inbox.proposals];
         for queue in queues {
             let inbox = Arc::clone(self);
-            let owner = Arc::clone(owner);
+            let raft_handle = Arc::clone(raft_handle);
             self.peer
-                .spawn(async move { inbox.work(queue(&inbox), &owner).await });
+                .spawn(async move { inbox.run_worker(queue(&inbox), &raft_handle).await });
         }
     }
 
     /// Drops the queued messages, and rejects new ones.
     pub(crate) fn stop(&self) {
         for queue in [&self.receive, &self.proposals] {
-            queue.state.lock().lane.stop();
+            queue.state.lock().queue.stop();
         }
     }
 
@@ -175,17 +179,17 @@ impl Inbox {
         if messages.first().is_some() && self.receive.is_idle() {
             returned = self.deliver(&mut messages);
         }
-        let destination = |message: &Message| Destination::of(message, &self.peer.env);
-        while let Some(to) = returned.as_ref().or(messages.first()).map(destination) {
-            let rest = iter::from_fn(|| messages.next_if(|next| destination(next) == to));
-            let run = returned.take().into_iter().chain(rest);
-            let refused = |refused: NotQueued| self.not_queued(&refused, to);
-            match to {
-                Destination::Receive => self.receive.push_all(run, refused),
-                Destination::Proposal => self.proposals.push_all(run, refused),
-                Destination::Nowhere(reason) => run.for_each(|message| {
+        let destination = |message: &Message| Destination::for_message(message, &self.peer.env);
+        while let Some(target) = returned.as_ref().or(messages.first()).map(destination) {
+            let rest = iter::from_fn(|| messages.next_if(|next| destination(next) == target));
+            let batch = returned.take().into_iter().chain(rest);
+            let rejected = |rejected: NotQueued| self.report_not_queued(&rejected, target);
+            match target {
+                Destination::Receive => self.receive.push_all(batch, rejected),
+                Destination::Proposal => self.proposals.push_all(batch, rejected),
+                Destination::Discard(reason) => batch.for_each(|message| {
                     self.receive.dropped.count(reason, 1);
-                    refused(NotQueued { message, reason });
+                    rejected(NotQueued { message, reason });
                 }),
             }
         }
@@ -195,41 +199,43 @@ impl Inbox {
     /// processed, so stream order is preserved.
     fn deliver(&self, messages: &mut MessageBatch<'_>) -> Option<Message> {
         let mut received = iter::from_fn(|| {
-            messages.next_if(|next| Destination::of(next, &self.peer.env) == Destination::Receive)
+            messages.next_if(|next| {
+                Destination::for_message(next, &self.peer.env) == Destination::Receive
+            })
         });
-        let refused = |error: &ProcessError| self.not_processed(&self.receive, error);
+        let on_rejected = |error: &ProcessError| self.report_not_processed(&self.receive, error);
         let raft = &self.peer.env.reports;
-        raft.try_process_all(&mut received, &refused)
+        raft.try_process_all(&mut received, &on_rejected)
     }
 
     #[cold]
-    fn not_queued(&self, refused: &NotQueued, to: Destination) {
-        let queue = match to {
+    fn report_not_queued(&self, rejected: &NotQueued, target: Destination) {
+        let queue = match target {
             Destination::Proposal => &self.proposals,
-            Destination::Receive | Destination::Nowhere(_) => &self.receive,
+            Destination::Receive | Destination::Discard(_) => &self.receive,
         };
         self.peer.metrics.received_failures.increment(1);
-        if let Some(held_back) = self.refused.open() {
+        if let Some(suppressed) = self.not_queued_log.open() {
             let is_active = self.peer.activity.is_active();
-            if is_buffer_full(refused.reason) {
+            if is_buffer_full(rejected.reason) {
                 let internal = if is_active { "internal " } else { "" };
                 tracing::warn!(
-                    "message-type" = message_type(&refused.message),
+                    "message-type" = message_type(&rejected.message),
                     "local-member-id" = %self.peer.env.config.id,
-                    from = %MemberId(refused.message.from),
+                    from = %MemberId(rejected.message.from),
                     "remote-peer-id" = %self.peer.id,
                     "remote-peer-active" = is_active,
-                    "held-back" = held_back,
+                    "held-back" = suppressed,
                     "dropped {internal}Raft message since receiving buffer is full (overloaded network)"
                 );
             }
             tracing::warn!(
-                "message-type" = ?refused.message.route_kind(),
+                "message-type" = ?rejected.message.route_kind(),
                 "remote-peer-id" = %self.peer.id,
                 "remote-peer-active" = is_active,
                 queue = queue.name,
-                reason = %refused.reason,
-                "held-back" = held_back,
+                reason = %rejected.reason,
+                "held-back" = suppressed,
                 "dropped received Raft message"
             );
         }
@@ -238,7 +244,7 @@ impl Inbox {
     /// Frees unused memory. Called while the stream is idle.
     pub(crate) fn shrink(&self) {
         for queue in [&self.receive, &self.proposals] {
-            queue.state.lock().lane.shrink();
+            queue.state.lock().queue.shrink();
         }
     }
 
@@ -248,20 +254,20 @@ impl Inbox {
     }
 
     /// Passes the messages of a queue to Raft.
-    async fn work<R: Raft>(&self, queue: &ReceiveQueue, owner: &Owner<R>) {
+    async fn run_worker<R: Raft>(&self, queue: &ReceiveQueue, raft_handle: &RaftHandle<R>) {
         let mut messages = Vec::new();
-        let mut taken = TakenOut {
-            left: 0,
+        let mut in_flight = InFlightMessages {
+            remaining: 0,
             dropped: &queue.dropped,
         };
         loop {
             queue.take(&mut messages).await;
-            taken.left = messages.len();
+            in_flight.remaining = messages.len();
             for message in messages.drain(..) {
-                let processed = owner.process(message).await;
-                taken.left -= 1;
-                if let Err(error) = processed {
-                    self.not_processed(queue, &error);
+                let result = raft_handle.process(message).await;
+                in_flight.remaining -= 1;
+                if let Err(error) = result {
+                    self.report_not_processed(queue, &error);
                 }
             }
             // Lets other tasks of this thread run, even if Raft never waits.
@@ -269,17 +275,17 @@ impl Inbox {
         }
     }
 
-    fn not_processed(&self, queue: &ReceiveQueue, error: &ProcessError) {
+    fn report_not_processed(&self, queue: &ReceiveQueue, error: &ProcessError) {
         if *error == ProcessError::Stopped {
             return queue.dropped.count(DropReason::Stopped, 1);
         }
         queue.dropped.count(DropReason::Refused, 1);
-        self.peer.env.refusals.misdirected(error);
-        if let Some(held_back) = self.failed.open() {
+        self.peer.env.rejections.misdirected(error);
+        if let Some(suppressed) = self.not_processed_log.open() {
             tracing::warn!(
                 "remote-peer-id" = %self.peer.id,
                 error = %error,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "failed to process Raft message"
             );
         }
@@ -297,29 +303,29 @@ mod tests {
         config::TransportConfig,
         error::CriticalError,
         net::PeerUrl,
-        raft::{Reports, SnapshotStatus},
+        raft::{RaftCallbacks, SnapshotStatus},
     };
 
-    /// A raft that accepts `free` messages without waiting.
+    /// A mock Raft that accepts `capacity` messages without blocking.
     #[derive(Default)]
     struct BusyRaft {
-        free: Mutex<usize>,
-        taken: Mutex<Vec<u64>>,
+        capacity: Mutex<usize>,
+        accepted: Mutex<Vec<u64>>,
     }
 
-    impl Reports for BusyRaft {
+    impl RaftCallbacks for BusyRaft {
         fn try_process_all(
             &self,
             messages: &mut dyn Iterator<Item = Message>,
             _: &dyn Fn(&ProcessError),
         ) -> Option<Message> {
-            let mut free = self.free.lock();
+            let mut capacity = self.capacity.lock();
             for message in messages {
-                if *free == 0 {
+                if *capacity == 0 {
                     return Some(message);
                 }
-                *free -= 1;
-                self.taken.lock().push(message.index);
+                *capacity -= 1;
+                self.accepted.lock().push(message.index);
             }
             None
         }
@@ -332,7 +338,7 @@ mod tests {
 
         fn report_refused(&self, _: MemberId) {}
         fn report_snapshot(&self, _: MemberId, _: SnapshotStatus) {}
-        fn critical(&self, _: CriticalError) {}
+        fn report_critical(&self, _: CriticalError) {}
     }
 
     #[tokio::test]
@@ -357,20 +363,24 @@ mod tests {
             inbox.push_all(&mut indexes.map(message).collect());
         };
         let mut queued = Vec::new();
-        *raft.free.lock() = 2;
+        *raft.capacity.lock() = 2;
         push(MessageType::Append, 0..4);
-        assert_eq!(*raft.taken.lock(), [0, 1], "the others are queued");
-        *raft.free.lock() = 9;
+        assert_eq!(*raft.accepted.lock(), [0, 1], "the others are queued");
+        *raft.capacity.lock() = 9;
         push(MessageType::Append, 4..5);
-        assert_eq!(raft.taken.lock().len(), 2, "queued behind them");
+        assert_eq!(raft.accepted.lock().len(), 2, "queued behind them");
         assert!(inbox.receive.take(&mut queued).now_or_never().is_some());
         push(MessageType::Append, 5..6);
-        assert_eq!(raft.taken.lock().len(), 2, "the worker is still processing");
+        assert_eq!(
+            raft.accepted.lock().len(),
+            2,
+            "the worker is still processing"
+        );
         assert!(inbox.receive.take(&mut queued).now_or_never().is_some());
         assert!(inbox.receive.take(&mut queued).now_or_never().is_none());
         push(MessageType::Append, 6..7);
         push(MessageType::Propose, 7..8);
-        assert_eq!(*raft.taken.lock(), [0, 1, 6], "the queue is empty again");
+        assert_eq!(*raft.accepted.lock(), [0, 1, 6], "the queue is empty again");
         let queued: Vec<u64> = queued.iter().map(|message| message.index).collect();
         assert_eq!(queued, [2, 3, 4, 5]);
         assert!(!inbox.proposals.is_idle(), "a proposal may have to wait");

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use tokio_util::sync::CancellationToken;
 use transport_core::{
     handshake::StreamKind,
-    lane::{DropReason, NotQueued},
+    priority_queue::{DropReason, NotQueued},
     raftpb::MessageType,
     route::Channel,
     status::Action,
@@ -26,7 +26,7 @@ use transport_http_net::internal::LogGate;
 use crate::{
     environment::PeerContext,
     observe::metrics::StreamOutMetrics,
-    queue::{encoded_message::EncodedMessage, metered_lane::MeteredLane},
+    queue::{encoded_message::EncodedMessage, metered_queue::MeteredQueue},
 };
 
 /// Maximum in-memory size, in bytes, of a message that the caller of `send` writes directly. Larger messages are
@@ -47,23 +47,23 @@ pub(crate) struct Outbox {
     /// Sequence number of the attached connection, or 0 if there is none. Modified only while `state` is locked.
     attached: AtomicU64,
     state: Mutex<OutboxState>,
-    opened: LogGate,
-    closed: LogGate,
-    broken: LogGate,
+    opened_log: LogGate,
+    closed_log: LogGate,
+    lost_log: LogGate,
 }
 
 struct OutboxState {
-    lane: MeteredLane<EncodedMessage>,
+    queue: MeteredQueue<EncodedMessage>,
     /// Number of connections that have been attached so far.
     connections: u64,
     /// Number of messages that the attached connection has dequeued but may not have written yet.
     unwritten: usize,
     /// Wakes the attached connection's task while it waits for messages.
-    waiting: Option<Waker>,
+    waker: Option<Waker>,
     /// A handle through which callers of `send` write directly to the attached connection.
-    connection: Option<Weak<dyn WriteNow>>,
+    connection: Option<Weak<dyn DirectWrite>>,
     /// Closes the attached connection.
-    end: ConnectionEnd,
+    close: CloseHandle,
     stopped: bool,
 }
 
@@ -71,14 +71,15 @@ impl OutboxState {
     /// Drops the messages of a closed connection that were not written completely. Returns their number.
     fn drop_unwritten(&mut self) -> usize {
         let unwritten = std::mem::take(&mut self.unwritten);
-        self.lane.dropped(DropReason::ConnectionLost, unwritten);
-        self.lane.clear(DropReason::ConnectionLost) + unwritten
+        self.queue
+            .count_dropped(DropReason::ConnectionLost, unwritten);
+        self.queue.clear(DropReason::ConnectionLost) + unwritten
     }
 }
 
 /// Closes the connection of a stream immediately, even during a write.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionEnd(pub(crate) CancellationToken);
+pub(crate) struct CloseHandle(pub(crate) CancellationToken);
 
 /// No connection is attached, so the messages must use another channel.
 pub(crate) struct NotAttached;
@@ -97,7 +98,7 @@ pub(crate) enum WriteLimit {
 
 impl WriteLimit {
     /// The limit that remains after a write.
-    pub(crate) fn after_a_write(self) -> WriteLimit {
+    pub(crate) fn after_write(self) -> WriteLimit {
         match self {
             WriteLimit::All => WriteLimit::All,
             WriteLimit::Single | WriteLimit::Nothing => WriteLimit::Nothing,
@@ -106,11 +107,11 @@ impl WriteLimit {
 }
 
 /// The result of [`Outbox::take`].
-pub(crate) enum Taken {
-    /// A batch of messages and their size in the queue. `is_all` is true if the queue is now empty.
-    Batch { bytes: usize, is_all: bool },
+pub(crate) enum TakeResult {
+    /// A batch of messages and their size in the queue. `is_drained` is true if the queue is now empty.
+    Batch { bytes: usize, is_drained: bool },
     /// No messages. The connection's task is woken when there are some.
-    Nothing,
+    Empty,
     /// The connection is not attached any more and must end its stream.
     Replaced,
 }
@@ -120,24 +121,24 @@ impl Outbox {
         let name = Channel::from(kind).as_str();
         let config = &peer.env.config;
         let metrics = peer.metrics.queue(name);
-        let lane = MeteredLane::new(config.limits.stream, config.budget.clone(), metrics);
+        let queue = MeteredQueue::new(config.limits.stream, config.budget.clone(), metrics);
         Outbox {
             kind,
             peer: Arc::clone(peer),
             stream_metrics: peer.metrics.stream_out(name),
             attached: AtomicU64::new(0),
             state: Mutex::new(OutboxState {
-                lane,
+                queue,
                 connections: 0,
                 unwritten: 0,
-                waiting: None,
+                waker: None,
                 connection: None,
-                end: ConnectionEnd::default(),
+                close: CloseHandle::default(),
                 stopped: false,
             }),
-            opened: LogGate::default(),
-            closed: LogGate::default(),
-            broken: LogGate::default(),
+            opened_log: LogGate::default(),
+            closed_log: LogGate::default(),
+            lost_log: LogGate::default(),
         }
     }
 
@@ -149,13 +150,13 @@ impl Outbox {
     /// Returns the number of queued messages and their size in bytes.
     pub(crate) fn depth(&self) -> (usize, usize) {
         let state = self.state.lock();
-        (state.lane.len(), state.lane.bytes())
+        (state.queue.len(), state.queue.bytes())
     }
 
     /// Whether every queued message has been written to the connection or dropped.
     pub(crate) fn is_flushed(&self) -> bool {
         let state = self.state.lock();
-        state.stopped || (state.lane.is_empty() && state.unwritten == 0)
+        state.stopped || (state.queue.is_empty() && state.unwritten == 0)
     }
 
     /// Queues messages and returns those that do not fit. If the attached connection is waiting for messages, it is
@@ -165,43 +166,45 @@ impl Outbox {
         messages: impl Iterator<Item = EncodedMessage>,
         pending_writes: &mut PendingWrites,
     ) -> Result<Vec<NotQueued<EncodedMessage>>, NotAttached> {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let mut state = self.state.lock();
         if !self.is_attached() {
             return Err(NotAttached);
         }
-        if state.lane.push_all(messages, |back| refused.push(back))
-            && let Some(task) = state.waiting.take()
+        if state
+            .queue
+            .push_all(messages, |not_queued| rejected.push(not_queued))
+            && let Some(task) = state.waker.take()
         {
-            let is_direct = state.lane.len() == 1 && state.lane.bytes() <= DIRECT_BYTES_MAX;
+            let is_direct = state.queue.len() == 1 && state.queue.bytes() <= DIRECT_BYTES_MAX;
             let direct = state.connection.as_ref().filter(|_| is_direct).cloned();
             pending_writes.0.push(PendingWrite { task, direct });
         }
-        Ok(refused)
+        Ok(rejected)
     }
 
     /// Attaches a new connection in place of the old one, and returns its sequence number, or `None` if the peer is
-    /// stopped. The outbox uses `end` to close the new connection.
-    pub(crate) fn attach(&self, end: ConnectionEnd) -> Option<u64> {
+    /// stopped. The outbox uses `close` to close the new connection.
+    pub(crate) fn attach(&self, close: CloseHandle) -> Option<u64> {
         let mut state = self.state.lock();
         if state.stopped {
             return None;
         }
         let replaced = self.is_attached();
-        let old = state.waiting.take();
-        let old_end = std::mem::replace(&mut state.end, end);
+        let old_waker = state.waker.take();
+        let old_close = std::mem::replace(&mut state.close, close);
         let dropped = state.drop_unwritten();
         state.connection = None;
         state.connections += 1;
-        let number = state.connections;
-        self.attached.store(number, Ordering::Relaxed);
+        let connection_id = state.connections;
+        self.attached.store(connection_id, Ordering::Relaxed);
         self.stream_metrics.attached.set(1.0);
         drop(state);
-        match old {
+        match old_waker {
             // The old connection's task wakes up, finds itself replaced and ends its response.
             Some(waker) => waker.wake(),
             // The old connection is in the middle of a write, possibly to a stalled socket.
-            None => old_end.0.cancel(),
+            None => old_close.0.cancel(),
         }
         if replaced {
             self.log_closed(&"replaced by a new connection");
@@ -210,72 +213,81 @@ impl Outbox {
             self.peer.env.reports.report_unreachable(self.peer.id);
         }
         self.peer.activity.activate();
-        if let Some(held_back) = self.opened.open() {
+        if let Some(suppressed) = self.opened_log.open() {
             tracing::info!(
                 "stream-writer-type" = %self.kind,
                 "local-member-id" = %self.peer.env.config.id,
                 "remote-peer-id" = %self.peer.id,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "established TCP streaming connection with remote peer"
             );
         }
-        Some(number)
+        Some(connection_id)
     }
 
-    /// Lets callers of `send` write to connection `number` directly.
-    pub(crate) fn allow_direct_writes(&self, number: u64, connection: Weak<dyn WriteNow>) {
+    /// Lets callers of `send` write to connection `connection_id` directly.
+    pub(crate) fn allow_direct_writes(
+        &self,
+        connection_id: u64,
+        connection: Weak<dyn DirectWrite>,
+    ) {
         let mut state = self.state.lock();
-        if self.attached.load(Ordering::Relaxed) == number {
+        if self.attached.load(Ordering::Relaxed) == connection_id {
             state.connection = Some(connection);
         }
     }
 
-    /// Moves as many messages as fit in one write into `batch`. The connection with sequence number `number` must have
-    /// finished writing its previous batch. If the queued messages exceed `limit`, nothing is moved, and the
-    /// connection's task is woken to write them.
+    /// Moves as many messages as fit in one write into `batch`. Connection `connection_id` must have finished writing
+    /// its previous batch. If the queued messages exceed `limit`, nothing is moved, and the connection's task is woken
+    /// to write them.
     pub(crate) fn take(
         &self,
-        number: u64,
+        connection_id: u64,
         limit: WriteLimit,
         batch: &mut Vec<EncodedMessage>,
         cx: &Context<'_>,
-    ) -> Taken {
+    ) -> TakeResult {
         let mut state = self.state.lock();
-        if self.attached.load(Ordering::Relaxed) != number {
-            return Taken::Replaced;
+        if self.attached.load(Ordering::Relaxed) != connection_id {
+            return TakeResult::Replaced;
         }
         state.unwritten = 0;
-        let is_for_the_task = match limit {
+        let exceeds_limit = match limit {
             WriteLimit::All => false,
-            WriteLimit::Single => state.lane.len() > 1 || state.lane.bytes() > DIRECT_BYTES_MAX,
-            WriteLimit::Nothing => !state.lane.is_empty(),
+            WriteLimit::Single => state.queue.len() > 1 || state.queue.bytes() > DIRECT_BYTES_MAX,
+            WriteLimit::Nothing => !state.queue.is_empty(),
         };
-        if is_for_the_task {
+        if exceeds_limit {
             drop(state);
             cx.waker().wake_by_ref();
-            return Taken::Nothing;
+            return TakeResult::Empty;
         }
         let bytes = state
-            .lane
+            .queue
             .drain(self.peer.env.config.limits.flush_bytes, batch);
         if bytes > 0 {
             state.unwritten = batch.len();
-            return Taken::Batch {
+            return TakeResult::Batch {
                 bytes,
-                is_all: state.lane.is_empty(),
+                is_drained: state.queue.is_empty(),
             };
         }
-        match &mut state.waiting {
+        match &mut state.waker {
             Some(waker) => waker.clone_from(cx.waker()),
-            None => state.waiting = Some(cx.waker().clone()),
+            None => state.waker = Some(cx.waker().clone()),
         }
-        Taken::Nothing
+        TakeResult::Empty
     }
 
-    /// Handles the failure of connection `number`. Does nothing if it has already been replaced.
-    pub(crate) fn lost(&self, number: u64, action: Action, reason: &dyn fmt::Display) {
+    /// Handles the failure of connection `connection_id`. Does nothing if it has already been replaced.
+    pub(crate) fn connection_lost(
+        &self,
+        connection_id: u64,
+        action: Action,
+        reason: &dyn fmt::Display,
+    ) {
         let mut state = self.state.lock();
-        if self.attached.load(Ordering::Relaxed) != number {
+        if self.attached.load(Ordering::Relaxed) != connection_id {
             return;
         }
         state.drop_unwritten();
@@ -283,12 +295,12 @@ impl Outbox {
         drop(state);
         (self.peer.activity).deactivate(self.kind.into(), action, reason);
         self.peer.send_failed();
-        if let Some(held_back) = self.broken.open() {
+        if let Some(suppressed) = self.lost_log.open() {
             tracing::warn!(
                 "stream-writer-type" = %self.kind,
                 "local-member-id" = %self.peer.env.config.id,
                 "remote-peer-id" = %self.peer.id,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "lost TCP streaming connection with remote peer"
             );
         }
@@ -300,11 +312,11 @@ impl Outbox {
         let mut state = self.state.lock();
         state.stopped = true;
         let was_attached = self.is_attached();
-        let waiting = state.waiting.take();
-        state.lane.clear(DropReason::Stopped);
+        let waker = state.waker.take();
+        state.queue.clear(DropReason::Stopped);
         self.detach(&mut state);
         drop(state);
-        waiting.into_iter().for_each(Waker::wake);
+        waker.into_iter().for_each(Waker::wake);
         if was_attached {
             tracing::info!(
                 "stream-writer-type" = %self.kind,
@@ -320,13 +332,15 @@ impl Outbox {
     pub(crate) fn drop_appends(&self) {
         let mut state = self.state.lock();
         let mut queued = Vec::new();
-        state.lane.drain(usize::MAX, &mut queued);
+        state.queue.drain(usize::MAX, &mut queued);
         let appends = queued.extract_if(.., |message| {
             message.as_ref().route_kind() == Some(MessageType::Append)
         });
         let dropped = appends.count();
-        state.lane.dropped(DropReason::ConnectionLost, dropped);
-        state.lane.push_all(queued.into_iter(), drop);
+        state
+            .queue
+            .count_dropped(DropReason::ConnectionLost, dropped);
+        state.queue.push_all(queued.into_iter(), drop);
         drop(state);
         if dropped > 0 {
             self.peer.env.reports.report_unreachable(self.peer.id);
@@ -335,29 +349,29 @@ impl Outbox {
 
     /// Frees unused memory. Called while the stream is idle.
     pub(crate) fn shrink(&self) {
-        self.state.lock().lane.shrink();
+        self.state.lock().queue.shrink();
     }
 
     /// Counts a message for this stream that was dropped outside its queue.
-    pub(crate) fn dropped(&self, reason: DropReason) {
-        self.state.lock().lane.dropped(reason, 1);
+    pub(crate) fn count_dropped(&self, reason: DropReason) {
+        self.state.lock().queue.count_dropped(reason, 1);
     }
 
     fn detach(&self, state: &mut OutboxState) {
-        state.waiting = None;
+        state.waker = None;
         state.connection = None;
         self.attached.store(0, Ordering::Relaxed);
         self.stream_metrics.attached.set(0.0);
     }
 
     fn log_closed(&self, reason: &dyn fmt::Display) {
-        if let Some(held_back) = self.closed.open() {
+        if let Some(suppressed) = self.closed_log.open() {
             tracing::warn!(
                 "stream-writer-type" = %self.kind,
                 "local-member-id" = %self.peer.env.config.id,
                 "remote-peer-id" = %self.peer.id,
                 reason = %reason,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "closed TCP streaming connection with remote peer"
             );
         }
@@ -365,7 +379,7 @@ impl Outbox {
 }
 
 /// A connection that callers of `send` can write to.
-pub(crate) trait WriteNow: Send + Sync {
+pub(crate) trait DirectWrite: Send + Sync {
     /// Writes the queued message if it is a single small one. Returns false if `task` must be woken to write.
     fn write_now(&self, task: &Waker) -> bool;
 }
@@ -378,7 +392,7 @@ struct PendingWrite {
     ///
     /// Writing directly avoids waking the connection's task, which would account for a third of the cost of sending
     /// such a message.
-    direct: Option<Weak<dyn WriteNow>>,
+    direct: Option<Weak<dyn DirectWrite>>,
 }
 
 impl PendingWrite {

@@ -25,7 +25,7 @@ use transport_http_net::internal::LogGate;
 use crate::{
     environment::PeerContext,
     error::ClientError,
-    observe::metrics::{STREAM_ENDS, StreamInMetrics, TIMED_EVERY},
+    observe::metrics::{STREAM_CLOSE_REASONS, StreamInMetrics, TIMING_SAMPLE_INTERVAL},
     stream::{
         dial::{DialError, DialLimit, OpenStream, dial},
         inbox::Inbox,
@@ -38,14 +38,14 @@ const BATCH_MESSAGES_MAX: usize = 32;
 
 /// The reader yields after processing this many bytes without waiting, including the memory for decoded messages.
 /// Otherwise it could starve the Raft task on the same thread.
-const TURN_BYTES: usize = 128 << 10;
+const YIELD_AFTER_BYTES: usize = 128 << 10;
 
 /// Chunks smaller than this are copied to a shared buffer. Otherwise each queued message could keep an entire hyper
 /// read buffer alive.
-const SMALL_PIECE_BYTES: usize = 2 << 10;
+const SMALL_CHUNK_BYTES: usize = 2 << 10;
 
 /// Capacity, in messages, that the batch buffer retains while the stream is idle.
-const IDLE_BATCH: usize = 4;
+const IDLE_BATCH_CAPACITY: usize = 4;
 
 /// Delays before the extra dials after the message stream has closed, in milliseconds. A dying process closes its
 /// sockets one at a time, so the first dial may still reach its listener, or find another of its streams open.
@@ -53,28 +53,28 @@ const QUICK_RETRIES_MS: [u64; 4] = [2, 4, 8, 16];
 
 /// The reason why an open stream closed.
 #[derive(Debug, thiserror::Error)]
-enum StreamEnd {
+enum CloseReason {
     /// The peer ended the response normally, either because another connection replaced this one or because the peer is
     /// shutting down.
     #[error("EOF")]
-    Ended,
+    Eof,
     #[error(transparent)]
     Connection(#[from] ClientError),
     #[error(transparent)]
     Frame(#[from] FrameError),
     #[error("received no data for {0:?}")]
-    Silent(Duration),
+    ReadTimeout(Duration),
 }
 
-impl StreamEnd {
+impl CloseReason {
     /// The cause's name in metrics.
     fn cause(&self) -> &'static str {
-        let [ended, connection, frame, silent] = STREAM_ENDS;
+        let [eof, connection, frame, read_timeout] = STREAM_CLOSE_REASONS;
         match self {
-            StreamEnd::Ended => ended,
-            StreamEnd::Connection(_) => connection,
-            StreamEnd::Frame(_) => frame,
-            StreamEnd::Silent(_) => silent,
+            CloseReason::Eof => eof,
+            CloseReason::Connection(_) => connection,
+            CloseReason::Frame(_) => frame,
+            CloseReason::ReadTimeout(_) => read_timeout,
         }
     }
 }
@@ -89,11 +89,11 @@ pub(crate) struct StreamReader {
     peer: Arc<PeerContext>,
     metrics: StreamInMetrics,
     inbox: Arc<Inbox>,
-    refused: LogGate,
-    ignored: LogGate,
-    opened: LogGate,
-    closed: LogGate,
-    broken: LogGate,
+    rejected_log: LogGate,
+    ignored_log: LogGate,
+    opened_log: LogGate,
+    closed_log: LogGate,
+    lost_log: LogGate,
 }
 
 impl StreamReader {
@@ -103,18 +103,18 @@ impl StreamReader {
             peer: Arc::clone(peer),
             metrics: peer.metrics.stream_in(Channel::from(kind).as_str()),
             inbox: Arc::clone(inbox),
-            refused: LogGate::default(),
-            ignored: LogGate::default(),
-            opened: LogGate::default(),
-            closed: LogGate::default(),
-            broken: LogGate::default(),
+            rejected_log: LogGate::default(),
+            ignored_log: LogGate::default(),
+            opened_log: LogGate::default(),
+            closed_log: LogGate::default(),
+            lost_log: LogGate::default(),
         }
     }
 
     /// Dials and reads the stream in a loop. The reader of the message stream also reports when the peer appears to have
     /// crashed. `outbox` belongs to the message stream in the opposite direction.
     pub(crate) async fn run(self, outbox: Arc<Outbox>) {
-        let retries = DialLimit::new(self.peer.env.config.dial_retry_frequency);
+        let dial_limit = DialLimit::new(self.peer.env.config.dial_retry_frequency);
         // `None` until the message stream has been open.
         let mut quick_retries = None;
         loop {
@@ -125,14 +125,14 @@ impl StreamReader {
                         (self.kind == StreamKind::Message).then(|| QUICK_RETRIES_MS.iter());
                 }
                 Err(error) => {
-                    self.not_dialled(&error);
+                    self.handle_dial_error(&error);
                     if let Some(delays) = &mut quick_retries {
                         // A peer that still has a stream open is alive, and probably behind a firewall.
                         let is_connected =
                             outbox.is_attached() || self.peer.activity.has_open_stream();
                         if matches!(error, DialError::NotListening(_)) && !is_connected {
                             self.peer.env.reports.report_refused(self.peer.id);
-                        } else if !error.is_refusal()
+                        } else if !error.is_rejection()
                             && let Some(ms) = delays.next()
                         {
                             sleep(Duration::from_millis(*ms)).await;
@@ -141,17 +141,17 @@ impl StreamReader {
                     }
                 }
             }
-            retries.wait().await;
+            dial_limit.wait().await;
         }
     }
 
-    fn not_dialled(&self, error: &DialError) {
+    fn handle_dial_error(&self, error: &DialError) {
         self.metrics.dial_failures.count(error.cause(), 1);
         self.log_if_incompatible(error);
         // These errors are normal until the peer has added this member, or has been upgraded to this transport.
         let is_not_ready = matches!(error, DialError::NotFound(_) | DialError::Unsupported);
-        if error.is_refusal()
-            && let Some(held_back) = self.refused.open()
+        if error.is_rejection()
+            && let Some(suppressed) = self.rejected_log.open()
             && !(is_not_ready && self.peer.warned_not_ready.swap(true, Relaxed))
         {
             tracing::warn!(
@@ -159,7 +159,7 @@ impl StreamReader {
                 "local-member-id" = %self.peer.env.config.id,
                 "remote-peer-id" = %self.peer.id,
                 error = %error,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "request sent was refused by remote peer"
             );
         }
@@ -173,7 +173,7 @@ impl StreamReader {
             _ => activity.deactivate(source, Action::Dial, error),
         }
         if matches!(error, DialError::Removed) {
-            self.peer.says_removed();
+            self.peer.report_removed();
         }
     }
 
@@ -191,85 +191,85 @@ impl StreamReader {
             ),
             _ => return,
         };
-        if let Some(held_back) = self.ignored.open() {
+        if let Some(suppressed) = self.ignored_log.open() {
             tracing::warn!(
                 "remote-peer-id" = %self.peer.id,
                 "remote-peer-cluster-id" = remote_cluster,
                 "local-member-id" = %config.id,
                 "local-member-cluster-id" = %config.cluster_id,
                 error = %error,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "{message}"
             );
         }
     }
 
     async fn receive(&self, stream: OpenStream) {
-        let open = self.peer.activity.stream_opened();
+        let open_guard = self.peer.activity.stream_opened();
         self.peer.warned_not_ready.store(false, Relaxed);
-        if let Some(held_back) = self.opened.open() {
+        if let Some(suppressed) = self.opened_log.open() {
             tracing::info!(
                 "stream-reader-type" = %self.kind,
                 "local-member-id" = %self.peer.env.config.id,
                 "remote-peer-id" = %self.peer.id,
-                "held-back" = held_back,
+                "held-back" = suppressed,
                 "established TCP streaming connection with remote peer"
             );
         }
-        let end = self.decode_loop(stream).await;
-        drop(open);
-        self.metrics.reconnects.count(end.cause(), 1);
-        if matches!(end, StreamEnd::Ended) {
-            if let Some(held_back) = self.closed.open() {
+        let reason = self.decode_loop(stream).await;
+        drop(open_guard);
+        self.metrics.reconnects.count(reason.cause(), 1);
+        if matches!(reason, CloseReason::Eof) {
+            if let Some(suppressed) = self.closed_log.open() {
                 tracing::info!(
                     "stream-reader-type" = %self.kind,
                     "local-member-id" = %self.peer.env.config.id,
                     "remote-peer-id" = %self.peer.id,
-                    "held-back" = held_back,
+                    "held-back" = suppressed,
                     "closed TCP streaming connection with remote peer"
                 );
             }
             return;
         }
-        if let Some(held_back) = self.broken.open() {
+        if let Some(suppressed) = self.lost_log.open() {
             tracing::warn!(
                 "stream-reader-type" = %self.kind,
                 "local-member-id" = %self.peer.env.config.id,
                 "remote-peer-id" = %self.peer.id,
-                error = %end,
-                "held-back" = held_back,
+                error = %reason,
+                "held-back" = suppressed,
                 "lost TCP streaming connection with remote peer"
             );
         }
-        (self.peer.activity).deactivate(self.kind.into(), Action::Read, &end);
+        (self.peer.activity).deactivate(self.kind.into(), Action::Read, &reason);
     }
 
-    async fn decode_loop(&self, mut stream: OpenStream) -> StreamEnd {
+    async fn decode_loop(&self, mut stream: OpenStream) -> CloseReason {
         let config = &self.peer.env.config;
         let read_timeout = config.read_timeout;
         let mut decoder = StreamDecoder::new(self.kind, config.id, self.peer.id);
         let mut batch = Vec::new();
-        let mut small = BytesMut::with_capacity(SMALL_PIECE_BYTES);
-        let mut last_byte = Instant::now();
-        let mut pieces = 0_u32;
-        let mut in_turn = 0;
-        let mut timer = pin!(sleep_until(last_byte + read_timeout));
+        let mut small_chunks = BytesMut::with_capacity(SMALL_CHUNK_BYTES);
+        let mut last_read_at = Instant::now();
+        let mut chunk_count = 0_u32;
+        let mut bytes_since_yield = 0;
+        let mut timer = pin!(sleep_until(last_read_at + read_timeout));
         loop {
-            let piece = poll_fn(|cx| {
-                if in_turn >= TURN_BYTES {
-                    in_turn = 0;
+            let chunk = poll_fn(|cx| {
+                if bytes_since_yield >= YIELD_AFTER_BYTES {
+                    bytes_since_yield = 0;
                     // Yield by waking the task directly. Unlike `yield_now`, this lets an idle worker thread steal the
                     // task.
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                if let Poll::Ready(piece) = stream.response.poll_chunk(cx) {
-                    return Poll::Ready(Some(piece));
+                if let Poll::Ready(chunk) = stream.response.poll_chunk(cx) {
+                    return Poll::Ready(Some(chunk));
                 }
-                in_turn = 0;
+                bytes_since_yield = 0;
                 // The timer is reset only when it fires, not for every chunk.
                 while timer.as_mut().poll(cx).is_ready() {
-                    let deadline = last_byte + read_timeout;
+                    let deadline = last_read_at + read_timeout;
                     if Instant::now() >= deadline {
                         return Poll::Ready(None);
                     }
@@ -277,30 +277,32 @@ impl StreamReader {
                 }
                 Poll::Pending
             });
-            let piece = match piece.await {
-                None => return StreamEnd::Silent(read_timeout),
+            let chunk = match chunk.await {
+                None => return CloseReason::ReadTimeout(read_timeout),
                 Some(None) => {
                     let finished = decoder.finish();
-                    return finished.map_or_else(StreamEnd::Frame, |()| StreamEnd::Ended);
+                    return finished.map_or_else(CloseReason::Frame, |()| CloseReason::Eof);
                 }
                 Some(Some(Err(error))) => return error.into(),
-                Some(Some(Ok(piece))) if piece.len() < SMALL_PIECE_BYTES => {
-                    small.extend_from_slice(&piece);
-                    small.split().freeze()
+                Some(Some(Ok(chunk))) if chunk.len() < SMALL_CHUNK_BYTES => {
+                    small_chunks.extend_from_slice(&chunk);
+                    small_chunks.split().freeze()
                 }
-                Some(Some(Ok(piece))) => piece,
+                Some(Some(Ok(chunk))) => chunk,
             };
-            last_byte = Instant::now();
-            in_turn += piece.len();
-            decoder.feed(piece);
-            pieces = pieces.wrapping_add(1);
-            let timed = pieces.is_multiple_of(TIMED_EVERY).then(time::Instant::now);
+            last_read_at = Instant::now();
+            bytes_since_yield += chunk.len();
+            decoder.feed(chunk);
+            chunk_count = chunk_count.wrapping_add(1);
+            let started_at = chunk_count
+                .is_multiple_of(TIMING_SAMPLE_INTERVAL)
+                .then(time::Instant::now);
             let delivered = self.deliver_all(&mut decoder, &mut batch);
-            if let Some(begun) = timed {
-                self.metrics.decode_seconds.record(begun.elapsed());
+            if let Some(started) = started_at {
+                self.metrics.decode_seconds.record(started.elapsed());
             }
             match delivered {
-                Ok(messages) => in_turn += messages * size_of::<Message>(),
+                Ok(messages) => bytes_since_yield += messages * size_of::<Message>(),
                 Err(error) => return error.into(),
             }
         }
@@ -313,8 +315,8 @@ impl StreamReader {
         batch: &mut Vec<Message>,
     ) -> Result<usize, FrameError> {
         let mut messages = 0;
-        let mut received = 0;
-        let mut heartbeats = 0;
+        let mut received_bytes = 0;
+        let mut heartbeat_bytes = 0;
         let paused = self.peer.is_paused();
         let outcome = loop {
             let bytes = match decoder.next_into(batch) {
@@ -324,11 +326,11 @@ impl StreamReader {
             };
             if batch.last().is_some_and(Message::is_link_heartbeat) {
                 batch.pop();
-                heartbeats += bytes as u64;
+                heartbeat_bytes += bytes as u64;
                 continue;
             }
             messages += 1;
-            received += bytes as u64;
+            received_bytes += bytes as u64;
             if paused {
                 batch.pop();
                 self.inbox.drop_paused();
@@ -339,16 +341,16 @@ impl StreamReader {
             }
         };
         self.inbox.push_all(batch);
-        if received > 0 {
-            self.peer.count_received(received);
+        if received_bytes > 0 {
+            self.peer.count_received(received_bytes);
         } else {
             // Only link heartbeats arrived: the stream is idle, so unused memory is freed.
-            batch.shrink_to(IDLE_BATCH);
+            batch.shrink_to(IDLE_BATCH_CAPACITY);
             self.inbox.shrink();
         }
-        if heartbeats > 0 {
-            let counted = &self.peer.env.metrics.received_heartbeat_bytes;
-            counted.increment(heartbeats);
+        if heartbeat_bytes > 0 {
+            let counter = &self.peer.env.metrics.received_heartbeat_bytes;
+            counter.increment(heartbeat_bytes);
         }
         outcome
     }
@@ -368,10 +370,10 @@ impl StreamDecoder {
         }
     }
 
-    fn feed(&mut self, piece: Bytes) {
+    fn feed(&mut self, chunk: Bytes) {
         match self {
-            StreamDecoder::MsgApp(decoder) => decoder.feed(piece),
-            StreamDecoder::Message(decoder) => decoder.feed(piece),
+            StreamDecoder::MsgApp(decoder) => decoder.feed(chunk),
+            StreamDecoder::Message(decoder) => decoder.feed(chunk),
         }
     }
 

@@ -24,16 +24,16 @@ use transport_core::{
     frame::{EncodeError, MessageEncoder, MsgAppEncoder},
     handshake::StreamKind,
     http1::{body::ChunkBuffer, head},
-    lane::DropReason,
+    priority_queue::DropReason,
     raftpb::{Message, Output, Target},
     status::Action,
 };
 
 use crate::{
     net::write_deadline::WriteDeadline,
-    observe::metrics::TIMED_EVERY,
+    observe::metrics::TIMING_SAMPLE_INTERVAL,
     queue::encoded_message::EncodedMessage,
-    stream::outbox::{ConnectionEnd, Outbox, Taken, WriteLimit, WriteNow},
+    stream::outbox::{CloseHandle, DirectWrite, Outbox, TakeResult, WriteLimit},
 };
 
 /// Maximum number of buffers in one vectored write. The rest of the frame goes in the next write.
@@ -43,7 +43,7 @@ const IGNORED_BYTES_MAX: usize = 16 << 10;
 /// Maximum buffer capacity, in bytes, that an idle connection retains. A larger buffer is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 1 << 10;
 /// Capacity, in messages, that the batch buffer retains while the connection is idle.
-const IDLE_BATCH: usize = 4;
+const IDLE_BATCH_CAPACITY: usize = 4;
 
 /// Writes a Raft message stream to its connection. Usually the connection's own task does the writing, but a caller of
 /// `send` may write directly.
@@ -66,9 +66,9 @@ struct ConnectionState {
     unsent: ChunkBuffer,
     flushed: bool,
     /// Number of unexpected bytes that were received from the peer and discarded.
-    ignored: usize,
+    ignored_bytes: usize,
     /// The connection's final result, if it closed during a direct write by a caller of `send`.
-    ended: Option<io::Result<()>>,
+    outcome: Option<io::Result<()>>,
 }
 
 impl StreamWriter {
@@ -88,8 +88,8 @@ impl StreamWriter {
                 body: Some(body),
                 unsent,
                 flushed: true,
-                ignored: 0,
-                ended: None,
+                ignored_bytes: 0,
+                outcome: None,
             }),
             runtime: Handle::current(),
         }
@@ -100,12 +100,12 @@ impl StreamWriter {
         let connection = Arc::new(self);
         if let Some(body) = &connection.state.lock().body {
             let direct = Arc::downgrade(&connection);
-            body.outbox.allow_direct_writes(body.number, direct);
+            body.outbox.allow_direct_writes(body.connection_id, direct);
         }
         poll_fn(|cx| {
             let mut state = connection.state.lock();
-            match state.ended.take() {
-                Some(ended) => Poll::Ready(ended),
+            match state.outcome.take() {
+                Some(outcome) => Poll::Ready(outcome),
                 None => state.poll(cx, WriteLimit::All),
             }
         })
@@ -113,20 +113,20 @@ impl StreamWriter {
     }
 }
 
-impl WriteNow for StreamWriter {
+impl DirectWrite for StreamWriter {
     fn write_now(&self, task: &Waker) -> bool {
         let Some(mut state) = self.state.try_lock() else {
             return false;
         };
-        if state.ended.is_some() {
+        if state.outcome.is_some() {
             return false;
         }
         let _entered = self.runtime.enter();
         let mut cx = Context::from_waker(task);
         match state.poll(&mut cx, WriteLimit::Single) {
             Poll::Pending => true,
-            Poll::Ready(ended) => {
-                state.ended = Some(ended);
+            Poll::Ready(outcome) => {
+                state.outcome = Some(outcome);
                 false
             }
         }
@@ -146,9 +146,9 @@ impl ConnectionState {
             };
             match body.poll_frame(cx, limit) {
                 Poll::Ready(Some(length)) => {
-                    limit = limit.after_a_write();
-                    let pieces = std::iter::from_fn(|| body.next_piece());
-                    self.unsent.put_chunk(length, pieces);
+                    limit = limit.after_write();
+                    let buffers = std::iter::from_fn(|| body.next_buffer());
+                    self.unsent.put_chunk(length, buffers);
                 }
                 Poll::Ready(None) => {
                     self.body = None;
@@ -190,8 +190,8 @@ impl ConnectionState {
             if read.filled().is_empty() {
                 return Poll::Ready(io::ErrorKind::UnexpectedEof.into());
             }
-            self.ignored += read.filled().len();
-            if self.ignored > IGNORED_BYTES_MAX {
+            self.ignored_bytes += read.filled().len();
+            if self.ignored_bytes > IGNORED_BYTES_MAX {
                 return Poll::Ready(io::ErrorKind::InvalidData.into());
             }
         }
@@ -207,7 +207,7 @@ impl ConnectionState {
 pub(crate) struct StreamBody {
     outbox: Arc<Outbox>,
     /// Number of this connection, from [`Outbox::attach`].
-    number: u64,
+    connection_id: u64,
     /// Whether the peer's stream request advertised support for wrapped messages.
     takes_wrapped: bool,
     encoder: StreamEncoder,
@@ -220,17 +220,17 @@ pub(crate) struct StreamBody {
 }
 
 impl StreamBody {
-    /// Attaches a new connection to the outbox. `end` closes it. Returns `None` if the peer is stopped.
+    /// Attaches a new connection to the outbox. `close` closes it. Returns `None` if the peer is stopped.
     pub(crate) fn attach(
         outbox: &Arc<Outbox>,
-        end: ConnectionEnd,
+        close: CloseHandle,
         takes_wrapped: bool,
     ) -> Option<StreamBody> {
-        let number = outbox.attach(end)?;
+        let connection_id = outbox.attach(close)?;
         // The first heartbeat is sent with the headers, so that the peer knows immediately that the stream works.
         let heartbeat_at = Instant::now();
         Some(StreamBody {
-            number,
+            connection_id,
             takes_wrapped,
             encoder: StreamEncoder::new(outbox.kind),
             outbox: Arc::clone(outbox),
@@ -243,7 +243,7 @@ impl StreamBody {
     }
 
     /// Waits for the next frame and returns its length, or `None` at the end of the stream. The caller takes the frame
-    /// with [`next_piece`](Self::next_piece) before it asks for another one.
+    /// with [`next_buffer`](Self::next_buffer) before it asks for another one.
     pub(crate) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -251,9 +251,15 @@ impl StreamBody {
     ) -> Poll<Option<usize>> {
         debug_assert!(self.output.is_empty(), "the last frame was not taken");
         loop {
-            match self.outbox.take(self.number, limit, &mut self.batch, cx) {
-                Taken::Replaced => return Poll::Ready(None),
-                Taken::Batch { bytes, is_all } => {
+            match self
+                .outbox
+                .take(self.connection_id, limit, &mut self.batch, cx)
+            {
+                TakeResult::Replaced => return Poll::Ready(None),
+                TakeResult::Batch {
+                    bytes,
+                    is_drained: is_all,
+                } => {
                     // `bytes` is the in-memory size of the batch, which is larger than its encoded size. If a single
                     // message exceeds `flush_bytes`, the encoder reserves the rest itself.
                     let flush_bytes = self.outbox.peer.env.config.limits.flush_bytes;
@@ -264,7 +270,7 @@ impl StreamBody {
                     }
                     continue;
                 }
-                Taken::Nothing => {}
+                TakeResult::Empty => {}
             }
             if self.timer.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
@@ -278,30 +284,30 @@ impl StreamBody {
     }
 
     /// Returns the frame's next buffer, or `None` after the last one.
-    pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
+    pub(crate) fn next_buffer(&mut self) -> Option<Bytes> {
         self.output.pop()
     }
 
     /// Encodes the batch as one frame and returns its length. `None` if no message could be encoded.
     fn encode_batch(&mut self, cause: &'static str) -> Option<usize> {
         self.batches = self.batches.wrapping_add(1);
-        let is_timed = self.batches.is_multiple_of(TIMED_EVERY);
-        let timed = is_timed.then(time::Instant::now);
-        let mut sent = 0;
+        let is_timed = self.batches.is_multiple_of(TIMING_SAMPLE_INTERVAL);
+        let started_at = is_timed.then(time::Instant::now);
+        let mut sent_bytes = 0;
         let mut entries = 0;
         let mut batch = std::mem::take(&mut self.batch);
         for message in &batch {
             if message.as_ref().is_wrapped() && !self.takes_wrapped {
-                self.outbox.dropped(DropReason::UnknownType);
-                self.outbox.peer.takes_no_wrapped(message.as_ref());
+                self.outbox.count_dropped(DropReason::UnknownType);
+                self.outbox.peer.report_dropped_wrapped(message.as_ref());
                 continue;
             }
             match self.encoder.encode(message, &mut self.output) {
                 Ok(bytes) => {
-                    sent += bytes;
-                    entries += message.own_entries();
+                    sent_bytes += bytes;
+                    entries += message.unencoded_entries();
                 }
-                Err(error) => self.not_encoded(message.as_ref(), error),
+                Err(error) => self.report_encode_error(message.as_ref(), error),
             }
         }
         batch.clear();
@@ -317,16 +323,16 @@ impl StreamBody {
         if self.output.is_empty() {
             return None;
         }
-        if let Some(begun) = timed {
+        if let Some(started) = started_at {
             let seconds = &self.outbox.stream_metrics.encode_seconds;
-            seconds.record(begun.elapsed());
+            seconds.record(started.elapsed());
         }
-        Some(self.finish_frame(sent, cause))
+        Some(self.finish_frame(sent_bytes, cause))
     }
 
     fn heartbeat(&mut self) -> Option<usize> {
         // The stream was idle for a whole period, so unused memory is freed.
-        if self.batch.capacity() > IDLE_BATCH {
+        if self.batch.capacity() > IDLE_BATCH_CAPACITY {
             self.batch = Vec::new();
         }
         self.output.shrink(IDLE_BUFFER_BYTES_MAX);
@@ -340,19 +346,20 @@ impl StreamBody {
             }
             Err(error) => {
                 // Unreachable in practice, because both framings can encode a heartbeat.
-                self.outbox.lost(self.number, Action::Heartbeat, &error);
+                self.outbox
+                    .connection_lost(self.connection_id, Action::Heartbeat, &error);
                 None
             }
         }
     }
 
-    /// Records metrics for the encoded frame and returns its length. `sent` is the size to add to etcd's sent-bytes
+    /// Records metrics for the encoded frame and returns its length. `sent_bytes` is the size to add to etcd's sent-bytes
     /// metric.
-    fn finish_frame(&mut self, sent: usize, cause: &'static str) -> usize {
+    fn finish_frame(&mut self, sent_bytes: usize, cause: &'static str) -> usize {
         let length = self.output.len();
         let peer = &self.outbox.peer;
         self.heartbeat_at = Instant::now() + peer.env.config.link_heartbeat_period();
-        peer.count_sent(sent as u64);
+        peer.count_sent(sent_bytes as u64);
         let metrics = &self.outbox.stream_metrics;
         metrics.flush_bytes.record(length as f64);
         metrics.flushes.count(cause, 1);
@@ -360,8 +367,8 @@ impl StreamBody {
     }
 
     /// Drops a message that the framing cannot carry. The stream stays open.
-    fn not_encoded(&self, message: &Message, error: EncodeError) {
-        self.outbox.dropped(DropReason::TooLong);
+    fn report_encode_error(&self, message: &Message, error: EncodeError) {
+        self.outbox.count_dropped(DropReason::TooLong);
         self.outbox.peer.send_failed();
         tracing::warn!(
             "message-type" = ?message.route_kind(),
@@ -374,8 +381,11 @@ impl StreamBody {
 
 impl Drop for StreamBody {
     fn drop(&mut self) {
-        self.outbox
-            .lost(self.number, Action::Write, &"the connection is closed");
+        self.outbox.connection_lost(
+            self.connection_id,
+            Action::Write,
+            &"the connection is closed",
+        );
     }
 }
 
@@ -394,17 +404,21 @@ impl StreamEncoder {
     }
 
     /// Appends one message to the frame. Returns its size as counted by etcd's sent-bytes metric.
-    fn encode(&mut self, message: &EncodedMessage, to: &mut Output) -> Result<usize, EncodeError> {
+    fn encode(
+        &mut self,
+        message: &EncodedMessage,
+        output: &mut Output,
+    ) -> Result<usize, EncodeError> {
         let entries = message.entries();
         let message = message.as_ref();
         match (self, entries) {
-            (StreamEncoder::MsgApp(encoder), None) => encoder.encode(message, to),
+            (StreamEncoder::MsgApp(encoder), None) => encoder.encode(message, output),
             (StreamEncoder::MsgApp(encoder), Some(entries)) => {
-                encoder.encode_shared(message, entries, to)
+                encoder.encode_shared(message, entries, output)
             }
-            (StreamEncoder::Message(encoder), None) => encoder.encode(message, to),
+            (StreamEncoder::Message(encoder), None) => encoder.encode(message, output),
             (StreamEncoder::Message(encoder), Some(entries)) => {
-                encoder.encode_shared(message, entries, to)
+                encoder.encode_shared(message, entries, output)
             }
         }
     }

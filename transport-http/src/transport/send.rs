@@ -2,18 +2,18 @@
 
 use transport_core::{
     MemberId,
-    lane::{DropReason, NotQueued},
+    priority_queue::{DropReason, NotQueued},
     raftpb::Message,
 };
 
 use super::Transport;
 use crate::{
+    peer_table::PeerTable,
     queue::encoded_message::{EncodedMessage, EncodedMessages, has_appends},
-    raft::{Raft, Reports, SnapshotStatus},
-    roster::Roster,
+    raft::{Raft, RaftCallbacks, SnapshotStatus},
     snapshot::{
         leader::KnownLeader,
-        traits::{OutgoingSnapshot, tell},
+        traits::{OutgoingSnapshot, notify_done},
     },
     stream::outbox::PendingWrites,
 };
@@ -26,53 +26,53 @@ impl<R: Raft> Transport<R> {
         if messages.is_empty() {
             return;
         }
-        let roster = self.roster();
+        let peer_table = self.peer_table();
 
         // Sharing encoded entries is pointless if there is only one peer.
-        let is_shared = roster.peers.len() > 1 && has_appends(&messages);
+        let is_shared = peer_table.peers.len() > 1 && has_appends(&messages);
         let messages = if is_shared {
-            self.0.env.sent.share(&mut messages)
+            self.0.env.sent_entries.share(&mut messages)
         } else {
             EncodedMessages::unshared(&mut messages)
         };
-        self.queue(&roster, messages, &mut |_, _| {});
+        self.enqueue(&peer_table, messages, &mut |_, _| {});
     }
 
     /// Like [`send`](Transport::send), but returns the messages that could not be queued, each with the reason. A
     /// queued message can still be lost. This uses more CPU time, because entries are encoded separately for each peer.
     #[must_use = "`send` is faster if the refused messages do not matter"]
     pub fn try_send(&self, mut messages: Vec<Message>) -> Vec<NotQueued> {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         let messages = EncodedMessages::unshared(&mut messages);
-        self.queue(&self.roster(), messages, &mut |message, reason| {
+        self.enqueue(&self.peer_table(), messages, &mut |message, reason| {
             let message = message.into_message();
-            refused.push(NotQueued { message, reason });
+            rejected.push(NotQueued { message, reason });
         });
-        refused
+        rejected
     }
 
-    fn queue(
+    fn enqueue(
         &self,
-        roster: &Roster,
+        peer_table: &PeerTable,
         mut messages: EncodedMessages<'_>,
-        dropped: &mut impl FnMut(EncodedMessage, DropReason),
+        on_drop: &mut impl FnMut(EncodedMessage, DropReason),
     ) {
         let mut pending_writes = PendingWrites::default();
         while let Some(to) = messages.first().map(|message| message.to) {
-            if let Some(peer) = roster.peers.get(&to) {
+            if let Some(peer) = peer_table.peers.get(&to) {
                 // This also consumes any directly following messages for the same peer.
-                peer.send(&mut messages, &mut pending_writes, dropped);
+                peer.send(&mut messages, &mut pending_writes, on_drop);
                 continue;
             }
             let Some(message) = messages.next() else {
                 break;
             };
             if to == 0 {
-                dropped(message, DropReason::UnknownPeer);
+                on_drop(message, DropReason::UnknownPeer);
                 continue;
             }
-            if let Some(remote) = roster.remotes.get(&to) {
-                remote.send(message, dropped);
+            if let Some(remote) = peer_table.remotes.get(&to) {
+                remote.send(message, on_drop);
             } else {
                 let unrouted = &self.0.env.metrics.unrouted;
                 unrouted.count(DropReason::UnknownPeer, 1);
@@ -84,7 +84,7 @@ impl<R: Raft> Transport<R> {
                     "unknown-target-peer-id" = %MemberId(to),
                     "ignored message send request; unknown remote peer target"
                 );
-                dropped(message, DropReason::UnknownPeer);
+                on_drop(message, DropReason::UnknownPeer);
             }
         }
         // Flush only after the whole batch is queued, so that each connection needs a single write.
@@ -99,22 +99,22 @@ impl<R: Raft> Transport<R> {
     /// another member is elected, the sender aborts the transfer; if the transfer is resumable, the receiver aborts it
     /// too. A transfer that cannot resume, such as one to an etcd member, fails as soon as the next leader is elected.
     pub fn set_leader(&self, term: u64, leader: Option<MemberId>) {
-        let known = KnownLeader { term, id: leader };
-        self.0.env.leader.send_replace(known);
-        self.0.transfers.end_if_replaced(known);
+        let known_leader = KnownLeader { term, id: leader };
+        self.0.env.leader.send_replace(known_leader);
+        self.0.transfers.cancel_if_leader_changed(known_leader);
     }
 
     /// Sends a snapshot with its database in the background. The outcome is reported through [`Raft::report_snapshot`],
     /// even if the peer is unknown.
     pub fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
         let to = snapshot.message.to;
-        if let Some(peer) = self.roster().peers.get(&to) {
+        if let Some(peer) = self.peer_table().peers.get(&to) {
             return peer.snapshots.send(snapshot);
         }
         tracing::warn!("remote-peer-id" = %MemberId(to), "refused to send database snapshot to an unknown peer");
         self.0
-            .owner
+            .raft_handle
             .report_snapshot(MemberId(to), SnapshotStatus::Failure);
-        tell(snapshot.done, false);
+        notify_done(snapshot.done, false);
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 use transport_core::MemberId;
 
 use super::Transport;
-use crate::{raft::Raft, roster::Roster};
+use crate::{peer_table::PeerTable, raft::Raft};
 
 /// Timeout for sending the queued messages. It is also the longest that an unresponsive peer can delay a stop.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -22,11 +22,11 @@ impl<R: Raft> Transport<R> {
     pub async fn stop(&self) {
         let env = &self.0.env;
         let close = CloseOnDrop(self);
-        let roster = self.roster();
-        if !is_flushed(&roster) {
+        let peer_table = self.peer_table();
+        if !is_flushed(&peer_table) {
             let flush = env.cancel.clone().run_until_cancelled_owned(async move {
                 let deadline = Instant::now() + FLUSH_TIMEOUT;
-                while !is_flushed(&roster) && Instant::now() < deadline {
+                while !is_flushed(&peer_table) && Instant::now() < deadline {
                     sleep(FLUSH_POLL_INTERVAL).await;
                 }
             });
@@ -39,9 +39,12 @@ impl<R: Raft> Transport<R> {
     }
 }
 
-fn is_flushed(roster: &Roster) -> bool {
-    roster.peers.values().all(|peer| peer.is_flushed())
-        && roster.remotes.values().all(|remote| remote.is_flushed())
+fn is_flushed(peer_table: &PeerTable) -> bool {
+    peer_table.peers.values().all(|peer| peer.is_flushed())
+        && peer_table
+            .remotes
+            .values()
+            .all(|remote| remote.is_flushed())
 }
 
 /// Closes the connections and cancels all tasks, even if `stop` is cancelled during the flush.
@@ -50,14 +53,14 @@ struct CloseOnDrop<'a, R: Raft>(&'a Transport<R>);
 impl<R: Raft> Drop for CloseOnDrop<'_, R> {
     fn drop(&mut self) {
         let Transport(state) = self.0;
-        let roster = state.roster.change(|roster| {
+        let peer_table = state.peer_table.update(|peer_table| {
             state.env.cancel.cancel();
-            mem::take(roster)
+            mem::take(peer_table)
         });
-        for remote in roster.remotes.values() {
+        for remote in peer_table.remotes.values() {
             remote.stop();
         }
-        for (id, peer) in &roster.peers {
+        for (id, peer) in &peer_table.peers {
             self.0.stop_peer(MemberId(*id), peer);
         }
         state.env.tracker.close();

@@ -1,4 +1,4 @@
-//! Members on a network in memory, for tests with a paused clock.
+//! Members on an in-memory network, for tests with a paused clock.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -15,7 +15,7 @@ pub(crate) fn listen(net: &MemoryNetwork, id: u64) -> MemoryListener {
     net.listen(address).unwrap()
 }
 
-pub(crate) fn member(net: &MemoryNetwork, id: u64) -> Member {
+pub(crate) fn start_member(net: &MemoryNetwork, id: u64) -> Member {
     let listener = listen(net, id);
     let connector = Arc::new(net.clone());
     Member::start_on(
@@ -28,12 +28,12 @@ pub(crate) fn member(net: &MemoryNetwork, id: u64) -> Member {
 }
 
 /// Starts two members and waits for their streams.
-pub(crate) async fn pair(net: &MemoryNetwork) -> (Member, Member) {
-    let a = member(net, 1);
-    let b = member(net, 2);
-    a.add(&b);
-    b.add(&a);
-    a.streams_up(1).await;
-    b.streams_up(1).await;
+pub(crate) async fn start_pair(net: &MemoryNetwork) -> (Member, Member) {
+    let a = start_member(net, 1);
+    let b = start_member(net, 2);
+    a.add_peer(&b);
+    b.add_peer(&a);
+    a.wait_for_streams(1).await;
+    b.wait_for_streams(1).await;
     (a, b)
 }

@@ -1,4 +1,4 @@
-//! Helpers of the tests: a raft that records its calls, members on loopback sockets, and raw HTTP for both ends.
+//! Test helpers: a mock Raft that records its calls, members on loopback sockets, and a raw HTTP client and server.
 
 #![allow(dead_code, reason = "each test uses its part")]
 
@@ -34,19 +34,19 @@ use transport_http::{
 };
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5d94_8785_6336_506b);
-/// A test that waits this long has failed.
+/// How long a test waits before it fails.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Awaits the future, and panics after [`TIMEOUT`].
-pub(crate) async fn soon<F: Future>(what: &str, future: F) -> F::Output {
+pub(crate) async fn with_timeout<F: Future>(description: &str, future: F) -> F::Output {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(output) => output,
-        Err(_) => panic!("waited in vain for {what}"),
+        Err(_) => panic!("waited in vain for {description}"),
     }
 }
 
 /// Sets the timeouts to an hour, so that a test fails if the transport waits for one.
-pub(crate) fn endless(config: &mut TransportConfig) {
+pub(crate) fn long_timeouts(config: &mut TransportConfig) {
     const HOUR: Duration = Duration::from_secs(3600);
     config.read_timeout = HOUR;
     config.write_timeout = HOUR;
@@ -54,30 +54,30 @@ pub(crate) fn endless(config: &mut TransportConfig) {
     config.limits.snapshot_chunk_timeout = HOUR;
 }
 
-/// A report of the transport to raft.
+/// A report from the transport to Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
     Unreachable(MemberId),
     Snapshot(MemberId, SnapshotStatus),
 }
 
-/// A raft that passes all calls to the test.
+/// A mock Raft that forwards all calls to the test.
 pub(crate) struct TestRaft {
     messages: mpsc::UnboundedSender<Message>,
     reports: mpsc::UnboundedSender<Report>,
     pub removed: Mutex<Vec<MemberId>>,
     /// The result of `process`.
-    pub answer: Mutex<Result<(), ProcessError>>,
-    /// While this is closed, `process` waits.
+    pub process_result: Mutex<Result<(), ProcessError>>,
+    /// `process` waits until it can acquire a permit from this semaphore.
     pub gate: Semaphore,
-    /// Number of the next calls that panic.
+    /// Number of upcoming calls that will panic.
     pub panics: AtomicUsize,
 }
 
 impl TestRaft {
-    fn panic_if_told(&self) {
-        let left = |left: usize| left.checked_sub(1);
-        if self.panics.fetch_update(SeqCst, SeqCst, left).is_ok() {
+    fn panic_if_requested(&self) {
+        let decrement = |decrement: usize| decrement.checked_sub(1);
+        if self.panics.fetch_update(SeqCst, SeqCst, decrement).is_ok() {
             panic!("on purpose");
         }
     }
@@ -85,10 +85,10 @@ impl TestRaft {
 
 impl Raft for TestRaft {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        self.panic_if_told();
-        let _open = self.gate.acquire().await.unwrap();
+        self.panic_if_requested();
+        let _permit = self.gate.acquire().await.unwrap();
         let _ = self.messages.send(message);
-        self.answer.lock().unwrap().clone()
+        self.process_result.lock().unwrap().clone()
     }
 
     fn is_id_removed(&self, id: MemberId) -> bool {
@@ -96,12 +96,12 @@ impl Raft for TestRaft {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        self.panic_if_told();
+        self.panic_if_requested();
         let _ = self.reports.send(Report::Unreachable(id));
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
-        self.panic_if_told();
+        self.panic_if_requested();
         let _ = self.reports.send(Report::Snapshot(id, status));
     }
 }
@@ -116,7 +116,7 @@ pub(crate) struct Member {
     pub messages: mpsc::UnboundedReceiver<Message>,
     pub reports: mpsc::UnboundedReceiver<Report>,
     shutdown: CancellationToken,
-    serving: Option<JoinHandle<()>>,
+    server_task: Option<JoinHandle<()>>,
 }
 
 impl Member {
@@ -128,10 +128,10 @@ impl Member {
         id: u64,
         configure: impl FnOnce(&mut TransportConfig),
     ) -> Member {
-        Member::start_full(id, configure, Arc::new(NoSnapshots)).await
+        Member::start_with_sink(id, configure, Arc::new(NoSnapshots)).await
     }
 
-    pub(crate) async fn start_full(
+    pub(crate) async fn start_with_sink(
         id: u64,
         configure: impl FnOnce(&mut TransportConfig),
         sink: Arc<dyn SnapshotSink>,
@@ -150,13 +150,13 @@ impl Member {
         sink: Arc<dyn SnapshotSink>,
     ) -> Member {
         let recorder = TestRecorder::default();
-        let (messages, received) = mpsc::unbounded_channel();
-        let (reports, reported) = mpsc::unbounded_channel();
+        let (messages, message_rx) = mpsc::unbounded_channel();
+        let (reports, report_rx) = mpsc::unbounded_channel();
         let raft = Arc::new(TestRaft {
             messages,
             reports,
             removed: Mutex::default(),
-            answer: Mutex::new(Ok(())),
+            process_result: Mutex::new(Ok(())),
             gate: Semaphore::new(1000),
             panics: AtomicUsize::new(0),
         });
@@ -167,7 +167,7 @@ impl Member {
         configure(&mut config);
         let transport = Transport::start(config, Arc::clone(&raft)).unwrap();
         let shutdown = CancellationToken::new();
-        let serving = tokio::spawn(serve_peers(
+        let server_task = tokio::spawn(serve_peers(
             acceptor,
             transport.clone(),
             fallback,
@@ -179,10 +179,10 @@ impl Member {
             transport,
             raft,
             recorder,
-            messages: received,
-            reports: reported,
+            messages: message_rx,
+            reports: report_rx,
             shutdown,
-            serving: Some(serving),
+            server_task: Some(server_task),
         }
     }
 
@@ -190,69 +190,76 @@ impl Member {
         vec![format!("http://{}", self.address)]
     }
 
-    pub(crate) fn add(&self, other: &Member) {
+    pub(crate) fn add_peer(&self, other: &Member) {
         self.transport.add_peer(other.id, &other.urls()).unwrap();
     }
 
-    pub(crate) fn add_at_port(&self, id: u64, port: u16) {
+    pub(crate) fn add_peer_at_port(&self, id: u64, port: u16) {
         let urls = [format!("http://127.0.0.1:{port}")];
         self.transport.add_peer(MemberId(id), &urls).unwrap();
     }
 
-    /// Waits for the next message to raft.
-    pub(crate) async fn message(&mut self) -> Message {
-        soon("a message", self.messages.recv()).await.unwrap()
+    /// Waits for the next message that is delivered to Raft.
+    pub(crate) async fn next_message(&mut self) -> Message {
+        with_timeout("a message", self.messages.recv())
+            .await
+            .unwrap()
     }
 
-    /// Waits for the next report to raft.
-    pub(crate) async fn report(&mut self) -> Report {
-        soon("a report", self.reports.recv()).await.unwrap()
+    /// Waits for the next report to Raft.
+    pub(crate) async fn next_report(&mut self) -> Report {
+        with_timeout("a report", self.reports.recv()).await.unwrap()
     }
 
     pub(crate) async fn expect_snapshot_report(&mut self, to: u64, status: SnapshotStatus) {
-        assert_eq!(self.report().await, Report::Snapshot(MemberId(to), status));
+        assert_eq!(
+            self.next_report().await,
+            Report::Snapshot(MemberId(to), status)
+        );
     }
 
     pub(crate) fn send(&self, message: Message) {
         self.transport.send(vec![message]);
     }
 
-    pub(crate) async fn until_metric(&self, name: &str, wanted: f64) {
-        self.recorder.until(name, |value| value == wanted).await;
+    pub(crate) async fn wait_for_metric(&self, name: &str, expected: f64) {
+        self.recorder
+            .wait_until(name, |value| value == expected)
+            .await;
     }
 
     pub(crate) fn metric(&self, name: &str) -> f64 {
         self.recorder.value(name)
     }
 
-    /// Waits for the first link heartbeat on both streams from `other`.
-    pub(crate) async fn streams_up(&self, count: usize) {
-        // Each heartbeat has two bytes.
+    /// Waits for the first link heartbeat on both streams from each of `count` peers.
+    pub(crate) async fn wait_for_streams(&self, count: usize) {
+        // Each heartbeat counts as two bytes.
         let bytes = 2.0 * 2.0 * count as f64;
         self.recorder
-            .until("etcd_network_peer_received_bytes_total{From=0}", |value| {
+            .wait_until("etcd_network_peer_received_bytes_total{From=0}", |value| {
                 value >= bytes
             })
             .await;
     }
 
     pub(crate) async fn stop(mut self) {
-        soon("the transport to stop", self.transport.stop()).await;
+        with_timeout("the transport to stop", self.transport.stop()).await;
         self.shutdown.cancel();
-        soon("the port to close", self.serving.take().unwrap())
+        with_timeout("the port to close", self.server_task.take().unwrap())
             .await
             .unwrap();
     }
 }
 
 /// Starts two members and waits for their streams.
-pub(crate) async fn pair() -> (Member, Member) {
+pub(crate) async fn start_pair() -> (Member, Member) {
     let a = Member::start(1).await;
     let b = Member::start(2).await;
-    a.add(&b);
-    b.add(&a);
-    a.streams_up(1).await;
-    b.streams_up(1).await;
+    a.add_peer(&b);
+    b.add_peer(&a);
+    a.wait_for_streams(1).await;
+    b.wait_for_streams(1).await;
     (a, b)
 }
 
@@ -284,7 +291,7 @@ pub(crate) fn snapshot(from: u64, to: u64, index: u64) -> Message {
 }
 
 /// Sets short timeouts, for tests that wait for them.
-pub(crate) fn hurried(config: &mut TransportConfig) {
+pub(crate) fn short_timeouts(config: &mut TransportConfig) {
     config.read_timeout = Duration::from_millis(600);
     config.write_timeout = Duration::from_millis(600);
     config.limits.snapshot_chunk_timeout = Duration::from_millis(600);

@@ -1,4 +1,4 @@
-//! Raw HTTP/1.1 for both ends of a socket, so that the code under test is not checked against itself.
+//! A raw HTTP/1.1 client and server, so that the code under test is not checked against itself.
 
 use std::net::SocketAddr;
 
@@ -7,10 +7,10 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::{CLUSTER, soon};
+use super::{CLUSTER, with_timeout};
 
 /// A socket with a read buffer.
-pub(crate) struct Raw {
+pub(crate) struct RawConnection {
     pub socket: TcpStream,
     buffer: Vec<u8>,
 }
@@ -18,9 +18,9 @@ pub(crate) struct Raw {
 /// Start line and headers. Header names are in lower case.
 #[derive(Debug)]
 pub(crate) struct Head {
-    pub start: String,
+    pub start_line: String,
     pub headers: Vec<(String, String)>,
-    /// The unchanged text.
+    /// The head exactly as it was received.
     pub text: String,
 }
 
@@ -34,70 +34,76 @@ impl Head {
     }
 
     pub(crate) fn status(&self) -> u16 {
-        self.start.split(' ').nth(1).unwrap().parse().unwrap()
+        self.start_line.split(' ').nth(1).unwrap().parse().unwrap()
     }
 
     pub(crate) fn path(&self) -> &str {
-        self.start.split(' ').nth(1).unwrap()
+        self.start_line.split(' ').nth(1).unwrap()
     }
 }
 
-impl Raw {
-    pub(crate) fn new(socket: TcpStream) -> Raw {
-        Raw {
+impl RawConnection {
+    pub(crate) fn new(socket: TcpStream) -> RawConnection {
+        RawConnection {
             socket,
             buffer: Vec::new(),
         }
     }
 
-    pub(crate) async fn connect(address: SocketAddr) -> Raw {
-        Raw::new(
-            soon("a connection", TcpStream::connect(address))
+    pub(crate) async fn connect(address: SocketAddr) -> RawConnection {
+        RawConnection::new(
+            with_timeout("a connection", TcpStream::connect(address))
                 .await
                 .unwrap(),
         )
     }
 
-    pub(crate) async fn accept(listener: &TcpListener) -> Raw {
-        Raw::new(soon("a dial", listener.accept()).await.unwrap().0)
+    pub(crate) async fn accept(listener: &TcpListener) -> RawConnection {
+        RawConnection::new(with_timeout("a dial", listener.accept()).await.unwrap().0)
     }
 
     pub(crate) async fn write(&mut self, bytes: impl AsRef<[u8]>) {
-        soon("a write", self.socket.write_all(bytes.as_ref()))
+        with_timeout("a write", self.socket.write_all(bytes.as_ref()))
             .await
             .unwrap();
     }
 
     /// Closes the connection on this side.
-    pub(crate) async fn end(&mut self) {
-        soon("an end", self.socket.shutdown()).await.unwrap();
+    pub(crate) async fn shutdown(&mut self) {
+        with_timeout("an end", self.socket.shutdown())
+            .await
+            .unwrap();
     }
 
-    /// Reads more bytes. Returns false at the end of the connection, also after a reset.
+    /// Reads more bytes into the buffer. Returns false if the connection was closed or reset.
     pub(crate) async fn fill(&mut self) -> bool {
-        let mut piece = [0; 16 << 10];
-        match soon("bytes", self.socket.read(&mut piece)).await {
+        let mut buf = [0; 16 << 10];
+        match with_timeout("bytes", self.socket.read(&mut buf)).await {
             Ok(0) | Err(_) => false,
-            Ok(read) => {
-                self.buffer.extend_from_slice(&piece[..read]);
+            Ok(len) => {
+                self.buffer.extend_from_slice(&buf[..len]);
                 true
             }
         }
     }
 
-    /// Reads the head of a request or answer. Returns `None` if the connection ends before it.
-    pub(crate) async fn head(&mut self) -> Option<Head> {
+    /// Reads the head of a request or response. Returns `None` if the connection closes first.
+    pub(crate) async fn read_head(&mut self) -> Option<Head> {
         loop {
-            if let Some(end) = self.buffer.windows(4).position(|four| four == b"\r\n\r\n") {
+            if let Some(end) = self
+                .buffer
+                .windows(4)
+                .position(|window| window == b"\r\n\r\n")
+            {
                 let text = String::from_utf8(self.buffer.drain(..end + 4).collect()).unwrap();
                 let mut lines = text.trim_end().split("\r\n");
-                let start = lines.next().unwrap().to_owned();
+                let start_line = lines.next().unwrap().to_owned();
                 let headers = lines
                     .map(|line| line.split_once(':').unwrap())
                     .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
                     .collect();
                 return Some(Head {
-                    start,
+                    start_line,
                     headers,
                     text,
                 });
@@ -108,7 +114,7 @@ impl Raw {
         }
     }
 
-    pub(crate) async fn exactly(&mut self, bytes: usize) -> Vec<u8> {
+    pub(crate) async fn read_exact(&mut self, bytes: usize) -> Vec<u8> {
         while self.buffer.len() < bytes {
             assert!(self.fill().await, "the connection ended early");
         }
@@ -117,9 +123,9 @@ impl Raw {
 
     /// Reads one chunk of a chunked body. Returns `None` for the last one, and an error if the connection ends without
     /// it.
-    pub(crate) async fn chunk(&mut self) -> Result<Option<Vec<u8>>, &'static str> {
+    pub(crate) async fn read_chunk(&mut self) -> Result<Option<Vec<u8>>, &'static str> {
         loop {
-            if let Some(end) = self.buffer.windows(2).position(|two| two == b"\r\n") {
+            if let Some(end) = self.buffer.windows(2).position(|window| window == b"\r\n") {
                 let size = std::str::from_utf8(&self.buffer[..end]).unwrap();
                 let size = usize::from_str_radix(size, 16).unwrap();
                 if self.buffer.len() >= end + 4 + size {
@@ -134,22 +140,22 @@ impl Raw {
         }
     }
 
-    /// Reads a whole chunked body.
-    pub(crate) async fn chunked(&mut self) -> Result<Vec<u8>, &'static str> {
-        let mut whole = Vec::new();
-        while let Some(chunk) = self.chunk().await? {
-            whole.extend_from_slice(&chunk);
+    /// Reads a complete chunked body.
+    pub(crate) async fn read_chunked_body(&mut self) -> Result<Vec<u8>, &'static str> {
+        let mut body = Vec::new();
+        while let Some(chunk) = self.read_chunk().await? {
+            body.extend_from_slice(&chunk);
         }
-        Ok(whole)
+        Ok(body)
     }
 
     /// Reads the body after this head.
-    pub(crate) async fn body(&mut self, head: &Head) -> Vec<u8> {
+    pub(crate) async fn read_body(&mut self, head: &Head) -> Vec<u8> {
         if let Some(length) = head.header("content-length") {
-            return self.exactly(length.parse().unwrap()).await;
+            return self.read_exact(length.parse().unwrap()).await;
         }
         if head.header("transfer-encoding") == Some("chunked") {
-            return self.chunked().await.unwrap();
+            return self.read_chunked_body().await.unwrap();
         }
         Vec::new()
     }
@@ -185,54 +191,55 @@ pub(crate) async fn open_stream(
     kind: &str,
     from: u64,
     to: u64,
-) -> (Raw, Head) {
-    let mut raw = Raw::connect(address).await;
+) -> (RawConnection, Head) {
+    let mut connection = RawConnection::connect(address).await;
     let path = format!("/raft/stream/{kind}/{from:x}");
     let to = format!("{to:x}");
-    raw.write(request("GET", &path, &[("X-Raft-To", &to)]))
+    connection
+        .write(request("GET", &path, &[("X-Raft-To", &to)]))
         .await;
-    let head = raw.head().await.unwrap();
-    (raw, head)
+    let head = connection.read_head().await.unwrap();
+    (connection, head)
 }
 
-/// Listens as a peer that the test plays.
+/// Binds a listener for a fake peer that the test controls.
 pub(crate) async fn fake_peer() -> (TcpListener, Vec<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = vec![format!("http://{}", listener.local_addr().unwrap())];
     (listener, urls)
 }
 
-/// Accepts dials until one requests a stream of this kind. Other connections stay open without an answer.
+/// Accepts connections until one requests a stream of this kind. The others are left open without a response.
 pub(crate) async fn accept_stream(
     listener: &TcpListener,
     kind: &str,
-    others: &mut Vec<Raw>,
-) -> (Raw, Head) {
+    others: &mut Vec<RawConnection>,
+) -> (RawConnection, Head) {
     loop {
-        let mut raw = Raw::accept(listener).await;
-        let Some(head) = raw.head().await else {
+        let mut connection = RawConnection::accept(listener).await;
+        let Some(head) = connection.read_head().await else {
             continue;
         };
         if head.path().starts_with(&format!("/raft/stream/{kind}/")) {
-            return (raw, head);
+            return (connection, head);
         }
-        others.push(raw);
+        others.push(connection);
     }
 }
 
-/// The answer that accepts a stream.
+/// The response that accepts a stream.
 pub(crate) const STREAM_OK: &str = "HTTP/1.1 200 OK\r\nX-Server-Version: 3.6.0\r\nX-Etcd-Cluster-ID: 5d9487856336506b\r\nTransfer-Encoding: chunked\r\n\r\n";
 
 /// Encodes one chunk.
-pub(crate) fn chunk(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_chunk(bytes: &[u8]) -> Vec<u8> {
     let mut chunk = format!("{:x}\r\n", bytes.len()).into_bytes();
     chunk.extend_from_slice(bytes);
     chunk.extend_from_slice(b"\r\n");
     chunk
 }
 
-/// Encodes a short answer.
-pub(crate) fn answer(status: &str, headers: &str, body: &str) -> String {
+/// Encodes a short response.
+pub(crate) fn encode_response(status: &str, headers: &str, body: &str) -> String {
     format!(
         "HTTP/1.1 {status}\r\n{headers}Content-Length: {}\r\n\r\n{body}",
         body.len()

@@ -1,10 +1,10 @@
-//! The transport over time, on a network in memory with a paused clock: idle streams, probes, silent links.
+//! Time-dependent behaviour, on an in-memory network with a paused clock: idle streams, probes and silent links.
 
 use std::{io, sync::Arc, time::Duration};
 
 use crate::common::{
     self, Member,
-    memory::{listen, member, pair},
+    memory::{listen, start_member, start_pair},
     message, raw,
 };
 use tokio::{
@@ -23,7 +23,7 @@ const ROUND_TRIPS: &str = "etcd_network_peer_round_trip_time_seconds{To=2}";
 #[tokio::test(start_paused = true)]
 async fn an_idle_hour_opens_no_new_connection() {
     let net = MemoryNetwork::default();
-    let (a, b) = pair(&net).await;
+    let (a, b) = start_pair(&net).await;
     sleep(Duration::from_secs(10)).await;
     // Two streams and a prober in each direction. Probes reuse their connection.
     assert_eq!(net.opened(), 6);
@@ -37,9 +37,9 @@ async fn an_idle_hour_opens_no_new_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_read_timeout_does_not_starve_readers_of_go_3_4() {
-    // Go 3.4 has a fixed read timeout of 5 s.
-    const GO_3_4_READ_TIMEOUT: Duration = Duration::from_secs(5);
+async fn a_long_read_timeout_does_not_starve_etcd_3_4_readers() {
+    // etcd 3.4 has a fixed read timeout of 5 s.
+    const ETCD_3_4_READ_TIMEOUT: Duration = Duration::from_secs(5);
     let net = MemoryNetwork::default();
     let listener = listen(&net, 1);
     let a = Member::start_on(
@@ -49,13 +49,13 @@ async fn a_long_read_timeout_does_not_starve_readers_of_go_3_4() {
         |config| config.read_timeout = Duration::from_secs(30),
         Arc::new(NoSnapshots),
     );
-    a.add_at_port(2, 2);
+    a.add_peer_at_port(2, 2);
     let url = PeerUrl::parse("http://127.0.0.1:1").unwrap();
-    let mut io = net.connect(&url, GO_3_4_READ_TIMEOUT).await.unwrap();
+    let mut io = net.connect(&url, ETCD_3_4_READ_TIMEOUT).await.unwrap();
     let request = raw::request("GET", "/raft/stream/message/2", &[("X-Raft-To", "1")]);
     io.write_all(request.as_bytes()).await.unwrap();
     for _ in 0..20 {
-        let read = timeout(GO_3_4_READ_TIMEOUT, io.read(&mut [0; 1024])).await;
+        let read = timeout(ETCD_3_4_READ_TIMEOUT, io.read(&mut [0; 1024])).await;
         assert!(read.expect("a byte in time").unwrap() > 0);
     }
     a.stop().await;
@@ -64,7 +64,7 @@ async fn a_long_read_timeout_does_not_starve_readers_of_go_3_4() {
 #[tokio::test(start_paused = true)]
 async fn both_probers_measure_a_round_trip_every_4_s() {
     let net = MemoryNetwork::default();
-    let (a, b) = pair(&net).await;
+    let (a, b) = start_pair(&net).await;
     sleep(Duration::from_secs(5)).await;
     let before = a.metric(ROUND_TRIPS);
     sleep(Duration::from_secs(40)).await;
@@ -76,19 +76,19 @@ async fn both_probers_measure_a_round_trip_every_4_s() {
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_peer_has_no_round_trip() {
     let net = MemoryNetwork::default();
-    let a = member(&net, 1);
-    a.add_at_port(2, 2);
+    let a = start_member(&net, 1);
+    a.add_peer_at_port(2, 2);
     sleep(Duration::from_secs(60)).await;
     assert_eq!(a.metric(ROUND_TRIPS), 0.0);
     a.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_black_holed_link_is_left_within_the_read_timeout() {
+async fn a_black_holed_link_is_replaced_within_the_read_timeout() {
     let net = MemoryNetwork::default();
-    let (mut a, b) = pair(&net).await;
+    let (mut a, b) = start_pair(&net).await;
     sleep(Duration::from_millis(100)).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     net.swallow();
     // Writes succeed and their bytes are lost, so only the readers notice, each on its side.
     loop {
@@ -100,57 +100,57 @@ async fn a_black_holed_link_is_left_within_the_read_timeout() {
             break;
         }
     }
-    let took = begun.elapsed();
+    let elapsed = started.elapsed();
     // The last heartbeat arrived up to a third of the timeout earlier.
     assert!(
-        took > Duration::from_secs(3) && took < Duration::from_secs(6),
-        "{took:?}"
+        elapsed > Duration::from_secs(3) && elapsed < Duration::from_secs(6),
+        "{elapsed:?}"
     );
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dial_under_way_does_not_hold_up_stopping() {
+async fn an_in_flight_dial_does_not_delay_shutdown() {
     let net = MemoryNetwork::default();
-    let a = member(&net, 1);
+    let a = start_member(&net, 1);
     // The connection is accepted, and the request is never answered.
-    let mut silent = listen(&net, 2);
-    a.add_at_port(2, 2);
+    let mut silent_listener = listen(&net, 2);
+    a.add_peer_at_port(2, 2);
     let mut dials = Vec::new();
     while dials.len() < 4 {
-        let accepted = silent.accept(Duration::ZERO).await.unwrap();
+        let accepted = silent_listener.accept(Duration::ZERO).await.unwrap();
         dials.push(accepted.handshake.await.unwrap());
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     a.transport.stop().await;
-    assert!(begun.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() < Duration::from_secs(1));
     for mut dial in dials {
-        // The request, and then the end of the connection.
+        // Reads the request, followed by EOF.
         dial.read_to_end(&mut Vec::new()).await.unwrap();
     }
     a.stop().await;
 }
 
-/// A connector whose dials never end.
-struct Unanswered(Arc<Semaphore>);
+/// A connector whose dials never complete.
+struct HangingConnector(Arc<Semaphore>);
 
-impl Connector for Unanswered {
+impl Connector for HangingConnector {
     fn connect<'a>(&'a self, _: &'a PeerUrl, _: Duration) -> BoxFuture<'a, io::Result<BoxIo>> {
-        let begun = Arc::clone(&self.0);
+        let dials_started = Arc::clone(&self.0);
         Box::pin(async move {
-            begun.add_permits(1);
+            dials_started.add_permits(1);
             std::future::pending().await
         })
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connect_under_way_does_not_hold_up_stopping() {
+async fn a_pending_connect_does_not_delay_shutdown() {
     let net = MemoryNetwork::default();
-    let begun = Arc::new(Semaphore::new(0));
+    let dials_started = Arc::new(Semaphore::new(0));
     let listener = listen(&net, 1);
-    let connector = Arc::new(Unanswered(Arc::clone(&begun)));
+    let connector = Arc::new(HangingConnector(Arc::clone(&dials_started)));
     let a = Member::start_on(
         1,
         listener.local_addr(),
@@ -158,42 +158,42 @@ async fn a_connect_under_way_does_not_hold_up_stopping() {
         |config| config.connector = connector,
         Arc::new(NoSnapshots),
     );
-    a.add_at_port(2, 2);
+    a.add_peer_at_port(2, 2);
     // Two streams, and a message for the pipeline.
     a.send(message(MessageType::TimeoutNow, 1, 2));
-    let _dials = begun.acquire_many(3).await.unwrap();
-    let stopping = Instant::now();
+    let _dials = dials_started.acquire_many(3).await.unwrap();
+    let stop_started = Instant::now();
     a.transport.stop().await;
-    assert!(stopping.elapsed() < Duration::from_secs(1));
-    assert_eq!(Arc::strong_count(&begun), 2, "no dial is left");
+    assert!(stop_started.elapsed() < Duration::from_secs(1));
+    assert_eq!(Arc::strong_count(&dials_started), 2, "no dial is left");
     a.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_raft_does_not_hold_up_stopping() {
+async fn a_slow_raft_does_not_delay_shutdown() {
     let net = MemoryNetwork::default();
-    let (a, b) = pair(&net).await;
+    let (a, b) = start_pair(&net).await;
     let raft = Arc::clone(&a.raft);
     let _closed = raft.gate.acquire_many(1000).await.unwrap();
     b.send(message(MessageType::TimeoutNow, 2, 1));
     sleep(Duration::from_millis(100)).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     a.transport.stop().await;
-    assert!(begun.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() < Duration::from_secs(1));
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_pipeline_connection_is_given_up_before_the_server_does() {
+async fn an_idle_pipeline_connection_is_closed_before_the_server_times_out() {
     let net = MemoryNetwork::default();
-    let a = member(&net, 1);
+    let a = start_member(&net, 1);
     let mut acceptor = listen(&net, 2);
-    a.add_at_port(2, 2);
+    a.add_peer_at_port(2, 2);
     a.send(message(MessageType::TimeoutNow, 1, 2));
     // Picks the POST among the stream and probe requests.
-    let mut others = Vec::new();
-    let mut posted = loop {
+    let mut other_connections = Vec::new();
+    let mut post_connection = loop {
         let accepted = acceptor.accept(Duration::ZERO).await.unwrap();
         let mut io = accepted.handshake.await.unwrap();
         let mut head = [0; 4];
@@ -201,27 +201,27 @@ async fn an_idle_pipeline_connection_is_given_up_before_the_server_does() {
         if &head == b"POST" {
             break io;
         }
-        others.push(io);
+        other_connections.push(io);
     };
-    let mut read = Vec::new();
-    while !read.windows(4).any(|four| four == b"\r\n\r\n") {
-        posted.read_buf(&mut read).await.unwrap();
+    let mut received = Vec::new();
+    while !received.windows(4).any(|window| window == b"\r\n\r\n") {
+        post_connection.read_buf(&mut received).await.unwrap();
     }
-    posted
+    post_connection
         .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
         .await
         .unwrap();
-    let answered = Instant::now();
-    // The rest of the message, silence, and the end of the connection.
-    posted.read_to_end(&mut read).await.unwrap();
-    assert_eq!(answered.elapsed().as_secs(), 4);
+    let responded_at = Instant::now();
+    // Reads the rest of the message, then waits for the idle connection to close.
+    post_connection.read_to_end(&mut received).await.unwrap();
+    assert_eq!(responded_at.elapsed().as_secs(), 4);
     a.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn remotes_end_when_they_expire_or_their_member_is_removed() {
+async fn remotes_are_dropped_when_they_expire_or_their_member_is_removed() {
     let net = MemoryNetwork::default();
-    let a = member(&net, 1);
+    let a = start_member(&net, 1);
     let urls = "http://127.0.0.1:9";
     introduce(&net, 5, urls).await;
     introduce(&net, 6, urls).await;
@@ -230,23 +230,23 @@ async fn remotes_end_when_they_expire_or_their_member_is_removed() {
         a.transport.add_remote(MemberId(pinned), &urls).unwrap();
     }
     let unknown = "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
-    let known = |id| {
+    let is_known = |id| {
         let before = a.metric(unknown);
         a.send(message(MessageType::AppendResponse, 1, id));
         a.metric(unknown) == before
     };
     sleep(Duration::from_secs(10)).await;
-    assert_eq!([5, 7, 8].map(known), [true; 3]);
+    assert_eq!([5, 7, 8].map(is_known), [true; 3]);
     a.raft
         .removed
         .lock()
         .unwrap()
         .extend([MemberId(5), MemberId(7)]);
     sleep(Duration::from_secs(60)).await;
-    assert_eq!([5, 7, 8].map(known), [false, false, true]);
+    assert_eq!([5, 7, 8].map(is_known), [false, false, true]);
     sleep(Duration::from_secs(700)).await;
     assert_eq!(
-        [6, 8].map(known),
+        [6, 8].map(is_known),
         [false, true],
         "6 got nothing for ten minutes"
     );
@@ -254,10 +254,10 @@ async fn remotes_end_when_they_expire_or_their_member_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pipeline_workers_come_with_messages_and_go_without() {
+async fn pipeline_workers_start_on_demand_and_exit_when_idle() {
     let net = MemoryNetwork::default();
-    let a = member(&net, 1);
-    let b = member(&net, 2);
+    let a = start_member(&net, 1);
+    let b = start_member(&net, 2);
     let urls = b.urls();
     a.transport.add_remote(b.id, &urls).unwrap();
     let tasks = || {
@@ -293,7 +293,7 @@ async fn introduce(net: &MemoryNetwork, from: u64, urls: &str) {
         common::CLUSTER
     );
     io.write_all(head.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    io.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
+    let mut response = String::new();
+    io.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
 }

@@ -13,21 +13,24 @@ struct Follower {
 }
 
 impl Follower {
-    /// The next appends for it, with at most `most` entries each.
-    fn appends(&self, log: &[Entry], most: usize) -> Vec<Message> {
+    /// The next appends for this follower, with at most `max_entries` entries each.
+    fn appends(&self, log: &[Entry], max_entries: usize) -> Vec<Message> {
         let mut index = self.position;
         let append = |entries: &[Entry]| {
             let message = raftpb::append(1, self.member.id.0, index as u64, 1, entries.to_vec());
             index += entries.len();
             message
         };
-        log[self.position..].chunks(most).map(append).collect()
+        log[self.position..]
+            .chunks(max_entries)
+            .map(append)
+            .collect()
     }
 
     /// Receives messages until it has the whole log.
     async fn receive(&mut self, log: &[Entry]) {
         while self.position < log.len() {
-            let message = self.member.message().await;
+            let message = self.member.next_message().await;
             assert_eq!(message.index, self.position as u64);
             let end = self.position + message.entries.len();
             assert!(message.entries == log[self.position..end]);
@@ -36,7 +39,7 @@ impl Follower {
     }
 }
 
-fn attached(follower: &Follower) -> String {
+fn attached_metric(follower: &Follower) -> String {
     let id = follower.member.id;
     format!("rafthttp_stream_attached{{Remote={id},stream=streamMsgAppV2}}")
 }
@@ -55,11 +58,11 @@ async fn every_entry_is_encoded_once_for_all_followers() {
     let mut followers = Vec::new();
     for id in 2..=6 {
         let member = Member::start(id).await;
-        leader.add(&member);
+        leader.add_peer(&member);
         // The last follower requests no stream, so it gets all messages by the pipeline.
         if id < 6 {
-            member.add(&leader);
-            member.streams_up(1).await;
+            member.add_peer(&leader);
+            member.wait_for_streams(1).await;
         }
         let position = 0;
         followers.push(Follower { member, position });
@@ -68,8 +71,8 @@ async fn every_entry_is_encoded_once_for_all_followers() {
     for round in 0..60 {
         propose(&mut log, round);
         let mut batch = Vec::new();
-        for (at, follower) in followers.iter().enumerate() {
-            match at {
+        for (follower_index, follower) in followers.iter().enumerate() {
+            match follower_index {
                 // One follower is slow, and one gets small messages.
                 2 if round % 5 != 4 => {}
                 3 => batch.extend(follower.appends(&log, 2)),
@@ -77,8 +80,8 @@ async fn every_entry_is_encoded_once_for_all_followers() {
             }
         }
         leader.transport.send(batch);
-        for (at, follower) in followers.iter_mut().enumerate() {
-            if at != 2 || round % 5 == 4 {
+        for (follower_index, follower) in followers.iter_mut().enumerate() {
+            if follower_index != 2 || round % 5 == 4 {
                 follower.receive(&log).await;
             }
         }
@@ -86,10 +89,10 @@ async fn every_entry_is_encoded_once_for_all_followers() {
             // A stream breaks, and raft continues from an earlier entry, in the full form.
             let broken = &mut followers[1];
             broken.member.transport.remove_peer(leader.id);
-            let attached = attached(broken);
-            leader.until_metric(&attached, 0.0).await;
-            broken.member.add(&leader);
-            leader.until_metric(&attached, 1.0).await;
+            let attached = attached_metric(broken);
+            leader.wait_for_metric(&attached, 0.0).await;
+            broken.member.add_peer(&leader);
+            leader.wait_for_metric(&attached, 1.0).await;
             broken.position -= 20;
         }
     }
@@ -107,16 +110,16 @@ async fn every_entry_is_encoded_once_for_all_followers() {
 async fn a_single_follower_has_its_own_encoder() {
     let leader = Member::start(1).await;
     let member = Member::start(2).await;
-    leader.add(&member);
-    member.add(&leader);
-    member.streams_up(1).await;
+    leader.add_peer(&member);
+    member.add_peer(&leader);
+    member.wait_for_streams(1).await;
     let position = 0;
     let mut follower = Follower { member, position };
     let mut log = Vec::new();
     (0..20).for_each(|round| propose(&mut log, round));
     leader.transport.send(follower.appends(&log, 3));
     follower.receive(&log).await;
-    // The context of a read travels as an entry, but is none of the log.
+    // A read's context is sent as an entry, but is not part of the log.
     leader.transport.send(vec![Message {
         msg_type: MessageType::ReadIndexResponse as i32,
         from: 1,
@@ -124,7 +127,7 @@ async fn a_single_follower_has_its_own_encoder() {
         entries: vec![Entry::default()],
         ..Message::default()
     }]);
-    follower.member.message().await;
+    follower.member.next_message().await;
     assert_eq!(leader.recorder.value(ENCODES), log.len() as f64);
     leader.stop().await;
     follower.member.stop().await;

@@ -1,14 +1,16 @@
-//! Malicious or broken peers: streams that are cut at every byte, stop in the middle, or contain damaged or too large
+//! Malicious or broken peers: streams that are truncated at every byte, stall midway, or contain corrupt or oversized
 //! frames.
 //!
-//! Each of them costs only its own connection and a log line. Incomplete messages are never delivered.
+//! Each fault only closes its own connection and logs one line. Incomplete messages are never delivered.
 
 use std::sync::Arc;
 
 use crate::common::{
-    Member, append, hurried, message,
-    raw::{Raw, STREAM_OK, accept_stream, answer, chunk, fake_peer, request},
-    snapshot,
+    Member, append, message,
+    raw::{
+        RawConnection, STREAM_OK, accept_stream, encode_chunk, encode_response, fake_peer, request,
+    },
+    short_timeouts, snapshot,
 };
 use bytes::BytesMut;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
@@ -24,8 +26,8 @@ use transport_http::{SnapDir, TransportConfig};
 const LOCAL: u64 = 1;
 const PEER: u64 = 2;
 
-/// Dials again at once, so that hundreds of lost streams take little time.
-fn eager(config: &mut TransportConfig) {
+/// Redials immediately, so that hundreds of lost streams take little time.
+fn fast_redial(config: &mut TransportConfig) {
     config.dial_retry_frequency = 100_000.0;
 }
 
@@ -33,7 +35,7 @@ fn eager(config: &mut TransportConfig) {
 async fn member(configure: impl FnOnce(&mut TransportConfig)) -> (Member, TcpListener) {
     let (listener, urls) = fake_peer().await;
     let member = Member::start_with(LOCAL, |config| {
-        eager(config);
+        fast_redial(config);
         configure(config);
     })
     .await;
@@ -78,7 +80,7 @@ fn encode(kind: &str, messages: &[Message]) -> (BytesMut, Vec<usize>) {
 }
 
 /// Resets a connection, as a crash does.
-fn reset(raw: Raw) {
+fn reset(raw: RawConnection) {
     #[allow(deprecated, reason = "tokio 1.47 has no `set_zero_linger`")]
     raw.socket
         .set_linger(Some(std::time::Duration::ZERO))
@@ -86,14 +88,14 @@ fn reset(raw: Raw) {
 }
 
 /// Checks that a complete stream is delivered.
-async fn still_works(member: &mut Member, listener: &TcpListener, kind: &str) {
+async fn assert_stream_works(member: &mut Member, listener: &TcpListener, kind: &str) {
     let (mut raw, _) = accept_stream(listener, kind, &mut Vec::new()).await;
     raw.write(STREAM_OK).await;
     let (messages, bytes, _) = frames(kind);
-    raw.write(chunk(&bytes)).await;
+    raw.write(encode_chunk(&bytes)).await;
     let mut got = Vec::new();
     while got.len() < messages.len() {
-        got.push(member.message().await);
+        got.push(member.next_message().await);
     }
     // Control messages may overtake appends.
     got.sort_by_key(|message| message.index);
@@ -105,51 +107,51 @@ async fn still_works(member: &mut Member, listener: &TcpListener, kind: &str) {
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_at_any_byte_delivers_what_was_whole() {
+async fn a_stream_truncated_at_any_byte_delivers_its_complete_messages() {
     for kind in ["msgapp", "message"] {
         let (mut a, listener) = member(|_| {}).await;
         let (messages, bytes, ends) = frames(kind);
-        let mut others = Vec::new();
+        let mut other_connections = Vec::new();
         for cut in 0..=bytes.len() {
-            let (mut raw, _) = accept_stream(&listener, kind, &mut others).await;
+            let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
             raw.write(STREAM_OK).await;
-            raw.write(chunk(&bytes[..cut])).await;
+            raw.write(encode_chunk(&bytes[..cut])).await;
             drop(raw);
-            let whole = ends.iter().filter(|end| **end <= cut).count();
+            let complete_frames = ends.iter().filter(|end| **end <= cut).count();
             let mut got = Vec::new();
-            while got.len() < whole {
-                got.push(a.message().await);
+            while got.len() < complete_frames {
+                got.push(a.next_message().await);
             }
-            for message in &messages[..whole] {
+            for message in &messages[..complete_frames] {
                 assert!(got.contains(message), "{kind} cut at {cut}: {got:?}");
             }
         }
-        still_works(&mut a, &listener, kind).await;
+        assert_stream_works(&mut a, &listener, kind).await;
         assert!(a.messages.try_recv().is_err(), "nothing was made up");
         a.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_stream_reset_at_any_byte_makes_nothing_up() {
+async fn a_stream_reset_at_any_byte_delivers_no_spurious_message() {
     for kind in ["msgapp", "message"] {
         let (mut a, listener) = member(|_| {}).await;
         let (messages, bytes, _) = frames(kind);
-        let answer = [STREAM_OK.as_bytes(), &chunk(&bytes)].concat();
-        let mut others = Vec::new();
-        for cut in 0..answer.len() {
-            let (mut raw, _) = accept_stream(&listener, kind, &mut others).await;
-            raw.write(&answer[..cut]).await;
+        let response = [STREAM_OK.as_bytes(), &encode_chunk(&bytes)].concat();
+        let mut other_connections = Vec::new();
+        for cut in 0..response.len() {
+            let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
+            raw.write(&response[..cut]).await;
             reset(raw);
         }
         // The kernel may drop some messages at the reset. Those that arrive must be complete.
-        let (mut raw, _) = accept_stream(&listener, kind, &mut others).await;
+        let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
         let last = append(PEER, LOCAL, 77, 1);
         let (frame, _) = encode(kind, std::slice::from_ref(&last));
         raw.write(STREAM_OK).await;
-        raw.write(chunk(&frame)).await;
+        raw.write(encode_chunk(&frame)).await;
         loop {
-            let received = a.message().await;
+            let received = a.next_message().await;
             if received == last {
                 break;
             }
@@ -160,38 +162,38 @@ async fn a_stream_reset_at_any_byte_makes_nothing_up() {
 }
 
 #[tokio::test]
-async fn half_a_frame_and_then_silence_costs_the_stream_at_the_read_timeout() {
+async fn a_stream_stalled_mid_frame_is_closed_at_the_read_timeout() {
     for kind in ["msgapp", "message"] {
-        let (mut a, listener) = member(hurried).await;
+        let (mut a, listener) = member(short_timeouts).await;
         let (_, bytes, ends) = frames(kind);
         let (mut raw, _) = accept_stream(&listener, kind, &mut Vec::new()).await;
         raw.write(STREAM_OK).await;
-        raw.write(chunk(&bytes[..ends[0] - 1])).await;
+        raw.write(encode_chunk(&bytes[..ends[0] - 1])).await;
         assert!(!raw.fill().await, "closed by the reader");
         assert!(a.messages.try_recv().is_err());
-        still_works(&mut a, &listener, kind).await;
+        assert_stream_works(&mut a, &listener, kind).await;
         a.stop().await;
     }
 }
 
 #[tokio::test]
-async fn absurd_lengths_cost_a_message_stream_before_any_byte_of_the_body() {
+async fn an_oversized_length_closes_a_message_stream_before_the_body_is_read() {
     let (mut a, listener) = member(|_| {}).await;
-    let mut others = Vec::new();
+    let mut other_connections = Vec::new();
     for length in [u64::MAX, 1 << 63, (512 << 20) + 1] {
-        let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
+        let (mut raw, _) = accept_stream(&listener, "message", &mut other_connections).await;
         raw.write(STREAM_OK).await;
-        raw.write(chunk(&length.to_be_bytes())).await;
+        raw.write(encode_chunk(&length.to_be_bytes())).await;
         assert!(!raw.fill().await, "{length} is refused");
     }
-    still_works(&mut a, &listener, "message").await;
+    assert_stream_works(&mut a, &listener, "message").await;
     a.stop().await;
 }
 
 #[tokio::test]
-async fn versions_that_crash_go_are_refused_streams() {
+async fn streams_with_versions_that_crash_etcd_are_rejected() {
     let (mut a, listener) = member(|_| {}).await;
-    let mut others = Vec::new();
+    let mut other_connections = Vec::new();
     for version in [
         "3.6",
         "v3.6.0",
@@ -201,18 +203,18 @@ async fn versions_that_crash_go_are_refused_streams() {
         "99999999999999999999.0.0",
         "3.6.\u{e9}",
     ] {
-        let (mut raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
+        let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
         let headers = format!("X-Server-Version: {version}\r\n");
-        raw.write(answer("200 OK", &headers, "")).await;
+        raw.write(encode_response("200 OK", &headers, "")).await;
         assert!(!raw.fill().await, "{version:?} is refused");
     }
-    still_works(&mut a, &listener, "msgapp").await;
+    assert_stream_works(&mut a, &listener, "msgapp").await;
     a.stop().await;
 }
 
 #[tokio::test]
-async fn damaged_captures_of_real_members_cost_streams_only() {
-    const DAMAGES: usize = 40;
+async fn corrupt_captures_of_real_members_only_close_the_stream() {
+    const CORRUPTIONS: usize = 40;
     let mut rng = SmallRng::seed_from_u64(7);
     for (file, kind) in [
         ("message-from-3.5.1.http", "message"),
@@ -227,34 +229,34 @@ async fn damaged_captures_of_real_members_cost_streams_only() {
             .unwrap();
         let (mut a, listener) =
             member(|config| config.server_version = "3.7.0".parse().unwrap()).await;
-        let mut others = Vec::new();
-        for _ in 0..DAMAGES {
-            let (mut raw, _) = accept_stream(&listener, kind, &mut others).await;
-            let mut damaged = capture[start..].to_vec();
+        let mut other_connections = Vec::new();
+        for _ in 0..CORRUPTIONS {
+            let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
+            let mut corrupt = capture[start..].to_vec();
             for _ in 0..rng.random_range(1..4) {
-                let at = rng.random_range(0..damaged.len().min(8 << 10));
-                damaged[at] = rng.random();
+                let offset = rng.random_range(0..corrupt.len().min(8 << 10));
+                corrupt[offset] = rng.random();
             }
-            damaged.truncate(rng.random_range(1..=damaged.len()));
+            corrupt.truncate(rng.random_range(1..=corrupt.len()));
             // The reader may close the connection before it has read everything.
-            let _ = tokio::io::AsyncWriteExt::write_all(&mut raw.socket, &damaged).await;
+            let _ = tokio::io::AsyncWriteExt::write_all(&mut raw.socket, &corrupt).await;
             drop(raw);
         }
         let last = append(PEER, LOCAL, u64::MAX - 1, 1);
         let (frame, _) = encode(kind, std::slice::from_ref(&last));
-        let (mut raw, _) = accept_stream(&listener, kind, &mut others).await;
+        let (mut raw, _) = accept_stream(&listener, kind, &mut other_connections).await;
         raw.write(STREAM_OK.replace("3.6.0", "3.7.0")).await;
-        raw.write(chunk(&frame)).await;
-        while a.message().await != last {}
+        raw.write(encode_chunk(&frame)).await;
+        while a.next_message().await != last {}
         a.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_post_reset_at_any_byte_leaves_nothing() {
+async fn a_post_reset_at_any_byte_leaves_no_message_or_file() {
     let dir = tempfile::tempdir().unwrap();
     let sink = Arc::new(SnapDir::new(dir.path(), &Default::default()));
-    let mut a = Member::start_full(LOCAL, |_| {}, sink).await;
+    let mut a = Member::start_with_sink(LOCAL, |_| {}, sink).await;
     let vote = message(MessageType::RequestVote, PEER, LOCAL);
     let mut encoded = BytesMut::new();
     MessageEncoder::new().encode(&vote, &mut encoded).unwrap();
@@ -263,53 +265,57 @@ async fn a_post_reset_at_any_byte_leaves_nothing() {
     let length = body.len().to_string();
     let mut post = request("POST", "/raft", &[("Content-Length", &length)]).into_bytes();
     post.extend_from_slice(&body);
-    let mut database = request(
+    let mut snapshot_post = request(
         "POST",
         "/raft/snapshot",
         &[("Transfer-Encoding", "chunked")],
     )
     .into_bytes();
-    database.extend(chunk(&encode_envelope(&snapshot(PEER, LOCAL, 7))));
-    database.extend(chunk(b"a database"));
-    database.extend(chunk(b""));
-    for whole in [&post, &database] {
-        for cut in 0..whole.len() {
-            let mut raw = Raw::connect(a.address).await;
-            raw.write(&whole[..cut]).await;
+    snapshot_post.extend(encode_chunk(&encode_envelope(&snapshot(PEER, LOCAL, 7))));
+    snapshot_post.extend(encode_chunk(b"a database"));
+    snapshot_post.extend(encode_chunk(b""));
+    for full_request in [&post, &snapshot_post] {
+        for cut in 0..full_request.len() {
+            let mut raw = RawConnection::connect(a.address).await;
+            raw.write(&full_request[..cut]).await;
             reset(raw);
         }
     }
-    let mut raw = Raw::connect(a.address).await;
+    let mut raw = RawConnection::connect(a.address).await;
     raw.write(&post).await;
-    assert_eq!(raw.head().await.unwrap().status(), 204);
-    assert_eq!(a.message().await, vote);
+    assert_eq!(raw.read_head().await.unwrap().status(), 204);
+    assert_eq!(a.next_message().await, vote);
     assert!(a.messages.try_recv().is_err(), "nothing before it");
     a.stop().await;
-    // The stop has deleted the temporary file of the snapshot.
+    // Stopping has deleted the snapshot's temporary file.
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn a_bad_frame_costs_one_log_line_besides_the_peers_new_status() {
-    let warnings = Warnings::of("");
-    let _here = tracing::subscriber::set_default(warnings.clone());
+async fn a_bad_frame_logs_one_line_plus_the_peer_status_change() {
+    let warnings = Warnings::for_target("");
+    let _log_guard = tracing::subscriber::set_default(warnings.clone());
     let (mut a, listener) = member(|_| {}).await;
-    let mut others = Vec::new();
-    let (mut raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
+    let mut other_connections = Vec::new();
+    let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
     raw.write(STREAM_OK).await;
-    raw.write(chunk(&[7])).await;
+    raw.write(encode_chunk(&[7])).await;
     assert!(!raw.fill().await);
-    still_works(&mut a, &listener, "msgapp").await;
+    assert_stream_works(&mut a, &listener, "msgapp").await;
     let logged = warnings.messages();
-    let of = |text: &str| logged.iter().filter(|line| line.contains(text)).count();
-    assert_eq!(of("lost TCP streaming connection"), 1, "{logged:?}");
-    assert_eq!(of("peer became inactive"), 1, "{logged:?}");
+    let count_lines = |text: &str| logged.iter().filter(|line| line.contains(text)).count();
+    assert_eq!(
+        count_lines("lost TCP streaming connection"),
+        1,
+        "{logged:?}"
+    );
+    assert_eq!(count_lines("peer became inactive"), 1, "{logged:?}");
     assert_eq!(logged.len(), 2, "{logged:?}");
     // Many more lost streams add only a few lines.
     for _ in 0..50 {
-        let (mut raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
+        let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
         raw.write(STREAM_OK).await;
-        raw.write(chunk(&[7])).await;
+        raw.write(encode_chunk(&[7])).await;
         assert!(!raw.fill().await);
     }
     let logged = warnings.messages();
@@ -322,17 +328,17 @@ async fn a_bad_frame_costs_one_log_line_besides_the_peers_new_status() {
 }
 
 #[tokio::test]
-async fn small_entries_of_a_post_count_as_the_memory_they_take() {
+async fn small_posted_entries_are_charged_by_their_in_memory_size() {
     let mut a = Member::start_with(LOCAL, |config| config.limits.post_total_bytes = 1 << 20).await;
-    // An entry has 4 bytes, and takes 56 in memory.
+    // An entry takes 4 bytes on the wire and 56 in memory.
     for (entries, status) in [(16 << 10, 204), (20 << 10, 400)] {
         let body = b"\x3a\x02\x10\x01".repeat(entries);
         let length = body.len().to_string();
-        let mut raw = Raw::connect(a.address).await;
+        let mut raw = RawConnection::connect(a.address).await;
         raw.write(request("POST", "/raft", &[("Content-Length", &length)]))
             .await;
         raw.write(body).await;
-        let head = raw.head().await.expect("an answer");
+        let head = raw.read_head().await.expect("an answer");
         assert_eq!(head.status(), status, "{entries} entries");
     }
     assert!(a.messages.try_recv().is_err(), "of a local kind");

@@ -2,13 +2,13 @@
 
 use std::{fs, path::Path};
 
-/// Adds the constants of a directory that have none. Returns the number of limits.
-fn check(dir: &Path, silent: &mut Vec<String>) -> usize {
+/// Adds the undocumented limits under `dir` to `undocumented`. Returns the total number of limits.
+fn scan_limits(dir: &Path, undocumented: &mut Vec<String>) -> usize {
     let mut limits = 0;
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            limits += check(&path, silent);
+            limits += scan_limits(&path, undocumented);
             continue;
         }
         let source = fs::read_to_string(&path).unwrap();
@@ -29,7 +29,7 @@ fn check(dir: &Path, silent: &mut Vec<String>) -> usize {
             {
                 limits += 1;
                 if docs.is_empty() {
-                    silent.push(format!("{}: {name}", path.display()));
+                    undocumented.push(format!("{}: {name}", path.display()));
                 }
             }
             docs.clear();
@@ -41,15 +41,15 @@ fn check(dir: &Path, silent: &mut Vec<String>) -> usize {
 #[test]
 fn every_limit_is_documented() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let mut silent = Vec::new();
+    let mut undocumented = Vec::new();
     let crates = [
         "transport-core",
         "transport-http",
         "transport-http/net",
         "transport-http/tls/core",
     ];
-    let limits = crates.map(|name| check(&root.join(name).join("src"), &mut silent));
+    let limits = crates.map(|name| scan_limits(&root.join(name).join("src"), &mut undocumented));
     let limits: usize = limits.iter().sum();
     assert!(limits > 20, "{limits} limits");
-    assert!(silent.is_empty(), "{silent:#?}");
+    assert!(undocumented.is_empty(), "{undocumented:#?}");
 }

@@ -2,8 +2,8 @@
 
 use crate::common::{
     CLUSTER,
-    raw::{Raw, open_stream, request},
-    soon,
+    raw::{RawConnection, open_stream, request},
+    with_timeout,
 };
 use tokio::net::TcpStream;
 use transport_core::MemberId;
@@ -17,14 +17,14 @@ async fn a_port_serves_members_until_the_transport_stops() {
     let urls = ["http://127.0.0.1:1".to_owned()];
     transport.add_peer(MemberId(2), &urls).unwrap();
 
-    let mut other = Raw::connect(address).await;
+    let mut other = RawConnection::connect(address).await;
     other.write(request("GET", "/version", &[])).await;
-    assert_eq!(other.head().await.unwrap().status(), 404);
+    assert_eq!(other.read_head().await.unwrap().status(), 404);
     let (mut stream, head) = open_stream(address, "message", 2, 1).await;
     assert_eq!(head.status(), 200);
 
-    soon("the transport to stop", transport.stop()).await;
-    let rest = stream.chunked().await;
+    with_timeout("the transport to stop", transport.stop()).await;
+    let rest = stream.read_chunked_body().await;
     assert!(rest.is_ok(), "the response of a stream ends complete");
     assert!(TcpStream::connect(address).await.is_err());
     let error = transport.listen("127.0.0.1:0").await.unwrap_err();

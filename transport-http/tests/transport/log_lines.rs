@@ -1,4 +1,4 @@
-//! Warnings and errors that programs match on, because etcd logs the same messages.
+//! Warnings and errors that tools match on, because etcd logs the same messages.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use transport_core::{MemberId, frame::snapshot::encode_envelope, raftpb::Message
 use transport_http::{ClusterId, ProcessError, TransportConfig, net::memory::MemoryNetwork};
 
 use crate::common::{
-    CLUSTER, Member, append, memory, message, pair,
-    raw::{Raw, fake_peer, open_stream, request},
-    snapshot, soon,
+    CLUSTER, Member, append, memory, message,
+    raw::{RawConnection, fake_peer, open_stream, request},
+    snapshot, start_pair, with_timeout,
 };
 
 /// The warnings and errors of the test's thread, which runs all tasks of its members.
@@ -21,33 +21,33 @@ struct Log {
 
 impl Log {
     fn capture() -> Log {
-        let lines = Warnings::of("transport_http");
+        let lines = Warnings::for_target("transport_http");
         // With a single subscriber, tracing would let the thread of another test disable a line permanently.
-        let second = Dispatch::new(Warnings::of(""));
+        let second = Dispatch::new(Warnings::for_target(""));
         let _guards = (second, tracing::subscriber::set_default(lines.clone()));
         Log { lines, _guards }
     }
 
     /// The field values of each line with this message.
-    fn all(&self, message: &str) -> Vec<String> {
+    fn fields_for(&self, message: &str) -> Vec<String> {
         let lines = self.lines.messages().into_iter().zip(self.lines.texts());
         let matching = lines.filter(|(logged, _)| logged == message);
         matching.map(|(_, values)| values).collect()
     }
 
     /// Waits for a line with this message, and returns its field values.
-    async fn until(&self, message: &str) -> String {
-        until(message, || self.all(message).pop()).await
+    async fn wait_for(&self, message: &str) -> String {
+        until(message, || self.fields_for(message).pop()).await
     }
 }
 
 async fn post(member: &Member, path: &str, headers: &[(&str, &str)], body: &[u8]) -> u16 {
     let length = body.len().to_string();
     let headers = [headers, &[("Content-Length", length.as_str())]].concat();
-    let mut raw = Raw::connect(member.address).await;
+    let mut raw = RawConnection::connect(member.address).await;
     raw.write([request("POST", path, &headers).as_bytes(), body].concat())
         .await;
-    raw.head().await.unwrap().status()
+    raw.read_head().await.unwrap().status()
 }
 
 #[tokio::test]
@@ -72,7 +72,7 @@ async fn each_cause_of_a_rejected_stream_has_its_own_rate_limited_line() {
             let (_, head) = open_stream(member.address, "message", from, to).await;
             assert_eq!(head.status(), status);
         }
-        let lines = log.all(expected);
+        let lines = log.fields_for(expected);
         let intervals = 1 + started.elapsed().as_secs() as usize / 5;
         assert!(
             (1..=intervals).contains(&lines.len()),
@@ -80,11 +80,11 @@ async fn each_cause_of_a_rejected_stream_has_its_own_rate_limited_line() {
         );
         assert!(lines[0].contains(&format!("\"{from}\"")), "{lines:?}");
     }
-    let mut raw = Raw::connect(member.address).await;
+    let mut raw = RawConnection::connect(member.address).await;
     raw.write(request("GET", "/raft/stream/message/xyz", &[]))
         .await;
     assert!(
-        log.until("failed to parse path into ID")
+        log.wait_for("failed to parse path into ID")
             .await
             .contains("xyz")
     );
@@ -97,7 +97,7 @@ async fn rejected_posts_and_snapshots_are_logged() {
     let member = Member::start_with(1, |config| config.limits.post_body_bytes = 1 << 10).await;
     let too_new = [("X-Min-Cluster-Version", "9.0.0")];
     let [vote, misaddressed] = [message(MessageType::RequestVote, 2, 1), snapshot(2, 7, 10)]
-        .map(|it| encode_envelope(&it));
+        .map(|raft_message| encode_envelope(&raft_message));
     for (path, headers, body, expected, value) in [
         (
             "/raft",
@@ -143,7 +143,7 @@ async fn rejected_posts_and_snapshots_are_logged() {
         ),
     ] {
         assert_ne!(post(&member, path, headers, body).await, 204, "{expected}");
-        let values = log.until(expected).await;
+        let values = log.wait_for(expected).await;
         assert!(values.contains(value), "{values}");
     }
     for (error, expected) in [
@@ -156,10 +156,10 @@ async fn rejected_posts_and_snapshots_are_logged() {
             "rejected Raft message from removed member",
         ),
     ] {
-        *member.raft.answer.lock().unwrap() = Err(error);
+        *member.raft.process_result.lock().unwrap() = Err(error);
         // An envelope is the message after eight bytes of length.
         assert_eq!(post(&member, "/raft", &[], &vote[8..]).await, 500);
-        log.until(expected).await;
+        log.wait_for(expected).await;
     }
     member.stop().await;
 }
@@ -169,10 +169,14 @@ async fn rejected_by(configure: fn(&mut TransportConfig), expected: [&str; 2]) -
     let log = Log::capture();
     let member = Member::start_with(1, configure).await;
     let other = Member::start(2).await;
-    member.add(&other);
+    member.add_peer(&other);
     member.send(message(MessageType::RequestVote, 1, 2));
-    let values = [log.until(expected[0]).await, log.until(expected[1]).await];
-    log.until("request sent was refused by remote peer").await;
+    let values = [
+        log.wait_for(expected[0]).await,
+        log.wait_for(expected[1]).await,
+    ];
+    log.wait_for("request sent was refused by remote peer")
+        .await;
     member.stop().await;
     other.stop().await;
     values
@@ -205,13 +209,13 @@ async fn the_sender_logs_an_incompatible_version() {
 async fn a_stream_that_breaks_is_logged_by_its_writer() {
     let log = Log::capture();
     let member = Member::start(1).await;
-    // The peer never answers, so this member reads no stream that it could lose.
+    // The peer never responds, so this member has no inbound stream that it could lose.
     let (_listener, urls) = fake_peer().await;
     member.transport.add_peer(MemberId(2), &urls).unwrap();
     drop(open_stream(member.address, "message", 2, 1).await);
-    log.until("lost TCP streaming connection with remote peer")
+    log.wait_for("lost TCP streaming connection with remote peer")
         .await;
-    log.until("closed TCP streaming connection with remote peer")
+    log.wait_for("closed TCP streaming connection with remote peer")
         .await;
     member.stop().await;
 }
@@ -219,7 +223,7 @@ async fn a_stream_that_breaks_is_logged_by_its_writer() {
 #[tokio::test]
 async fn full_buffers_are_logged_on_both_sides() {
     let log = Log::capture();
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     // The receiver's raft takes no more messages.
     b.raft.gate.forget_permits(usize::MAX);
     let received =
@@ -227,14 +231,14 @@ async fn full_buffers_are_logged_on_both_sides() {
     let sent = "dropped internal Raft message since sending buffer is full";
     let large = append(1, 2, 1, 1 << 20);
     let flood = async {
-        while log.all(received).is_empty() || log.all(sent).is_empty() {
+        while log.fields_for(received).is_empty() || log.fields_for(sent).is_empty() {
             a.transport.send(vec![large.clone(); 8]);
             tokio::task::yield_now().await;
         }
     };
-    soon("both buffers to fill", flood).await;
+    with_timeout("both buffers to fill", flood).await;
     for expected in [received, sent] {
-        assert!(log.until(expected).await.contains("\"MsgApp\""));
+        assert!(log.wait_for(expected).await.contains("\"MsgApp\""));
     }
     a.stop().await;
     b.stop().await;
@@ -244,8 +248,8 @@ async fn full_buffers_are_logged_on_both_sides() {
 async fn a_peer_that_starts_late_causes_one_warning_per_cause() {
     let log = Log::capture();
     let net = MemoryNetwork::default();
-    let a = memory::member(&net, 1);
-    a.add_at_port(2, 2);
+    let a = memory::start_member(&net, 1);
+    a.add_peer_at_port(2, 2);
     let campaign_for_a_minute = async || {
         for _ in 0..600 {
             a.send(message(MessageType::RequestVote, 1, 2));
@@ -256,18 +260,22 @@ async fn a_peer_that_starts_late_causes_one_warning_per_cause() {
     assert_eq!(log.lines.messages(), ["prober detected unhealthy status"]);
 
     // The peer now accepts posted messages, but rejects streams because it does not know this member yet.
-    let b = memory::member(&net, 2);
+    let b = memory::start_member(&net, 2);
     campaign_for_a_minute().await;
-    assert_eq!(log.all("request sent was refused by remote peer").len(), 1);
     assert_eq!(
-        log.all("peer became inactive (message send to peer failed)")
+        log.fields_for("request sent was refused by remote peer")
+            .len(),
+        1
+    );
+    assert_eq!(
+        log.fields_for("peer became inactive (message send to peer failed)")
             .len(),
         0
     );
 
-    b.add(&a);
-    a.streams_up(1).await;
-    b.streams_up(1).await;
+    b.add_peer(&a);
+    a.wait_for_streams(1).await;
+    b.wait_for_streams(1).await;
     let before = log.lines.messages();
     tokio::join!(a.stop(), b.stop());
     assert_eq!(log.lines.messages(), before);

@@ -1,10 +1,11 @@
-//! Tests of transports with real peers, raw connections and networks in memory.
+//! Transport tests with real peers, raw connections and in-memory networks.
 //!
-//! They are one program, because each program takes seconds to build.
+//! They form a single test binary, because each binary takes seconds to build.
 
 mod clock;
 #[path = "../common/mod.rs"]
 mod common;
+mod connection_refused;
 mod encode_once;
 mod handshake;
 mod hostile;
@@ -23,7 +24,6 @@ mod panics;
 mod pipeline;
 mod queues;
 mod raft_over_transport;
-mod refusals;
 mod request_header;
 mod rolling_upgrade;
 mod send;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::common::{
-    self, Member, message, pair,
-    raw::{Raw, open_stream, request},
-    soon,
+    self, Member, message,
+    raw::{RawConnection, open_stream, request},
+    start_pair, with_timeout,
 };
 use tokio::net::TcpListener;
 use transport_core::{MemberId, raftpb::MessageType};
@@ -16,36 +16,36 @@ fn url(text: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn messages_go_to_whom_they_are_for() {
+async fn messages_are_routed_to_their_recipient() {
     let mut members = Vec::new();
     for id in 1..=3 {
         members.push(Member::start(id).await);
     }
     for member in &members {
         for other in members.iter().filter(|other| other.id != member.id) {
-            member.add(other);
+            member.add_peer(other);
         }
     }
-    let to = |id, term| transport_core::raftpb::Message {
+    let message_to = |id, term| transport_core::raftpb::Message {
         term,
         ..message(MessageType::RequestVote, 1, id)
     };
     members[0].transport.send(vec![
-        to(0, 1),
-        to(2, 2),
-        to(99, 3),
-        to(3, 4),
-        to(1, 5),
-        to(2, 6),
+        message_to(0, 1),
+        message_to(2, 2),
+        message_to(99, 3),
+        message_to(3, 4),
+        message_to(1, 5),
+        message_to(2, 6),
     ]);
     // The messages may take different channels, so the order may vary.
     let mut got = vec![
-        members[1].message().await.term,
-        members[1].message().await.term,
+        members[1].next_message().await.term,
+        members[1].next_message().await.term,
     ];
     got.sort_unstable();
     assert_eq!(got, [2, 6]);
-    assert_eq!(members[2].message().await.term, 4);
+    assert_eq!(members[2].next_message().await.term, 4);
     // One message to an unknown member, and one to the sender itself.
     let unknown = "rafthttp_dropped_messages_total{Remote=unknown,queue=none,reason=unknown_peer}";
     assert_eq!(members[0].recorder.value(unknown), 2.0);
@@ -101,7 +101,10 @@ async fn adding_updating_and_removing_is_idempotent() {
         "the gauge forgets it"
     );
     let mut stream = stream;
-    assert!(stream.chunked().await.is_ok(), "the stream ends properly");
+    assert!(
+        stream.read_chunked_body().await.is_ok(),
+        "the stream ends properly"
+    );
     let (_, head) = open_stream(a.address, "message", 2, 1).await;
     assert_eq!(head.status(), 404);
     // The removed peer is added again, as after a snapshot.
@@ -114,7 +117,7 @@ async fn adding_updating_and_removing_is_idempotent() {
 }
 
 #[tokio::test]
-async fn an_update_leads_to_the_new_address() {
+async fn an_updated_peer_is_reached_at_its_new_address() {
     let a = Member::start(1).await;
     let mut b = Member::start(2).await;
     a.transport
@@ -124,18 +127,21 @@ async fn an_update_leads_to_the_new_address() {
         .add_peer(a.id, &url("http://127.0.0.1:1"))
         .unwrap();
     a.transport.update_peer(b.id, &b.urls()).unwrap();
-    a.streams_up(1).await;
+    a.wait_for_streams(1).await;
     b.transport.update_peer(a.id, &a.urls()).unwrap();
-    b.streams_up(1).await;
+    b.wait_for_streams(1).await;
     a.send(message(MessageType::TimeoutNow, 1, 2));
-    assert_eq!(b.message().await, message(MessageType::TimeoutNow, 1, 2));
+    assert_eq!(
+        b.next_message().await,
+        message(MessageType::TimeoutNow, 1, 2)
+    );
     a.stop().await;
     b.stop().await;
 }
 
 /// Posts a message from `from` with the peer URLs `urls`.
 async fn introduce(member: &Member, from: u64, urls: &str) {
-    let mut raw = Raw::connect(member.address).await;
+    let mut raw = RawConnection::connect(member.address).await;
     let from = format!("{from:x}");
     let headers = [
         ("X-Server-From", from.as_str()),
@@ -143,18 +149,18 @@ async fn introduce(member: &Member, from: u64, urls: &str) {
         ("Content-Length", "0"),
     ];
     raw.write(request("POST", "/raft", &headers)).await;
-    assert_eq!(raw.head().await.unwrap().status(), 204);
+    assert_eq!(raw.read_head().await.unwrap().status(), 204);
 }
 
 /// Whether a message to `to` is posted to `listener`.
 async fn reaches(member: &Member, to: u64, listener: &TcpListener) -> bool {
     member.send(message(MessageType::AppendResponse, 1, to));
     match tokio::time::timeout(Duration::from_millis(300), listener.accept()).await {
-        Ok(accepted) => Raw::new(accepted.unwrap().0)
-            .head()
+        Ok(accepted) => RawConnection::new(accepted.unwrap().0)
+            .read_head()
             .await
             .unwrap()
-            .start
+            .start_line
             .starts_with("POST /raft "),
         Err(_) => false,
     }
@@ -170,14 +176,14 @@ async fn a_sender_that_introduces_itself_becomes_a_remote() {
     introduce(&a, 5, &urls).await;
     assert!(reaches(&a, 5, &listener).await);
     // A stream request introduces its sender too.
-    let mut raw = Raw::connect(a.address).await;
+    let mut raw = RawConnection::connect(a.address).await;
     raw.write(request(
         "GET",
         "/raft/stream/message/6",
         &[("X-Raft-To", "1"), ("X-PeerURLs", &urls)],
     ))
     .await;
-    assert_eq!(raw.head().await.unwrap().status(), 404);
+    assert_eq!(raw.read_head().await.unwrap().status(), 404);
     assert!(reaches(&a, 6, &listener).await);
     // The limit is two here. Removed members, the local member and invalid URLs never count.
     introduce(&a, 7, &urls).await;
@@ -200,7 +206,7 @@ async fn a_sender_that_introduces_itself_becomes_a_remote() {
 }
 
 #[tokio::test]
-async fn removing_a_member_ends_the_remote_it_introduced() {
+async fn removing_a_member_drops_the_remote_it_introduced() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = format!("http://{}", listener.local_addr().unwrap());
     let a = Member::start(1).await;
@@ -216,11 +222,11 @@ async fn removing_a_member_ends_the_remote_it_introduced() {
 }
 
 #[tokio::test]
-async fn a_transport_that_is_dropped_ends_its_tasks() {
+async fn dropping_a_transport_stops_its_tasks() {
     let metrics = || tokio::runtime::Handle::current().metrics();
     let idle = metrics().num_alive_tasks();
     let config = TransportConfig::new(MemberId(1), common::CLUSTER);
-    let transport = Transport::start(config, std::sync::Arc::new(Nobody)).unwrap();
+    let transport = Transport::start(config, std::sync::Arc::new(NoopRaft)).unwrap();
     transport
         .add_peer(MemberId(2), &url("http://127.0.0.1:1"))
         .unwrap();
@@ -229,7 +235,7 @@ async fn a_transport_that_is_dropped_ends_its_tasks() {
         .unwrap();
     assert!(metrics().num_alive_tasks() > idle + 5);
     drop(transport);
-    soon("every task to end", async {
+    with_timeout("every task to end", async {
         while metrics().num_alive_tasks() > idle {
             tokio::task::yield_now().await;
         }
@@ -238,15 +244,18 @@ async fn a_transport_that_is_dropped_ends_its_tasks() {
 }
 
 #[tokio::test]
-async fn a_peer_is_preferred_to_a_remote_of_its_id() {
+async fn a_peer_is_preferred_to_a_remote_with_the_same_id() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = format!("http://{}", listener.local_addr().unwrap());
     let a = Member::start(1).await;
     let mut b = Member::start(2).await;
     introduce(&a, 2, &urls).await;
-    a.add(&b);
+    a.add_peer(&b);
     a.send(message(MessageType::TimeoutNow, 1, 2));
-    assert_eq!(b.message().await, message(MessageType::TimeoutNow, 1, 2));
+    assert_eq!(
+        b.next_message().await,
+        message(MessageType::TimeoutNow, 1, 2)
+    );
     a.stop().await;
     b.stop().await;
 }
@@ -256,7 +265,7 @@ async fn stopping_joins_every_task_and_is_final() {
     let idle = tokio::runtime::Handle::current()
         .metrics()
         .num_alive_tasks();
-    let (a, b) = pair().await;
+    let (a, b) = start_pair().await;
     let tasks = || {
         tokio::runtime::Handle::current()
             .metrics()
@@ -269,12 +278,12 @@ async fn stopping_joins_every_task_and_is_final() {
     transport.stop().await;
     let (_, head) = open_stream(address, "message", 2, 1).await;
     assert_eq!(head.status(), 404, "after the stop nobody is known");
-    let mut raw = Raw::connect(address).await;
+    let mut raw = RawConnection::connect(address).await;
     // Type 14, TimeoutNow, as an example of a type that raft processes.
     raw.write(request("POST", "/raft", &[("Content-Length", "2")]))
         .await;
     raw.write([8, 14]).await;
-    assert_eq!(raw.head().await.unwrap().status(), 500);
+    assert_eq!(raw.read_head().await.unwrap().status(), 500);
     transport.add_peer(b.id, &b.urls()).unwrap();
     transport.add_remote(MemberId(9), &b.urls()).unwrap();
     transport.send(vec![message(MessageType::TimeoutNow, 1, 2)]);
@@ -286,7 +295,7 @@ async fn stopping_joins_every_task_and_is_final() {
     drop(raw);
     a.stop().await;
     b.stop().await;
-    soon("every task to end", async {
+    with_timeout("every task to end", async {
         while tasks() > idle {
             tokio::task::yield_now().await;
         }
@@ -295,23 +304,23 @@ async fn stopping_joins_every_task_and_is_final() {
 }
 
 #[tokio::test]
-async fn it_does_not_start_with_settings_that_cannot_work() {
+async fn start_rejects_invalid_settings() {
     let start = |id, change: fn(&mut TransportConfig)| {
         let mut config = TransportConfig::new(MemberId(id), common::CLUSTER);
         change(&mut config);
-        Transport::start(config, std::sync::Arc::new(Nobody)).map(|_| ())
+        Transport::start(config, std::sync::Arc::new(NoopRaft)).map(|_| ())
     };
     assert!(start(1, |_| {}).is_ok());
     assert!(matches!(start(0, |_| {}), Err(StartError::NoMemberId)));
     let error = start(1, |config| config.read_timeout = Duration::ZERO).unwrap_err();
     assert_eq!(error.to_string(), "read_timeout must be greater than zero");
-    let outside = std::thread::spawn(move || start(1, |_| {})).join().unwrap();
-    assert!(matches!(outside, Err(StartError::NoRuntime(_))));
+    let outside_runtime = std::thread::spawn(move || start(1, |_| {})).join().unwrap();
+    assert!(matches!(outside_runtime, Err(StartError::NoRuntime(_))));
 }
 
-struct Nobody;
+struct NoopRaft;
 
-impl transport_http::Raft for Nobody {
+impl transport_http::Raft for NoopRaft {
     async fn process(
         &self,
         _: transport_core::raftpb::Message,

@@ -3,19 +3,19 @@
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::encoded_len;
 
-use crate::common::{Member, append, endless};
+use crate::common::{Member, append, long_timeouts};
 
 #[tokio::test]
 async fn posted_appends_keep_their_order_and_only_consecutive_ones_merge() {
     // With a second peer, the entries are encoded beforehand.
     for peers in [2..3, 2..4] {
         let a = Member::start_with(1, |config| {
-            endless(config);
+            long_timeouts(config);
             config.merges_posted_appends = true;
         });
         let a = a.await;
-        let mut b = Member::start_with(2, endless).await;
-        peers.for_each(|id| a.add_at_port(id, b.address.port()));
+        let mut b = Member::start_with(2, long_timeouts).await;
+        peers.for_each(|id| a.add_peer_at_port(id, b.address.port()));
         let mut random = SmallRng::seed_from_u64(1);
         let mut index = 0;
         let mut term = 5;
@@ -31,7 +31,7 @@ async fn posted_appends_keep_their_order_and_only_consecutive_ones_merge() {
         let mut rest = &sent[..];
         let mut posts = 0;
         while !rest.is_empty() {
-            let got = b.message().await;
+            let got = b.next_message().await;
             let parts = rest.split_off(..got.entries.len()).unwrap();
             let mut expected = parts[0].clone();
             for part in &parts[1..] {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::common::{
     self, message,
-    raw::{Raw, open_stream, request},
+    raw::{RawConnection, open_stream, request},
 };
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 use transport_core::{MemberId, raftpb::MessageType};
@@ -13,7 +13,7 @@ use transport_http::{
 };
 
 #[tokio::test]
-async fn a_scrape_has_etcds_names() {
+async fn scraped_metric_names_match_etcd() {
     let mut builder = PrometheusBuilder::new();
     for (name, buckets) in histogram_buckets() {
         builder = builder
@@ -70,101 +70,101 @@ async fn a_scrape_has_etcds_names() {
         );
         assert!(text.contains(series), "{series} in\n{text}");
     }
-    for alerted in [
+    for alert_series in [
         "rafthttp_dropped_messages_total{Remote=\"b\",queue=\"streamMsg\",reason=\"bulk_full\"} 0",
         "rafthttp_reconnects_total{Remote=\"b\",stream=\"streamMsg\",cause=\"silent\"} 0",
         "rafthttp_handshake_failures_total{side=\"accept\",cause=\"expired\"} 0",
     ] {
-        assert!(text.contains(alerted), "{alerted} in\n{text}");
+        assert!(text.contains(alert_series), "{alert_series} in\n{text}");
     }
     // The series of a removed peer disappear, and reappear with their old counts when it is added again.
-    let ended = transport.ended_series();
-    assert_eq!(ended.strip(text.clone()), text);
+    let stale_series = transport.stale_series();
+    assert_eq!(stale_series.strip(text.clone()), text);
     transport.remove_peer(MemberId(0xb));
-    common::soon("its last task to end", async {
-        while ended.strip(scrape.render()).contains("\"b\"") {
+    common::with_timeout("its last task to end", async {
+        while stale_series.strip(scrape.render()).contains("\"b\"") {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    assert!(ended.strip(scrape.render()).contains("{From=\"0\"}"));
+    assert!(stale_series.strip(scrape.render()).contains("{From=\"0\"}"));
     transport
         .add_peer(MemberId(0xb), &["http://127.0.0.1:1".to_owned()])
         .unwrap();
-    assert!(ended.strip(scrape.render()).contains("Remote=\"b\""));
+    assert!(stale_series.strip(scrape.render()).contains("Remote=\"b\""));
     transport.stop().await;
     member.stop().await;
 }
 
-/// A raft that refuses all messages.
-async fn refusing() -> common::Member {
+/// Starts a member whose raft rejects all messages.
+async fn rejecting_member() -> common::Member {
     let member = common::Member::start(1).await;
-    *member.raft.answer.lock().unwrap() = Err(ProcessError::Dropped("no".to_owned()));
+    *member.raft.process_result.lock().unwrap() = Err(ProcessError::Dropped("no".to_owned()));
     member
 }
 
 #[tokio::test]
 async fn dropped_posts_are_counted_by_reason() {
-    let member = refusing().await;
+    let member = rejecting_member().await;
     for (kind, status, reason) in [
         (0, 204, "local_type"),
         (99, 204, "unknown_type"),
         (14, 500, "refused"),
     ] {
-        let mut raw = Raw::connect(member.address).await;
+        let mut raw = RawConnection::connect(member.address).await;
         raw.write(request("POST", "/raft", &[("Content-Length", "2")]))
             .await;
         raw.write([8, kind]).await;
-        assert_eq!(raw.head().await.unwrap().status(), status, "{reason}");
+        assert_eq!(raw.read_head().await.unwrap().status(), status, "{reason}");
         let dropped =
             format!("rafthttp_dropped_messages_total{{Remote=unknown,queue=post,reason={reason}}}");
         assert_eq!(member.recorder.value(&dropped), 1.0, "{reason}");
     }
-    let refused = "rafthttp_refused_requests_total{endpoint=message,cause=raft}";
-    assert_eq!(member.recorder.value(refused), 1.0);
+    let rejected = "rafthttp_refused_requests_total{endpoint=message,cause=raft}";
+    assert_eq!(member.recorder.value(rejected), 1.0);
     let (_, head) = open_stream(member.address, "message", 2, 1).await;
     assert_eq!(head.status(), 404);
-    let refused = "rafthttp_refused_requests_total{endpoint=stream,cause=sender_not_found}";
-    assert_eq!(member.recorder.value(refused), 1.0);
+    let rejected = "rafthttp_refused_requests_total{endpoint=stream,cause=sender_not_found}";
+    assert_eq!(member.recorder.value(rejected), 1.0);
     member.stop().await;
 }
 
 #[tokio::test]
-async fn stream_messages_that_raft_refuses_are_counted() {
-    let (a, b) = common::pair().await;
-    *b.raft.answer.lock().unwrap() = Err(ProcessError::Dropped("no".to_owned()));
-    let counted = "rafthttp_dropped_messages_total{Remote=1,queue=receive,reason=refused}";
+async fn stream_messages_that_raft_rejects_are_counted() {
+    let (a, b) = common::start_pair().await;
+    *b.raft.process_result.lock().unwrap() = Err(ProcessError::Dropped("no".to_owned()));
+    let dropped_metric = "rafthttp_dropped_messages_total{Remote=1,queue=receive,reason=refused}";
     (a.transport).send(vec![message(MessageType::TimeoutNow, 1, 2)]);
-    b.until_metric(counted, 1.0).await;
+    b.wait_for_metric(dropped_metric, 1.0).await;
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
-async fn streams_tell_why_they_are_dialled_again_and_why_they_write() {
-    let (a, b) = common::pair().await;
+async fn stream_reconnects_and_flushes_are_counted_by_cause() {
+    let (a, b) = common::start_pair().await;
     let drained = "rafthttp_flushes_total{stream=streamMsg,cause=drained}";
     let heartbeat = "rafthttp_flushes_total{stream=streamMsg,cause=heartbeat}";
     assert_eq!(a.metric(drained), 0.0);
     assert!(a.metric(heartbeat) >= 1.0, "with the headers");
     (a.transport).send(vec![message(MessageType::TimeoutNow, 1, 2)]);
-    a.until_metric(drained, 1.0).await;
+    a.wait_for_metric(drained, 1.0).await;
     let waits = "rafthttp_queue_wait_seconds{queue=streamMsg}";
     assert_eq!(a.metric(waits), 1.0);
     // The stream ends with a complete response, and the peer stays removed.
     b.stop().await;
-    let ended = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=ended}";
-    a.until_metric(ended, 1.0).await;
+    let reconnects = "rafthttp_reconnects_total{Remote=2,stream=streamMsg,cause=ended}";
+    a.wait_for_metric(reconnects, 1.0).await;
     let failed = "rafthttp_dial_failures_total{Remote=2,stream=streamMsg,cause=connect}";
-    a.recorder.until(failed, |dials| dials >= 1.0).await;
+    a.recorder.wait_until(failed, |dials| dials >= 1.0).await;
     a.stop().await;
 }
 
 #[test]
-fn buckets_are_etcds() {
+fn histogram_buckets_match_etcd() {
     let buckets = histogram_buckets();
-    let of = |name: &str| &buckets.iter().find(|(known, _)| *known == name).unwrap().1;
-    let round_trip = of("etcd_network_peer_round_trip_time_seconds");
+    let buckets_for = |name: &str| &buckets.iter().find(|(known, _)| *known == name).unwrap().1;
+    let round_trip = buckets_for("etcd_network_peer_round_trip_time_seconds");
     assert_eq!(
         (round_trip.len(), round_trip[0], round_trip[15]),
         (16, 0.0001, 3.2768)
@@ -175,17 +175,21 @@ fn buckets_are_etcds() {
         "etcd_snap_db_save_total_duration_seconds",
     ] {
         assert_eq!(
-            (of(name).len(), of(name)[0], of(name)[9]),
+            (
+                buckets_for(name).len(),
+                buckets_for(name)[0],
+                buckets_for(name)[9]
+            ),
             (10, 0.1, 51.2),
             "{name}"
         );
     }
-    let fsync = of("etcd_snap_db_fsync_duration_seconds");
+    let fsync = buckets_for("etcd_snap_db_fsync_duration_seconds");
     assert_eq!((fsync.len(), fsync[0], fsync[13]), (14, 0.001, 8.192));
 }
 
 #[tokio::test]
-async fn the_default_recorder_is_that_of_the_process() {
+async fn the_default_recorder_is_the_global_one() {
     let recorder = testkit::recorder::TestRecorder::default();
     let (transport, _events) = metrics::with_local_recorder(&recorder, || {
         let config = TransportConfig::new(MemberId(1), common::CLUSTER);

@@ -1,4 +1,4 @@
-//! The peer port inside the application's own server.
+//! The peer endpoints, mounted in the application's own server.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use transport_http::{
     TransportConfig, client,
 };
 
-use crate::common::{CLUSTER, Member, TIMEOUT, append, raw::fake_peer, snapshot, soon};
+use crate::common::{CLUSTER, Member, TIMEOUT, append, raw::fake_peer, snapshot, with_timeout};
 
 #[tokio::test]
-async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
-    let warnings = Warnings::of("transport_http");
-    // With a single subscriber, tracing would let the thread of another test turn a line off for good.
-    let _second = tracing::Dispatch::new(Warnings::of(""));
+async fn posts_streams_and_file_snapshots_work_through_an_axum_router() {
+    let warnings = Warnings::for_target("transport_http");
+    // With a single subscriber, tracing would let another test's thread disable a log line permanently.
+    let _second = tracing::Dispatch::new(Warnings::for_target(""));
     let _log = tracing::subscriber::set_default(warnings.clone());
     let dir = tempfile::tempdir().unwrap();
     let (listener, urls) = fake_peer().await;
@@ -26,8 +26,8 @@ async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
     tokio::spawn(axum::serve(listener, routes.fallback_service(mounted.clone())).into_future());
     for (path, status) in [("own", 200), ("raft/probing", 200), ("other", 404)] {
         let url = format!("{}/{path}", urls[0]);
-        let answer = client::get(&url, Default::default(), TIMEOUT, 999).await;
-        assert_eq!(answer.unwrap().0, status, "{path}");
+        let response = client::get(&url, Default::default(), TIMEOUT, 999).await;
+        assert_eq!(response.unwrap().0, status, "{path}");
     }
 
     let mut other = Member::start_with(1, |config| config.advertise_urls.clear()).await;
@@ -35,16 +35,16 @@ async fn posts_streams_and_a_snapshot_from_a_file_pass_a_router_of_axum() {
     // Larger than axum's limit for extractors.
     let large = append(1, 2, 1, 3 << 20);
     other.send(large.clone());
-    assert!(soon("a post", events.recv()).await == Some(RaftEvent::Message(large)));
+    assert!(with_timeout("a post", events.recv()).await == Some(RaftEvent::Message(large)));
     assert!(
         warnings.messages().concat().contains("advertise_urls"),
         "the sender is unknown"
     );
 
     mounted.add_peer(other.id, &other.urls()).unwrap();
-    other.streams_up(1).await;
+    other.wait_for_streams(1).await;
     mounted.send(vec![append(2, 1, 1, 9)]);
-    assert_eq!(other.message().await, append(2, 1, 1, 9));
+    assert_eq!(other.next_message().await, append(2, 1, 1, 9));
 
     let path = dir.path().join("state");
     let state = b"0123456".repeat(100_000);

@@ -17,9 +17,9 @@ use transport_http::net::TcpConnector;
 use transport_http_net::internal::Resolver;
 
 use crate::common::{
-    Member, TIMEOUT, endless, message,
-    raw::{Raw, STREAM_OK, accept_stream, answer, chunk},
-    soon,
+    Member, TIMEOUT, long_timeouts, message,
+    raw::{RawConnection, STREAM_OK, accept_stream, encode_chunk, encode_response},
+    with_timeout,
 };
 
 const PEER: MemberId = MemberId(2);
@@ -51,32 +51,33 @@ impl NameServer {
 /// A member with an open message stream to a peer that has a host name.
 struct Link {
     member: Member,
-    names: Arc<NameServer>,
+    name_server: Arc<NameServer>,
     url: String,
     listener: TcpListener,
-    stream: Raw,
-    /// Connections that stay unanswered, so that the member does not dial them again.
-    others: Vec<Raw>,
+    stream: RawConnection,
+    /// Connections that are left without a response, so that the member does not redial.
+    other_connections: Vec<RawConnection>,
 }
 
 impl Link {
     async fn open() -> Link {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://peer.test:{}", listener.local_addr().unwrap().port());
-        let names = Arc::new(NameServer::default());
-        names.publish(Some(Ipv4Addr::LOCALHOST.into())).await;
-        let asked = Arc::clone(&names);
-        let connector = TcpConnector::with_resolver(Resolver::new(move |_| asked.lookup()));
+        let name_server = Arc::new(NameServer::default());
+        name_server.publish(Some(Ipv4Addr::LOCALHOST.into())).await;
+        let resolver_backend = Arc::clone(&name_server);
+        let connector =
+            TcpConnector::with_resolver(Resolver::new(move |_| resolver_backend.lookup()));
         let mut member = Member::start_with(1, |config| {
-            endless(config);
+            long_timeouts(config);
             config.dial_timeout = TIMEOUT;
             config.connector = Arc::new(connector);
         })
         .await;
         let urls = [url.clone()];
         member.transport.add_peer(PEER, &urls).unwrap();
-        let mut others = Vec::new();
-        let (mut stream, _) = accept_stream(&listener, "message", &mut others).await;
+        let mut other_connections = Vec::new();
+        let (mut stream, _) = accept_stream(&listener, "message", &mut other_connections).await;
         stream.write(STREAM_OK).await;
         // A delivered message shows that the member regards the stream as open.
         let mut frame = bytes::BytesMut::new();
@@ -84,28 +85,31 @@ impl Link {
         MessageEncoder::new()
             .encode(&heartbeat, &mut frame)
             .unwrap();
-        stream.write(chunk(&frame)).await;
-        member.message().await;
+        stream.write(encode_chunk(&frame)).await;
+        member.next_message().await;
         Link {
             member,
-            names,
+            name_server,
             url,
             listener,
             stream,
-            others,
+            other_connections,
         }
     }
 }
 
-/// Answers the first request for `path`.
-async fn serve(listener: &TcpListener, path: &str, others: &mut Vec<Raw>) {
+/// Responds to the first request for `path`.
+async fn serve(listener: &TcpListener, path: &str, other_connections: &mut Vec<RawConnection>) {
     loop {
-        let mut raw = Raw::accept(listener).await;
-        let is_wanted = raw.head().await.is_some_and(|head| head.path() == path);
+        let mut raw = RawConnection::accept(listener).await;
+        let is_wanted = raw
+            .read_head()
+            .await
+            .is_some_and(|head| head.path() == path);
         if is_wanted {
-            raw.write(answer("200 OK", "", "")).await;
+            raw.write(encode_response("200 OK", "", "")).await;
         }
-        others.push(raw);
+        other_connections.push(raw);
         if is_wanted {
             return;
         }
@@ -122,26 +126,30 @@ async fn get_version(member: &Member, url: &str) -> Result<(), String> {
 #[tokio::test]
 async fn requests_need_no_lookup_while_a_stream_is_open() {
     let mut link = Link::open().await;
-    link.names.publish(None).await;
-    let lookups = link.names.lookups.load(SeqCst);
+    link.name_server.publish(None).await;
+    let lookups = link.name_server.lookups.load(SeqCst);
     let (response, ()) = tokio::join!(
         get_version(&link.member, &link.url),
-        serve(&link.listener, "/version", &mut link.others),
+        serve(&link.listener, "/version", &mut link.other_connections),
     );
     assert_eq!(response, Ok(()));
     // The peer has requested no stream, so this message takes the pipeline.
     link.member.send(message(MessageType::Heartbeat, 1, 2));
-    soon("a POST", serve(&link.listener, "/raft", &mut link.others)).await;
-    assert_eq!(link.names.lookups.load(SeqCst), lookups);
+    with_timeout(
+        "a POST",
+        serve(&link.listener, "/raft", &mut link.other_connections),
+    )
+    .await;
+    assert_eq!(link.name_server.lookups.load(SeqCst), lookups);
 }
 
 #[tokio::test]
 async fn the_address_of_a_closed_stream_is_not_reused() {
     let mut link = Link::open().await;
-    link.names.publish(None).await;
+    link.name_server.publish(None).await;
     let mut events = link.member.transport.link_events();
-    link.stream.end().await;
-    soon("the stream to close", events.recv()).await;
+    link.stream.shutdown().await;
+    with_timeout("the stream to close", events.recv()).await;
     let error = get_version(&link.member, &link.url).await.unwrap_err();
     assert!(error.contains("the name server is down"), "{error}");
 }
@@ -149,16 +157,16 @@ async fn the_address_of_a_closed_stream_is_not_reused() {
 /// A proxy that is being replaced stops listening, but keeps its established connections.
 #[tokio::test]
 #[cfg(target_os = "linux")] // Other systems have only one loopback address.
-async fn the_host_is_resolved_if_the_address_of_an_open_stream_refuses() {
+async fn the_host_is_resolved_again_if_an_open_streams_address_refuses_connections() {
     let mut link = Link::open().await;
     let address = IpAddr::from([127, 0, 0, 2]);
     let port = link.listener.local_addr().unwrap().port();
-    let moved = TcpListener::bind((address, port)).await.unwrap();
-    link.names.publish(Some(address)).await;
+    let new_listener = TcpListener::bind((address, port)).await.unwrap();
+    link.name_server.publish(Some(address)).await;
     drop(link.listener);
     let (response, ()) = tokio::join!(
         get_version(&link.member, &link.url),
-        serve(&moved, "/version", &mut link.others),
+        serve(&new_listener, "/version", &mut link.other_connections),
     );
     assert_eq!(response, Ok(()));
 }

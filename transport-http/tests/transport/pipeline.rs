@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::common::{
-    Member, Report, append, endless, message, pair,
-    raw::{Raw, answer, fake_peer},
-    snapshot, soon,
+    Member, Report, append, long_timeouts, message,
+    raw::{RawConnection, encode_response, fake_peer},
+    snapshot, start_pair, with_timeout,
 };
 use bytes::Bytes;
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
@@ -17,12 +17,12 @@ use transport_http::{CriticalError, ProcessError, SnapshotStatus};
 
 const NO_CONTENT: &str = "HTTP/1.1 204 No Content\r\nX-Etcd-Cluster-Id: 5d9487856336506b\r\n\r\n";
 
-/// A request to the test's peer, with the connection for the answer.
-struct Posted {
-    raw: Raw,
+/// A request to the fake peer, with the connection to respond on.
+struct PostRequest {
+    raw: RawConnection,
     message: Message,
     headers: String,
-    /// Number of the connection, and of the request on it.
+    /// Sequence number of the connection, and of the request on it.
     connection: usize,
     request: usize,
 }
@@ -30,25 +30,25 @@ struct Posted {
 /// A peer without streams. The test receives its posted messages from a channel.
 struct FakePeer {
     urls: Vec<String>,
-    posted: mpsc::UnboundedReceiver<Posted>,
-    back: mpsc::UnboundedSender<(Raw, usize, usize)>,
-    accepting: JoinHandle<()>,
+    posted: mpsc::UnboundedReceiver<PostRequest>,
+    reuse_tx: mpsc::UnboundedSender<(RawConnection, usize, usize)>,
+    accept_task: JoinHandle<()>,
 }
 
 impl FakePeer {
     async fn start() -> FakePeer {
         let (listener, urls) = fake_peer().await;
         let (sender, posted) = mpsc::unbounded_channel();
-        let (back, mut returned) = mpsc::unbounded_channel::<(Raw, usize, usize)>();
-        let accepting = tokio::spawn(async move {
+        let (reuse_tx, mut reuse_rx) = mpsc::unbounded_channel::<(RawConnection, usize, usize)>();
+        let accept_task = tokio::spawn(async move {
             let mut connections = 0;
             loop {
                 let (raw, connection, request) = tokio::select! {
                     accepted = listener.accept() => {
                         connections += 1;
-                        (Raw::new(accepted.unwrap().0), connections, 1)
+                        (RawConnection::new(accepted.unwrap().0), connections, 1)
                     }
-                    Some((raw, connection, request)) = returned.recv() => (raw, connection, request + 1),
+                    Some((raw, connection, request)) = reuse_rx.recv() => (raw, connection, request + 1),
                 };
                 tokio::spawn(read_post(raw, connection, request, sender.clone()));
             }
@@ -56,19 +56,19 @@ impl FakePeer {
         FakePeer {
             urls,
             posted,
-            back,
-            accepting,
+            reuse_tx,
+            accept_task,
         }
     }
 
-    async fn next(&mut self) -> Posted {
-        soon("a POST", self.posted.recv()).await.unwrap()
+    async fn next(&mut self) -> PostRequest {
+        with_timeout("a POST", self.posted.recv()).await.unwrap()
     }
 
-    /// Answers, and waits for the next request on the same connection.
-    async fn answer(&self, mut posted: Posted, text: &str) {
+    /// Responds, then waits for the next request on the same connection.
+    async fn respond(&self, mut posted: PostRequest, text: &str) {
         posted.raw.write(text).await;
-        self.back
+        self.reuse_tx
             .send((posted.raw, posted.connection, posted.request))
             .unwrap();
     }
@@ -76,20 +76,22 @@ impl FakePeer {
 
 impl Drop for FakePeer {
     fn drop(&mut self) {
-        self.accepting.abort();
+        self.accept_task.abort();
     }
 }
 
-/// Reads one POST. All other requests are refused, so that messages take the pipeline.
+/// Reads one POST. All other requests are rejected, so that messages use the pipeline.
 async fn read_post(
-    mut raw: Raw,
+    mut raw: RawConnection,
     connection: usize,
     request: usize,
-    posted: mpsc::UnboundedSender<Posted>,
+    posted: mpsc::UnboundedSender<PostRequest>,
 ) {
-    let Some(head) = raw.head().await else { return };
-    if head.start != "POST /raft HTTP/1.1" {
-        raw.write(answer(
+    let Some(head) = raw.read_head().await else {
+        return;
+    };
+    if head.start_line != "POST /raft HTTP/1.1" {
+        raw.write(encode_response(
             "503 Service Unavailable",
             "X-Server-Version: 3.6.0\r\n",
             "",
@@ -97,9 +99,9 @@ async fn read_post(
         .await;
         return;
     }
-    let body = raw.body(&head).await;
+    let body = raw.read_body(&head).await;
     let message = decode_message(body.into()).unwrap();
-    let _ = posted.send(Posted {
+    let _ = posted.send(PostRequest {
         raw,
         message,
         headers: head.text,
@@ -116,13 +118,13 @@ async fn start() -> (Member, FakePeer) {
 }
 
 #[tokio::test]
-async fn a_post_looks_like_one_of_gos() {
+async fn post_headers_match_etcd() {
     let (a, mut peer) = start().await;
     let sent = append(1, 2, 7, 30);
     a.transport.send(vec![sent.clone()]);
     let posted = peer.next().await;
     assert_eq!(posted.message, sent);
-    let go = String::from_utf8_lossy(
+    let etcd_capture = String::from_utf8_lossy(
         &std::fs::read("tests/fixtures/pipeline-post-3.6.16.http").unwrap(),
     )
     .into_owned();
@@ -141,47 +143,54 @@ async fn a_post_looks_like_one_of_gos() {
             "{name} in {}",
             posted.headers
         );
-        assert!(go.contains(&format!("\r\n{name}: ")), "{name}");
+        assert!(etcd_capture.contains(&format!("\r\n{name}: ")), "{name}");
     }
     assert!(
         posted.headers.contains("\r\nContent-Length: ") && !posted.headers.contains("X-Raft-To")
     );
-    peer.answer(posted, NO_CONTENT).await;
-    a.until_metric("etcd_network_active_peers{Local=1,Remote=2}", 1.0)
+    peer.respond(posted, NO_CONTENT).await;
+    a.wait_for_metric("etcd_network_active_peers{Local=1,Remote=2}", 1.0)
         .await;
     a.stop().await;
 }
 
-const SENT: &str = "etcd_network_peer_sent_bytes_total{To=2}";
+const SENT_BYTES: &str = "etcd_network_peer_sent_bytes_total{To=2}";
 
-/// Sends an append and answers it. Returns the connection and the request on it.
-async fn delivered(a: &Member, peer: &mut FakePeer, index: u64, answer: &str) -> (usize, usize) {
-    let sent = a.metric(SENT);
+/// Sends an append and responds to it. Returns the sequence numbers of the connection and the request.
+async fn deliver_append(
+    a: &Member,
+    peer: &mut FakePeer,
+    index: u64,
+    response: &str,
+) -> (usize, usize) {
+    let sent = a.metric(SENT_BYTES);
     a.send(append(1, 2, index, 1));
     let posted = peer.next().await;
-    let place = (posted.connection, posted.request);
-    peer.answer(posted, answer).await;
-    a.recorder.until(SENT, |bytes| bytes > sent).await;
-    place
+    let position = (posted.connection, posted.request);
+    peer.respond(posted, response).await;
+    a.recorder
+        .wait_until(SENT_BYTES, |bytes| bytes > sent)
+        .await;
+    position
 }
 
 #[tokio::test]
-async fn one_connection_serves_message_after_message() {
+async fn consecutive_messages_reuse_one_connection() {
     let (a, mut peer) = start().await;
-    let (connection, request) = delivered(&a, &mut peer, 1, NO_CONTENT).await;
+    let (connection, request) = deliver_append(&a, &mut peer, 1, NO_CONTENT).await;
     for index in 2..=6 {
-        let next = delivered(&a, &mut peer, index, NO_CONTENT).await;
+        let next = deliver_append(&a, &mut peer, index, NO_CONTENT).await;
         assert_eq!(next, (connection, request + index as usize - 1));
     }
     a.stop().await;
 }
 
 #[tokio::test]
-async fn a_connection_the_server_gives_up_is_replaced_without_loss() {
+async fn a_connection_closed_by_the_server_is_replaced_without_loss() {
     let (mut a, mut peer) = start().await;
-    let closing = NO_CONTENT.replacen("\r\n", "\r\nConnection: close\r\n", 1);
-    let (first, _) = delivered(&a, &mut peer, 1, &closing).await;
-    let (second, request) = delivered(&a, &mut peer, 2, NO_CONTENT).await;
+    let close_response = NO_CONTENT.replacen("\r\n", "\r\nConnection: close\r\n", 1);
+    let (first, _) = deliver_append(&a, &mut peer, 1, &close_response).await;
+    let (second, request) = deliver_append(&a, &mut peer, 2, NO_CONTENT).await;
     assert!(second != first && request == 1);
     assert!(a.reports.try_recv().is_err());
     a.stop().await;
@@ -190,29 +199,29 @@ async fn a_connection_the_server_gives_up_is_replaced_without_loss() {
 #[tokio::test]
 async fn a_message_that_was_read_is_never_sent_twice() {
     let (mut a, mut peer) = start().await;
-    let (connection, _) = delivered(&a, &mut peer, 1, NO_CONTENT).await;
-    // The peer reads the message on a kept connection and closes it without an answer, so it may have processed the
-    // message.
+    let (connection, _) = deliver_append(&a, &mut peer, 1, NO_CONTENT).await;
+    // The peer reads the message on a keep-alive connection and closes it without responding, so it may have processed
+    // the message.
     let proposal = message(MessageType::Propose, 1, 2);
     a.transport.send(vec![proposal.clone()]);
-    let read = peer.next().await;
-    assert_eq!((read.connection, read.request), (connection, 2));
-    assert_eq!(read.message, proposal);
-    drop(read);
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    let received = peer.next().await;
+    assert_eq!((received.connection, received.request), (connection, 2));
+    assert_eq!(received.message, proposal);
+    drop(received);
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     let failed = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=request_failed}";
-    a.until_metric(failed, 1.0).await;
+    a.wait_for_metric(failed, 1.0).await;
     // The old message is not sent again.
     a.send(append(1, 2, 2, 1));
     let next = peer.next().await;
     assert_eq!(next.message, append(1, 2, 2, 1));
-    peer.answer(next, NO_CONTENT).await;
+    peer.respond(next, NO_CONTENT).await;
     assert!(peer.posted.try_recv().is_err());
     a.stop().await;
 }
 
 #[tokio::test]
-async fn four_at_once_and_64_behind_them() {
+async fn four_posts_run_concurrently_and_64_are_queued() {
     let (mut a, mut peer) = start().await;
     let mut posted = Vec::new();
     for index in 1..=4 {
@@ -223,30 +232,30 @@ async fn four_at_once_and_64_behind_them() {
         .send((5..=68).map(|index| append(1, 2, index, 1)).collect());
     assert!(a.reports.try_recv().is_err(), "4 + 64 are taken");
     a.send(append(1, 2, 69, 1));
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     let failures = "etcd_network_peer_sent_failures_total{To=2}";
     assert_eq!(a.metric(failures), 1.0);
     // A snapshot without a database that does not fit is also reported as failed.
     a.transport.send(vec![snapshot(1, 2, 7)]);
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
     assert_eq!(a.metric(failures), 2.0);
     // All queued messages arrive, and then the queue has room again.
-    let mut seen = Vec::new();
+    let mut indexes = Vec::new();
     for _ in 0..68 {
         let next = match posted.pop() {
             Some(next) => next,
             None => peer.next().await,
         };
-        seen.push(next.message.index + 1);
-        peer.answer(next, NO_CONTENT).await;
+        indexes.push(next.message.index + 1);
+        peer.respond(next, NO_CONTENT).await;
     }
-    seen.sort_unstable();
-    assert_eq!(seen, (1..=68).collect::<Vec<u64>>());
+    indexes.sort_unstable();
+    assert_eq!(indexes, (1..=68).collect::<Vec<u64>>());
     a.send(append(1, 2, 70, 1));
     let next = peer.next().await;
     assert_eq!(next.message.index, 69);
-    peer.answer(next, NO_CONTENT).await;
+    peer.respond(next, NO_CONTENT).await;
     assert_eq!(a.metric(failures), 2.0);
     a.stop().await;
 }
@@ -262,7 +271,7 @@ async fn a_pipeline_is_bounded_in_bytes_too() {
             .map(|index| append(1, 2, index, 600 << 10))
             .collect(),
     );
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     let dropped = a
         .recorder
         .value("rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=bulk_full}");
@@ -271,7 +280,7 @@ async fn a_pipeline_is_bounded_in_bytes_too() {
 }
 
 #[tokio::test]
-async fn every_answer_but_204_is_a_failure() {
+async fn every_response_except_204_is_a_failure() {
     for (status, body) in [
         ("200 OK", ""),
         ("201 Created", ""),
@@ -283,19 +292,20 @@ async fn every_answer_but_204_is_a_failure() {
             "error processing raft message\n",
         ),
         ("404 Not Found", "404 page not found\n"),
-        // A proxy refuses the request. The answer lacks the headers of a member.
+        // A proxy rejects the request, so the response has none of a member's headers.
         ("403 Forbidden", "RBAC: access denied"),
     ] {
         let (mut a, mut peer) = start().await;
         a.send(append(1, 2, 1, 1));
         let posted = peer.next().await;
-        peer.answer(posted, &answer(status, "", body)).await;
+        peer.respond(posted, &encode_response(status, "", body))
+            .await;
         assert_eq!(
-            a.report().await,
+            a.next_report().await,
             Report::Unreachable(MemberId(2)),
             "{status}"
         );
-        a.until_metric("etcd_network_peer_sent_failures_total{To=2}", 1.0)
+        a.wait_for_metric("etcd_network_peer_sent_failures_total{To=2}", 1.0)
             .await;
         assert_eq!(a.metric("etcd_network_peer_sent_bytes_total{To=2}"), 0.0);
         assert!(
@@ -311,31 +321,34 @@ async fn every_answer_but_204_is_a_failure() {
 }
 
 #[tokio::test]
-async fn every_message_is_tried_though_each_fails() {
+async fn every_message_is_attempted_even_if_all_fail() {
     const COUNT: u64 = 50;
     let (a, mut peer) = start().await;
     a.transport
         .send((1..=COUNT).map(|index| append(1, 2, index, 1)).collect());
-    let mut tried = Vec::new();
-    while tried.len() < COUNT as usize {
+    let mut attempted = Vec::new();
+    while attempted.len() < COUNT as usize {
         let posted = peer.next().await;
-        tried.push(posted.message.entries[0].index);
-        // Every other message gets no answer.
-        if tried.len().is_multiple_of(2) {
-            peer.answer(posted, &answer("500 Internal Server Error", "", "no\n"))
-                .await;
+        attempted.push(posted.message.entries[0].index);
+        // Every other message gets no response.
+        if attempted.len().is_multiple_of(2) {
+            peer.respond(
+                posted,
+                &encode_response("500 Internal Server Error", "", "no\n"),
+            )
+            .await;
         }
     }
     // Four messages are posted at the same time, so the order may vary.
-    tried.sort_unstable();
-    assert_eq!(tried, (1..=COUNT).collect::<Vec<_>>());
-    a.until_metric("etcd_network_peer_sent_failures_total{To=2}", COUNT as f64)
+    attempted.sort_unstable();
+    assert_eq!(attempted, (1..=COUNT).collect::<Vec<_>>());
+    a.wait_for_metric("etcd_network_peer_sent_failures_total{To=2}", COUNT as f64)
         .await;
     a.stop().await;
 }
 
 #[tokio::test]
-async fn an_aborted_error_answer_of_go_is_a_failure() {
+async fn an_aborted_error_response_from_etcd_is_a_failure() {
     let (mut a, mut peer) = start().await;
     a.send(append(1, 2, 1, 1));
     let mut posted = peer.next().await;
@@ -343,7 +356,7 @@ async fn an_aborted_error_answer_of_go_is_a_failure() {
         "HTTP/1.1 500 Internal Server Error\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nerror\r\n";
     posted.raw.write(text).await;
     drop(posted);
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     a.stop().await;
 }
 
@@ -353,33 +366,33 @@ async fn forbidden_means_removed() {
     a.send(append(1, 2, 1, 1));
     let posted = peer.next().await;
     let cluster = "X-Etcd-Cluster-Id: 5d9487856336506b\r\n";
-    let removed = answer("403 Forbidden", cluster, "the member has been removed\n");
-    peer.answer(posted, &removed).await;
-    let error = soon("the critical error", a.transport.critical_error()).await;
+    let removed = encode_response("403 Forbidden", cluster, "the member has been removed\n");
+    peer.respond(posted, &removed).await;
+    let error = with_timeout("the critical error", a.transport.critical_error()).await;
     assert_eq!(error, CriticalError::Removed { by: MemberId(2) });
     a.stop().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_message_that_got_through_is_told_to_raft() {
+async fn a_delivered_snapshot_message_is_reported_to_raft() {
     let (mut a, mut peer) = start().await;
     a.transport.send(vec![snapshot(1, 2, 9)]);
     let posted = peer.next().await;
     assert_eq!(posted.message, snapshot(1, 2, 9));
-    peer.answer(posted, NO_CONTENT).await;
+    peer.respond(posted, NO_CONTENT).await;
     a.expect_snapshot_report(2, SnapshotStatus::Finish).await;
     a.stop().await;
 }
 
 #[tokio::test]
 async fn a_peer_with_streams_stays_active_though_a_post_fails() {
-    let (mut a, b) = pair().await;
-    *b.raft.answer.lock().unwrap() = Err(ProcessError::Stopped);
+    let (mut a, b) = start_pair().await;
+    *b.raft.process_result.lock().unwrap() = Err(ProcessError::Stopped);
     let since = a.transport.active_since(b.id);
     assert!(since.is_some());
-    // A snapshot takes the pipeline, also if there are streams.
+    // A snapshot uses the pipeline even if there are streams.
     a.transport.send(vec![snapshot(1, 2, 9)]);
-    assert_eq!(a.report().await, Report::Unreachable(b.id));
+    assert_eq!(a.next_report().await, Report::Unreachable(b.id));
     assert_eq!(a.transport.active_since(b.id), since);
     let disconnected = "etcd_network_disconnected_peers_total{Local=1,Remote=2}";
     assert_eq!(a.metric(disconnected), 0.0);
@@ -388,7 +401,7 @@ async fn a_peer_with_streams_stays_active_though_a_post_fails() {
 }
 
 #[tokio::test]
-async fn a_failure_turns_to_the_next_url() {
+async fn a_failure_switches_to_the_next_url() {
     let mut peer = FakePeer::start().await;
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead = format!("http://{}", closed.local_addr().unwrap());
@@ -406,13 +419,13 @@ async fn a_failure_turns_to_the_next_url() {
             }
         }
     };
-    let posted = soon("a POST on the other URL", delivered).await;
-    peer.answer(posted, NO_CONTENT).await;
+    let posted = with_timeout("a POST on the other URL", delivered).await;
+    peer.respond(posted, NO_CONTENT).await;
     a.stop().await;
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_come_fails_at_its_deadline() {
+async fn a_post_without_a_response_times_out() {
     let mut peer = FakePeer::start().await;
     let mut a = Member::start_with(1, |config| {
         config.limits.post_timeout = Duration::from_millis(300)
@@ -420,24 +433,24 @@ async fn an_answer_that_does_not_come_fails_at_its_deadline() {
     .await;
     a.transport.add_peer(MemberId(2), &peer.urls).unwrap();
     a.send(append(1, 2, 1, 1));
-    let _unanswered = peer.next().await;
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    let _pending_post = peer.next().await;
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     a.stop().await;
 }
 
 #[tokio::test]
 async fn a_blocked_pipeline_does_not_prevent_a_stop() {
-    let a = Member::start_with(1, endless).await;
+    let a = Member::start_with(1, long_timeouts).await;
     let mut peer = FakePeer::start().await;
     a.transport.add_peer(MemberId(2), &peer.urls).unwrap();
-    let mut held = Vec::new();
+    let mut blocked_posts = Vec::new();
     for index in 1..=4 {
         a.send(append(1, 2, index, 1));
-        held.push(peer.next().await);
+        blocked_posts.push(peer.next().await);
     }
     a.transport
         .send((5..=68).map(|index| append(1, 2, index, 1)).collect());
-    soon("the stop", a.transport.stop()).await;
+    with_timeout("the stop", a.transport.stop()).await;
     let stopped = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=stopped}";
     assert_eq!(a.metric(stopped), 68.0, "four were under way");
     assert_eq!(a.metric("etcd_network_active_peers{Local=1,Remote=2}"), 0.0);
@@ -445,18 +458,18 @@ async fn a_blocked_pipeline_does_not_prevent_a_stop() {
 }
 
 #[tokio::test]
-async fn between_two_transports_without_streams() {
+async fn the_pipeline_delivers_between_transports_without_streams() {
     let a = Member::start(1).await;
     let mut b = Member::start(2).await;
-    // b does not know a and refuses its dials. The first posted message of a introduces it.
-    a.add(&b);
+    // `b` does not know `a` and rejects its dials. The first message that `a` posts introduces it.
+    a.add_peer(&b);
     let context = Bytes::from_static(b"ctx");
     let sent = Message {
         context,
         ..message(MessageType::Heartbeat, 1, 2)
     };
     a.transport.send(vec![sent.clone()]);
-    assert_eq!(b.message().await, sent);
+    assert_eq!(b.next_message().await, sent);
     a.stop().await;
     b.stop().await;
 }

@@ -6,21 +6,21 @@ use transport_http::{Message, net::memory::MemoryNetwork};
 
 use crate::common::{
     Member, append,
-    memory::{member, pair},
+    memory::{start_member, start_pair},
 };
 
 fn proposals(count: u64) -> Vec<Message> {
-    let nth = |index| Message {
+    let proposal = |index| Message {
         msg_type: MessageType::Propose as i32,
         ..append(1, 2, index, 1000)
     };
-    (1..=count).map(nth).collect()
+    (1..=count).map(proposal).collect()
 }
 
 async fn expect_proposals(member: &mut Member, count: u64) {
     let mut received = Vec::new();
     for _ in 0..count {
-        received.push(member.message().await);
+        received.push(member.next_message().await);
     }
     received.sort_by_key(|message| message.index);
     assert!(received == proposals(count));
@@ -29,11 +29,11 @@ async fn expect_proposals(member: &mut Member, count: u64) {
 /// Starts two members. Without streams, the first one posts its messages.
 async fn members(net: &MemoryNetwork, has_streams: bool) -> (Member, Member) {
     if has_streams {
-        return pair(net).await;
+        return start_pair(net).await;
     }
-    let a = member(net, 1);
-    let b = member(net, 2);
-    a.add(&b);
+    let a = start_member(net, 1);
+    let b = start_member(net, 2);
+    a.add_peer(&b);
     (a, b)
 }
 
@@ -54,8 +54,8 @@ async fn peer_stats_report_the_queue_depth() {
 #[tokio::test(start_paused = true)]
 async fn one_call_adds_a_peer_or_updates_it() {
     let net = MemoryNetwork::default();
-    let a = member(&net, 1);
-    let [mut old, mut new] = [2, 3].map(|port| member(&net, port));
+    let a = start_member(&net, 1);
+    let [mut old, mut new] = [2, 3].map(|port| start_member(&net, port));
     let id = old.id;
     for receiver in [&mut old, &mut new] {
         a.transport
@@ -70,18 +70,20 @@ async fn one_call_adds_a_peer_or_updates_it() {
 async fn no_proposal_is_lost_while_streams_attach() {
     let (a, mut b) = members(&MemoryNetwork::default(), false).await;
     a.transport.send(proposals(1000));
-    b.add(&a);
+    b.add_peer(&a);
     expect_proposals(&mut b, 1000).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_proposals_is_bounded_and_dropped_when_the_connection_fails() {
-    let a = member(&MemoryNetwork::default(), 1);
-    a.add_at_port(2, 2);
+    let a = start_member(&MemoryNetwork::default(), 1);
+    a.add_peer_at_port(2, 2);
     assert_eq!(a.transport.try_send(proposals(4097)).len(), 1);
     assert!(a.transport.try_send(vec![append(1, 2, 1, 1)]).is_empty());
     let lost = "rafthttp_dropped_messages_total{Remote=2,queue=pipeline,reason=connection_lost}";
-    a.recorder.until(lost, |messages| messages > 4000.0).await;
+    a.recorder
+        .wait_until(lost, |messages| messages > 4000.0)
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,7 +104,7 @@ async fn messages_sent_just_before_a_stop_are_delivered() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stop_that_is_cancelled_during_the_flush_still_takes_effect() {
-    let (a, _b) = pair(&MemoryNetwork::default()).await;
+    let (a, _b) = start_pair(&MemoryNetwork::default()).await;
     a.transport.send(proposals(2));
     assert!(a.transport.stop().now_or_never().is_none());
     assert_eq!(a.transport.peers(), []);

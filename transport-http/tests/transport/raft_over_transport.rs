@@ -90,15 +90,15 @@ fn a_new_node_survives_a_candidate_of_lower_priority() {
 }
 
 /// Waits until all members agree on a leader, and returns its position.
-async fn elected(members: &mut [Member]) -> usize {
+async fn wait_for_leader(members: &mut [Member]) -> usize {
     loop {
         let leader = members[0].view.wait_for(|view| view.leader != 0).await;
         let leader = leader.unwrap().leader;
         let mut agreed = true;
         for member in members.iter_mut() {
             // A member that still follows another leader will follow this one soon, or the leader will change.
-            let same = member.view.wait_for(|view| view.leader == leader);
-            agreed &= timeout(TICK * ELECTION_TICKS, same).await.is_ok();
+            let same_leader = member.view.wait_for(|view| view.leader == leader);
+            agreed &= timeout(TICK * ELECTION_TICKS, same_leader).await.is_ok();
         }
         if agreed {
             return members.iter().position(|m| m.id == leader).unwrap();
@@ -108,9 +108,9 @@ async fn elected(members: &mut [Member]) -> usize {
 
 /// Proposes `numbers` to the leader until every member has applied all of them.
 async fn replicate(members: &mut [Member], numbers: Range<u64>) {
-    let replicating = async {
+    let replication = async {
         loop {
-            let leader = &members[elected(members).await];
+            let leader = &members[wait_for_leader(members).await];
             let mut missing: Vec<u64> = numbers.clone().collect();
             missing.retain(|number| !leader.view.borrow().applied.contains(number));
             for number in missing {
@@ -118,16 +118,16 @@ async fn replicate(members: &mut [Member], numbers: Range<u64>) {
             }
             let mut complete = true;
             for member in members.iter_mut() {
-                let all = member
+                let all_applied = member
                     .view
                     .wait_for(|view| numbers.clone().all(|number| view.applied.contains(&number)));
                 // A proposal may be lost when the leader changes, so this tries again after a while.
-                complete &= timeout(Duration::from_secs(2), all).await.is_ok();
+                complete &= timeout(Duration::from_secs(2), all_applied).await.is_ok();
             }
             if complete {
                 return;
             }
         }
     };
-    timeout(TIMEOUT, replicating).await.unwrap();
+    timeout(TIMEOUT, replication).await.unwrap();
 }

@@ -10,7 +10,7 @@ use transport_http::{
     TransportConfig,
 };
 
-use crate::common::{CLUSTER, Member, append, raw::fake_peer, snapshot, soon};
+use crate::common::{CLUSTER, Member, append, raw::fake_peer, snapshot, with_timeout};
 
 const API_KEY: HeaderName = HeaderName::from_static("api-key");
 
@@ -28,11 +28,11 @@ async fn every_request_has_the_header_and_no_error_shows_its_value() {
     let mut config = TransportConfig::new(MemberId(2), CLUSTER);
     config.snapshot_sink = Arc::new(SnapDir::new(dir.path(), &config.recorder));
     let (mounted, _events) = Transport::start_with_events(config).unwrap();
-    let (seen, mut requests) = mpsc::unbounded_channel();
+    let (requests_tx, mut requests) = mpsc::unbounded_channel();
     let check = middleware::map_request(move |request: Request| {
         let key = request.headers().get(API_KEY).cloned();
         let is_valid = key.as_ref().is_some_and(|key| key == "secret");
-        let _ = seen.send((request.uri().path().to_owned(), is_valid));
+        let _ = requests_tx.send((request.uri().path().to_owned(), is_valid));
         let rejection = (StatusCode::UNAUTHORIZED, format!("bad key {key:?}"));
         async move { is_valid.then_some(request).ok_or(rejection) }
     });
@@ -61,7 +61,7 @@ async fn every_request_has_the_header_and_no_error_shows_its_value() {
         "/raft/stream/msgapp/1",
     ];
     while !missing.is_empty() {
-        let (path, is_valid) = soon("a request", requests.recv()).await.unwrap();
+        let (path, is_valid) = with_timeout("a request", requests.recv()).await.unwrap();
         assert!(is_valid, "{path}");
         missing.retain(|missing| *missing != path);
     }
@@ -69,16 +69,16 @@ async fn every_request_has_the_header_and_no_error_shows_its_value() {
     let rejected = member_with_key(3, "old secret").await;
     let mut links = rejected.transport.link_events();
     send_snapshot(&rejected);
-    let failure = soon("a failure", links.recv()).await;
-    let shown = format!("{failure:?} {:?}", rejected.transport);
+    let failure = with_timeout("a failure", links.recv()).await;
+    let debug_output = format!("{failure:?} {:?}", rejected.transport);
     assert!(
-        shown.contains("401 Unauthorized") && !shown.contains("secret"),
-        "{shown}"
+        debug_output.contains("401 Unauthorized") && !debug_output.contains("secret"),
+        "{debug_output}"
     );
 }
 
 #[tokio::test]
-async fn a_header_of_the_protocol_is_rejected() {
+async fn a_reserved_protocol_header_is_rejected() {
     for name in ["Content-Length", "X-Raft-Wrapped", "X-Snapshot-Offset"] {
         let mut config = TransportConfig::new(MemberId(1), CLUSTER);
         config.set_request_header(name.parse().unwrap(), 1.into());

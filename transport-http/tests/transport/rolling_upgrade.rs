@@ -7,7 +7,7 @@ use transport_http::{
     LinkEvent, MemberId, Message, Transport, TransportConfig, net::memory::MemoryNetwork,
 };
 
-use crate::common::{CLUSTER, append, memory::member, soon};
+use crate::common::{CLUSTER, append, memory::start_member, with_timeout};
 
 /// Sends messages to upgraded members, and returns the rest for the old transport.
 fn send_or_return(transport: &Transport, messages: Vec<eraftpb::Message>) -> Vec<eraftpb::Message> {
@@ -31,17 +31,17 @@ async fn messages_follow_a_member_through_an_upgrade_and_a_rollback() {
     let send = |index| send_or_return(&transport, vec![append(1, 2, index, 9).try_into().unwrap()]);
     assert_eq!(send(1).len(), 1);
 
-    let mut upgraded = member(&net, 2);
-    upgraded.add_at_port(1, 1);
+    let mut upgraded = start_member(&net, 2);
+    upgraded.add_peer_at_port(1, 1);
     assert_eq!(
-        soon("the upgrade", links.recv()).await,
+        with_timeout("the upgrade", links.recv()).await,
         Some(LinkEvent::Up(upgraded.id))
     );
     assert_eq!(send(2), []);
-    assert_eq!(upgraded.message().await, append(1, 2, 2, 9));
+    assert_eq!(upgraded.next_message().await, append(1, 2, 2, 9));
 
     upgraded.stop().await;
-    let event = soon("the rollback", links.recv()).await;
+    let event = with_timeout("the rollback", links.recv()).await;
     assert!(matches!(event, Some(LinkEvent::Down { .. })));
     assert_eq!(send(3).len(), 1);
 }

@@ -1,4 +1,4 @@
-//! `send` on its caller's thread: it writes a single small message, never a batch, and needs no runtime.
+//! `send` runs on the calling thread: it writes a single small message itself, never a batch, and needs no runtime.
 
 use std::{
     io,
@@ -23,13 +23,13 @@ use transport_http::{
 };
 
 /// Bytes of the messages written so far. Link heartbeats need the clock to advance.
-const SENT: &str = "etcd_network_peer_sent_bytes_total{To=2}";
+const SENT_BYTES: &str = "etcd_network_peer_sent_bytes_total{To=2}";
 
 #[tokio::test]
-async fn a_full_socket_does_not_disturb_a_caller_outside_of_the_runtime() {
-    let (a, mut b) = memory::pair(&MemoryNetwork::default()).await;
+async fn send_outside_the_runtime_handles_a_full_socket() {
+    let (a, mut b) = memory::start_pair(&MemoryNetwork::default()).await;
     let transport = a.transport.clone();
-    // No task runs before the thread has ended, so no bytes are read.
+    // No task runs until the thread has exited, so no bytes are read.
     let indexes = 1..=2 * CONNECTION_BYTES_MAX as u64 / 1024;
     let sent = indexes.clone();
     let caller = std::thread::spawn(move || {
@@ -37,20 +37,20 @@ async fn a_full_socket_does_not_disturb_a_caller_outside_of_the_runtime() {
     });
     assert!(caller.join().is_ok(), "send panicked");
     for index in indexes {
-        assert_eq!(b.message().await, append(1, 2, index, 1024));
+        assert_eq!(b.next_message().await, append(1, 2, index, 1024));
     }
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_single_message_is_written_at_once_and_a_batch_by_the_connections_task() {
-    let (a, mut b) = memory::pair(&MemoryNetwork::default()).await;
-    let before = a.metric(SENT);
+async fn a_single_message_is_written_inline_and_a_batch_by_the_connection_task() {
+    let (a, mut b) = memory::start_pair(&MemoryNetwork::default()).await;
+    let before = a.metric(SENT_BYTES);
     a.send(append(1, 2, 1, 10));
-    let alone = a.metric(SENT);
-    assert!(alone > before, "written by its caller");
-    assert_eq!(b.message().await, append(1, 2, 1, 10));
+    let after_single = a.metric(SENT_BYTES);
+    assert!(after_single > before, "written by its caller");
+    assert_eq!(b.next_message().await, append(1, 2, 1, 10));
     // The messages alternate between the streams, so each run has one message.
     let batch = (2..=9).flat_map(|index| {
         [
@@ -59,9 +59,9 @@ async fn a_single_message_is_written_at_once_and_a_batch_by_the_connections_task
         ]
     });
     a.transport.send(batch.collect());
-    assert_eq!(a.metric(SENT), alone, "left to the tasks");
+    assert_eq!(a.metric(SENT_BYTES), after_single, "left to the tasks");
     for _ in 0..16 {
-        b.message().await;
+        b.next_message().await;
     }
     a.stop().await;
     b.stop().await;
@@ -70,12 +70,12 @@ async fn a_single_message_is_written_at_once_and_a_batch_by_the_connections_task
 type Hook = Arc<Mutex<Option<Box<dyn FnMut() + Send>>>>;
 
 /// Accepts connections that call a function at each write, as if another thread sent a message at that moment.
-struct Interrupted {
+struct HookedAcceptor {
     listener: MemoryListener,
     hook: Hook,
 }
 
-impl Acceptor for Interrupted {
+impl Acceptor for HookedAcceptor {
     async fn accept(&mut self, user_timeout: Duration) -> io::Result<Accepted> {
         let accepted = self.listener.accept(user_timeout).await?;
         let io = accepted.handshake.await.map_err(io::Error::other)?;
@@ -93,11 +93,11 @@ impl Acceptor for Interrupted {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_does_not_write_what_others_send_meanwhile() {
-    const OTHERS: u64 = 20;
+async fn send_does_not_write_messages_that_others_send_concurrently() {
+    const CONCURRENT_SENDS: u64 = 20;
     let net = MemoryNetwork::default();
     let hook = Hook::default();
-    let listener = Interrupted {
+    let listener = HookedAcceptor {
         listener: listen(&net, 1),
         hook: Arc::clone(&hook),
     };
@@ -110,27 +110,27 @@ async fn a_caller_does_not_write_what_others_send_meanwhile() {
         |config| config.connector = connector,
         Arc::new(NoSnapshots),
     );
-    let mut b = memory::member(&net, 2);
-    a.add(&b);
-    b.add(&a);
-    b.streams_up(1).await;
+    let mut b = memory::start_member(&net, 2);
+    a.add_peer(&b);
+    b.add_peer(&a);
+    b.wait_for_streams(1).await;
     let transport: Transport<TestRaft> = a.transport.clone();
     let mut sent = 1;
     *hook.lock().unwrap() = Some(Box::new(move || {
-        if sent <= OTHERS {
+        if sent <= CONCURRENT_SENDS {
             sent += 1;
             transport.send(vec![append(1, 2, sent, 10)]);
         }
     }));
-    let before = a.metric(SENT);
+    let before = a.metric(SENT_BYTES);
     a.send(append(1, 2, 1, 10));
-    let one = a.metric(SENT) - before;
+    let bytes_written = a.metric(SENT_BYTES) - before;
     assert!(
-        one > 0.0 && one < 100.0,
-        "{one} bytes are more than one message"
+        bytes_written > 0.0 && bytes_written < 100.0,
+        "{bytes_written} bytes are more than one message"
     );
-    for index in 1..=1 + OTHERS {
-        assert_eq!(b.message().await.index, index - 1);
+    for index in 1..=1 + CONCURRENT_SENDS {
+        assert_eq!(b.next_message().await.index, index - 1);
     }
     *hook.lock().unwrap() = None;
     a.stop().await;

@@ -26,59 +26,59 @@ use std::{
     time::{Duration, Instant},
 };
 
-use faults::Weather;
-use message::{Class, Id, Way};
+use faults::Simulation;
+use message::{Channel, Class, Id};
 
 /// Number of members.
 pub(crate) const MEMBERS: Id = 5;
 
 /// Channels and classes that must occur, the rarest first.
-const EXPECTED: [(Way, Class); 9] = [
-    (Way::Message, Class::Append),
-    (Way::MsgApp, Class::Append),
-    (Way::Message, Class::Propose),
-    (Way::Message, Class::Control),
-    (Way::Message, Class::Heartbeat),
-    (Way::Message, Class::HeartbeatResponse),
-    (Way::Pipeline, Class::Append),
-    (Way::Pipeline, Class::Control),
-    (Way::Snapshot, Class::Snapshot),
+const EXPECTED: [(Channel, Class); 9] = [
+    (Channel::Message, Class::Append),
+    (Channel::MsgApp, Class::Append),
+    (Channel::Message, Class::Propose),
+    (Channel::Message, Class::Control),
+    (Channel::Message, Class::Heartbeat),
+    (Channel::Message, Class::HeartbeatResponse),
+    (Channel::Pipeline, Class::Append),
+    (Channel::Pipeline, Class::Control),
+    (Channel::Snapshot, Class::Snapshot),
 ];
 
-fn setting(name: &str, default: u64) -> u64 {
+fn env_or(name: &str, default: u64) -> u64 {
     env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 
 /// Runs one seed. Panics with the seed if a guarantee is violated.
-fn simulate(seed: u64, length: Duration, secure: bool) -> Weather {
-    let mut weather = Weather::new(seed, length, secure);
-    weather.run(length);
-    let violations = weather.ledger.lock().violations.clone();
+fn simulate(seed: u64, duration: Duration, use_tls: bool) -> Simulation {
+    let mut simulation = Simulation::new(seed, duration, use_tls);
+    simulation.run(duration);
+    let violations = simulation.ledger.lock().violations.clone();
     assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
-    weather
+    simulation
 }
 
-/// Runs the selected seeds, each for `length`. Every run must have a least number of recovered links, and of successful
-/// and failed snapshots. All `expected` channels and classes must occur.
+/// Runs the selected seeds, each for `duration`. Every run must have a minimum number of recovered links, and of
+/// successful and failed snapshots. All `expected` channels and classes must occur.
 fn simulate_all(
-    length: Duration,
-    secure: bool,
+    duration: Duration,
+    use_tls: bool,
     (recoveries_min, snapshots_min): (usize, u64),
-    expected: &[(Way, Class)],
+    expected: &[(Channel, Class)],
 ) {
-    let first = setting("SIMULATION_FIRST_SEED", 1);
-    for seed in first..first + setting("SIMULATION_SEEDS", 1) {
-        let begun = Instant::now();
-        let weather = simulate(seed, length, secure);
-        let mut ledger = weather.ledger.lock();
+    let first = env_or("SIMULATION_FIRST_SEED", 1);
+    for seed in first..first + env_or("SIMULATION_SEEDS", 1) {
+        let started = Instant::now();
+        let simulation = simulate(seed, duration, use_tls);
+        let mut ledger = simulation.ledger.lock();
         ledger.recoveries.sort_unstable();
         let recovered = ledger.recoveries.len();
-        let (accepted, failed) = ledger.snapshots.ended;
+        let (accepted, failed) = ledger.snapshots.outcomes;
         println!(
             "seed {seed}: {:?}; {:?}; {:?}; {accepted} snapshots accepted, {failed} failed; \
              {recovered} recoveries, median {} ms, longest {} ms",
-            begun.elapsed(),
-            weather.events,
+            started.elapsed(),
+            simulation.events,
             ledger.arrivals,
             ledger.recoveries[recovered / 2],
             ledger.recoveries[recovered - 1],
@@ -86,11 +86,11 @@ fn simulate_all(
         // Without these faults, the run would not have tested the guarantees.
         assert!(recovered > recoveries_min, "{recovered} recoveries");
         assert!(accepted > snapshots_min && failed > snapshots_min);
-        assert_eq!(weather.events.len(), 11, "{:?}", weather.events);
-        for (way, class) in expected {
+        assert_eq!(simulation.events.len(), 11, "{:?}", simulation.events);
+        for (channel, class) in expected {
             assert!(
-                ledger.arrivals.contains_key(&(*way, *class)),
-                "no {class:?} by {way:?}"
+                ledger.arrivals.contains_key(&(*channel, *class)),
+                "no {class:?} by {channel:?}"
             );
         }
     }
@@ -98,22 +98,22 @@ fn simulate_all(
 
 /// No message is invented, duplicated, reordered or misdirected. etcd has no test of this kind.
 #[test]
-fn ten_thousand_seconds_of_faults_break_no_promise() {
+fn ten_thousand_seconds_of_faults_violate_no_guarantee() {
     simulate_all(Duration::from_secs(10_000), false, (4000, 100), &EXPECTED);
 }
 
 #[test]
-fn a_thousand_seconds_of_faults_break_no_promise_under_tls() {
+fn a_thousand_seconds_of_faults_violate_no_guarantee_with_tls() {
     simulate_all(Duration::from_secs(1_000), true, (400, 5), &EXPECTED[1..]);
 }
 
 #[test]
-fn one_seed_is_one_run() {
-    for (seconds, secure) in [(400, false), (200, true)] {
-        let length = Duration::from_secs(seconds);
-        let trace = |seed| simulate(seed, length, secure).ledger.lock().trace();
+fn the_same_seed_gives_the_same_run() {
+    for (seconds, use_tls) in [(400, false), (200, true)] {
+        let duration = Duration::from_secs(seconds);
+        let trace = |seed| simulate(seed, duration, use_tls).ledger.lock().trace();
         let first = trace(7);
-        assert_eq!(first, trace(7), "with TLS: {secure}");
+        assert_eq!(first, trace(7), "with TLS: {use_tls}");
         assert_ne!(first, trace(8));
     }
 }

@@ -14,8 +14,8 @@ use std::{
 
 use crate::common::{
     self, Member, Report,
-    raw::{Raw, answer, chunk, request},
-    snapshot, soon,
+    raw::{RawConnection, encode_chunk, encode_response, request},
+    snapshot, with_timeout,
 };
 use testkit::recorder::TestRecorder;
 use tokio::sync::oneshot;
@@ -30,21 +30,21 @@ struct Database {
     announced: u64,
     actual: u64,
     error: Option<&'static str>,
-    at: u64,
+    offset: u64,
 }
 
 impl Database {
-    fn of(bytes: u64) -> Database {
+    fn with_len(bytes: u64) -> Database {
         Database {
             announced: bytes,
             actual: bytes,
             error: None,
-            at: 0,
+            offset: 0,
         }
     }
 
-    fn byte(at: u64) -> u8 {
-        (at * 31 % 251) as u8
+    fn byte(offset: u64) -> u8 {
+        (offset * 31 % 251) as u8
     }
 
     fn content(bytes: u64) -> Vec<u8> {
@@ -58,12 +58,12 @@ impl SnapshotSource for Database {
     }
 
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let left = (self.actual - self.at) as usize;
-        // The pieces match neither chunks nor buffers.
-        let read = left.min(buf.len()).min(70_001);
+        let remaining = (self.actual - self.offset) as usize;
+        // The read size is aligned with neither chunks nor buffers.
+        let read = remaining.min(buf.len()).min(70_001);
         for byte in &mut buf[..read] {
-            *byte = Database::byte(self.at);
-            self.at += 1;
+            *byte = Database::byte(self.offset);
+            self.offset += 1;
         }
         match self.error {
             Some(error) if read == 0 => Err(io::Error::other(error)),
@@ -73,7 +73,7 @@ impl SnapshotSource for Database {
 }
 
 impl Member {
-    /// Sends a snapshot. The receiver tells whether it was accepted.
+    /// Sends a snapshot. The returned channel reports whether it was accepted.
     fn send_snapshot(&self, message: Message, source: Database) -> oneshot::Receiver<bool> {
         let (out, done) = outgoing(message, source);
         self.transport.send_snapshot(out);
@@ -82,14 +82,14 @@ impl Member {
 }
 
 fn outgoing(message: Message, source: Database) -> (OutgoingSnapshot, oneshot::Receiver<bool>) {
-    let (done, waits) = oneshot::channel();
+    let (done, done_rx) = oneshot::channel();
     (
         OutgoingSnapshot {
             message,
             source: Box::new(source),
             done: Some(done),
         },
-        waits,
+        done_rx,
     )
 }
 
@@ -99,13 +99,13 @@ fn sink(dir: &Path, recorder: &TestRecorder) -> Arc<dyn SnapshotSink> {
 
 async fn pair(dir: &Path, configure: impl FnOnce(&mut TransportConfig)) -> (Member, Member) {
     let a = Member::start(1).await;
-    let b = Member::start_full(2, configure, sink(dir, &TestRecorder::default())).await;
-    a.add(&b);
-    b.add(&a);
+    let b = Member::start_with_sink(2, configure, sink(dir, &TestRecorder::default())).await;
+    a.add_peer(&b);
+    b.add_peer(&a);
     (a, b)
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn file_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
@@ -115,5 +115,5 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 async fn accepted(done: oneshot::Receiver<bool>) -> bool {
-    soon("the snapshot to end", done).await.unwrap()
+    with_timeout("the snapshot to end", done).await.unwrap()
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::common::{Member, Report, append, memory, message, pair, snapshot, soon};
+use crate::common::{Member, Report, append, memory, message, snapshot, start_pair, with_timeout};
 use bytes::Bytes;
 use testkit::raftpb;
 use tokio::time::{sleep, timeout};
 use transport_core::raftpb::{Message, MessageType};
 use transport_http::{SnapshotStatus, net::memory::MemoryNetwork};
 
-fn kinds(from: u64, to: u64) -> Vec<Message> {
+fn messages_of_every_type(from: u64, to: u64) -> Vec<Message> {
     let context = Bytes::from_static(b"\x01read");
     let entry = raftpb::proposal("hi");
     vec![
@@ -66,21 +66,21 @@ fn kinds(from: u64, to: u64) -> Vec<Message> {
 }
 
 #[tokio::test]
-async fn every_kind_arrives_as_it_was_sent() {
-    let (mut a, mut b) = pair().await;
-    for sent in kinds(1, 2) {
+async fn every_message_type_arrives_unchanged() {
+    let (mut a, mut b) = start_pair().await;
+    for sent in messages_of_every_type(1, 2) {
         a.transport.send(vec![sent.clone()]);
-        assert_eq!(b.message().await, sent);
+        assert_eq!(b.next_message().await, sent);
     }
-    for sent in kinds(2, 1) {
+    for sent in messages_of_every_type(2, 1) {
         b.transport.send(vec![sent.clone()]);
-        assert_eq!(a.message().await, sent);
+        assert_eq!(a.next_message().await, sent);
     }
     // A snapshot has no stream and is posted.
     a.transport.send(vec![snapshot(1, 2, 9)]);
-    assert_eq!(b.message().await, snapshot(1, 2, 9));
+    assert_eq!(b.next_message().await, snapshot(1, 2, 9));
     assert_eq!(
-        a.report().await,
+        a.next_report().await,
         Report::Snapshot(b.id, SnapshotStatus::Finish)
     );
     assert_eq!(a.metric("etcd_network_peer_sent_failures_total{To=2}"), 0.0);
@@ -92,15 +92,15 @@ async fn every_kind_arrives_as_it_was_sent() {
 
 /// etcd has no test for the order of messages.
 #[tokio::test]
-async fn a_batch_keeps_its_order_and_leaves_in_few_writes() {
+async fn a_batch_keeps_its_order_and_is_sent_in_few_writes() {
     const COUNT: u64 = 5000;
-    let (a, mut b) = pair().await;
+    let (a, mut b) = start_pair().await;
     let flushes = "rafthttp_flush_bytes{stream=streamMsgAppV2}";
     let before = a.metric(flushes);
     a.transport
         .send((1..=COUNT).map(|index| append(1, 2, index, 64)).collect());
     for index in 1..=COUNT {
-        assert_eq!(b.message().await, append(1, 2, index, 64));
+        assert_eq!(b.next_message().await, append(1, 2, index, 64));
     }
     let written = a.metric(flushes) - before;
     assert!(written <= COUNT as f64 / 100.0, "{written} writes");
@@ -113,37 +113,43 @@ async fn a_batch_keeps_its_order_and_leaves_in_few_writes() {
 }
 
 #[tokio::test]
-async fn large_messages_cross_in_both_directions_at_once() {
-    let (mut a, mut b) = pair().await;
+async fn large_messages_are_delivered_in_both_directions_concurrently() {
+    let (mut a, mut b) = start_pair().await;
     for index in 1..=8 {
         a.send(append(1, 2, index, 3 << 20));
         b.send(append(2, 1, index, 3 << 20));
     }
     for index in 1..=8 {
-        assert_eq!(b.message().await, append(1, 2, index, 3 << 20));
-        assert_eq!(a.message().await, append(2, 1, index, 3 << 20));
+        assert_eq!(b.next_message().await, append(1, 2, index, 3 << 20));
+        assert_eq!(a.next_message().await, append(2, 1, index, 3 << 20));
     }
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
-async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
-    let (mut a, mut b) = pair().await;
+async fn no_messages_are_exchanged_between_cut_peer_and_mend_peer() {
+    let (mut a, mut b) = start_pair().await;
     let received = "etcd_network_peer_received_bytes_total{From=2}";
     let before = a.metric(received);
     a.transport.cut_peer(b.id);
     a.send(message(MessageType::Heartbeat, 1, 2));
     b.send(message(MessageType::TimeoutNow, 2, 1));
     // Messages are read and dropped, but still counted.
-    a.recorder.until(received, |bytes| bytes > before).await;
+    a.recorder
+        .wait_until(received, |bytes| bytes > before)
+        .await;
     a.transport.mend_peer(b.id);
     let vote = message(MessageType::RequestVote, 1, 2);
     a.transport.send(vec![vote.clone()]);
-    assert_eq!(b.message().await, vote, "and not the heartbeat");
+    assert_eq!(b.next_message().await, vote, "and not the heartbeat");
     let vote = message(MessageType::RequestVote, 2, 1);
     b.transport.send(vec![vote.clone()]);
-    assert_eq!(a.message().await, vote, "and not what was sent while cut");
+    assert_eq!(
+        a.next_message().await,
+        vote,
+        "and not what was sent while cut"
+    );
     assert!(
         a.transport.active_since(b.id).is_some(),
         "connections stayed up"
@@ -153,7 +159,7 @@ async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
     a.transport.resume();
     a.send(message(MessageType::TransferLeader, 1, 2));
     assert_eq!(
-        b.message().await,
+        b.next_message().await,
         message(MessageType::TransferLeader, 1, 2)
     );
     a.stop().await;
@@ -161,26 +167,26 @@ async fn a_cut_peer_hears_and_says_nothing_until_it_is_mended() {
 }
 
 #[tokio::test]
-async fn streams_come_back_when_a_member_does() {
-    let (mut a, b) = pair().await;
+async fn streams_reconnect_after_a_member_restarts() {
+    let (mut a, b) = start_pair().await;
     let id = b.id;
     let address = b.address;
     b.stop().await;
-    let gone = async {
+    let peer_inactive = async {
         while a.transport.active_since(id).is_some() {
-            a.until_metric("etcd_network_active_peers{Local=1,Remote=2}", 0.0)
+            a.wait_for_metric("etcd_network_active_peers{Local=1,Remote=2}", 0.0)
                 .await;
         }
     };
-    soon("the peer to be inactive", gone).await;
+    with_timeout("the peer to be inactive", peer_inactive).await;
     // A new member listens at the same address, as after a restart.
     let mut b = Member::start(2).await;
     a.transport.update_peer(id, &b.urls()).unwrap();
     assert_ne!(b.address, address);
-    b.add(&a);
-    b.streams_up(1).await;
+    b.add_peer(&a);
+    b.wait_for_streams(1).await;
     let vote = message(MessageType::RequestVote, 1, 2);
-    soon("a message across", async {
+    with_timeout("a message across", async {
         while b.messages.is_empty() {
             a.transport.send(vec![vote.clone()]);
             tokio::select! {
@@ -200,20 +206,20 @@ async fn streams_come_back_when_a_member_does() {
 #[tokio::test(start_paused = true)]
 async fn a_heartbeat_gets_through_soon_after_every_connection_is_cut() {
     let net = MemoryNetwork::default();
-    let (a, mut b) = memory::pair(&net).await;
+    let (a, mut b) = memory::start_pair(&net).await;
     for round in 0..20 {
         net.cut();
         let mut sends = 0;
-        let beat = loop {
+        let heartbeat = loop {
             sends += 1;
             a.send(message(MessageType::Heartbeat, 1, 2));
-            if let Ok(beat) = timeout(Duration::from_millis(1), b.messages.recv()).await {
-                break beat.unwrap();
+            if let Ok(heartbeat) = timeout(Duration::from_millis(1), b.messages.recv()).await {
+                break heartbeat.unwrap();
             }
         };
-        assert_eq!(beat, message(MessageType::Heartbeat, 1, 2));
+        assert_eq!(heartbeat, message(MessageType::Heartbeat, 1, 2));
         assert!(sends < 50, "round {round}: {sends} sends");
-        // The next round starts after another pause, and so meets other states of the connections.
+        // The next round starts after a different delay, and so finds the connections in different states.
         sleep(Duration::from_millis(round * 10)).await;
         while b.messages.try_recv().is_ok() {}
     }
@@ -223,7 +229,7 @@ async fn a_heartbeat_gets_through_soon_after_every_connection_is_cut() {
 
 #[tokio::test]
 async fn messages_may_be_sent_from_threads_outside_of_the_runtime() {
-    let (a, mut b) = pair().await;
+    let (a, mut b) = start_pair().await;
     let transport = a.transport.clone();
     let sender = std::thread::spawn(move || {
         for index in 1..=100 {
@@ -234,7 +240,7 @@ async fn messages_may_be_sent_from_threads_outside_of_the_runtime() {
     });
     let mut indexes = Vec::new();
     while indexes.len() < 200 {
-        indexes.push(b.message().await.index);
+        indexes.push(b.next_message().await.index);
     }
     let expected = (0..100).flat_map(|index| vec![index; if index % 2 == 1 { 1 } else { 3 }]);
     assert_eq!(indexes, expected.collect::<Vec<_>>());

@@ -1,12 +1,12 @@
-//! The receiving side of a stream, with the test as peer: the request, the meaning of answers, deadlines, the pace of
-//! dials, and real and malicious bytes.
+//! The receiving side of a stream, with the test as the peer: the request, response handling, deadlines, the dial rate,
+//! and real and malicious input.
 
 use std::time::{Duration, Instant};
 
 use crate::common::{
-    Member, append, endless, hurried, message,
-    raw::{Raw, STREAM_OK, accept_stream, answer, chunk, fake_peer},
-    soon,
+    Member, append, long_timeouts, message,
+    raw::{RawConnection, STREAM_OK, accept_stream, encode_chunk, encode_response, fake_peer},
+    short_timeouts, with_timeout,
 };
 use transport_core::{
     MemberId,
@@ -16,18 +16,19 @@ use transport_core::{
 use transport_http::CriticalError;
 
 #[tokio::test]
-async fn a_dial_asks_as_go_does() {
+async fn the_stream_request_matches_etcd() {
     let (listener, urls) = fake_peer().await;
     let a = Member::start(0x5772_99c1_7ddd_c6e8).await;
     a.transport
         .add_peer(MemberId(0xb66b_2921_ec55_2136), &urls)
         .unwrap();
-    let go = String::from_utf8(std::fs::read("tests/fixtures/stream-request-3.6.16.http").unwrap())
-        .unwrap();
+    let etcd_capture =
+        String::from_utf8(std::fs::read("tests/fixtures/stream-request-3.6.16.http").unwrap())
+            .unwrap();
     for kind in ["msgapp", "message"] {
         let (_raw, head) = accept_stream(&listener, kind, &mut Vec::new()).await;
         assert_eq!(
-            head.start,
+            head.start_line,
             format!("GET /raft/stream/{kind}/577299c17dddc6e8 HTTP/1.1")
         );
         let own_url = format!("http://{}", a.address);
@@ -46,7 +47,7 @@ async fn a_dial_asks_as_go_does() {
                 head.text
             );
             assert!(
-                go.contains(&format!("\r\n{name}: ")),
+                etcd_capture.contains(&format!("\r\n{name}: ")),
                 "Go sends {name} in this case"
             );
         }
@@ -55,9 +56,9 @@ async fn a_dial_asks_as_go_does() {
 }
 
 /// The messages of a capture, decoded from its chunks, and their size as etcd counts it.
-fn captured(kind: &str, local: MemberId, mut body: &[u8]) -> (Vec<Message>, usize) {
+fn decode_capture(kind: &str, local: MemberId, mut body: &[u8]) -> (Vec<Message>, usize) {
     let mut stream = Vec::new();
-    while let Some(end) = body.windows(2).position(|two| two == b"\r\n") {
+    while let Some(end) = body.windows(2).position(|window| window == b"\r\n") {
         let size = usize::from_str_radix(std::str::from_utf8(&body[..end]).unwrap(), 16).unwrap();
         let Some(data) = body.get(end + 2..end + 2 + size) else {
             break;
@@ -81,8 +82,8 @@ fn captured(kind: &str, local: MemberId, mut body: &[u8]) -> (Vec<Message>, usiz
 }
 
 #[tokio::test]
-async fn the_bytes_of_real_members_are_understood() {
-    for (file, kind, least) in [
+async fn streams_captured_from_etcd_are_decoded() {
+    for (file, kind, min_messages) in [
         ("message-from-3.5.1.http", "message", 100),
         ("message-from-3.6.16-leader.http", "message", 100),
         ("message-from-3.7.3-follower.http", "message", 100),
@@ -97,11 +98,11 @@ async fn the_bytes_of_real_members_are_understood() {
             .unwrap();
         let head = capture[start..]
             .windows(4)
-            .position(|four| four == b"\r\n\r\n")
+            .position(|window| window == b"\r\n\r\n")
             .unwrap()
             + 4;
-        let (sent, bytes) = captured(kind, MemberId(1), &capture[start + head..]);
-        assert!(sent.len() >= least, "{file}: {}", sent.len());
+        let (sent, bytes) = decode_capture(kind, MemberId(1), &capture[start + head..]);
+        assert!(sent.len() >= min_messages, "{file}: {}", sent.len());
         let (listener, urls) = fake_peer().await;
         let mut a =
             Member::start_with(1, |config| config.server_version = "3.7.0".parse().unwrap()).await;
@@ -109,18 +110,18 @@ async fn the_bytes_of_real_members_are_understood() {
         let (mut raw, _) = accept_stream(&listener, kind, &mut Vec::new()).await;
         raw.write(&capture[start..]).await;
         let received = "etcd_network_peer_received_bytes_total{From=2}";
-        a.until_metric(received, bytes as f64).await;
+        a.wait_for_metric(received, bytes as f64).await;
         // Queued heartbeats may be merged, other messages never.
-        let solid = |message: &Message| {
+        let is_not_heartbeat = |message: &Message| {
             !matches!(
                 message.kind(),
                 Some(MessageType::Heartbeat | MessageType::HeartbeatResponse)
             )
         };
-        let mut expected: Vec<Message> = sent.into_iter().filter(solid).collect();
+        let mut expected: Vec<Message> = sent.into_iter().filter(is_not_heartbeat).collect();
         let mut got = Vec::new();
         while got.len() < expected.len() {
-            got.extend(Some(a.message().await).filter(solid));
+            got.extend(Some(a.next_message().await).filter(is_not_heartbeat));
         }
         // Messages of different types may be reordered, messages of the same type never.
         expected.sort_by_key(|message| message.msg_type);
@@ -135,72 +136,75 @@ async fn the_bytes_of_real_members_are_understood() {
     }
 }
 
-/// A deliberate difference: since 3.5, Go members notice a silent connection only after minutes.
+/// A deliberate difference: since 3.5, etcd notices a silent connection only after minutes.
 #[tokio::test]
 async fn a_silent_stream_is_dropped_and_dialled_again() {
     const READ_TIMEOUT: Duration = Duration::from_secs(5);
     let (listener, urls) = fake_peer().await;
     let a = Member::start_with(1, |config| config.read_timeout = READ_TIMEOUT).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let mut others = Vec::new();
-    let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
-    let begun = Instant::now();
+    let mut other_connections = Vec::new();
+    let (mut raw, _) = accept_stream(&listener, "message", &mut other_connections).await;
+    let started = Instant::now();
     raw.write(STREAM_OK).await;
     assert!(!raw.fill().await, "the silent connection is closed");
     assert!(
-        begun.elapsed() >= READ_TIMEOUT * 9 / 10,
+        started.elapsed() >= READ_TIMEOUT * 9 / 10,
         "{:?}",
-        begun.elapsed()
+        started.elapsed()
     );
-    let (mut again, _) = accept_stream(&listener, "message", &mut others).await;
+    let (mut redialed, _) = accept_stream(&listener, "message", &mut other_connections).await;
     // One byte from time to time is enough, even within a frame.
-    again.write(STREAM_OK).await;
-    let begun = Instant::now();
+    redialed.write(STREAM_OK).await;
+    let started = Instant::now();
     for byte in [0, 0, 0, 0, 0, 0, 0, 2] {
-        again.write(chunk(&[byte])).await;
+        redialed.write(encode_chunk(&[byte])).await;
         assert!(
-            tokio::time::timeout(READ_TIMEOUT / 7, again.fill())
+            tokio::time::timeout(READ_TIMEOUT / 7, redialed.fill())
                 .await
                 .is_err(),
             "still open"
         );
     }
-    assert!(begun.elapsed() > READ_TIMEOUT);
+    assert!(started.elapsed() > READ_TIMEOUT);
     a.stop().await;
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_come_is_given_up() {
+async fn a_dial_without_a_complete_response_times_out() {
     let (listener, urls) = fake_peer().await;
-    let a = Member::start_with(1, hurried).await;
+    let a = Member::start_with(1, short_timeouts).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let mut others = Vec::new();
-    let (mut raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
+    let mut other_connections = Vec::new();
+    let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
     assert!(!raw.fill().await, "closed without an answer");
-    let (mut refusal, _) = accept_stream(&listener, "msgapp", &mut others).await;
-    refusal.write("HTTP/1.1 412 Precondition Failed\r\nX-Server-Version: 3.6.0\r\nContent-Length: 99\r\n\r\n").await;
+    let (mut rejected, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
+    rejected.write("HTTP/1.1 412 Precondition Failed\r\nX-Server-Version: 3.6.0\r\nContent-Length: 99\r\n\r\n").await;
     assert!(
-        !refusal.fill().await,
+        !rejected.fill().await,
         "closed without the end of the answer"
     );
-    accept_stream(&listener, "msgapp", &mut others).await;
+    accept_stream(&listener, "msgapp", &mut other_connections).await;
     a.stop().await;
 }
 
-/// etcd has no test for the pace of its dials.
+/// etcd has no test for its dial rate.
 #[tokio::test]
-async fn the_first_retry_comes_at_once_and_the_next_at_the_pace() {
+async fn the_first_retry_is_immediate_and_later_ones_are_rate_limited() {
     let (listener, urls) = fake_peer().await;
     let a = Member::start_with(1, |config| config.dial_retry_frequency = 5.0).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let mut at = Vec::new();
-    let mut others = Vec::new();
+    let mut dial_times = Vec::new();
+    let mut other_connections = Vec::new();
     for _ in 0..5 {
-        let (raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
-        at.push(Instant::now());
+        let (raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
+        dial_times.push(Instant::now());
         drop(raw);
     }
-    let gaps: Vec<Duration> = at.windows(2).map(|two| two[1] - two[0]).collect();
+    let gaps: Vec<Duration> = dial_times
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .collect();
     assert!(gaps[0] < Duration::from_millis(150), "{gaps:?}");
     for gap in &gaps[1..] {
         assert!(*gap > Duration::from_millis(150), "{gaps:?}");
@@ -210,7 +214,7 @@ async fn the_first_retry_comes_at_once_and_the_next_at_the_pace() {
 
 /// A 410 stops the member and a 404 does not. etcd does not test that difference.
 #[tokio::test]
-async fn refusals_mean_what_they_mean_to_go() {
+async fn stream_rejections_are_interpreted_as_in_etcd() {
     const MEMBER: &str = "X-Server-Version: 3.6.0\r\nX-Etcd-Cluster-Id: 5d9487856336506b\r\n";
     const OTHER_CLUSTER: &str = "X-Server-Version: 3.6.0\r\nX-Etcd-Cluster-Id: 1\r\n";
     for (status, headers, body, removed, deactivates) in [
@@ -259,40 +263,44 @@ async fn refusals_mean_what_they_mean_to_go() {
         let (listener, urls) = fake_peer().await;
         let a = Member::start(1).await;
         a.transport.add_peer(MemberId(2), &urls).unwrap();
-        let mut others = Vec::new();
-        // A stream makes the peer active, so that later refusals are visible.
-        let (mut up, _) = accept_stream(&listener, "message", &mut others).await;
-        up.write(STREAM_OK).await;
-        up.write(chunk(&[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])).await;
+        let mut other_connections = Vec::new();
+        // A stream makes the peer active, so that later rejections are visible.
+        let (mut open_stream_connection, _) =
+            accept_stream(&listener, "message", &mut other_connections).await;
+        open_stream_connection.write(STREAM_OK).await;
+        open_stream_connection
+            .write(encode_chunk(&[0, 0, 0, 0, 0, 0, 0, 2, 8, 8]))
+            .await;
         let active = "etcd_network_active_peers{Local=1,Remote=2}";
-        a.until_metric(active, 1.0).await;
-        let refuse = async |raw: &mut Raw| raw.write(answer(status, headers, body)).await;
+        a.wait_for_metric(active, 1.0).await;
+        let reject =
+            async |raw: &mut RawConnection| raw.write(encode_response(status, headers, body)).await;
         // The first dial may have been accepted while the test waited for the message stream.
-        for raw in &mut others {
-            refuse(raw).await;
+        for raw in &mut other_connections {
+            reject(raw).await;
         }
-        // While the stream is open, no refusal of the other one makes the peer inactive.
+        // While the stream is open, a rejection of the other stream does not make the peer inactive.
         for _ in 0..3 {
             let (mut raw, _) = accept_stream(&listener, "msgapp", &mut Vec::new()).await;
             assert_eq!(a.metric(active), 1.0, "{status} {headers}");
-            refuse(&mut raw).await;
+            reject(&mut raw).await;
         }
-        up.write("0\r\n\r\n").await;
+        open_stream_connection.write("0\r\n\r\n").await;
         for _ in 0..3 {
-            let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
-            refuse(&mut raw).await;
+            let (mut raw, _) = accept_stream(&listener, "message", &mut other_connections).await;
+            reject(&mut raw).await;
         }
         if deactivates {
-            a.until_metric(active, 0.0).await;
+            a.wait_for_metric(active, 0.0).await;
         } else {
             assert_eq!(a.metric(active), 1.0, "{status} {headers}");
         }
         if removed {
-            let error = soon("the critical error", a.transport.critical_error()).await;
+            let error = with_timeout("the critical error", a.transport.critical_error()).await;
             assert_eq!(error, CriticalError::Removed { by: MemberId(2) });
         } else {
-            let none = tokio::time::timeout(Duration::ZERO, a.transport.critical_error()).await;
-            assert!(none.is_err(), "{status} {headers}");
+            let result = tokio::time::timeout(Duration::ZERO, a.transport.critical_error()).await;
+            assert!(result.is_err(), "{status} {headers}");
         }
         a.stop().await;
     }
@@ -301,46 +309,46 @@ async fn refusals_mean_what_they_mean_to_go() {
 #[tokio::test]
 async fn a_versionless_stream_that_never_ends_is_not_waited_for() {
     let (listener, urls) = fake_peer().await;
-    let a = Member::start_with(1, endless).await;
+    let a = Member::start_with(1, long_timeouts).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let mut others = Vec::new();
-    let (mut raw, _) = accept_stream(&listener, "message", &mut others).await;
+    let mut other_connections = Vec::new();
+    let (mut raw, _) = accept_stream(&listener, "message", &mut other_connections).await;
     raw.write("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n")
         .await;
     assert!(!raw.fill().await, "closed, though the body goes on");
-    accept_stream(&listener, "message", &mut others).await;
+    accept_stream(&listener, "message", &mut other_connections).await;
     a.stop().await;
 }
 
 /// A deliberate difference.
 #[tokio::test]
-async fn bytes_that_crash_go_members_end_one_stream() {
-    let absurd = [&[2u8][..], &[0xff; 8]].concat();
+async fn bytes_that_crash_etcd_only_close_the_stream() {
+    let huge_length = [&[2u8][..], &[0xff; 8]].concat();
     let garbage = [&[2u8, 0, 0, 0, 0, 0, 0, 0, 2][..], &[0xff, 0xff]].concat();
-    let count = [&[1u8][..], &[0xff; 8]].concat();
+    let huge_count = [&[1u8][..], &[0xff; 8]].concat();
     let (listener, urls) = fake_peer().await;
     let mut a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let mut others = Vec::new();
-    for bad in [&absurd[..], &garbage, &count, &[7]] {
-        let (mut raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
+    let mut other_connections = Vec::new();
+    for bad in [&huge_length[..], &garbage, &huge_count, &[7]] {
+        let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
         raw.write(STREAM_OK).await;
-        raw.write(chunk(bad)).await;
+        raw.write(encode_chunk(bad)).await;
         assert!(!raw.fill().await, "closed");
     }
-    let (mut raw, _) = accept_stream(&listener, "msgapp", &mut others).await;
+    let (mut raw, _) = accept_stream(&listener, "msgapp", &mut other_connections).await;
     raw.write(STREAM_OK).await;
     let mut frame = bytes::BytesMut::new();
     MsgAppEncoder::new()
         .encode(&append(2, 1, 3, 5), &mut frame)
         .unwrap();
-    raw.write(chunk(&frame)).await;
-    assert_eq!(a.message().await, append(2, 1, 3, 5));
+    raw.write(encode_chunk(&frame)).await;
+    assert_eq!(a.next_message().await, append(2, 1, 3, 5));
     a.stop().await;
 }
 
 #[tokio::test]
-async fn local_and_unknown_kinds_are_dropped_and_the_stream_stays() {
+async fn local_and_unknown_message_types_are_dropped_and_the_stream_stays_open() {
     let (listener, urls) = fake_peer().await;
     let mut a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
@@ -361,8 +369,8 @@ async fn local_and_unknown_kinds_are_dropped_and_the_stream_stays() {
     ] {
         encoder.encode(sent, &mut frames).unwrap();
     }
-    raw.write(chunk(&frames)).await;
-    assert_eq!(a.message().await, vote);
+    raw.write(encode_chunk(&frames)).await;
+    assert_eq!(a.next_message().await, vote);
     let dropped = |reason| {
         a.metric(&format!(
             "rafthttp_dropped_messages_total{{Remote=2,queue=receive,reason={reason}}}"
@@ -377,11 +385,11 @@ async fn local_and_unknown_kinds_are_dropped_and_the_stream_stays() {
 }
 
 #[tokio::test]
-async fn a_stuck_raft_fills_the_receive_lane_and_nothing_else() {
+async fn a_stuck_raft_fills_only_the_bulk_receive_queue() {
     let (listener, urls) = fake_peer().await;
     let mut a = Member::start_with(1, |config| config.limits.receive.bulk_bytes = 1 << 20).await;
-    let gate = std::sync::Arc::clone(&a.raft);
-    let closed = gate.gate.acquire_many(1000).await.unwrap();
+    let raft = std::sync::Arc::clone(&a.raft);
+    let held_permits = raft.gate.acquire_many(1000).await.unwrap();
     a.transport.add_peer(MemberId(2), &urls).unwrap();
     let (mut raw, _) = accept_stream(&listener, "message", &mut Vec::new()).await;
     raw.write(STREAM_OK).await;
@@ -392,16 +400,16 @@ async fn a_stuck_raft_fills_the_receive_lane_and_nothing_else() {
             .encode(&append(2, 1, index, 64 << 10), &mut frames)
             .unwrap();
     }
-    let beat = Message {
+    let heartbeat = Message {
         commit: 9,
         ..message(MessageType::Heartbeat, 2, 1)
     };
-    encoder.encode(&beat, &mut frames).unwrap();
-    raw.write(chunk(&frames)).await;
+    encoder.encode(&heartbeat, &mut frames).unwrap();
+    raw.write(encode_chunk(&frames)).await;
     let full = "rafthttp_dropped_messages_total{Remote=2,queue=receive,reason=bulk_full}";
-    a.recorder.until(full, |dropped| dropped > 30.0).await;
-    drop(closed);
-    let arrived = async { while a.messages.recv().await.unwrap() != beat {} };
-    soon("the heartbeat behind them", arrived).await;
+    a.recorder.wait_until(full, |dropped| dropped > 30.0).await;
+    drop(held_permits);
+    let arrived = async { while a.messages.recv().await.unwrap() != heartbeat {} };
+    with_timeout("the heartbeat behind them", arrived).await;
     a.stop().await;
 }

@@ -1,4 +1,4 @@
-//! TLS between members: which connections are accepted, and why others are refused.
+//! TLS between members: which connections are accepted, and why others are rejected.
 
 mod certificates;
 mod files;
@@ -8,12 +8,12 @@ use std::{sync::Arc, time::Duration};
 
 use crate::common::{
     self, Member, TIMEOUT, append, message,
-    raw::{Raw, request},
-    soon,
+    raw::{RawConnection, request},
+    with_timeout,
 };
 use http::{HeaderMap, StatusCode};
 use testkit::{
-    authority::{Authority, Files, LEAF, Leaf},
+    authority::{Authority, LEAF, Leaf, TlsFiles},
     recorder::TestRecorder,
 };
 use tokio::{io::AsyncWriteExt, net::TcpListener, runtime::Builder, task::spawn_blocking};
@@ -28,17 +28,17 @@ use transport_http::{
 fn load(settings: TlsSettings) -> (Tls, TestRecorder) {
     let recorder = TestRecorder::default();
     let shared = SharedRecorder::new(recorder.clone());
-    // Without a least time, the next handshake sees a changed file.
+    // With a zero reload interval, the next handshake picks up a changed file.
     let tls = Tls::load_with(settings, &shared, Some(Duration::ZERO)).unwrap();
     (tls, recorder)
 }
 
 /// A member that uses TLS for its port and its dials.
-async fn secure(id: u64, settings: TlsSettings) -> Member {
-    secure_with(id, settings, |_| {}).await
+async fn tls_member(id: u64, settings: TlsSettings) -> Member {
+    tls_member_with(id, settings, |_| {}).await
 }
 
-async fn secure_with(
+async fn tls_member_with(
     id: u64,
     settings: TlsSettings,
     configure: impl FnOnce(&mut TransportConfig),
@@ -60,41 +60,41 @@ fn url(member: &Member) -> String {
 }
 
 /// A client that connects as another member does.
-struct Asker {
+struct TlsClient {
     client: Client,
     recorder: TestRecorder,
 }
 
-impl Asker {
-    fn new(settings: TlsSettings) -> Asker {
+impl TlsClient {
+    fn new(settings: TlsSettings) -> TlsClient {
         let (tls, recorder) = load(settings);
-        let client = Client::over(Arc::new(TlsConnector::new(tls)), TIMEOUT);
-        Asker { client, recorder }
+        let client = Client::with_connector(Arc::new(TlsConnector::new(tls)), TIMEOUT);
+        TlsClient { client, recorder }
     }
 
-    async fn ask(&self, url: &str) -> Result<StatusCode, ClientError> {
+    async fn probe(&self, url: &str) -> Result<StatusCode, ClientError> {
         let url = format!("{url}/raft/probing");
-        let answer = self.client.get(&url, HeaderMap::new(), TIMEOUT, 4096).await;
-        answer.map(|(status, ..)| status)
+        let response = self.client.get(&url, HeaderMap::new(), TIMEOUT, 4096).await;
+        response.map(|(status, ..)| status)
     }
 
-    async fn comes_in(&self, member: &Member) {
-        assert_eq!(self.ask(&url(member)).await.unwrap(), 200);
+    async fn assert_accepted(&self, member: &Member) {
+        assert_eq!(self.probe(&url(member)).await.unwrap(), 200);
     }
 
-    /// The member must refuse the client for this cause.
-    async fn assert_refused(&self, member: &Member, cause: &str) {
+    /// Asserts that the member rejects the client for this cause.
+    async fn assert_rejected_by(&self, member: &Member, cause: &str) {
         let name = format!("rafthttp_handshake_failures_total{{side=accept,cause={cause}}}");
         let before = member.recorder.value(&name);
-        self.ask(&url(member)).await.unwrap_err();
-        member.until_metric(&name, before + 1.0).await;
+        self.probe(&url(member)).await.unwrap_err();
+        member.wait_for_metric(&name, before + 1.0).await;
     }
 
-    /// The client must refuse the member for this cause.
-    async fn refuses(&self, url: &str, cause: &str) {
+    /// Asserts that the client rejects the member for this cause.
+    async fn assert_rejects(&self, url: &str, cause: &str) {
         let name = format!("rafthttp_handshake_failures_total{{side=dial,cause={cause}}}");
         let before = self.recorder.value(&name);
-        self.ask(url).await.unwrap_err();
+        self.probe(url).await.unwrap_err();
         assert_eq!(self.recorder.value(&name), before + 1.0, "{cause}");
     }
 }
@@ -103,31 +103,31 @@ impl Asker {
 async fn members_exchange_messages_over_either_version() {
     let authority = Authority::new("ca");
     for version in [TlsVersion::V1_2, TlsVersion::V1_3] {
-        let files = Files::new(&authority, LEAF);
+        let files = TlsFiles::new(&authority, LEAF);
         let settings = TlsSettings {
             max_version: Some(version),
             min_version: Some(version),
             ..files.settings()
         };
-        let mut a = secure(1, settings.clone()).await;
-        let mut b = secure(2, settings).await;
+        let mut a = tls_member(1, settings.clone()).await;
+        let mut b = tls_member(2, settings).await;
         a.transport.add_peer(b.id, &[url(&b)]).unwrap();
         b.transport.add_peer(a.id, &[url(&a)]).unwrap();
-        a.streams_up(1).await;
-        b.streams_up(1).await;
+        a.wait_for_streams(1).await;
+        b.wait_for_streams(1).await;
         a.send(append(1, 2, 5, 100_000));
-        assert_eq!(b.message().await.entries[0].data.len(), 100_000);
+        assert_eq!(b.next_message().await.entries[0].data.len(), 100_000);
         b.send(message(MessageType::HeartbeatResponse, 2, 1));
-        assert_eq!(a.message().await.from, 2);
+        assert_eq!(a.next_message().await.from, 2);
         a.stop().await;
         b.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let member = secure(1, files.settings()).await;
+async fn a_write_that_fails_before_the_alert_is_read_reports_the_alert() {
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
+    let member = tls_member(1, files.settings()).await;
     let (tls, _) = load(TlsSettings {
         trusted_ca_file: Some(files.path("ca.pem")),
         ..TlsSettings::default()
@@ -145,7 +145,7 @@ async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
         }
     };
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
-    let error = soon(
+    let error = with_timeout(
         "a failed write",
         spawn_blocking(move || runtime().block_on(client)),
     )
@@ -155,90 +155,99 @@ async fn a_write_that_fails_before_the_refusal_is_read_reports_the_refusal() {
 }
 
 #[tokio::test]
-async fn certificates_of_strangers_and_none_at_all_are_refused_on_both_sides() {
-    let ours = Authority::new("ours");
-    let theirs = Authority::new("theirs");
-    let files = Files::new(&ours, LEAF);
-    let member = secure(1, files.settings()).await;
-    Asker::new(files.settings()).comes_in(&member).await;
+async fn untrusted_and_missing_certificates_are_rejected_on_both_sides() {
+    let trusted_ca = Authority::new("ours");
+    let untrusted_ca = Authority::new("theirs");
+    let files = TlsFiles::new(&trusted_ca, LEAF);
+    let member = tls_member(1, files.settings()).await;
+    TlsClient::new(files.settings())
+        .assert_accepted(&member)
+        .await;
 
-    let strange = Files::new(&theirs, LEAF);
-    Asker::new(strange.settings())
-        .refuses(&url(&member), "unknown_authority")
+    let untrusted_files = TlsFiles::new(&untrusted_ca, LEAF);
+    TlsClient::new(untrusted_files.settings())
+        .assert_rejects(&url(&member), "unknown_authority")
         .await;
-    // It trusts this member, and has a certificate that this member does not trust.
-    let pretender = TlsSettings {
+    // This client trusts the member, but has a certificate that the member does not trust.
+    let untrusted_client = TlsSettings {
         trusted_ca_file: Some(files.path("ca.pem")),
-        ..strange.settings()
+        ..untrusted_files.settings()
     };
-    Asker::new(pretender)
-        .assert_refused(&member, "unknown_authority")
+    TlsClient::new(untrusted_client)
+        .assert_rejected_by(&member, "unknown_authority")
         .await;
-    let naked = TlsSettings {
+    let without_certificate = TlsSettings {
         trusted_ca_file: Some(files.path("ca.pem")),
         ..TlsSettings::default()
     };
-    Asker::new(naked)
-        .assert_refused(&member, "no_certificate")
+    TlsClient::new(without_certificate)
+        .assert_rejected_by(&member, "no_certificate")
         .await;
-    let old = Files::new(
-        &ours,
+    let expired_files = TlsFiles::new(
+        &trusted_ca,
         Leaf {
             expired: true,
             ..LEAF
         },
     );
-    Asker::new(old.settings())
-        .assert_refused(&member, "expired")
+    TlsClient::new(expired_files.settings())
+        .assert_rejected_by(&member, "expired")
         .await;
-    // The member learns of the refusal, and counts it too.
-    let refused = "rafthttp_handshake_failures_total{side=accept,cause=refused}";
-    member.recorder.until(refused, |value| value >= 1.0).await;
+    // The member is notified of the rejection, and counts it too.
+    let rejected = "rafthttp_handshake_failures_total{side=accept,cause=refused}";
+    member
+        .recorder
+        .wait_until(rejected, |value| value >= 1.0)
+        .await;
     member.stop().await;
 }
 
 #[tokio::test]
-async fn only_allowed_common_names_come_in_and_are_dialled() {
+async fn only_allowed_common_names_are_accepted_and_dialled() {
     let authority = Authority::new("ca");
-    let etcd = Files::new(
+    let etcd = TlsFiles::new(
         &authority,
         Leaf {
             common_name: "etcd",
             ..LEAF
         },
     );
-    let other = Files::new(&authority, LEAF);
-    let picky = TlsSettings {
+    let other = TlsFiles::new(&authority, LEAF);
+    let restricted = TlsSettings {
         allowed_cns: vec!["etcd2".into(), "etcd".into()],
         ..etcd.settings()
     };
-    let member = secure(1, picky.clone()).await;
-    Asker::new(etcd.settings()).comes_in(&member).await;
-    Asker::new(other.settings())
-        .assert_refused(&member, "name")
+    let member = tls_member(1, restricted.clone()).await;
+    TlsClient::new(etcd.settings())
+        .assert_accepted(&member)
         .await;
-    let unfit = secure(2, other.settings()).await;
-    Asker::new(picky).refuses(&url(&unfit), "name").await;
+    TlsClient::new(other.settings())
+        .assert_rejected_by(&member, "name")
+        .await;
+    let disallowed = tls_member(2, other.settings()).await;
+    TlsClient::new(restricted)
+        .assert_rejects(&url(&disallowed), "name")
+        .await;
     member.stop().await;
-    unfit.stop().await;
+    disallowed.stop().await;
 }
 
 #[tokio::test]
 async fn the_other_side_learns_that_its_certificate_is_bad() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let picky = Asker::new(TlsSettings {
+    let restricted = TlsClient::new(TlsSettings {
         allowed_cns: vec!["etcd".into()],
         ..files.settings()
     });
-    let (unfit, _) = load(files.settings());
-    let accepting = async {
+    let (disallowed, _) = load(files.settings());
+    let accept = async {
         let (io, remote) = listener.accept().await.unwrap();
-        unfit.accept(Box::new(io), remote.ip()).await.err()
+        disallowed.accept(Box::new(io), remote.ip()).await.err()
     };
-    let (error, ()) = tokio::join!(accepting, picky.refuses(&url, "name"));
-    // Go's words: guides for operators quote them.
+    let (error, ()) = tokio::join!(accept, restricted.assert_rejects(&url, "name"));
+    // This is Go's error message, which operator guides quote.
     assert_eq!(
         error.unwrap().to_string(),
         "remote error: tls: bad certificate"
@@ -246,55 +255,61 @@ async fn the_other_side_learns_that_its_certificate_is_bad() {
 }
 
 #[tokio::test]
-async fn only_allowed_host_names_come_in() {
+async fn only_allowed_host_names_are_accepted() {
     let authority = Authority::new("ca");
     let names = &["127.0.0.1", "*.members.example"];
-    let fit = Files::new(&authority, Leaf { names, ..LEAF });
-    let unfit = Files::new(&authority, LEAF);
+    let matching = TlsFiles::new(&authority, Leaf { names, ..LEAF });
+    let disallowed = TlsFiles::new(&authority, LEAF);
     let allowed = |host: &str| TlsSettings {
         allowed_hostnames: vec!["elsewhere".into(), host.into()],
-        ..fit.settings()
+        ..matching.settings()
     };
     for host in ["m1.members.example", "*.members.example"] {
-        let member = secure(1, allowed(host)).await;
-        Asker::new(fit.settings()).comes_in(&member).await;
-        Asker::new(unfit.settings())
-            .assert_refused(&member, "name")
+        let member = tls_member(1, allowed(host)).await;
+        TlsClient::new(matching.settings())
+            .assert_accepted(&member)
+            .await;
+        TlsClient::new(disallowed.settings())
+            .assert_rejected_by(&member, "name")
             .await;
         member.stop().await;
     }
-    let member = secure(1, allowed("127.0.0.1")).await;
-    Asker::new(unfit.settings()).comes_in(&member).await;
+    let member = tls_member(1, allowed("127.0.0.1")).await;
+    TlsClient::new(disallowed.settings())
+        .assert_accepted(&member)
+        .await;
     member.stop().await;
 }
 
 #[tokio::test]
 async fn a_client_must_connect_from_an_address_of_its_certificate() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let elsewhere = Files::new(
+    let files = TlsFiles::new(&authority, LEAF);
+    let other_address = TlsFiles::new(
         &authority,
         Leaf {
             names: &["192.0.2.1"],
             ..LEAF
         },
     );
-    let strict = secure(1, files.settings()).await;
+    let strict = tls_member(1, files.settings()).await;
     let lax = TlsSettings {
         skip_client_san_verification: true,
         ..files.settings()
     };
-    let lax = secure(2, lax).await;
-    let asker = Asker::new(elsewhere.settings());
-    asker.assert_refused(&strict, "name").await;
-    asker.comes_in(&lax).await;
+    let lax = tls_member(2, lax).await;
+    let client = TlsClient::new(other_address.settings());
+    client.assert_rejected_by(&strict, "name").await;
+    client.assert_accepted(&lax).await;
     // A certificate without names may come from any address. For outgoing connections, the URL's host must be in the
     // certificate.
-    let nameless = Files::new(&authority, Leaf { names: &[], ..LEAF });
-    Asker::new(nameless.settings()).comes_in(&strict).await;
-    let misnamed = secure(3, elsewhere.settings()).await;
-    Asker::new(files.settings())
-        .refuses(&url(&misnamed), "name")
+    let nameless = TlsFiles::new(&authority, Leaf { names: &[], ..LEAF });
+    TlsClient::new(nameless.settings())
+        .assert_accepted(&strict)
+        .await;
+    let misnamed = tls_member(3, other_address.settings()).await;
+    TlsClient::new(files.settings())
+        .assert_rejects(&url(&misnamed), "name")
         .await;
     for member in [strict, lax, misnamed] {
         member.stop().await;
@@ -302,10 +317,10 @@ async fn a_client_must_connect_from_an_address_of_its_certificate() {
 }
 
 #[tokio::test]
-async fn revoked_certificates_are_refused_in_either_form_of_the_list() {
+async fn revoked_certificates_are_rejected_with_a_pem_or_der_crl() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let revoked = Files::new(&authority, Leaf { serial: 8, ..LEAF });
+    let files = TlsFiles::new(&authority, LEAF);
+    let revoked = TlsFiles::new(&authority, Leaf { serial: 8, ..LEAF });
     let (pem, der) = authority.revoke(&[8, 9]);
     for list in [pem.as_bytes(), &der] {
         let crl_file = Some(files.write("crl", list));
@@ -313,27 +328,31 @@ async fn revoked_certificates_are_refused_in_either_form_of_the_list() {
             crl_file,
             ..files.settings()
         };
-        let member = secure(1, settings.clone()).await;
-        Asker::new(files.settings()).comes_in(&member).await;
-        Asker::new(revoked.settings())
-            .assert_refused(&member, "revoked")
+        let member = tls_member(1, settings.clone()).await;
+        TlsClient::new(files.settings())
+            .assert_accepted(&member)
             .await;
-        let revoked_member = secure(2, revoked.settings()).await;
-        Asker::new(settings)
-            .refuses(&url(&revoked_member), "revoked")
+        TlsClient::new(revoked.settings())
+            .assert_rejected_by(&member, "revoked")
+            .await;
+        let revoked_member = tls_member(2, revoked.settings()).await;
+        TlsClient::new(settings)
+            .assert_rejects(&url(&revoked_member), "revoked")
             .await;
         // After the serial is removed from the list, the certificate is accepted without a restart.
         files.write("crl", authority.revoke(&[9]).0);
-        Asker::new(revoked.settings()).comes_in(&member).await;
+        TlsClient::new(revoked.settings())
+            .assert_accepted(&member)
+            .await;
         member.stop().await;
         revoked_member.stop().await;
     }
 }
 
 #[tokio::test]
-async fn versions_without_overlap_are_refused() {
+async fn non_overlapping_tls_versions_are_rejected() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let new = TlsSettings {
         min_version: Some(TlsVersion::V1_3),
         ..files.settings()
@@ -342,88 +361,94 @@ async fn versions_without_overlap_are_refused() {
         max_version: Some(TlsVersion::V1_2),
         ..files.settings()
     };
-    let member = secure(1, new).await;
-    Asker::new(old)
-        .assert_refused(&member, "incompatible")
+    let member = tls_member(1, new).await;
+    TlsClient::new(old)
+        .assert_rejected_by(&member, "incompatible")
         .await;
-    Asker::new(files.settings()).comes_in(&member).await;
+    TlsClient::new(files.settings())
+        .assert_accepted(&member)
+        .await;
     member.stop().await;
 }
 
 #[tokio::test]
-async fn silent_connections_make_room_for_members_over_tls() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let member = secure_with(1, files.settings(), |config| {
+async fn the_connection_limit_evicts_silent_connections_over_tls() {
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
+    let member = tls_member_with(1, files.settings(), |config| {
         config.limits.handshake_timeout = 2 * TIMEOUT;
         config.limits.connections = 4;
     })
     .await;
     let mut silent = Vec::new();
     for _ in 0..20 {
-        silent.push(Raw::connect(member.address).await);
+        silent.push(RawConnection::connect(member.address).await);
     }
-    Asker::new(files.settings()).comes_in(&member).await;
+    TlsClient::new(files.settings())
+        .assert_accepted(&member)
+        .await;
     member.stop().await;
 }
 
 #[tokio::test]
-async fn a_silent_peer_is_let_go_at_the_deadline() {
+async fn a_silent_peer_is_disconnected_at_the_handshake_timeout() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let member = secure_with(1, files.settings(), |config| {
+    let files = TlsFiles::new(&authority, LEAF);
+    let member = tls_member_with(1, files.settings(), |config| {
         config.limits.handshake_timeout = Duration::from_millis(300);
     })
     .await;
-    let mut silent = Raw::connect(member.address).await;
-    Asker::new(files.settings()).comes_in(&member).await;
+    let mut silent = RawConnection::connect(member.address).await;
+    TlsClient::new(files.settings())
+        .assert_accepted(&member)
+        .await;
     assert!(!silent.fill().await, "the connection must be closed");
     let timeouts = "rafthttp_handshake_failures_total{side=accept,cause=timeout}";
-    member.until_metric(timeouts, 1.0).await;
+    member.wait_for_metric(timeouts, 1.0).await;
     member.stop().await;
 }
 
 #[tokio::test]
-async fn schemes_that_do_not_match_are_told_apart_from_other_failures() {
+async fn scheme_mismatches_are_distinguished_from_other_failures() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
-    let member = secure(1, files.settings()).await;
-    let mut plain = Raw::connect(member.address).await;
+    let files = TlsFiles::new(&authority, LEAF);
+    let member = tls_member(1, files.settings()).await;
+    let mut plain = RawConnection::connect(member.address).await;
     plain.write(request("GET", "/raft/probing", &[])).await;
     while plain.fill().await {}
     let mismatches = "rafthttp_handshake_failures_total{side=accept,cause=scheme_mismatch}";
-    member.until_metric(mismatches, 1.0).await;
+    member.wait_for_metric(mismatches, 1.0).await;
     member.stop().await;
 
     let member = Member::start(2).await;
-    Asker::new(files.settings())
-        .assert_refused(&member, "scheme_mismatch")
+    TlsClient::new(files.settings())
+        .assert_rejected_by(&member, "scheme_mismatch")
         .await;
     member.stop().await;
-    // A server that answers like Go's HTTP server.
+    // A server that responds like Go's HTTP server.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let answering = tokio::spawn(async move {
-        let mut raw = Raw::accept(&listener).await;
+    let server_task = tokio::spawn(async move {
+        let mut raw = RawConnection::accept(&listener).await;
         raw.write("HTTP/1.1 400 Bad Request\r\n\r\n").await;
         while raw.fill().await {}
     });
-    let asker = Asker::new(files.settings());
-    asker
-        .refuses(&format!("https://{address}"), "scheme_mismatch")
+    let client = TlsClient::new(files.settings());
+    client
+        .assert_rejects(&format!("https://{address}"), "scheme_mismatch")
         .await;
-    soon("the server", answering).await.unwrap();
+    with_timeout("the server", server_task).await.unwrap();
 }
 
 #[tokio::test]
-async fn h2_is_never_agreed_upon() {
+async fn h2_is_never_negotiated() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let settings = TlsSettings {
         trusted_ca_file: None,
         client_cert_auth: false,
         ..files.settings()
     };
-    let member = secure(1, settings).await;
+    let member = tls_member(1, settings).await;
     let mut roots = rustls::RootCertStore::empty();
     let ca = rustls::pki_types::pem::PemObject::from_pem_file(files.path("ca.pem")).unwrap();
     roots.add(ca).unwrap();
@@ -434,10 +459,10 @@ async fn h2_is_never_agreed_upon() {
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let stream = Raw::connect(member.address).await.socket;
+    let stream = RawConnection::connect(member.address).await.socket;
     let name = "127.0.0.1".try_into().unwrap();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let stream = soon("a handshake", connector.connect(name, stream))
+    let stream = with_timeout("a handshake", connector.connect(name, stream))
         .await
         .unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), None);

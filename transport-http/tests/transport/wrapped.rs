@@ -1,4 +1,4 @@
-//! Messages of raft-rs with fields that etcd lacks.
+//! raft-rs messages with fields that etcd does not have.
 
 use proptest::{collection::vec, option, prelude::*};
 use protobuf::{Message as _, ProtobufEnum};
@@ -9,9 +9,9 @@ use transport_http::{
 };
 
 use crate::common::{
-    CLUSTER, Member, Report, append, endless, message, pair,
-    raw::{Raw, answer, fake_peer, request},
-    soon,
+    CLUSTER, Member, Report, append, long_timeouts, message,
+    raw::{RawConnection, encode_response, fake_peer, request},
+    start_pair, with_timeout,
 };
 
 /// Often zero, so that many messages need no wrapping.
@@ -77,34 +77,38 @@ fn wrapped(message: Message) -> Message {
     })
 }
 
-/// A peer of `sender` that takes wrapped messages. It opens streams, or leaves the sender to its pipeline.
+/// A peer of `sender` that accepts wrapped messages. It either opens streams, or lets the sender use its pipeline.
 async fn receiver(id: u64, sender: &Member, has_streams: bool) -> RaftEvents {
     let mut config = TransportConfig::new(MemberId(id), CLUSTER);
-    endless(&mut config);
+    long_timeouts(&mut config);
     let (transport, events) = Transport::start_with_events(config).unwrap();
-    sender.add_at_port(id, transport.listen("127.0.0.1:0").await.unwrap().port());
+    sender.add_peer_at_port(id, transport.listen("127.0.0.1:0").await.unwrap().port());
     if has_streams {
         transport.add_peer(sender.id, &sender.urls()).unwrap();
         // Each stream begins with a link heartbeat of two bytes.
         let sent = format!("etcd_network_peer_sent_bytes_total{{To={id}}}");
-        sender.recorder.until(&sent, |bytes| bytes >= 4.0).await;
+        sender
+            .recorder
+            .wait_until(&sent, |bytes| bytes >= 4.0)
+            .await;
     }
     events
 }
 
-async fn next(events: &mut RaftEvents) -> Message {
+async fn next_message(events: &mut RaftEvents) -> Message {
     loop {
-        if let RaftEvent::Message(message) = soon("a message", events.recv()).await.unwrap() {
+        if let RaftEvent::Message(message) = with_timeout("a message", events.recv()).await.unwrap()
+        {
             return message;
         }
     }
 }
 
 #[test]
-fn every_message_arrives_as_it_was_sent_on_streams_and_on_the_pipeline() {
+fn every_message_arrives_unchanged_over_streams_and_the_pipeline() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for has_streams in [true, false] {
-        let sender = runtime.block_on(Member::start_with(1, endless));
+        let sender = runtime.block_on(Member::start_with(1, long_timeouts));
         let events = std::cell::RefCell::new(runtime.block_on(receiver(2, &sender, has_streams)));
         proptest!(|(sent in messages())| {
             let converted = Message::from_raft_rs(sent.clone());
@@ -113,7 +117,7 @@ fn every_message_arrives_as_it_was_sent_on_streams_and_on_the_pipeline() {
                 prop_assert_eq!(as_for_etcd, converted);
             }
             sender.transport.send_raft(vec![sent.clone()])?;
-            let received = runtime.block_on(next(&mut events.borrow_mut()));
+            let received = runtime.block_on(next_message(&mut events.borrow_mut()));
             let parsed = eraftpb::Message::parse_from_bytes(&received.clone().into_raft_rs_bytes()?)?;
             let sent = without_hints(sent);
             prop_assert_eq!(&without_hints(parsed), &sent);
@@ -123,37 +127,41 @@ fn every_message_arrives_as_it_was_sent_on_streams_and_on_the_pipeline() {
 }
 
 #[tokio::test]
-async fn appends_keep_their_order_and_only_a_peer_that_has_asked_gets_wrapped_ones() {
-    let (mut sender, mut other) = pair().await;
+async fn appends_keep_their_order_and_only_peers_that_opted_in_get_wrapped_ones() {
+    let (mut sender, mut other) = start_pair().await;
     let mut events = receiver(3, &sender, true).await;
-    let nth = |to, index| match index % 3 {
+    let nth_append = |to, index| match index % 3 {
         0 => wrapped(append(1, to, index, 9)),
         _ => append(1, to, index, 9),
     };
-    let all = (1..=100).flat_map(|index| [nth(2, index), nth(3, index)]);
+    let all = (1..=100).flat_map(|index| [nth_append(2, index), nth_append(3, index)]);
     sender.transport.send(all.collect());
     for index in 1..=100 {
-        assert_eq!(next(&mut events).await, nth(3, index));
+        assert_eq!(next_message(&mut events).await, nth_append(3, index));
         if index % 3 != 0 {
-            assert_eq!(other.message().await, nth(2, index));
+            assert_eq!(other.next_message().await, nth_append(2, index));
         }
     }
-    assert_eq!(sender.report().await, Report::Unreachable(other.id));
-    let refused = "etcd_network_peer_received_failures_total{From=1}";
-    assert_eq!(other.metric(refused), 0.0, "none has left the sender");
+    assert_eq!(sender.next_report().await, Report::Unreachable(other.id));
+    let receive_failures = "etcd_network_peer_received_failures_total{From=1}";
+    assert_eq!(
+        other.metric(receive_failures),
+        0.0,
+        "none has left the sender"
+    );
 }
 
 #[tokio::test]
-async fn the_pipeline_asks_first_and_again_after_a_failure() {
+async fn the_pipeline_probes_for_wrapping_support_first_and_after_a_failure() {
     let mut sender = Member::start(1).await;
     let (listener, urls) = fake_peer().await;
     sender.transport.add_remote(MemberId(2), &urls).unwrap();
     let expect = async |start: &str, status: &str, headers: &str| {
-        let mut raw = Raw::accept(&listener).await;
-        let head = raw.head().await.unwrap();
-        assert_eq!(head.start, format!("{start} HTTP/1.1"));
-        raw.body(&head).await;
-        raw.write(answer(
+        let mut raw = RawConnection::accept(&listener).await;
+        let head = raw.read_head().await.unwrap();
+        assert_eq!(head.start_line, format!("{start} HTTP/1.1"));
+        raw.read_body(&head).await;
+        raw.write(encode_response(
             status,
             &format!("Connection: close\r\n{headers}"),
             "",
@@ -168,13 +176,13 @@ async fn the_pipeline_asks_first_and_again_after_a_failure() {
         "X-Raft-Wrapped: raft-rs\r\n",
     )
     .await;
-    // A member of Go's has taken its place.
+    // An etcd member has replaced the peer.
     expect("POST /raft/wrapped", "404 Not Found", "").await;
-    assert_eq!(sender.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(sender.next_report().await, Report::Unreachable(MemberId(2)));
 
     sender.send(wrapped(message(MessageType::Snapshot, 1, 2)));
     expect("GET /raft/wrapped", "404 Not Found", "").await;
-    assert_eq!(sender.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(sender.next_report().await, Report::Unreachable(MemberId(2)));
     sender
         .expect_snapshot_report(2, SnapshotStatus::Failure)
         .await;
@@ -183,15 +191,15 @@ async fn the_pipeline_asks_first_and_again_after_a_failure() {
 }
 
 #[tokio::test]
-async fn a_raft_that_has_not_asked_never_gets_one() {
+async fn a_raft_that_has_not_opted_in_never_gets_a_wrapped_message() {
     let mut member = Member::start(2).await;
     let mut body = bytes::BytesMut::new();
     encode_message(&wrapped(append(1, 2, 1, 9)), &mut body);
     for (path, status) in [("/raft/wrapped", 404), ("/raft", 204)] {
-        let mut raw = Raw::connect(member.address).await;
+        let mut raw = RawConnection::connect(member.address).await;
         let head = request("POST", path, &[("Content-Length", &body.len().to_string())]);
         raw.write([head.as_bytes(), &body].concat()).await;
-        assert_eq!(raw.head().await.unwrap().status(), status);
+        assert_eq!(raw.read_head().await.unwrap().status(), status);
     }
     assert!(member.messages.try_recv().is_err());
 }

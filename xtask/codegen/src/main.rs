@@ -17,20 +17,20 @@ use anyhow::{Context, Result, anyhow};
 use prost_build::Config;
 use protox::prost_reflect::prost_types::DescriptorProto;
 use xtask::{
-    cli::{self, Verb},
+    cli::{self, XtaskCommand},
     workspace::{self, write},
 };
 
-/// The .proto files, from the workspace root.
+/// The directory of the .proto files, relative to the workspace root.
 const PROTO_DIR: &str = "kvstore/pb/proto";
-/// The messages, from the workspace root.
+/// The directory of the generated message types, relative to the workspace root.
 const MESSAGES_DIR: &str = "kvstore/pb/src/generated";
-/// The schema of the messages.
+/// The directory of the generated message schema.
 const SCHEMA_DIR: &str = "node-bin/schema/src/generated";
 
 fn main() -> ExitCode {
-    cli::run(Some("codegen"), |verb| match verb {
-        Verb::Codegen { check } => run(check),
+    cli::run(Some("codegen"), |subcommand| match subcommand {
+        XtaskCommand::Codegen { check } => run(check),
         _ => unreachable!("the verb is implied"),
     })
 }
@@ -38,16 +38,16 @@ fn main() -> ExitCode {
 /// Generates everything. With `--check` it fails if a checked-in file differs from the generated one.
 fn run(check: bool) -> Result<()> {
     let root = workspace::root();
-    let fresh = tempfile::tempdir();
-    let fresh = fresh.context("cannot make a temporary directory")?;
-    generate(&root, fresh.path())?;
+    let generated = tempfile::tempdir();
+    let generated = generated.context("cannot make a temporary directory")?;
+    generate(&root, generated.path())?;
     for dir in [MESSAGES_DIR, SCHEMA_DIR] {
-        let present = root.join(dir);
-        let fresh = fresh.path().join(dir);
+        let checked_in = root.join(dir);
+        let generated = generated.path().join(dir);
         if !check {
-            update(&present, &fresh)?;
+            update(&checked_in, &generated)?;
         }
-        compare(&present, &fresh)
+        compare(&checked_in, &generated)
             .ok()
             .with_context(|| format!("{dir} is out of date; run `cargo xtask codegen`"))?;
     }
@@ -55,48 +55,48 @@ fn run(check: bool) -> Result<()> {
     Ok(())
 }
 
-/// Writes all generated files below `out`, under the paths they have in the workspace.
-fn generate(root: &Path, out: &Path) -> Result<()> {
-    let protos = files(&root.join(PROTO_DIR))?;
+/// Writes all generated files under `out_dir`, at the same relative paths as in the workspace.
+fn generate(root: &Path, out_dir: &Path) -> Result<()> {
+    let protos = list_files(&root.join(PROTO_DIR))?;
     let mut descriptors = protox::compile(&protos, [root.join(PROTO_DIR)])
         .map_err(|error| anyhow!("{}: {error}", error.file().unwrap_or(PROTO_DIR)))?;
-    let schema = out.join(SCHEMA_DIR);
-    let messages = out.join(MESSAGES_DIR);
-    for dir in [&schema, &messages] {
+    let schema_dir = out_dir.join(SCHEMA_DIR);
+    let messages_dir = out_dir.join(MESSAGES_DIR);
+    for dir in [&schema_dir, &messages_dir] {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    write(&schema.join("api.rs"), schema::generate(&descriptors)?)?;
+    write(&schema_dir.join("api.rs"), schema::generate(&descriptors)?)?;
     for file in &mut descriptors.file {
         file.message_type.iter_mut().for_each(rename_fields);
     }
     Config::new()
         .bytes(["."])
-        .out_dir(&messages)
+        .out_dir(&messages_dir)
         .compile_fds(descriptors)
         .context("cannot generate code")?;
 
-    let files = [files(&schema)?, files(&messages)?].concat();
+    let files = [list_files(&schema_dir)?, list_files(&messages_dir)?].concat();
     for path in &files {
         write(path, with_header(&workspace::read(path)?))?;
     }
     workspace::run(workspace::command("rustfmt --edition 2024").args(files))
 }
 
-/// Renames the fields of a message and of the messages within it.
+/// Renames the fields of a message and of its nested messages.
 fn rename_fields(message: &mut DescriptorProto) {
     for field in &mut message.field {
-        field.name = field.name.as_deref().map(rust_friendly);
+        field.name = field.name.as_deref().map(rust_friendly_name);
     }
     message.nested_type.iter_mut().for_each(rename_fields);
 }
 
-/// A field name whose snake case is readable: `peerURLs` would become `peer_ur_ls`. Names are not sent, so the protocol
-/// does not change.
-fn rust_friendly(field: &str) -> String {
+/// Adjusts a field name so that its snake case is readable: `peerURLs` would become `peer_ur_ls`. Field names are not
+/// sent on the wire, so the protocol does not change.
+fn rust_friendly_name(field: &str) -> String {
     field.replace("URLs", "Urls")
 }
 
-/// Adds a header to generated text that says which files to edit.
+/// Prepends a header to generated code that tells the reader which files to edit instead.
 fn with_header(text: &str) -> String {
     let body = text
         .split_once('\n')
@@ -107,8 +107,8 @@ fn with_header(text: &str) -> String {
     )
 }
 
-/// The files of a folder.
-fn files(dir: &Path) -> Result<Vec<PathBuf>> {
+/// Lists the files in a directory, in sorted order.
+fn list_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let entries = entries.with_context(|| format!("cannot list {}", dir.display()))?;
     let mut files: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).collect();
@@ -116,21 +116,21 @@ fn files(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Makes the generated files in `present` equal to those in `fresh`. Does not touch files that are equal already, so that
-/// cargo does not build them again.
-fn update(present: &Path, fresh: &Path) -> Result<()> {
-    for stale in files(present)? {
+/// Updates the files in `checked_in` to match those in `generated`. Unchanged files are not touched, so that cargo does
+/// not rebuild them.
+fn update(checked_in: &Path, generated: &Path) -> Result<()> {
+    for stale in list_files(checked_in)? {
         if stale
             .file_name()
-            .is_some_and(|name| !fresh.join(name).exists())
+            .is_some_and(|name| !generated.join(name).exists())
         {
             fs::remove_file(&stale)
                 .with_context(|| format!("cannot remove {}", stale.display()))?;
         }
     }
-    for file in files(fresh)? {
+    for file in list_files(generated)? {
         let text = workspace::read(&file)?;
-        let path = present.join(file.file_name().unwrap_or_default());
+        let path = checked_in.join(file.file_name().unwrap_or_default());
         if workspace::read(&path).is_ok_and(|old| old == text) {
             continue;
         }
@@ -139,9 +139,11 @@ fn update(present: &Path, fresh: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Prints the differences between the generated files of two folders. Any difference is an error.
-fn compare(present: &Path, fresh: &Path) -> Result<()> {
-    workspace::run(workspace::command("git --no-pager diff --no-index").args([present, fresh]))
+/// Prints the diff between two directories of generated files. Any difference is an error.
+fn compare(checked_in: &Path, generated: &Path) -> Result<()> {
+    workspace::run(
+        workspace::command("git --no-pager diff --no-index").args([checked_in, generated]),
+    )
 }
 
 #[cfg(test)]
@@ -149,14 +151,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_with_urls_keep_the_word_whole() {
-        assert_eq!(rust_friendly("peerURLs"), "peerUrls");
-        assert_eq!(rust_friendly("client_urls"), "client_urls");
-        assert_eq!(rust_friendly("ID"), "ID");
+    fn urls_in_field_names_is_treated_as_one_word() {
+        assert_eq!(rust_friendly_name("peerURLs"), "peerUrls");
+        assert_eq!(rust_friendly_name("client_urls"), "client_urls");
+        assert_eq!(rust_friendly_name("ID"), "ID");
     }
 
     #[test]
-    fn header_replaces_the_generators_own() {
+    fn header_replaces_the_prost_header() {
         let text = with_header("// This file is @generated by prost-build.\npub struct A;\n");
         assert!(
             text.starts_with("//! @generated by `cargo xtask codegen`"),
@@ -172,24 +174,24 @@ mod tests {
     fn missing_stale_and_changed_files_are_differences() {
         for difference in ["changed.rs", "stale.rs", "missing.rs"] {
             let dir = tempfile::tempdir().unwrap();
-            let present = dir.path().join("present");
-            let fresh = dir.path().join("fresh");
+            let checked_in = dir.path().join("present");
+            let generated = dir.path().join("fresh");
             for (dir, name, text) in [
-                (&present, "same.rs", "1"),
-                (&fresh, "same.rs", "1"),
-                (&present, "changed.rs", "1"),
-                (&fresh, "changed.rs", "2"),
-                (&present, "stale.rs", "1"),
-                (&fresh, "missing.rs", "1"),
+                (&checked_in, "same.rs", "1"),
+                (&generated, "same.rs", "1"),
+                (&checked_in, "changed.rs", "1"),
+                (&generated, "changed.rs", "2"),
+                (&checked_in, "stale.rs", "1"),
+                (&generated, "missing.rs", "1"),
             ] {
                 fs::create_dir_all(dir).unwrap();
                 if name == difference || name == "same.rs" {
                     fs::write(dir.join(name), text).unwrap();
                 }
             }
-            compare(&present, &fresh).unwrap_err();
-            update(&present, &fresh).unwrap();
-            compare(&present, &fresh).unwrap();
+            compare(&checked_in, &generated).unwrap_err();
+            update(&checked_in, &generated).unwrap();
+            compare(&checked_in, &generated).unwrap();
         }
     }
 }

@@ -11,17 +11,17 @@ use protox::prost_reflect::prost_types::{
     field_descriptor_proto::{Label, Type},
 };
 
-/// The message in a log entry.
-const ENTRY: &str = ".etcdserverpb.InternalRaftRequest";
+/// The full name of the message type that a log entry contains.
+const ENTRY_TYPE: &str = ".etcdserverpb.InternalRaftRequest";
 
-/// Every message and enum by its full name. The name begins with a dot, as in the type of a field.
+/// Every message and enum, keyed by full name. The name starts with a dot, as in a field's type name.
 #[derive(Default)]
 struct Types<'a> {
     messages: BTreeMap<String, &'a DescriptorProto>,
     enums: BTreeMap<String, &'a EnumDescriptorProto>,
 }
 
-/// The Rust module with a table of all methods, and a table for each message and enum that they use.
+/// Generates a Rust module with a table of all methods, and a table for each message and enum that they use.
 pub fn generate(files: &FileDescriptorSet) -> Result<String> {
     let mut types = Types::default();
     for file in &files.file {
@@ -29,29 +29,29 @@ pub fn generate(files: &FileDescriptorSet) -> Result<String> {
         types.add(&package, &file.message_type, &file.enum_type);
     }
     let mut methods = String::new();
-    let mut needed = vec![ENTRY.to_owned()];
+    let mut pending = vec![ENTRY_TYPE.to_owned()];
     for file in &files.file {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                 let request = method.input_type();
                 let response = method.output_type();
-                let tables = format!("&{}, &{}", constant(request), constant(response));
+                let tables = format!("&{}, &{}", constant_name(request), constant_name(response));
                 let is_streaming = method.client_streaming() || method.server_streaming();
                 let streaming = if is_streaming { ".streaming()" } else { "" };
                 let _ = writeln!(methods, "method({path:?}, {tables}){streaming},");
-                needed.extend([request.to_owned(), response.to_owned()]);
+                pending.extend([request.to_owned(), response.to_owned()]);
             }
         }
     }
     let mut tables = BTreeMap::new();
-    while let Some(name) = needed.pop() {
-        if let Entry::Vacant(table) = tables.entry(constant(&name)) {
-            table.insert(types.table(&name, &mut needed)?);
+    while let Some(name) = pending.pop() {
+        if let Entry::Vacant(table) = tables.entry(constant_name(&name)) {
+            table.insert(types.generate_table(&name, &mut pending)?);
         }
     }
     let tables: String = tables.into_values().collect();
-    let entry = constant(ENTRY);
+    let entry = constant_name(ENTRY_TYPE);
     Ok(format!(
         "use crate::{{Enum, Kind, Message, Method, field, method}};\n\n\
          /// Every method of every service.\n\
@@ -73,17 +73,17 @@ impl<'a> Types<'a> {
             self.add(&name, &message.nested_type, &message.enum_type);
             self.messages.insert(name, message);
         }
-        for choice in enums {
+        for enum_type in enums {
             self.enums
-                .insert(format!("{scope}.{}", choice.name()), choice);
+                .insert(format!("{scope}.{}", enum_type.name()), enum_type);
         }
     }
 
-    /// The table of a message or an enum. The types of its fields are added to `needed`.
-    fn table(&self, name: &str, needed: &mut Vec<String>) -> Result<String> {
-        let constant = constant(name);
-        if let Some(choice) = self.enums.get(name) {
-            let values = choice.value.iter();
+    /// Generates the table for a message or an enum, and adds the types of its fields to `pending`.
+    fn generate_table(&self, name: &str, pending: &mut Vec<String>) -> Result<String> {
+        let constant = constant_name(name);
+        if let Some(enum_type) = self.enums.get(name) {
+            let values = enum_type.value.iter();
             let values: String = values
                 .map(|value| format!("({}, {:?}),", value.number(), value.name()))
                 .collect();
@@ -95,9 +95,9 @@ impl<'a> Types<'a> {
         fields.sort_by_key(|field| field.number());
         let mut table = String::new();
         for field in fields {
-            table += &entry(message, field).with_context(|| name.to_owned())?;
+            table += &field_entry(message, field).with_context(|| name.to_owned())?;
             if !field.type_name().is_empty() {
-                needed.push(field.type_name().to_owned());
+                pending.push(field.type_name().to_owned());
             }
         }
         Ok(format!(
@@ -106,18 +106,18 @@ impl<'a> Types<'a> {
     }
 }
 
-/// One field of a message's table.
-fn entry(message: &DescriptorProto, field: &FieldDescriptorProto) -> Result<String> {
+/// Generates the entry for one field in a message's table.
+fn field_entry(message: &DescriptorProto, field: &FieldDescriptorProto) -> Result<String> {
     let kind = match field.r#type() {
         Type::Bool => "Bool".to_owned(),
         Type::Int64 => "Int64".to_owned(),
         Type::Uint32 => "Uint32".to_owned(),
         Type::Uint64 => "Uint64".to_owned(),
         Type::String => "String".to_owned(),
-        Type::Bytes if is_text(message, field) => "String".to_owned(),
+        Type::Bytes if is_json_string(message, field) => "String".to_owned(),
         Type::Bytes => "Bytes".to_owned(),
-        Type::Enum => format!("Enum(&{})", constant(field.type_name())),
-        Type::Message => format!("Message(&{})", constant(field.type_name())),
+        Type::Enum => format!("Enum(&{})", constant_name(field.type_name())),
+        Type::Message => format!("Message(&{})", constant_name(field.type_name())),
         other => bail!("field {}: no JSON for {other:?}", field.name()),
     };
     let mut entry = format!(
@@ -139,24 +139,24 @@ fn entry(message: &DescriptorProto, field: &FieldDescriptorProto) -> Result<Stri
     Ok(entry + ",")
 }
 
-/// Whether etcd's JSON has this field as a string. Our rpc.proto declares the strings of auth requests as bytes; only
-/// the keys of permissions are real bytes.
-fn is_text(message: &DescriptorProto, field: &FieldDescriptorProto) -> bool {
+/// Whether this field is a string in etcd's JSON. This project's rpc.proto declares the strings in auth requests as
+/// bytes; only permission keys are really bytes.
+fn is_json_string(message: &DescriptorProto, field: &FieldDescriptorProto) -> bool {
     message.name().starts_with("Auth") && !["key", "range_end"].contains(&field.name())
 }
 
 /// The name of a type's table: `.etcdserverpb.RangeRequest` becomes `ETCDSERVERPB_RANGE_REQUEST`.
-fn constant(full_name: &str) -> String {
+fn constant_name(full_name: &str) -> String {
     let mut constant = String::new();
-    let mut before = '.';
-    for letter in full_name.chars().skip(1) {
-        if letter == '.' || (letter.is_uppercase() && before.is_lowercase()) {
+    let mut previous = '.';
+    for c in full_name.chars().skip(1) {
+        if c == '.' || (c.is_uppercase() && previous.is_lowercase()) {
             constant.push('_');
         }
-        if letter != '.' {
-            constant.extend(letter.to_uppercase());
+        if c != '.' {
+            constant.extend(c.to_uppercase());
         }
-        before = letter;
+        previous = c;
     }
     constant
 }
@@ -171,7 +171,7 @@ mod tests {
             (".etcdserverpb.HashKVRequest", "ETCDSERVERPB_HASH_KVREQUEST"),
             (".mvccpb.Event.EventType", "MVCCPB_EVENT_EVENT_TYPE"),
         ] {
-            assert_eq!(constant(name), expected);
+            assert_eq!(constant_name(name), expected);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Runs the target that the variable `FUZZ_TARGET` names. One program for all targets is built and linked only once.
+//! Runs the target named by the `FUZZ_TARGET` environment variable. All targets share one binary, so it is built and
+//! linked only once.
 #![no_main]
 
 use std::{env, sync::LazyLock};

@@ -1,6 +1,6 @@
-//! Seeds for the fuzz targets, from the test fixtures of the crates: captures and files of real members.
+//! Seeds for the fuzz targets, built from the crates' test fixtures: network captures and files from real members.
 //!
-//! Depends on the paths of the fixtures and on the format of a captured connection (heads, chunked bodies).
+//! Depends on the fixture paths and on the format of a captured connection (HTTP heads and chunked bodies).
 
 pub mod certificates;
 mod clients;
@@ -12,25 +12,27 @@ use std::{fs, path::Path};
 use node_backup::{Identities, Name, unseal};
 use transport_core::frame::block::Block;
 
-/// The named seeds of a target. `root` is the folder of the workspace.
+/// Returns the named seeds for a target. `root` is the workspace root.
 pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
-    let wire = root.join("transport-core/tests/fixtures");
+    let captures_dir = root.join("transport-core/tests/fixtures");
     match target {
-        "raftpb" | "raft_rs_message" => messages(&wire),
-        "message_stream" => streams(&wire, "message-from-"),
-        "msgappv2_stream" => streams(&wire, "msgapp-from-"),
-        "answer" => answers(&wire),
-        "snapshot_envelope" => bodies(&wire, "snapshot-post-head-", &[7]),
-        "snapshot_blocks" => blocks(),
-        "handshake" => heads(&wire),
-        "peer_port" => requests(&wire),
-        "wal" | "wal_salvage" => whole(&root.join("raft-node/wal/tests/fixtures"), "wal"),
-        "snap" => whole(&root.join("raft-node/wal/tests/fixtures"), "snap"),
-        "bolt" | "bolt_salvage" => whole(&root.join("kvstore/tests/fixtures"), "db"),
-        "v2store" => whole(&root.join("kvstore/tests/fixtures"), "json"),
+        "raftpb" | "raft_rs_message" => message_seeds(&captures_dir),
+        "message_stream" => stream_seeds(&captures_dir, "message-from-"),
+        "msgappv2_stream" => stream_seeds(&captures_dir, "msgapp-from-"),
+        "answer" => response_seeds(&captures_dir),
+        "snapshot_envelope" => captured_bodies(&captures_dir, "snapshot-post-head-", &[7]),
+        "snapshot_blocks" => snapshot_block_seeds(),
+        "handshake" => head_seeds(&captures_dir),
+        "peer_port" => request_seeds(&captures_dir),
+        "wal" | "wal_salvage" => {
+            files_with_extension(&root.join("raft-node/wal/tests/fixtures"), "wal")
+        }
+        "snap" => files_with_extension(&root.join("raft-node/wal/tests/fixtures"), "snap"),
+        "bolt" | "bolt_salvage" => files_with_extension(&root.join("kvstore/tests/fixtures"), "db"),
+        "v2store" => files_with_extension(&root.join("kvstore/tests/fixtures"), "json"),
         "backup" => ["format-1", "0.1.2"]
             .into_iter()
-            .flat_map(|name| backup(&root.join("node-bin/backup/tests/fixtures").join(name)))
+            .flat_map(|name| backup_seeds(&root.join("node-bin/backup/tests/fixtures").join(name)))
             .collect(),
         "x509" => certificates::seeds(&root.join("transport-http/tls/core/tests/fixtures")),
         "grpc_frames" => clients::grpc_bodies(),
@@ -40,7 +42,7 @@ pub fn seeds(root: &Path, target: &str) -> Vec<(String, Vec<u8>)> {
         "gateway" => clients::json_requests(),
         "jwt" => clients::tokens(&root.join("node-bin/member/auth/tests/fixtures/jwt/tokens.txt")),
         "yaml" => clients::configurations(),
-        "pem" => whole(&root.join("transport-http/tls/core/tests/fixtures"), "pem"),
+        "pem" => files_with_extension(&root.join("transport-http/tls/core/tests/fixtures"), "pem"),
         "private_key" => certificates::keys(&root.join("node-bin/member/auth/tests/fixtures/jwt")),
         "crl" => certificates::revocation_files(),
         "members_file" => vec![("list".into(), members::LIST.into())],
@@ -68,21 +70,22 @@ fn numbered(inputs: &[impl AsRef<[u8]>]) -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
-/// Each object of a history after its name and a line feed, and the same with its content. Bases only in the first form.
-fn backup(dir: &Path) -> Vec<(String, Vec<u8>)> {
+/// Two seeds for each object of a backup history: its name and a newline, followed by the stored object or by its
+/// unsealed content. Base objects get only the first form.
+fn backup_seeds(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let keys = Identities::read(&dir.join("test-key.txt")).unwrap_or_default();
     let mut seeds = Vec::new();
     for history in fs::read_dir(dir).into_iter().flatten().flatten() {
-        for inner in ["", "base/", "log/"] {
-            let inner = format!("{}/{inner}", history.file_name().display());
-            for (file, object) in files(&dir.join(&inner)) {
-                let head = format!("{inner}{file}\n").into_bytes();
+        for subdir in ["", "base/", "log/"] {
+            let subdir = format!("{}/{subdir}", history.file_name().display());
+            for (file, object) in files(&dir.join(&subdir)) {
+                let head = format!("{subdir}{file}\n").into_bytes();
                 let mut content = head.clone();
                 if let Some(name @ (Name::Info(_) | Name::Segment(..))) =
-                    Name::parse(&format!("{inner}{file}"))
+                    Name::parse(&format!("{subdir}{file}"))
                 {
-                    let _ = unseal(name, &object[..], &keys, &mut |piece| {
-                        content.extend_from_slice(piece);
+                    let _ = unseal(name, &object[..], &keys, &mut |chunk| {
+                        content.extend_from_slice(chunk);
                         Ok(())
                     });
                     seeds.push((format!("content-{file}"), content));
@@ -94,8 +97,8 @@ fn backup(dir: &Path) -> Vec<(String, Vec<u8>)> {
     seeds
 }
 
-/// A plain block and a compressed one, in pieces of 7 bytes.
-fn blocks() -> Vec<(String, Vec<u8>)> {
+/// An uncompressed block and a compressed one, delivered in 7-byte chunks.
+fn snapshot_block_seeds() -> Vec<(String, Vec<u8>)> {
     let mut seed = vec![7];
     for (offset, length) in [(0, 5), (5, 900)] {
         let block = Block {
@@ -108,77 +111,77 @@ fn blocks() -> Vec<(String, Vec<u8>)> {
     vec![("two".into(), seed)]
 }
 
-/// Largest seed. Larger ones would slow fuzzing down.
+/// Maximum seed size. Larger seeds would slow down fuzzing.
 const SEED_BYTES_MAX: usize = 1 << 20;
 
 /// The files with this extension.
-fn whole(dir: &Path, ending: &str) -> Vec<(String, Vec<u8>)> {
-    let mut found = files(dir);
-    found.retain(|(name, bytes)| name.ends_with(ending) && bytes.len() <= SEED_BYTES_MAX);
-    found
+fn files_with_extension(dir: &Path, extension: &str) -> Vec<(String, Vec<u8>)> {
+    let mut inputs = files(dir);
+    inputs.retain(|(name, bytes)| name.ends_with(extension) && bytes.len() <= SEED_BYTES_MAX);
+    inputs
 }
 
-/// All files of a folder, by name.
+/// Reads all files in a directory, sorted by name.
 pub fn files(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let Ok(entries) = fs::read_dir(dir) else {
         return Vec::new();
     };
-    let mut found: Vec<(String, Vec<u8>)> = entries
+    let mut inputs: Vec<(String, Vec<u8>)> = entries
         .flatten()
         .filter_map(|entry| {
             let name = entry.file_name().into_string().ok()?;
             Some((name, fs::read(entry.path()).ok()?))
         })
         .collect();
-    found.sort();
-    found
+    inputs.sort();
+    inputs
 }
 
-/// The bodies of the captures whose names start with `begin`, each after the bytes of `prefix`.
-fn bodies(dir: &Path, begin: &str, prefix: &[u8]) -> Vec<(String, Vec<u8>)> {
+/// The bodies of the captures whose names start with `name_prefix`, each preceded by `prefix`.
+fn captured_bodies(dir: &Path, name_prefix: &str, prefix: &[u8]) -> Vec<(String, Vec<u8>)> {
     let captures = files(dir)
         .into_iter()
-        .filter(|(name, _)| name.starts_with(begin));
+        .filter(|(name, _)| name.starts_with(name_prefix));
     captures
         .filter_map(|(name, bytes)| {
-            let at = head_end(&bytes)?;
-            let chunked = contains(&bytes[..at], b"chunked");
+            let position = head_end(&bytes)?;
+            let chunked = contains(&bytes[..position], b"chunked");
             let body = if chunked {
-                unchunk(&bytes[at..])
+                decode_chunked(&bytes[position..])
             } else {
-                bytes[at..].to_vec()
+                bytes[position..].to_vec()
             };
             Some((name, [prefix, &body].concat()))
         })
         .collect()
 }
 
-/// Bodies of streams. The first byte of a seed is the size of the pieces in which the target gets the rest.
-fn streams(dir: &Path, begin: &str) -> Vec<(String, Vec<u8>)> {
-    bodies(dir, begin, &[7])
+/// Stream bodies. The first byte of each seed is the chunk size in which the target receives the rest.
+fn stream_seeds(dir: &Path, name_prefix: &str) -> Vec<(String, Vec<u8>)> {
+    captured_bodies(dir, name_prefix, &[7])
 }
 
 /// The messages in the frames of the message streams and in the bodies of pipeline requests.
-fn messages(dir: &Path) -> Vec<(String, Vec<u8>)> {
-    let mut found = bodies(dir, "pipeline-post-", &[]);
-    for (name, body) in bodies(dir, "message-from-", &[]) {
+fn message_seeds(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    let mut inputs = captured_bodies(dir, "pipeline-post-", &[]);
+    for (name, body) in captured_bodies(dir, "message-from-", &[]) {
         let mut rest = &body[..];
-        let mut at = 0;
+        let mut position = 0;
         while let Some((length, after)) = rest.split_first_chunk::<8>() {
             let length = u64::from_be_bytes(*length) as usize;
             let Some(message) = after.get(..length) else {
                 break;
             };
-            found.push((format!("{name}-{at}"), message.to_vec()));
+            inputs.push((format!("{name}-{position}"), message.to_vec()));
             rest = &after[length..];
-            at += 1;
+            position += 1;
         }
     }
-    found
+    inputs
 }
 
-/// Heads of requests and answers, one header on each line.
-fn heads(dir: &Path) -> Vec<(String, Vec<u8>)> {
+/// Request and response heads, with one header per line.
+fn head_seeds(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let captures = files(dir)
         .into_iter()
         .filter(|(name, _)| name.ends_with(".http"));
@@ -190,18 +193,18 @@ fn heads(dir: &Path) -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
-/// Complete answers with their bodies. The first byte of a seed is the size of the pieces.
-fn answers(dir: &Path) -> Vec<(String, Vec<u8>)> {
-    let mut found = files(dir);
-    found.retain(|(_, bytes)| bytes.starts_with(b"HTTP/1.1 "));
-    for (_, bytes) in &mut found {
+/// Complete responses, including their bodies. The first byte of each seed is the chunk size.
+fn response_seeds(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    let mut inputs = files(dir);
+    inputs.retain(|(_, bytes)| bytes.starts_with(b"HTTP/1.1 "));
+    for (_, bytes) in &mut inputs {
         bytes.insert(0, 7);
     }
-    found
+    inputs
 }
 
 /// Complete requests, addressed to the member that the target runs.
-fn requests(dir: &Path) -> Vec<(String, Vec<u8>)> {
+fn request_seeds(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let is_request = |name: &str| {
         [
             "pipeline-post",
@@ -210,20 +213,20 @@ fn requests(dir: &Path) -> Vec<(String, Vec<u8>)> {
             "probing",
         ]
         .iter()
-        .any(|begin| name.starts_with(begin))
+        .any(|name_prefix| name.starts_with(name_prefix))
     };
     let captures = files(dir).into_iter().filter(|(name, _)| is_request(name));
     captures
-        .map(|(name, bytes)| (name, addressed(&bytes)))
+        .map(|(name, bytes)| (name, with_target_ids(&bytes)))
         .collect()
 }
 
-/// The capture with the ids of the target in its head.
-fn addressed(bytes: &[u8]) -> Vec<u8> {
-    let Some(at) = head_end(bytes) else {
+/// Rewrites the IDs in a capture's head to those that the target uses.
+fn with_target_ids(bytes: &[u8]) -> Vec<u8> {
+    let Some(position) = head_end(bytes) else {
         return bytes.to_vec();
     };
-    let head = String::from_utf8_lossy(&bytes[..at]);
+    let head = String::from_utf8_lossy(&bytes[..position]);
     let mut lines: Vec<String> = Vec::new();
     for line in head.split("\r\n") {
         let name = line.split(':').next().unwrap_or_default();
@@ -241,21 +244,21 @@ fn addressed(bytes: &[u8]) -> Vec<u8> {
             },
         });
     }
-    [lines.join("\r\n").as_bytes(), &bytes[at..]].concat()
+    [lines.join("\r\n").as_bytes(), &bytes[position..]].concat()
 }
 
-/// Position of the body.
+/// Returns the offset at which the body starts.
 fn head_end(bytes: &[u8]) -> Option<usize> {
-    let at = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
-    Some(at + 4)
+    let position = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
+    Some(position + 4)
 }
 
 fn contains(bytes: &[u8], pattern: &[u8]) -> bool {
     bytes.windows(pattern.len()).any(|window| window == pattern)
 }
 
-/// The captured part of a chunked body.
-fn unchunk(mut rest: &[u8]) -> Vec<u8> {
+/// Decodes as much of a chunked body as was captured.
+fn decode_chunked(mut rest: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     while let Some(end) = rest.windows(2).position(|window| window == b"\r\n") {
         let size = str::from_utf8(&rest[..end]).ok();

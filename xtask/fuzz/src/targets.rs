@@ -1,7 +1,7 @@
 //! The fuzz targets.
 //!
-//! Depends only on the public interfaces of the crates, and on their modules `internal`. The exception is `kubernetes`,
-//! which includes two source files.
+//! Depends only on the crates' public interfaces and their `internal` modules. The exception is `kubernetes`, which
+//! includes two source files.
 
 mod admit;
 mod answer;
@@ -23,7 +23,7 @@ mod wal_records;
 mod x509;
 mod yaml;
 
-/// The name of a target for `cargo xtask fuzz`, and its function, which panics if an invariant is broken.
+/// A target's name for `cargo xtask fuzz`, and its function, which panics if an invariant is violated.
 type Target = (&'static str, fn(&[u8]));
 
 /// Every target.
@@ -69,11 +69,11 @@ pub const TARGETS: &[Target] = &[
     ("wal_records", wal_records::wal_records),
 ];
 
-/// Runs the target of this name.
+/// Runs the target with this name.
 ///
 /// # Panics
 ///
-/// If there is no such target, or an invariant is broken.
+/// Panics if there is no such target, or if an invariant is violated.
 pub fn run(name: &str, data: &[u8]) {
     let target = TARGETS.iter().find(|(target, _)| *target == name);
     let (_, run) = target.expect("a target of this name");

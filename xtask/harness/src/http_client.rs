@@ -58,7 +58,9 @@ pub fn open(
 ) -> Result<Response> {
     let send = || {
         let rest = url.strip_prefix("http://").context("not an HTTP URL")?;
-        let (host, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
+        let (host, path) = rest
+            .find('/')
+            .map_or((rest, "/"), |index| rest.split_at(index));
         let stream = TcpStream::connect_timeout(&host.parse()?, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
@@ -89,10 +91,14 @@ pub fn exchange<S: Read + Write>(
 impl<S: Read> Response<S> {
     fn new(stream: S) -> Result<Self> {
         let mut stream = BufReader::new(stream);
-        let first = line(&mut stream).context("no response")?;
-        let status = first.split(' ').nth(1).context("no status")?.parse()?;
+        let status_line = read_line(&mut stream).context("no response")?;
+        let status = status_line
+            .split(' ')
+            .nth(1)
+            .context("no status")?
+            .parse()?;
         let mut headers = BTreeMap::new();
-        while let Some((name, value)) = line(&mut stream)?.split_once(':') {
+        while let Some((name, value)) = read_line(&mut stream)?.split_once(':') {
             headers.insert(name.to_lowercase(), value.trim().to_owned());
         }
         // Both servers frame every body, so a response with neither header has none.
@@ -120,11 +126,11 @@ impl<S: Read> Response<S> {
     /// Starts the next chunk if necessary, and returns the number of bytes left in it or in the body.
     fn remaining(&mut self) -> io::Result<u64> {
         if self.body.limit() == 0 && self.has_more_chunks {
-            let length = u64::from_str_radix(&line(self.body.get_mut())?, 16);
+            let length = u64::from_str_radix(&read_line(self.body.get_mut())?, 16);
             self.body.set_limit(length.map_err(io::Error::other)?);
             self.has_more_chunks = self.body.limit() > 0;
             // Skip the trailers after the last chunk.
-            while !self.has_more_chunks && !line(self.body.get_mut())?.is_empty() {}
+            while !self.has_more_chunks && !read_line(self.body.get_mut())?.is_empty() {}
         }
         Ok(self.body.limit())
     }
@@ -137,14 +143,14 @@ impl<S: Read> Read for Response<S> {
         }
         let count = self.body.read(buffer)?;
         let ends_chunk = self.has_more_chunks && self.body.limit() == 0;
-        if count == 0 || ends_chunk && !line(self.body.get_mut())?.is_empty() {
+        if count == 0 || ends_chunk && !read_line(self.body.get_mut())?.is_empty() {
             return Err(io::Error::other("the body has the wrong length"));
         }
         Ok(count)
     }
 }
 
-fn line(stream: &mut impl BufRead) -> io::Result<String> {
+fn read_line(stream: &mut impl BufRead) -> io::Result<String> {
     let mut line = String::new();
     stream.take(TEXT_BYTES_MAX).read_line(&mut line)?;
     Ok(line.strip_suffix("\r\n").ok_or(UnexpectedEof)?.into())

@@ -1,7 +1,8 @@
-//! Free ports on loopback, for processes that run side by side.
+//! Allocates free loopback ports for processes that run concurrently.
 //!
-//! A member binds its port some time after it was chosen, and again at each restart. So a process reserves a block of
-//! TCP ports by binding the UDP port at its start. The system frees that when the process ends.
+//! A member binds its port some time after the port was chosen, and again on each restart. A process therefore reserves
+//! a block of TCP ports by binding the UDP port at the start of the block. The OS releases that port when the process
+//! exits.
 
 use std::{
     collections::VecDeque,
@@ -11,21 +12,24 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Below the ports that the system assigns, and those of etcd's own tests.
+/// Below the OS's ephemeral ports, and below the ports that etcd's own tests use.
 const PORTS: Range<u16> = 10_000..20_000;
-const BLOCK_PORTS: u16 = 20;
-const BLOCKS: u32 = ((PORTS.end - PORTS.start) / BLOCK_PORTS) as u32;
-/// A process with more blocks gives up its oldest one.
+const PORTS_PER_BLOCK: u16 = 20;
+const BLOCKS: u32 = ((PORTS.end - PORTS.start) / PORTS_PER_BLOCK) as u32;
+/// A process that holds more blocks than this releases its oldest one.
 const HELD_BLOCKS_MAX: usize = 100;
 
 /// Finds a free port that no other caller gets, in this process or another.
 pub fn free_port() -> io::Result<u16> {
-    static OWN: Mutex<Reservation> = Mutex::new(Reservation::new());
-    OWN.lock().unwrap_or_else(PoisonError::into_inner).take()
+    static RESERVATION: Mutex<Reservation> = Mutex::new(Reservation::new());
+    RESERVATION
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .take()
 }
 
 struct Reservation {
-    held: VecDeque<UdpSocket>,
+    held_blocks: VecDeque<UdpSocket>,
     unused: Range<u16>,
     tried_blocks: u32,
 }
@@ -33,7 +37,7 @@ struct Reservation {
 impl Reservation {
     const fn new() -> Reservation {
         Reservation {
-            held: VecDeque::new(),
+            held_blocks: VecDeque::new(),
             unused: 0..0,
             tried_blocks: 0,
         }
@@ -47,15 +51,15 @@ impl Reservation {
             }
             self.tried_blocks += 1;
             let block = (std::process::id() + self.tried_blocks) % BLOCKS;
-            let first = PORTS.start + block as u16 * BLOCK_PORTS;
+            let first = PORTS.start + block as u16 * PORTS_PER_BLOCK;
             if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) {
-                self.held.push_front(socket);
-                self.held.truncate(HELD_BLOCKS_MAX);
-                self.unused = first + 1..first + BLOCK_PORTS;
+                self.held_blocks.push_front(socket);
+                self.held_blocks.truncate(HELD_BLOCKS_MAX);
+                self.unused = first + 1..first + PORTS_PER_BLOCK;
             }
         }
-        let why = format!("no port in {PORTS:?} is free on 127.0.0.1");
-        Err(io::Error::other(why))
+        let message = format!("no port in {PORTS:?} is free on 127.0.0.1");
+        Err(io::Error::other(message))
     }
 }
 
@@ -66,9 +70,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_that_begin_at_the_same_block_share_no_port() {
-        let mut both = [Reservation::new(), Reservation::new()];
-        let ports = (0..100).map(|turn| both[turn % 2].take().unwrap());
+    fn two_reservations_starting_at_the_same_block_share_no_port() {
+        let mut reservations = [Reservation::new(), Reservation::new()];
+        let ports = (0..100).map(|i| reservations[i % 2].take().unwrap());
         assert_eq!(BTreeSet::from_iter(ports).len(), 100);
     }
 }

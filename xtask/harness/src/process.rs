@@ -1,4 +1,4 @@
-//! Runs programs and waits for conditions, always with a deadline.
+//! Runs child processes and waits for conditions, always with a timeout.
 
 use std::{
     process::{Child, Command, ExitStatus},
@@ -10,33 +10,33 @@ use anyhow::{Result, bail};
 
 use crate::workspace;
 
-/// The pause between checks starts at 1 ms and doubles up to this limit.
-const PAUSE_MAX: Duration = Duration::from_millis(25);
+/// The delay between checks starts at 1 ms and doubles up to this limit.
+const MAX_BACKOFF: Duration = Duration::from_millis(25);
 
-/// Repeats a check until it succeeds. After the deadline it returns the last error.
-pub fn eventually<T>(deadline: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let begun = Instant::now();
-    let mut pause = Duration::from_millis(1);
+/// Repeats a check until it succeeds. After the timeout, returns the last error.
+pub fn eventually<T>(timeout: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    let started = Instant::now();
+    let mut backoff = Duration::from_millis(1);
     loop {
         match check() {
-            Err(why) if begun.elapsed() > deadline => {
-                bail!("{why:#}, also after {deadline:?}");
+            Err(error) if started.elapsed() > timeout => {
+                bail!("{error:#}, also after {timeout:?}");
             }
-            Err(_) => thread::sleep(pause),
-            done => return done,
+            Err(_) => thread::sleep(backoff),
+            result => return result,
         }
-        pause = PAUSE_MAX.min(2 * pause);
+        backoff = MAX_BACKOFF.min(2 * backoff);
     }
 }
 
 /// Sends a signal to a process, or to a process group if the id is negative.
 pub fn signal(id: i64, name: &str) -> Result<()> {
-    // Small systems have `kill` only in their shell.
+    // Minimal systems have `kill` only as a shell builtin.
     workspace::output_of(workspace::command("sh -c").arg(format!("kill -s {name} -- {id}")))
         .map(drop)
 }
 
-/// A running program. Dropping it kills the program.
+/// A running child process, which is killed on drop.
 pub struct Process {
     name: String,
     /// The child with its pipes.
@@ -44,7 +44,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program.
+    /// Spawns the command.
     pub fn start(command: &mut Command) -> Result<Process> {
         let name = command.get_program().to_string_lossy().into_owned();
         match command.spawn() {
@@ -53,7 +53,7 @@ impl Process {
         }
     }
 
-    /// Whether it has not ended.
+    /// Whether the process is still running.
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
@@ -63,9 +63,9 @@ impl Process {
         signal(self.child.id().into(), name)
     }
 
-    /// Waits until it ends.
-    pub fn wait(&mut self, deadline: Duration) -> Result<ExitStatus> {
-        eventually(deadline, || match self.child.try_wait() {
+    /// Waits for the process to exit.
+    pub fn wait(&mut self, timeout: Duration) -> Result<ExitStatus> {
+        eventually(timeout, || match self.child.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => bail!("{} does not end", self.name),
             Err(error) => bail!("cannot wait for {}: {error}", self.name),
@@ -75,7 +75,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

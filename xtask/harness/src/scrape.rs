@@ -1,4 +1,4 @@
-//! Parses the text of `/metrics` and compares it with the metrics of etcd.
+//! Parses `/metrics` output and compares it with etcd's metrics.
 //!
 //! Invariant: the comparison ignores values and the number of series.
 
@@ -22,7 +22,7 @@ pub struct Family {
 pub struct Sample {
     /// Name, including the suffix `_bucket`, `_sum` or `_count`.
     pub name: String,
-    /// Labels in the order of the text.
+    /// Labels, in their original order.
     pub labels: Vec<(String, String)>,
     /// Value.
     pub value: f64,
@@ -38,7 +38,7 @@ impl Sample {
     }
 }
 
-/// A parsed text of `/metrics`.
+/// A parsed `/metrics` response.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape {
     /// Metrics by name, including those without samples.
@@ -47,27 +47,27 @@ pub struct Scrape {
     pub samples: Vec<Sample>,
 }
 
-/// A line that is not in the text format of Prometheus.
+/// A line that is not in the Prometheus text format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrapeError {
-    /// Number of the line, from 1.
+    /// The line number, starting at 1.
     pub line: usize,
     /// The line.
     pub text: String,
 }
 
 impl Scrape {
-    /// Parses a text.
+    /// Parses the Prometheus text format.
     pub fn parse(text: &str) -> Result<Scrape, ScrapeError> {
         let mut scrape = Scrape::default();
-        for (at, line) in text.lines().enumerate() {
+        for (index, line) in text.lines().enumerate() {
             let parsed = match line.strip_prefix("# TYPE ") {
                 Some(rest) => scrape.add_type(rest),
                 None if line.is_empty() || line.starts_with('#') => Some(()),
-                None => sample(line).and_then(|sample| scrape.add(sample)),
+                None => parse_sample(line).and_then(|sample| scrape.add(sample)),
             };
             parsed.ok_or_else(|| ScrapeError {
-                line: at + 1,
+                line: index + 1,
                 text: line.into(),
             })?;
         }
@@ -84,9 +84,9 @@ impl Scrape {
         for family in expected {
             match self.families.get(&family.name) {
                 None => differences.push(format!("{} is missing", family.name)),
-                Some(found) if found != family => {
+                Some(actual) if actual != family => {
                     differences.push(format!(
-                        "{} is {found:?} instead of {family:?}",
+                        "{} is {actual:?} instead of {family:?}",
                         family.name
                     ));
                 }
@@ -117,10 +117,10 @@ impl Scrape {
     }
 
     fn add(&mut self, sample: Sample) -> Option<()> {
-        let part = ["_bucket", "_sum", "_count"]
+        let base_name = ["_bucket", "_sum", "_count"]
             .iter()
             .find_map(|suffix| sample.name.strip_suffix(suffix));
-        let name = part
+        let name = base_name
             .filter(|name| self.families.contains_key(*name))
             .unwrap_or(&sample.name);
         let family = self.families.get_mut(name)?;
@@ -136,13 +136,16 @@ impl Scrape {
     }
 }
 
-/// The samples that a selector such as `name` or `name{label="value"}` matches. They may have further labels.
+/// Returns the samples that match a selector such as `name` or `name{label="value"}`. They may have additional labels.
 pub fn select<'a>(text: &'a str, selector: &str) -> impl Iterator<Item = Sample> + use<'a> {
-    let wanted = sample(&format!("{selector} 0")).expect("selectors are written by callers");
+    let wanted = parse_sample(&format!("{selector} 0")).expect("selectors are written by callers");
     text.lines().filter_map(move |line| {
-        let found = sample(line.starts_with(&wanted.name).then_some(line)?)?;
-        let has_labels = wanted.labels.iter().all(|one| found.labels.contains(one));
-        (found.name == wanted.name && has_labels).then_some(found)
+        let sample = parse_sample(line.starts_with(&wanted.name).then_some(line)?)?;
+        let has_labels = wanted
+            .labels
+            .iter()
+            .all(|label| sample.labels.contains(label));
+        (sample.name == wanted.name && has_labels).then_some(sample)
     })
 }
 
@@ -154,17 +157,17 @@ pub fn sum(text: &str, selector: &str) -> Option<f64> {
 
 /// The value of the series with exactly this name and these labels. Panics if there is none.
 pub fn value(text: &str, series: &str) -> f64 {
-    let labels = sample(&format!("{series} 0")).map(|wanted| wanted.labels);
-    let found = select(text, series).find(|found| Some(&found.labels) == labels.as_ref());
-    found
+    let labels = parse_sample(&format!("{series} 0")).map(|wanted| wanted.labels);
+    let sample = select(text, series).find(|sample| Some(&sample.labels) == labels.as_ref());
+    sample
         .unwrap_or_else(|| panic!("no {series} in\n{text}"))
         .value
 }
 
-fn sample(line: &str) -> Option<Sample> {
+fn parse_sample(line: &str) -> Option<Sample> {
     let (name, rest) = line.split_at(line.find(['{', ' '])?);
     let (labels, rest) = match rest.strip_prefix('{') {
-        Some(rest) => labels(rest)?,
+        Some(rest) => parse_labels(rest)?,
         None => (Vec::new(), rest),
     };
     let value = match rest.trim() {
@@ -180,7 +183,7 @@ fn sample(line: &str) -> Option<Sample> {
 }
 
 /// Parses `a="x",b="y"} 1`. Returns the labels and the text after the brace.
-fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
+fn parse_labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
     let mut labels = Vec::new();
     loop {
         rest = rest.trim_start_matches(',');
@@ -196,7 +199,7 @@ fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
                     'n' => '\n',
                     other => other,
                 }),
-                (at, '"') => break at,
+                (index, '"') => break index,
                 (_, other) => value.push(other),
             }
         };
@@ -208,18 +211,19 @@ fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
 /// Parses a list of metrics. Each line has name, type, label names and bucket bounds; `-` means none.
 pub fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
     let family = |line: &str| {
-        let mut words = line.split(' ');
-        let name = words.next()?.to_string();
-        let kind = words.next()?.to_string();
-        let mut list = || {
-            words.next().map(|word| {
-                word.split(',')
+        let mut columns = line.split(' ');
+        let name = columns.next()?.to_string();
+        let kind = columns.next()?.to_string();
+        let mut next_list = || {
+            columns.next().map(|column| {
+                column
+                    .split(',')
                     .filter(|part| *part != "-")
                     .collect::<Vec<_>>()
             })
         };
-        let labels = list()?.into_iter().map(str::to_string).collect();
-        let bounds = list()?
+        let labels = next_list()?.into_iter().map(str::to_string).collect();
+        let bounds = next_list()?
             .into_iter()
             .map(|bound| bound.parse().ok())
             .collect::<Option<Vec<f64>>>()?;
@@ -235,9 +239,9 @@ pub fn parse_families(text: &str) -> Result<Vec<Family>, ScrapeError> {
         .enumerate()
         .filter(|(_, line)| !line.is_empty());
     lines
-        .map(|(at, line)| {
+        .map(|(index, line)| {
             family(line).ok_or_else(|| ScrapeError {
-                line: at + 1,
+                line: index + 1,
                 text: line.into(),
             })
         })

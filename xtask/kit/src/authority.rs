@@ -1,4 +1,4 @@
-//! A certificate authority for tests, and the files of members, as `--peer-cert-file` and similar flags name them.
+//! A certificate authority for tests, and the files that a member is given with `--peer-cert-file` and similar flags.
 
 use std::{fs, path::PathBuf};
 
@@ -9,10 +9,10 @@ use rcgen::{
 };
 use transport_http_tls_core::TlsSettings;
 
-/// A self-signed certificate with its key.
+/// A self-signed CA certificate and its key.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
-/// The content of a certificate. The default is valid for a member on the loopback address.
+/// The parameters of a leaf certificate. The default is valid for a member on the loopback address.
 #[derive(Clone, Copy)]
 pub struct Leaf {
     /// The common name of the subject.
@@ -24,40 +24,40 @@ pub struct Leaf {
     /// Whether it has expired.
     pub expired: bool,
     /// The type of its key.
-    pub keys: &'static SignatureAlgorithm,
+    pub key_algorithm: &'static SignatureAlgorithm,
 }
 
-/// The default.
+/// The default leaf certificate.
 pub const LEAF: Leaf = Leaf {
     common_name: "member",
     names: &["127.0.0.1"],
     serial: 7,
     expired: false,
-    keys: &PKCS_ECDSA_P256_SHA256,
+    key_algorithm: &PKCS_ECDSA_P256_SHA256,
 };
 
 impl Authority {
-    /// Creates one with this common name.
+    /// Creates a CA with this common name.
     pub fn new(name: &str) -> Authority {
-        Authority::with_keys(name, LEAF.keys)
+        Authority::with_key_algorithm(name, LEAF.key_algorithm)
     }
 
-    /// Uses a key of this type.
-    pub fn with_keys(name: &str, keys: &'static SignatureAlgorithm) -> Authority {
+    /// Like [`Self::new`], with a key of this type.
+    pub fn with_key_algorithm(name: &str, key_algorithm: &'static SignatureAlgorithm) -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate_for(keys).unwrap();
+        let key = KeyPair::generate_for(key_algorithm).unwrap();
         Authority(CertifiedIssuer::self_signed(params, key).unwrap())
     }
 
-    /// Its own certificate.
+    /// Returns the CA certificate in PEM.
     pub fn pem(&self) -> String {
         self.0.pem()
     }
 
-    /// Certificate and key in PEM.
+    /// Issues a certificate, and returns it and its key in PEM.
     pub fn issue(&self, leaf: Leaf) -> (String, String) {
         let names: Vec<String> = leaf.names.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(names).unwrap();
@@ -69,42 +69,42 @@ impl Authority {
         if leaf.expired {
             params.not_after = date_time_ymd(2020, 1, 1);
         }
-        self.sign(params, leaf.keys)
+        self.sign(params, leaf.key_algorithm)
     }
 
-    /// As [`Self::issue`], with any content. The certificate is valid for servers and clients.
+    /// Like [`Self::issue`], with arbitrary parameters. The certificate is valid for servers and clients.
     pub fn sign(
         &self,
         mut params: CertificateParams,
-        keys: &'static SignatureAlgorithm,
+        key_algorithm: &'static SignatureAlgorithm,
     ) -> (String, String) {
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        let key = KeyPair::generate_for(keys).unwrap();
+        let key = KeyPair::generate_for(key_algorithm).unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();
         (certificate.pem(), key.serialize_pem())
     }
 
-    /// A revocation list in PEM and in DER, whose next update is overdue.
+    /// Returns a revocation list in PEM and in DER, whose next update is overdue.
     pub fn revoke(&self, serials: &[u8]) -> (String, Vec<u8>) {
         self.revoke_until(serials, 2021)
     }
 
-    /// As [`Self::revoke`], with the next update in this year.
+    /// Like [`Self::revoke`], with the next update due in `year`.
     pub fn revoke_until(&self, serials: &[u8], year: i32) -> (String, Vec<u8>) {
-        let begin = date_time_ymd(2020, 1, 1);
-        let end = date_time_ymd(year, 1, 1);
+        let this_update = date_time_ymd(2020, 1, 1);
+        let next_update = date_time_ymd(year, 1, 1);
         let entry = |serial: &u8| RevokedCertParams {
             serial_number: vec![*serial].into(),
-            revocation_time: begin,
+            revocation_time: this_update,
             reason_code: None,
             invalidity_date: None,
         };
         let params = CertificateRevocationListParams {
-            this_update: begin,
-            next_update: end,
+            this_update,
+            next_update,
             crl_number: vec![1].into(),
             issuing_distribution_point: None,
             revoked_certs: serials.iter().map(entry).collect(),
@@ -115,26 +115,26 @@ impl Authority {
     }
 }
 
-/// The files of one member.
-pub struct Files(tempfile::TempDir);
+/// The TLS files of one member, in a temporary directory.
+pub struct TlsFiles(tempfile::TempDir);
 
-impl Files {
-    /// Writes a certificate, and `authority` as the trusted one.
-    pub fn new(authority: &Authority, leaf: Leaf) -> Files {
-        let files = Files(tempfile::tempdir().unwrap());
-        files.put(authority, leaf);
+impl TlsFiles {
+    /// Writes a certificate and its key, with `authority` as the trusted CA.
+    pub fn new(authority: &Authority, leaf: Leaf) -> TlsFiles {
+        let files = TlsFiles(tempfile::tempdir().unwrap());
+        files.replace(authority, leaf);
         files
     }
 
-    /// Replaces the certificate, the key and the trusted authority.
-    pub fn put(&self, authority: &Authority, leaf: Leaf) {
+    /// Replaces the certificate, the key and the trusted CA.
+    pub fn replace(&self, authority: &Authority, leaf: Leaf) {
         let (certificate, key) = authority.issue(leaf);
         self.write("cert.pem", certificate);
         self.write("key.pem", key);
         self.write("ca.pem", authority.pem());
     }
 
-    /// Writes a file beside the others.
+    /// Writes a file in the same directory, and returns its path.
     pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
         let path = self.path(name);
         fs::write(&path, bytes).unwrap();
@@ -146,7 +146,7 @@ impl Files {
         self.0.path().join(name)
     }
 
-    /// Settings with these files that require client certificates.
+    /// Returns settings that use these files and require client certificates.
     pub fn settings(&self) -> TlsSettings {
         TlsSettings {
             cert_file: Some(self.path("cert.pem")),

@@ -1,4 +1,4 @@
-//! A program that runs in the background of a test or a workflow, and its output.
+//! Runs a process in the background of a test or a workflow, and captures its output.
 
 use std::{
     io::{Read, Write},
@@ -12,21 +12,21 @@ use anyhow::{Context, Result, bail};
 
 use crate::process::Process;
 
-/// Longest time for a program to print the expected text, or to exit.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// How long to wait for a process to print the expected text, or to exit.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A running program. Dropping it kills the program.
-pub struct Background {
+/// A running background process, which is killed on drop.
+pub struct BackgroundProcess {
     name: String,
     process: Process,
-    pieces: Receiver<Vec<u8>>,
-    /// Output that no call has consumed.
-    printed: Vec<u8>,
+    chunks: Receiver<Vec<u8>>,
+    /// Output that has not been consumed yet.
+    unread_output: Vec<u8>,
 }
 
-impl Background {
-    /// Starts the program.
-    pub fn start(command: &mut Command) -> Result<Background> {
+impl BackgroundProcess {
+    /// Spawns the command.
+    pub fn start(command: &mut Command) -> Result<BackgroundProcess> {
         let name = command.get_program().to_string_lossy().into_owned();
         let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
         let mut output = process
@@ -34,26 +34,26 @@ impl Background {
             .stdout
             .take()
             .context("a program has no output")?;
-        let (sender, pieces) = mpsc::channel();
-        // This thread ends with the process or with the receiver.
+        let (sender, chunks) = mpsc::channel();
+        // This thread exits when the process does, or when the receiver is dropped.
         thread::spawn(move || {
-            let mut piece = [0; 4096];
-            while let Ok(read @ 1..) = output.read(&mut piece) {
-                if sender.send(piece[..read].to_vec()).is_err() {
+            let mut chunk = [0; 4096];
+            while let Ok(len @ 1..) = output.read(&mut chunk) {
+                if sender.send(chunk[..len].to_vec()).is_err() {
                     break;
                 }
             }
         });
-        Ok(Background {
+        Ok(BackgroundProcess {
             name,
             process,
-            pieces,
-            printed: Vec::new(),
+            chunks,
+            unread_output: Vec::new(),
         })
     }
 
     /// Writes a line to its stdin.
-    pub fn say(&mut self, line: &str) -> Result<()> {
+    pub fn write_line(&mut self, line: &str) -> Result<()> {
         let input = self
             .process
             .child
@@ -63,61 +63,61 @@ impl Background {
         writeln!(input, "{line}").with_context(|| format!("{} does not read", self.name))
     }
 
-    /// Waits until the program prints `text`. Any other output is an error.
+    /// Waits until the process prints `text`. Any other output is an error.
     pub fn expect(&mut self, text: &str) -> Result<()> {
-        while self.printed.len() < text.len() {
-            let Ok(piece) = self.pieces.recv_timeout(DEADLINE) else {
+        while self.unread_output.len() < text.len() {
+            let Ok(chunk) = self.chunks.recv_timeout(TIMEOUT) else {
                 break;
             };
-            self.printed.extend(piece);
+            self.unread_output.extend(chunk);
         }
-        if !self.printed.starts_with(text.as_bytes()) {
-            let printed = String::from_utf8_lossy(&self.printed);
-            bail!("{} prints {printed:?}, not {text:?}", self.name);
+        if !self.unread_output.starts_with(text.as_bytes()) {
+            let actual = String::from_utf8_lossy(&self.unread_output);
+            bail!("{} prints {actual:?}, not {text:?}", self.name);
         }
-        self.printed.drain(..text.len());
+        self.unread_output.drain(..text.len());
         Ok(())
     }
 
     /// Waits for a line and returns it without the line break.
-    pub fn line(&mut self) -> Result<String> {
-        self.line_within(DEADLINE)
+    pub fn read_line(&mut self) -> Result<String> {
+        self.read_line_within(TIMEOUT)
     }
 
-    /// As [`Self::line`], for a program that prints nothing for a long time.
-    pub fn line_within(&mut self, time_max: Duration) -> Result<String> {
+    /// Like [`Self::read_line`], for a process that may print nothing for a long time.
+    pub fn read_line_within(&mut self, timeout: Duration) -> Result<String> {
         loop {
-            if let Some(end) = self.printed.iter().position(|byte| *byte == b'\n') {
-                let line = self.printed.drain(..=end).collect::<Vec<u8>>();
+            if let Some(end) = self.unread_output.iter().position(|byte| *byte == b'\n') {
+                let line = self.unread_output.drain(..=end).collect::<Vec<u8>>();
                 return Ok(String::from_utf8_lossy(&line[..end]).into_owned());
             }
-            match self.pieces.recv_timeout(time_max) {
-                Ok(piece) => self.printed.extend(piece),
+            match self.chunks.recv_timeout(timeout) {
+                Ok(chunk) => self.unread_output.extend(chunk),
                 Err(error) => bail!("{} prints no line: {error}", self.name),
             }
         }
     }
 
-    /// Closes its stdin and waits until the program exits. Returns the rest of its output.
-    pub fn rest(&mut self) -> Result<String> {
+    /// Closes its stdin and waits until the process exits. Returns the rest of its output.
+    pub fn read_to_end(&mut self) -> Result<String> {
         self.wait()?;
-        // The thread that reads the output ends with the process.
-        while let Ok(piece) = self.pieces.recv_timeout(DEADLINE) {
-            self.printed.extend(piece);
+        // The reader thread exits when the process does.
+        while let Ok(chunk) = self.chunks.recv_timeout(TIMEOUT) {
+            self.unread_output.extend(chunk);
         }
-        Ok(String::from_utf8_lossy(&std::mem::take(&mut self.printed)).into_owned())
+        Ok(String::from_utf8_lossy(&std::mem::take(&mut self.unread_output)).into_owned())
     }
 
-    /// Interrupts the program as Ctrl-C does, and waits for its exit. The program must handle SIGINT itself: a shell can
-    /// start background programs so that they ignore it.
+    /// Interrupts the process as Ctrl-C does, and waits for it to exit. The process must install its own SIGINT
+    /// handler, because a shell can start background processes with SIGINT ignored.
     pub fn interrupt(&mut self) -> Result<ExitStatus> {
         self.process.signal("INT")?;
-        self.process.wait(DEADLINE)
+        self.process.wait(TIMEOUT)
     }
 
-    /// Closes its stdin and waits until the program exits.
+    /// Closes its stdin and waits until the process exits.
     pub fn wait(&mut self) -> Result<ExitStatus> {
         self.process.child.stdin = None;
-        self.process.wait(DEADLINE)
+        self.process.wait(TIMEOUT)
     }
 }

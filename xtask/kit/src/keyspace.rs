@@ -11,7 +11,7 @@ use kvstore_pb::{
     mvccpb::{Event, KeyValue, event::EventType},
 };
 
-/// The keys at all revisions. The writes up to a call of [`Self::commit`] are one transaction.
+/// The keys at all revisions. The writes between two calls to [`Self::commit`] form one transaction.
 pub struct Keyspace {
     /// The revision of the last commit.
     pub revision: i64,
@@ -32,33 +32,36 @@ impl Default for Keyspace {
 }
 
 /// Whether a key is in the range of a request.
-pub fn is_within(key: &[u8], first: &[u8], end: &[u8]) -> bool {
+pub fn is_in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
-        [] => key == first,
-        [0] => first <= key,
-        end => first <= key && key < end,
+        [] => key == start,
+        [0] => start <= key,
+        end => start <= key && key < end,
     }
 }
 
 impl Keyspace {
     /// The keys of a range at a revision.
-    pub fn range(&self, first: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
-        let keys = self.versions.range(Bytes::copy_from_slice(first)..);
-        let keys = keys.take_while(|(key, _)| is_within(key, first, end));
-        let found = keys.filter_map(|(_, all)| {
-            all[..all.partition_point(|kv| kv.mod_revision <= revision)].last()
+    pub fn range(&self, start: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
+        let keys = self.versions.range(Bytes::copy_from_slice(start)..);
+        let keys = keys.take_while(|(key, _)| is_in_range(key, start, end));
+        let kvs = keys.filter_map(|(_, versions)| {
+            versions[..versions.partition_point(|kv| kv.mod_revision <= revision)].last()
         });
-        found.filter(|kv| kv.version > 0).cloned().collect()
+        kvs.filter(|kv| kv.version > 0).cloned().collect()
     }
 
-    /// The keys of a range, with the writes of the open transaction.
-    pub fn now(&self, first: &[u8], end: &[u8]) -> Vec<KeyValue> {
-        self.range(first, end, i64::MAX)
+    /// The current keys in a range, including the writes of the open transaction.
+    pub fn current_range(&self, start: &[u8], end: &[u8]) -> Vec<KeyValue> {
+        self.range(start, end, i64::MAX)
     }
 
     /// Evaluates a comparison of one key.
-    pub fn holds(&self, compare: &Compare) -> bool {
-        let kv = self.now(&compare.key, b"").pop().unwrap_or_default();
+    pub fn evaluate_compare(&self, compare: &Compare) -> bool {
+        let kv = self
+            .current_range(&compare.key, b"")
+            .pop()
+            .unwrap_or_default();
         let order = match &compare.target_union {
             Some(TargetUnion::Version(version)) => kv.version.cmp(version),
             Some(TargetUnion::CreateRevision(revision)) => kv.create_revision.cmp(revision),
@@ -76,7 +79,7 @@ impl Keyspace {
 
     /// Puts a key, and returns its previous version.
     pub fn put(&mut self, put: &PutRequest) -> Option<KeyValue> {
-        let previous = self.now(&put.key, b"").pop();
+        let previous = self.current_range(&put.key, b"").pop();
         let revision = self.revision + 1;
         let kv = KeyValue {
             key: put.key.clone(),
@@ -86,23 +89,23 @@ impl Keyspace {
             create_revision: previous.as_ref().map_or(revision, |kv| kv.create_revision),
             version: previous.as_ref().map_or(1, |kv| kv.version + 1),
         };
-        self.change(EventType::Put, kv, previous.clone());
+        self.record_change(EventType::Put, kv, previous.clone());
         previous
     }
 
     /// Deletes the keys of a range, and returns them.
-    pub fn delete(&mut self, first: &[u8], end: &[u8]) -> Vec<KeyValue> {
-        let deleted = self.now(first, end);
+    pub fn delete(&mut self, start: &[u8], end: &[u8]) -> Vec<KeyValue> {
+        let deleted = self.current_range(start, end);
         for previous in &deleted {
             let mut kv = KeyValue::default();
             kv.key = previous.key.clone();
             kv.mod_revision = self.revision + 1;
-            self.change(EventType::Delete, kv, Some(previous.clone()));
+            self.record_change(EventType::Delete, kv, Some(previous.clone()));
         }
         deleted
     }
 
-    /// Ends the transaction. Returns whether it has changed a key, and so the revision.
+    /// Commits the transaction. Returns whether it changed any key, and therefore advanced the revision.
     pub fn commit(&mut self) -> bool {
         let last = self.events.last().and_then(|event| event.kv.as_ref());
         let changed = last.is_some_and(|kv| kv.mod_revision > self.revision);
@@ -110,7 +113,7 @@ impl Keyspace {
         changed
     }
 
-    fn change(&mut self, kind: EventType, kv: KeyValue, prev_kv: Option<KeyValue>) {
+    fn record_change(&mut self, kind: EventType, kv: KeyValue, prev_kv: Option<KeyValue>) {
         let versions = self.versions.entry(kv.key.clone()).or_default();
         versions.push(kv.clone());
         self.events.push(Event {

@@ -1,7 +1,7 @@
-//! The test kit: what the tests of all crates, the workflows and the simulator share. It is not published.
+//! Test utilities shared by the tests of all crates, the workflows and the simulator. This crate is not published.
 //!
-//! Invariant: it depends on no store, raft node or network transport, only on their messages. So their tests can use it,
-//! and its model stays independent.
+//! Invariant: it does not depend on the store, the raft node or the network transport, only on their message types.
+//! This lets their tests use it, and keeps its model independent.
 
 pub mod authority;
 pub mod background;

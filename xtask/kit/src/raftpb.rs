@@ -1,4 +1,4 @@
-//! Short forms of raft's entries, snapshots and messages. An index always comes before its term.
+//! Shorthand constructors for raft entries, snapshots and messages. An index parameter always comes before its term.
 
 use bytes::Bytes;
 use transport_core::raftpb::*;
@@ -13,12 +13,12 @@ pub fn entry(index: u64, term: u64, data: impl Into<Bytes>) -> Entry {
     }
 }
 
-/// An entry that has no place in a log yet.
+/// An entry that has no index or term yet.
 pub fn proposal(data: impl Into<Bytes>) -> Entry {
     entry(0, 0, data)
 }
 
-/// A change of the members. `id` is that of the request.
+/// A membership change. `id` is the request ID.
 pub fn conf_change(
     id: u64,
     kind: ConfChangeType,
@@ -41,10 +41,14 @@ pub fn voters(ids: &[u64]) -> ConfState {
     }
 }
 
-/// The place of a snapshot in the log, and the members at that place.
-pub fn metadata(index: u64, term: u64, members: impl Into<Option<ConfState>>) -> SnapshotMetadata {
+/// Snapshot metadata: the log position, and the membership at that position.
+pub fn metadata(
+    index: u64,
+    term: u64,
+    conf_state: impl Into<Option<ConfState>>,
+) -> SnapshotMetadata {
     SnapshotMetadata {
-        conf_state: members.into(),
+        conf_state: conf_state.into(),
         index,
         term,
     }
@@ -54,16 +58,16 @@ pub fn metadata(index: u64, term: u64, members: impl Into<Option<ConfState>>) ->
 pub fn snapshot(
     index: u64,
     term: u64,
-    members: impl Into<Option<ConfState>>,
+    conf_state: impl Into<Option<ConfState>>,
     data: impl Into<Bytes>,
 ) -> Snapshot {
     Snapshot {
         data: data.into(),
-        metadata: Some(metadata(index, term, members)),
+        metadata: Some(metadata(index, term, conf_state)),
     }
 }
 
-/// A message without content.
+/// A message with no payload.
 pub fn message(kind: MessageType, from: u64, to: u64, term: u64) -> Message {
     Message {
         msg_type: kind as i32,
@@ -74,7 +78,7 @@ pub fn message(kind: MessageType, from: u64, to: u64, term: u64) -> Message {
     }
 }
 
-/// An append of a steady leader: the entry at `index`, before these, is of its term and is committed.
+/// An append from an established leader: the preceding entry, at `index`, is from the leader's term and is committed.
 pub fn append(from: u64, to: u64, index: u64, term: u64, entries: Vec<Entry>) -> Message {
     Message {
         log_term: term,

@@ -11,7 +11,7 @@ use tokio::{sync::watch, time::timeout};
 /// A test that waits this long has failed.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The value of each series and the number of its updates, by names such as `name{Label=value,…}`. The value of a
+/// Records the value and the update count of each series, keyed by names such as `name{Label=value,…}`. The value of a
 /// histogram is its number of samples.
 #[derive(Clone, Default)]
 pub struct TestRecorder(watch::Sender<BTreeMap<String, (f64, u64)>>);
@@ -32,28 +32,28 @@ impl TestRecorder {
         self.0.borrow().keys().cloned().collect()
     }
 
-    /// Waits until the value fulfils the condition. Panics at the deadline.
-    pub async fn until(&self, name: &str, wanted: impl Fn(f64) -> bool) {
+    /// Waits until the value satisfies the condition. Panics on timeout.
+    pub async fn wait_until(&self, name: &str, condition: impl Fn(f64) -> bool) {
         let mut changes = self.0.subscribe();
-        let waiting = async {
-            while !wanted(self.value(name)) {
+        let wait = async {
+            while !condition(self.value(name)) {
                 changes.changed().await.unwrap();
             }
         };
-        let is_so = timeout(TIMEOUT, waiting).await.is_ok();
-        assert!(is_so, "{name} stays at {}", self.value(name));
+        let is_satisfied = timeout(TIMEOUT, wait).await.is_ok();
+        assert!(is_satisfied, "{name} stays at {}", self.value(name));
     }
 
     fn handle(&self, key: &Key) -> Arc<Handle> {
         let labels = key
             .labels()
-            .map(|of| format!("{}={}", of.key(), of.value()));
+            .map(|label| format!("{}={}", label.key(), label.value()));
         let name = match Vec::from_iter(labels).join(",") {
             labels if labels.is_empty() => key.name().to_owned(),
             labels => format!("{}{{{labels}}}", key.name()),
         };
         self.0
-            .send_modify(|all| _ = all.entry(name.clone()).or_default());
+            .send_modify(|series| _ = series.entry(name.clone()).or_default());
         Arc::new(Handle(name, self.clone()))
     }
 }
@@ -62,10 +62,10 @@ impl TestRecorder {
 struct Handle(String, TestRecorder);
 
 impl Handle {
-    fn change(&self, change: impl FnOnce(&mut f64)) {
-        let Handle(name, TestRecorder(all)) = self;
-        all.send_modify(|all| {
-            let (value, updates) = all.get_mut(name).unwrap();
+    fn update(&self, change: impl FnOnce(&mut f64)) {
+        let Handle(name, TestRecorder(series)) = self;
+        series.send_modify(|series| {
+            let (value, updates) = series.get_mut(name).unwrap();
             change(value);
             *updates += 1;
         });
@@ -73,32 +73,32 @@ impl Handle {
 }
 
 impl CounterFn for Handle {
-    fn increment(&self, by: u64) {
-        self.change(|value| *value += by as f64);
+    fn increment(&self, delta: u64) {
+        self.update(|value| *value += delta as f64);
     }
 
-    fn absolute(&self, to: u64) {
-        self.change(|value| *value = to as f64);
+    fn absolute(&self, new_value: u64) {
+        self.update(|value| *value = new_value as f64);
     }
 }
 
 impl GaugeFn for Handle {
-    fn increment(&self, by: f64) {
-        self.change(|value| *value += by);
+    fn increment(&self, delta: f64) {
+        self.update(|value| *value += delta);
     }
 
-    fn decrement(&self, by: f64) {
-        self.change(|value| *value -= by);
+    fn decrement(&self, delta: f64) {
+        self.update(|value| *value -= delta);
     }
 
-    fn set(&self, to: f64) {
-        self.change(|value| *value = to);
+    fn set(&self, new_value: f64) {
+        self.update(|value| *value = new_value);
     }
 }
 
 impl HistogramFn for Handle {
     fn record(&self, _: f64) {
-        self.change(|samples| *samples += 1.0);
+        self.update(|samples| *samples += 1.0);
     }
 }
 

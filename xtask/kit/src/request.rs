@@ -1,4 +1,4 @@
-//! Short forms of etcd's requests. For other fields, write `RangeRequest { limit, ..request::get("k") }`.
+//! Shorthand constructors for etcd requests. To set other fields, write `RangeRequest { limit, ..request::get("k") }`.
 
 use bytes::Bytes;
 use kvstore_pb::etcdserverpb::{
@@ -62,22 +62,22 @@ pub fn all_keys() -> RangeRequest {
     range("\0", "\0")
 }
 
-/// The same read, without a ReadIndex.
-pub fn serializable(mut read: RangeRequest) -> RangeRequest {
-    read.serializable = true;
-    read
+/// Makes a read serializable, so that it skips ReadIndex.
+pub fn serializable(mut request: RangeRequest) -> RangeRequest {
+    request.serializable = true;
+    request
 }
 
-/// The same read, for the number of keys alone.
-pub fn count_only(mut read: RangeRequest) -> RangeRequest {
-    read.count_only = true;
-    read
+/// Makes a read return only the number of keys.
+pub fn count_only(mut request: RangeRequest) -> RangeRequest {
+    request.count_only = true;
+    request
 }
 
-/// The same read, without values.
-pub fn keys_only(mut read: RangeRequest) -> RangeRequest {
-    read.keys_only = true;
-    read
+/// Makes a read return only keys, without values.
+pub fn keys_only(mut request: RangeRequest) -> RangeRequest {
+    request.keys_only = true;
+    request
 }
 
 /// Deletes the keys from `key` up to `end`; only `key` if `end` is empty.
@@ -97,7 +97,7 @@ pub fn txn(operations: impl IntoIterator<Item: Operation>) -> TxnRequest {
     }
 }
 
-/// A comparison of one key. Its target is that of the value.
+/// A comparison on one key. The compare target is derived from the variant of `value`.
 pub fn compare(key: impl AsRef<[u8]>, result: CompareResult, value: TargetUnion) -> Compare {
     let target = match value {
         TargetUnion::Version(_) => CompareTarget::Version,
@@ -115,7 +115,7 @@ pub fn compare(key: impl AsRef<[u8]>, result: CompareResult, value: TargetUnion)
     }
 }
 
-/// A transaction that does one operation if the comparison holds, and else nothing.
+/// A transaction that runs one operation if the comparison succeeds, and does nothing otherwise.
 pub fn txn_if(compare: Compare, operation: impl Operation) -> TxnRequest {
     TxnRequest {
         compare: vec![compare],
@@ -132,7 +132,7 @@ pub fn op(operation: impl Operation) -> RequestOp {
 
 /// A request that a transaction can contain.
 pub trait Operation {
-    /// The field of [`RequestOp`].
+    /// Converts this to the `request` field of [`RequestOp`].
     fn request(self) -> Option<Request>;
 }
 
@@ -160,15 +160,15 @@ impl Operation for RequestOp {
     }
 }
 
-/// The same request, for the previous records too.
+/// Makes a request also return the previous key-value pairs.
 pub fn with_prev_kv<R: HasPrevKv>(mut request: R) -> R {
     *request.prev_kv() = true;
     request
 }
 
-/// A request that can ask for the previous records.
+/// A request that can ask for the previous key-value pairs.
 pub trait HasPrevKv {
-    /// Its field `prev_kv`.
+    /// Returns its `prev_kv` field.
     fn prev_kv(&mut self) -> &mut bool;
 }
 
@@ -184,13 +184,13 @@ macro_rules! has_prev_kv {
 
 has_prev_kv!(PutRequest, DeleteRangeRequest, WatchCreateRequest);
 
-/// A compaction that is answered before the rows are removed.
+/// A compaction that responds before the compacted revisions are removed.
 pub fn compaction(revision: i64) -> CompactionRequest {
     let physical = false;
     CompactionRequest { revision, physical }
 }
 
-/// A compaction that is answered when the rows are removed.
+/// A compaction that responds once the compacted revisions have been removed.
 pub fn physical_compaction(revision: i64) -> CompactionRequest {
     let physical = true;
     CompactionRequest { revision, physical }
@@ -206,8 +206,8 @@ pub fn watch(key: impl AsRef<[u8]>, end: impl AsRef<[u8]>, revision: i64) -> Wat
     }
 }
 
-/// The message of a watch stream that creates this watcher.
-pub fn create(watch: WatchCreateRequest) -> WatchRequest {
+/// The watch stream request that creates this watcher.
+pub fn create_watch(watch: WatchCreateRequest) -> WatchRequest {
     let request_union = Some(RequestUnion::CreateRequest(watch));
     WatchRequest { request_union }
 }
@@ -251,14 +251,14 @@ pub fn add_user(name: &str, password: &str) -> AuthUserAddRequest {
     }
 }
 
-/// Gives a role to a user.
+/// Grants a role to a user.
 pub fn grant_role(user: &str, role: &str) -> AuthUserGrantRoleRequest {
     let user = bytes(user);
     let role = bytes(role);
     AuthUserGrantRoleRequest { user, role }
 }
 
-/// Asks for a token.
+/// Requests an auth token.
 pub fn authenticate(name: &str, password: &str) -> AuthenticateRequest {
     let name = bytes(name);
     let password = bytes(password);

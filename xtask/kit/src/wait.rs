@@ -7,7 +7,7 @@ use test_harness::process;
 use tokio::time::{sleep, timeout};
 
 /// How long a test waits for something that normally happens immediately.
-pub const DEADLINE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of one check: a `bool`, or an `Option` with the value to wait for.
 pub trait Check<T> {
@@ -29,31 +29,39 @@ impl<T> Check<T> for Option<T> {
 
 /// Blocks until `check` returns `true` or `Some`.
 #[track_caller]
-pub fn eventually<T, C: Check<T>>(what: &str, check: impl FnMut() -> C) -> T {
-    within(DEADLINE, what, check)
+pub fn eventually<T, C: Check<T>>(description: &str, check: impl FnMut() -> C) -> T {
+    eventually_within(WAIT_TIMEOUT, description, check)
 }
 
 /// Like [`eventually`], for a check that takes seconds and fails if a busy machine delays a member.
 #[track_caller]
-pub fn patiently<T, C: Check<T>>(what: &str, check: impl FnMut() -> C) -> T {
-    within(4 * DEADLINE, what, check)
+pub fn eventually_slow<T, C: Check<T>>(description: &str, check: impl FnMut() -> C) -> T {
+    eventually_within(4 * WAIT_TIMEOUT, description, check)
 }
 
-/// Like [`eventually`], with a custom deadline.
+/// Like [`eventually`], with a custom timeout.
 #[track_caller]
-pub fn within<T, C: Check<T>>(deadline: Duration, what: &str, mut check: impl FnMut() -> C) -> T {
-    let check = || check().value().with_context(|| format!("never {what}"));
-    process::eventually(deadline, check).unwrap()
+pub fn eventually_within<T, C: Check<T>>(
+    timeout: Duration,
+    description: &str,
+    mut check: impl FnMut() -> C,
+) -> T {
+    let check = || {
+        check()
+            .value()
+            .with_context(|| format!("never {description}"))
+    };
+    process::eventually(timeout, check).unwrap()
 }
 
 /// The asynchronous form of [`eventually`]. It uses tokio's clock, which tests can pause.
-pub async fn until<T, C: Check<T>>(what: &str, mut check: impl FnMut() -> C) -> T {
-    until_async(what, || ready(check())).await
+pub async fn until<T, C: Check<T>>(description: &str, mut check: impl FnMut() -> C) -> T {
+    until_async(description, || ready(check())).await
 }
 
 /// Like [`until`], for a check that is itself asynchronous, such as a request.
 pub async fn until_async<T, C: Check<T>, F: Future<Output = C>>(
-    what: &str,
+    description: &str,
     mut check: impl FnMut() -> F,
 ) -> T {
     let polling = async {
@@ -64,7 +72,7 @@ pub async fn until_async<T, C: Check<T>, F: Future<Output = C>>(
             sleep(Duration::from_millis(1)).await;
         }
     };
-    timeout(2 * DEADLINE, polling).await.expect(what)
+    timeout(2 * WAIT_TIMEOUT, polling).await.expect(description)
 }
 
 /// Like [`until`], but identifies the condition by the caller's location.

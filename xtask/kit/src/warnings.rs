@@ -1,4 +1,4 @@
-//! A `tracing` subscriber that keeps warnings and errors.
+//! A `tracing` subscriber that captures warnings and errors.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -9,17 +9,17 @@ use tracing::{
     span::{Attributes, Id, Record},
 };
 
-/// The events so far, in order. Clones share them.
+/// The events captured so far, in order. Clones share the same events.
 #[derive(Clone)]
 pub struct Warnings {
     target: &'static str,
-    /// The message of each, and the values of all its fields.
+    /// Each event's message, and the values of all its fields.
     events: Arc<Mutex<Vec<(String, String)>>>,
 }
 
 impl Warnings {
-    /// Keeps the events whose target begins with this text.
-    pub fn of(target: &'static str) -> Warnings {
+    /// Captures the events whose target starts with `target`.
+    pub fn for_target(target: &'static str) -> Warnings {
         let events = Arc::default();
         Warnings { target, events }
     }
@@ -36,8 +36,8 @@ impl Warnings {
 }
 
 impl Subscriber for Warnings {
-    fn enabled(&self, event: &Metadata<'_>) -> bool {
-        *event.level() <= Level::WARN && event.target().starts_with(self.target)
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() <= Level::WARN && metadata.target().starts_with(self.target)
     }
 
     fn event(&self, event: &Event<'_>) {

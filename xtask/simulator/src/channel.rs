@@ -1,6 +1,6 @@
 //! A channel between tasks of different simulated processes.
 //!
-//! Only plain data changes hands under its lock, so no thread ever waits for it.
+//! Only plain data is exchanged under its lock, so no thread ever blocks on it.
 
 use std::{
     collections::VecDeque,
@@ -14,17 +14,17 @@ use parking_lot::Mutex;
 
 use crate::system::Process;
 
-/// Tasks that wait, with their processes.
+/// Waiting tasks, with their processes.
 #[derive(Default)]
-pub struct Waiting(Vec<(Process, Waker)>);
+pub struct Waiters(Vec<(Process, Waker)>);
 
-impl Waiting {
+impl Waiters {
     /// Adds the task that is being polled.
     pub fn add(&mut self, waker: &Waker) {
-        let is_there = |(process, waiting): &(Process, Waker)| {
-            *process == Process::current() && waiting.will_wake(waker)
+        let is_current_task = |(process, registered): &(Process, Waker)| {
+            *process == Process::current() && registered.will_wake(waker)
         };
-        if !self.0.iter().any(is_there) {
+        if !self.0.iter().any(is_current_task) {
             self.0.push((Process::current(), waker.clone()));
         }
     }
@@ -45,22 +45,22 @@ impl Waiting {
 struct State<T> {
     items: VecDeque<T>,
     is_closed: bool,
-    waiting: Waiting,
+    waiters: Waiters,
 }
 
-/// One end of a channel. It has no bound: those who use it wait for answers. Either end can close it; dropping the
-/// receiver does.
+/// The sending half of a channel. The channel is unbounded, because its users wait for responses. Either half can close
+/// it, and dropping the receiver does so.
 pub struct Sender<T>(Arc<Mutex<State<T>>>);
 
-/// The end that gets the items.
+/// The receiving half of a channel.
 pub struct Receiver<T>(Sender<T>);
 
-/// A new channel.
+/// Creates a channel.
 pub fn channel<T>() -> (Sender<T>, Receiver<T>) {
     let state = State {
         items: VecDeque::new(),
         is_closed: false,
-        waiting: Waiting::default(),
+        waiters: Waiters::default(),
     };
     let sender = Sender(Arc::new(Mutex::new(state)));
     (sender.clone(), Receiver(sender))
@@ -73,28 +73,28 @@ impl<T> Clone for Sender<T> {
 }
 
 impl<T> Sender<T> {
-    /// Adds an item. Has no effect once the channel is closed.
+    /// Sends an item. Has no effect once the channel is closed.
     pub fn send(&self, item: T) {
         let mut state = self.0.lock();
         if !state.is_closed {
             state.items.push_back(item);
-            state.waiting.wake();
+            state.waiters.wake();
         }
     }
 
-    /// Ends the channel. The receiver still gets the items that are in it.
+    /// Closes the channel. The receiver still gets the items that are already queued.
     pub fn close(&self) {
         let mut state = self.0.lock();
         state.is_closed = true;
-        state.waiting.wake();
+        state.waiters.wake();
     }
 
-    /// Adds the last item. Its sender no longer waits for the end of the channel.
+    /// Sends the last item and closes the channel. The sending process stops waiting for the channel to close.
     pub fn finish(&self, item: T) {
         let sender = Process::current();
         self.0
             .lock()
-            .waiting
+            .waiters
             .0
             .retain(|(process, _)| *process != sender);
         self.send(item);
@@ -103,12 +103,12 @@ impl<T> Sender<T> {
 
     /// Waits until the channel is closed.
     pub async fn closed(&self) {
-        poll_fn(|context| {
+        poll_fn(|cx| {
             let mut state = self.0.lock();
             if state.is_closed {
                 return Poll::Ready(());
             }
-            state.waiting.add(context.waker());
+            state.waiters.add(cx.waker());
             Poll::Pending
         })
         .await;
@@ -118,11 +118,11 @@ impl<T> Sender<T> {
 impl<T> Receiver<T> {
     /// The next item; `None` if the channel is closed and empty.
     pub async fn receive(&mut self) -> Option<T> {
-        poll_fn(|context| {
+        poll_fn(|cx| {
             let mut state = self.0.0.lock();
             match state.items.pop_front() {
                 None if !state.is_closed => {
-                    state.waiting.add(context.waker());
+                    state.waiters.add(cx.waker());
                     Poll::Pending
                 }
                 item => Poll::Ready(item),

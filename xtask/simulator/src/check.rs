@@ -1,7 +1,7 @@
-//! Whether a history can be true.
+//! Checks whether a history is valid.
 //!
-//! All members apply one log, and every answer has a revision. So a replay of the log finds every contradiction; no search
-//! for a possible order is needed.
+//! All members apply the same log, and every response has a revision. Replaying the log therefore finds every
+//! contradiction, without searching for a possible order.
 //!
 //! | check | rule |
 //! |---|---|
@@ -23,6 +23,7 @@
 //! | memory | At the end, a member uses at most a constant, its caches, and three times its data. |
 
 mod admin;
+mod availability;
 mod hashes;
 mod keys;
 mod leases;
@@ -31,97 +32,98 @@ mod links;
 mod members;
 mod members_file;
 mod mistakes;
-mod refusals;
+mod refused_connections;
 mod restarts;
 mod service;
 mod watches;
-mod wellness;
 
 use std::time::Duration;
 
-pub use self::{mistakes::intact_machines, wellness::watched_seconds};
+pub use self::{availability::checked_seconds, mistakes::intact_machines};
 use crate::{
     history::{History, Time},
     model::Model,
 };
 
-/// A broken rule.
+/// A violated rule.
 #[derive(Debug)]
 pub struct Violation {
     /// The name of the check, and what is wrong.
     pub rule: &'static str,
     pub at: Duration,
-    /// The facts that contradict each other, a line for each.
+    /// The facts that contradict each other, one per line.
     pub evidence: String,
 }
 
-type Checked<T = ()> = Result<T, Violation>;
+type CheckResult<T = ()> = Result<T, Violation>;
 
-fn broken<T>(rule: &'static str, at: Duration, evidence: String) -> Checked<T> {
+fn report_violation<T>(rule: &'static str, at: Duration, evidence: String) -> CheckResult<T> {
     Err(Violation { rule, at, evidence })
 }
 
-/// Finds a violation. Of several it returns the earliest, which mostly causes the others.
-pub fn check(history: &History) -> Checked {
-    members::raft(history)?;
+/// Checks a history. If there are several violations, returns the earliest, which usually causes the others.
+pub fn check(history: &History) -> CheckResult {
+    members::check_raft_invariants(history)?;
     if history.settings.mistakes {
-        return mistakes::healing(history).and_then(|()| members::liveness(history));
+        return mistakes::check_self_healing(history)
+            .and_then(|()| members::check_liveness(history));
     }
     if history.settings.members_file {
-        return with_members_file(history);
+        return check_members_file_run(history);
     }
-    let log = members::agreement(history)?;
-    restarts::requests(history)?;
-    refusals::elections(history)?;
+    let log = members::check_agreement(history)?;
+    restarts::check_requests(history)?;
+    refused_connections::check_elections(history)?;
     if history.settings.replica {
-        return members::liveness(history).and_then(|()| ledger::linearizable(&history.ledger));
+        return members::check_liveness(history)
+            .and_then(|()| ledger::check_linearizable(&history.ledger_calls));
     }
     let model = &Model::replay(&log);
-    let checked = [
-        members::liveness(history),
-        members::memory(history, model),
-        keys::answers(history, model),
-        keys::real_time(history),
-        watches::events(history, model),
-        leases::lives(history, model),
-        leases::holders(history, model),
-        hashes::equal(history, &log),
-        admin::roles(history, model),
-        admin::alarms(history, model),
-        admin::backups(history, model),
-        service::errands(history),
-        service::probes(history),
-        service::watches(history, model),
-        service::renewed_leases(history, model),
-        service::abandoned_leases(history, model),
-        service::full_disks(history),
-        links::traffic(history),
-        links::catching_up(history),
-        links::blocked_leaders(history),
-        links::slow_disks(history),
+    let results = [
+        members::check_liveness(history),
+        members::check_memory(history, model),
+        keys::check_responses(history, model),
+        keys::check_real_time_order(history),
+        watches::check_events(history, model),
+        leases::check_lifetimes(history, model),
+        leases::check_holders(history, model),
+        hashes::check_hashes_match(history, &log),
+        admin::check_roles(history, model),
+        admin::check_alarms(history, model),
+        admin::check_backups(history, model),
+        service::check_clients_served(history),
+        service::check_readiness_probes(history),
+        service::check_watch_latency(history, model),
+        service::check_renewed_leases(history, model),
+        service::check_abandoned_leases(history, model),
+        service::check_full_disks(history),
+        links::check_traffic(history),
+        links::check_catch_up(history),
+        links::check_blocked_leaders(history),
+        links::check_slow_disks(history),
     ];
-    let violations = checked.into_iter().filter_map(Result::err);
+    let violations = results.into_iter().filter_map(Result::err);
     violations
         .min_by_key(|violation| violation.at)
         .map_or(Ok(()), Err)
 }
 
-/// The checks of service and links do not apply here, because they take every machine for a member.
-fn with_members_file(history: &History) -> Checked {
-    if let Some((at, number, rule)) = history.volume_violation {
-        return broken(rule, at, format!("{}  observed at n{number}", Time(at)));
+/// The service and link checks do not apply here, because they assume that every machine is a member.
+fn check_members_file_run(history: &History) -> CheckResult {
+    if let Some((at, machine_id, rule)) = history.volume_violation {
+        return report_violation(rule, at, format!("{}  observed at n{machine_id}", Time(at)));
     }
-    members_file::bootstraps(history)?;
+    members_file::check_bootstraps(history)?;
     if history.has_second_cluster() {
         return Ok(());
     }
-    let log = members::agreement(history)?;
-    members_file::changes(history)?;
-    members_file::data(history)?;
-    members::liveness(history)?;
-    keys::answers(history, &Model::replay(&log))?;
-    keys::real_time(history)?;
-    hashes::equal(history, &log)
+    let log = members::check_agreement(history)?;
+    members_file::check_changes(history)?;
+    members_file::check_data(history)?;
+    members::check_liveness(history)?;
+    keys::check_responses(history, &Model::replay(&log))?;
+    keys::check_real_time_order(history)?;
+    hashes::check_hashes_match(history, &log)
 }
 
 #[cfg(test)]

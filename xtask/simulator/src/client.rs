@@ -1,6 +1,7 @@
-//! A client, with what users have: lost requests and answers, deadlines, the next member after an error, and logins.
+//! A simulated client that behaves like a real one: it loses requests and responses, has deadlines, fails over to
+//! another member after an error, and logs in.
 
-mod calls;
+mod rpcs;
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,11 +13,11 @@ use prost::Message;
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use tokio::time::{sleep, timeout};
 
-pub use self::calls::{ask_readiness, save_backup};
+pub use self::rpcs::{query_readiness, save_backup};
 use crate::{
     channel::{Receiver, Sender},
     cluster::Cluster,
-    history::{Call, NO_CONNECTION, is_refusal},
+    history::{Call, NO_CONNECTION, is_rejection},
     member::{Connection, Member},
     system,
 };
@@ -25,45 +26,45 @@ use crate::{
 pub const ROOT: &str = "root";
 /// If a stopping member fails a request within this time, the request counts as rejected rather than interrupted.
 const REJECTION_MAX: Duration = Duration::from_millis(1);
-/// Pause after an error.
+/// Delay after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// One of this many calls is slow on its way, and one loses its connection.
-const UNLUCKY: u32 = 100;
-/// Longest time for either.
-const UNLUCKY_MAX: Duration = Duration::from_millis(20);
+/// One in this many RPCs is delayed in transit, and another one loses its connection.
+const FLAKY_ONE_IN: u32 = 100;
+/// Maximum length of that delay, and maximum time until that connection is lost.
+const MAX_FLAKY_DELAY: Duration = Duration::from_millis(20);
 /// The deadline of a request during a graceful restart.
 const GRACEFUL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum pause between the requests of a burst.
-pub const BURST_PAUSE_MAX: Duration = Duration::from_millis(10);
+/// Maximum delay between the requests of a burst.
+pub const MAX_BURST_DELAY: Duration = Duration::from_millis(10);
 
 pub struct Client {
     pub cluster: Arc<Cluster>,
-    pub random: SmallRng,
+    pub rng: SmallRng,
     /// The member that gets the next request.
     pub member: usize,
-    /// The revision in the last answer.
+    /// The revision in the last response.
     pub revision: i64,
-    /// The deadline of its calls.
+    /// The timeout of its RPCs.
     pub timeout: Duration,
-    /// Whether its connections are slow or break now and then.
-    pub is_unlucky: bool,
-    /// Whether it turns to the next member after an error, and not to a random one.
-    pub goes_in_order: bool,
-    /// The pause after an error.
+    /// Whether its connections are occasionally slow or broken.
+    pub is_flaky: bool,
+    /// Whether it fails over to the next member after an error, rather than to a random one.
+    pub is_round_robin: bool,
+    /// The delay after an error.
     pub backoff: Duration,
 }
 
-/// The answers to a call. They are encoded, so that a client keeps no memory of a member.
-pub struct Answers {
+/// The responses to an RPC. They are encoded, so that a client holds no memory that a member allocated.
+pub struct ResponseStream {
     member: Arc<Member>,
     channel: Receiver<Result<Vec<u8>>>,
 }
 
-impl Answers {
+impl ResponseStream {
     pub async fn next<A: Message + Default>(&mut self) -> Result<A> {
         let next = self
             .member
-            .gone
+            .exited
             .run_until_cancelled(self.channel.receive())
             .await;
         let encoded = next.flatten().ok_or(ServerError::Stopped)??;
@@ -72,100 +73,101 @@ impl Answers {
 }
 
 /// Whether a request with this error may still have reached the log.
-pub fn may_have_worked(error: &ServerError) -> bool {
-    !is_refusal(error) && *error != ServerError::Unhealthy && error.to_string() != NO_CONNECTION
+pub fn may_have_been_proposed(error: &ServerError) -> bool {
+    !is_rejection(error) && *error != ServerError::Unhealthy && error.to_string() != NO_CONNECTION
 }
 
 impl Client {
     pub fn new(cluster: Arc<Cluster>, seed: u64) -> Client {
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut client = Client {
             cluster,
             member: 0,
             revision: 1,
-            timeout: Duration::from_millis(random.random_range(500..8000)),
-            is_unlucky: true,
-            goes_in_order: false,
+            timeout: Duration::from_millis(rng.random_range(500..8000)),
+            is_flaky: true,
+            is_round_robin: false,
             backoff: BACKOFF,
-            random,
+            rng,
         };
         if client.cluster.settings.graceful {
             client.timeout = GRACEFUL_TIMEOUT;
-            client.is_unlucky = false;
+            client.is_flaky = false;
         }
-        client.change_member();
+        client.switch_to_random_member();
         client
     }
 
-    /// Turns to a random member.
-    pub fn change_member(&mut self) {
+    /// Switches to a random member.
+    pub fn switch_to_random_member(&mut self) {
         self.member = *self
             .cluster
-            .numbers()
-            .choose(&mut self.random)
+            .machine_ids()
+            .choose(&mut self.rng)
             .unwrap_or(&0);
     }
 
-    fn next_member(&mut self) {
-        let numbers = self.cluster.numbers();
-        let next = numbers.iter().find(|number| **number > self.member);
-        self.member = *next.or(numbers.first()).unwrap_or(&0);
+    fn switch_to_next_member(&mut self) {
+        let machine_ids = self.cluster.machine_ids();
+        let next = machine_ids.iter().find(|id| **id > self.member);
+        self.member = *next.or(machine_ids.first()).unwrap_or(&0);
     }
 
-    /// Waits for a random time up to `most`.
-    pub async fn rest(&mut self, most: Duration) {
-        sleep(most.mul_f64(self.random.random())).await;
+    /// Sleeps for a random time of up to `max`.
+    pub async fn sleep_up_to(&mut self, max: Duration) {
+        sleep(max.mul_f64(self.rng.random())).await;
     }
 
-    /// Text that no other request contains, so that a check finds this request in the log. Dots fill it up.
-    pub fn unique(&mut self, bytes: usize) -> Bytes {
-        // No two reads of the clock are equal.
+    /// Returns text that no other request contains, so that a check can find this request in the log. It is padded with
+    /// dots to `len` bytes.
+    pub fn unique_value(&mut self, len: usize) -> Bytes {
+        // The clock never returns the same time twice.
         let mut text = system::now().as_nanos().to_string().into_bytes();
-        text.resize(text.len().max(bytes), b'.');
+        text.resize(text.len().max(len), b'.');
         text.into()
     }
 
-    /// Makes a call, and records it in the history.
+    /// Sends an RPC, and records it in the history.
     pub async fn call<M: Method<Response: Clone>>(&mut self, request: M) -> Result<M::Response> {
         let member = self.member;
-        let sent = system::now();
-        let mut answer = self.send(M::PATH, request.clone()).await;
+        let sent_at = system::now();
+        let mut result = self.send(M::PATH, request.clone()).await;
         let journal = &self.cluster.journal;
-        if let Ok(response) = &mut answer {
-            journal.open().count("answered requests");
+        if let Ok(response) = &mut result {
+            journal.lock().count("answered requests");
             if let Some(header) = M::header(response).filter(|header| header.revision > 0) {
                 self.revision = header.revision;
             }
         }
-        let ended = system::now();
-        let call = Call {
+        let finished_at = system::now();
+        let rpc = Call {
             member,
-            sent,
-            ended,
+            sent_at,
+            finished_at,
             request,
-            answer: answer.clone(),
+            response: result.clone(),
         };
-        journal.open().history.add(call);
-        if let Err(error) = &answer {
+        journal.lock().history.add(rpc);
+        if let Err(error) = &result {
             self.recover(error).await;
         }
-        answer
+        result
     }
 
-    /// The deadline of the next call. An unlucky one is late, or loses its connection soon.
+    /// Returns the timeout for the next RPC. A flaky RPC is delayed, or loses its connection early.
     pub async fn next_timeout(&mut self) -> Duration {
-        let mut time_max = self.timeout;
-        match self.random.random_range(0..UNLUCKY) {
-            0 if self.is_unlucky => self.rest(UNLUCKY_MAX).await,
-            1 if self.is_unlucky => {
-                time_max = UNLUCKY_MAX.mul_f64(self.random.random::<f64>().powi(3))
+        let mut rpc_timeout = self.timeout;
+        match self.rng.random_range(0..FLAKY_ONE_IN) {
+            0 if self.is_flaky => self.sleep_up_to(MAX_FLAKY_DELAY).await,
+            1 if self.is_flaky => {
+                rpc_timeout = MAX_FLAKY_DELAY.mul_f64(self.rng.random::<f64>().powi(3))
             }
             _ => {}
         }
-        time_max
+        rpc_timeout
     }
 
-    /// Makes a call without a record.
+    /// Sends an RPC without recording it.
     pub async fn send<A>(
         &mut self,
         path: &'static str,
@@ -174,12 +176,12 @@ impl Client {
     where
         A: Message + Default + 'static,
     {
-        let time_max = self.next_timeout().await;
+        let rpc_timeout = self.next_timeout().await;
         let is_graceful = self.cluster.settings.graceful;
-        let mut answers = self.open(move |connection, _| async move {
+        let mut responses = self.start_rpc(move |connection, _| async move {
             let member = connection.lock().clone();
             // Measured on the member, because its thread may have been stalled since the request was sent.
-            let arrived = system::now();
+            let arrived_at = system::now();
             let response: A = match path {
                 LeaseKeepAliveRequest::PATH => member
                     .stream(path, request)
@@ -188,7 +190,7 @@ impl Client {
                     .ok_or(ServerError::Stopped)??,
                 _ => match member.call(path, request).await {
                     Err(ServerError::Stopped)
-                        if is_graceful && system::now() - arrived < REJECTION_MAX =>
+                        if is_graceful && system::now() - arrived_at < REJECTION_MAX =>
                     {
                         return Err(ServerError::Other(NO_CONNECTION.into()));
                     }
@@ -197,15 +199,15 @@ impl Client {
             };
             Ok(response.encode_to_vec())
         })?;
-        let answer = timeout(time_max, answers.next()).await;
-        answer.unwrap_or(Err(ServerError::DeadlineExceeded))
+        let result = timeout(rpc_timeout, responses.next()).await;
+        result.unwrap_or(Err(ServerError::DeadlineExceeded))
     }
 
-    /// Begins a call at the present member; see [`Member::call`].
-    pub fn open<F>(
+    /// Starts an RPC on the current member; see [`Member::call`].
+    pub fn start_rpc<F>(
         &self,
-        call: impl FnOnce(Connection, Sender<Result<Vec<u8>>>) -> F + Send + 'static,
-    ) -> Result<Answers>
+        handler: impl FnOnce(Connection, Sender<Result<Vec<u8>>>) -> F + Send + 'static,
+    ) -> Result<ResponseStream>
     where
         F: Future<Output = Result<Vec<u8>>> + Send + 'static,
     {
@@ -214,34 +216,34 @@ impl Client {
             .member(self.member)
             .filter(|member| member.is_ready());
         let member = member.ok_or_else(|| ServerError::Other(NO_CONNECTION.into()))?;
-        let channel = member.call(call);
-        Ok(Answers { member, channel })
+        let channel = member.call(handler);
+        Ok(ResponseStream { member, channel })
     }
 
-    /// After an error, logs in again or turns to another member.
+    /// After an error, logs in again or switches to another member.
     pub async fn recover(&mut self, error: &ServerError) {
-        // Watches, locks and elections have only the text.
-        let is = |known: ApplyError| error.to_string().contains(&known.to_string());
-        let needs_login = is(ApplyError::UserEmpty) || is(ApplyError::InvalidAuthToken);
+        // Errors from watches, locks and elections carry only the message text.
+        let is_error = |known: ApplyError| error.to_string().contains(&known.to_string());
+        let needs_login = is_error(ApplyError::UserEmpty) || is_error(ApplyError::InvalidAuthToken);
         if !(needs_login && self.log_in().await.is_ok()) {
-            match self.goes_in_order {
-                true => self.next_member(),
-                false => self.change_member(),
+            match self.is_round_robin {
+                true => self.switch_to_next_member(),
+                false => self.switch_to_random_member(),
             }
             sleep(self.backoff).await;
         }
     }
 
-    /// Gets a new token for the calls to the present member.
+    /// Gets a new token for RPCs to the current member.
     pub async fn log_in(&mut self) -> Result<()> {
-        let mut answers = self.open(|connection, _| async move {
+        let mut responses = self.start_rpc(|connection, _| async move {
             let member = connection.lock().clone();
             *connection.lock() = member.log_in(ROOT, ROOT).await?;
             Ok(Vec::new())
         })?;
-        let answer = timeout(self.timeout, answers.next::<()>()).await;
-        answer.unwrap_or(Err(ServerError::DeadlineExceeded))?;
-        self.cluster.journal.open().count("logins");
+        let result = timeout(self.timeout, responses.next::<()>()).await;
+        result.unwrap_or(Err(ServerError::DeadlineExceeded))?;
+        self.cluster.journal.lock().count("logins");
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
-//! The machines of a run, each with its disks and its member, and the faults that are at work on them.
+//! The machines in a run, each with its disks and its member, and the faults that are active on them.
 //!
-//! The state of links, disks and clocks follows from the list of faults, so faults may overlap in any way. As under
-//! systemd, a member that has ended is started again.
+//! The state of links, disks and clocks is derived from the list of faults, so faults may overlap in any way. As under
+//! systemd, a member that exits is restarted.
 
 mod exits;
 mod flags;
@@ -15,8 +15,8 @@ use raft_node::disk::fault::FaultDisk;
 use tokio::time::sleep;
 
 use crate::{
-    disk::{Disks, Health, create_bucket, empty_disks},
-    history::Harm,
+    disk::{DiskHealth, Disks, create_bucket, empty_disks},
+    history::InjectedFault,
     journal::Journal,
     member::Member,
     network::{Link, Network, second_url, url},
@@ -25,7 +25,7 @@ use crate::{
     system,
 };
 
-/// All machines. Only tasks of the first process use it, and these share one thread.
+/// All machines. Only tasks of the first process use it, and they share one thread.
 pub struct Cluster {
     pub journal: Journal,
     pub network: Network,
@@ -36,8 +36,8 @@ pub struct Cluster {
 #[derive(Default)]
 struct State {
     machines: BTreeMap<usize, Machine>,
-    /// The faults at work.
-    faults: Vec<Harm>,
+    /// The active faults.
+    faults: Vec<InjectedFault>,
 }
 
 struct Machine {
@@ -45,21 +45,21 @@ struct Machine {
     bucket: Option<FaultDisk>,
     member: Option<Arc<Member>>,
     /// The members in its `--initial-cluster`, with their URLs.
-    initial: Vec<(usize, String)>,
+    initial_members: Vec<(usize, String)>,
     /// The URL at which the others reach it.
     url: String,
     /// The version and contents of its members file.
-    file: Option<(usize, Listing)>,
-    loss: Loss,
-    /// Whether its member has ended because of that loss.
-    has_refused: bool,
-    /// Whether a server of another cluster runs in its place.
-    is_stranger: bool,
+    members_file: Option<(usize, Listing)>,
+    data_loss: DataLoss,
+    /// Whether its member has exited because of that loss.
+    has_rejected_disks: bool,
+    /// Whether a server from another cluster runs in its place.
+    is_foreign: bool,
     /// Whether that server runs without the members file.
-    is_stray: bool,
+    ignores_members_file: bool,
     /// Whether its replica continues alone, as a new cluster.
     is_survivor: bool,
-    /// Whether the operator has asked for its removal.
+    /// Whether the operator has requested its removal.
     is_leaving: bool,
     /// Whether a fault has paused it or slowed its disk since its member started.
     was_slow: bool,
@@ -67,52 +67,52 @@ struct Machine {
 
 /// Whether a machine has lost files that were synced.
 #[derive(Clone, Copy, PartialEq)]
-enum Loss {
+enum DataLoss {
     None,
-    Unnoticed,
+    Undetected,
     /// Its member has failed since, and must not start again.
-    Noticed,
+    Detected,
 }
 
 impl Cluster {
-    /// Starts the first members.
+    /// Starts the initial members.
     pub fn start(settings: Settings, journal: Journal) -> Arc<Cluster> {
-        let machines = if settings.members_file {
+        let machine_count = if settings.members_file {
             MEMBERS_MAX
         } else {
             settings.members
         };
-        let first: Vec<_> = (0..machines).collect();
-        journal.open().history.settings = settings.clone();
+        let initial_ids: Vec<_> = (0..machine_count).collect();
+        journal.lock().history.settings = settings.clone();
         let cluster = Arc::new(Cluster {
             journal,
             network: Network::default(),
             settings,
             state: Mutex::default(),
         });
-        for number in &first {
-            cluster.add(*number, first.clone());
+        for machine_id in &initial_ids {
+            cluster.add(*machine_id, initial_ids.clone());
             if cluster.settings.members_file {
-                cluster.deliver(*number, 0, cluster.settings.first_listing());
+                cluster.deliver_members_file(*machine_id, 0, cluster.settings.first_listing());
             }
         }
         cluster
     }
 
-    /// The numbers of all machines.
-    pub fn numbers(&self) -> Vec<usize> {
+    /// The IDs of all machines.
+    pub fn machine_ids(&self) -> Vec<usize> {
         self.state.lock().machines.keys().copied().collect()
     }
 
-    /// The member on a machine, if it runs.
-    pub fn member(&self, number: usize) -> Option<Arc<Member>> {
-        self.state.lock().machines.get(&number)?.member.clone()
+    /// The member on a machine, if it is running.
+    pub fn member(&self, machine_id: usize) -> Option<Arc<Member>> {
+        self.state.lock().machines.get(&machine_id)?.member.clone()
     }
 
-    /// The member that was elected last.
+    /// The most recently elected leader.
     pub fn leader(&self) -> usize {
-        let pages = self.journal.open();
-        pages
+        let journal = self.journal.lock();
+        journal
             .history
             .leaders
             .last()
@@ -120,46 +120,46 @@ impl Cluster {
     }
 
     /// Adds a machine with empty disks, and starts its member. A second call has no effect.
-    pub fn add(self: &Arc<Self>, number: usize, initial: Vec<usize>) {
+    pub fn add(self: &Arc<Self>, machine_id: usize, initial_members: Vec<usize>) {
         let mut state = self.state.lock();
-        let with_url = |number| {
-            let known = state.machines.get(&number);
+        let with_url = |machine_id| {
+            let existing = state.machines.get(&machine_id);
             (
-                number,
-                known.map_or_else(|| url(number), |machine| machine.url.clone()),
+                machine_id,
+                existing.map_or_else(|| url(machine_id), |machine| machine.url.clone()),
             )
         };
         let machine = Machine {
             disks: empty_disks(),
             bucket: (self.settings.backup).then(|| FaultDisk::new(rand::random())),
             member: None,
-            initial: initial.into_iter().map(with_url).collect(),
-            url: url(number),
-            file: None,
-            loss: Loss::None,
-            has_refused: false,
-            is_stranger: false,
-            is_stray: false,
+            initial_members: initial_members.into_iter().map(with_url).collect(),
+            url: url(machine_id),
+            members_file: None,
+            data_loss: DataLoss::None,
+            has_rejected_disks: false,
+            is_foreign: false,
+            ignores_members_file: false,
             is_survivor: false,
             is_leaving: false,
             was_slow: false,
         };
-        let is_new = !state.machines.contains_key(&number);
-        state.machines.entry(number).or_insert(machine);
+        let is_new = !state.machines.contains_key(&machine_id);
+        state.machines.entry(machine_id).or_insert(machine);
         drop(state);
         if is_new {
-            self.provide_bucket(number);
+            self.provision_bucket(machine_id);
         }
         self.record_machines();
         self.update();
     }
 
     /// Creates a new machine's backup directory, after the plan's outage if there is one.
-    fn provide_bucket(self: &Arc<Self>, number: usize) {
+    fn provision_bucket(self: &Arc<Self>, machine_id: usize) {
         let cluster = self.clone();
         let create = move || {
             let state = cluster.state.lock();
-            let machine = state.machines.get(&number);
+            let machine = state.machines.get(&machine_id);
             machine
                 .iter()
                 .flat_map(|machine| &machine.bucket)
@@ -174,158 +174,169 @@ impl Cluster {
         });
     }
 
-    /// Notes that the other members know a member by its second URL.
-    pub fn use_second_url(&self, number: usize) {
-        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            machine.url = second_url(number);
+    /// Records that the other members know a member by its second URL.
+    pub fn use_second_url(&self, machine_id: usize) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
+            machine.url = second_url(machine_id);
         }
     }
 
     /// A copy of the disks of a machine whose member is down.
-    pub fn copy_disks(&self, number: usize) -> Disks {
-        let copy = self.state.lock().machines[&number]
+    pub fn copy_disks(&self, machine_id: usize) -> Disks {
+        let copy = self.state.lock().machines[&machine_id]
             .disks
             .each_ref()
             .map(FaultDisk::kill);
-        // A disk that was copied has stopped.
-        self.end_process(number, FaultDisk::kill);
+        // Copying a disk stops it.
+        self.kill_process(machine_id, FaultDisk::kill);
         copy
     }
 
-    /// What a power loss leaves of the backup of a machine. Its member can send no more.
-    pub fn crash_bucket(&self, number: usize) -> Option<FaultDisk> {
+    /// Returns what is left of a machine's backup after a power loss. Its member can no longer write to it.
+    pub fn crash_bucket(&self, machine_id: usize) -> Option<FaultDisk> {
         let state = self.state.lock();
-        state.machines[&number]
+        state.machines[&machine_id]
             .bucket
             .as_ref()
             .map(FaultDisk::crash)
     }
 
-    /// Gives other disks to a machine whose member is down. With `may_end`, the member may refuse them.
-    pub fn swap_disks(&self, number: usize, disks: Disks, may_end: bool) {
-        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+    /// Replaces the disks of a machine whose member is down. If `may_reject` is set, the member may reject them.
+    pub fn swap_disks(&self, machine_id: usize, disks: Disks, may_reject: bool) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
             machine.disks = disks;
-            machine.has_refused = false;
-            machine.loss = if may_end { Loss::Unnoticed } else { Loss::None };
+            machine.has_rejected_disks = false;
+            machine.data_loss = if may_reject {
+                DataLoss::Undetected
+            } else {
+                DataLoss::None
+            };
         }
     }
 
-    /// Mounts disks over those of a member that waits. Returns false if none runs, or it has open files.
-    pub fn mount(&self, number: usize, disks: &Disks) -> bool {
+    /// Mounts disks over those of a waiting member. Returns false if no member is running, or if it has open files.
+    pub fn mount(&self, machine_id: usize, disks: &Disks) -> bool {
         let mut state = self.state.lock();
-        let mounts = |machine: &&mut Machine| {
+        let try_mount = |machine: &&mut Machine| {
             machine
                 .member
                 .as_ref()
                 .is_some_and(|member| member.drive.mount(disks))
         };
-        let machine = state.machines.get_mut(&number).filter(mounts);
+        let machine = state.machines.get_mut(&machine_id).filter(try_mount);
         machine
             .map(|machine| machine.disks = disks.clone())
             .is_some()
     }
 
-    /// Whether the member has ended because of the disks that it got last.
-    pub fn has_refused(&self, number: usize) -> bool {
-        self.state.lock().machines[&number].has_refused
+    /// Whether the member has exited because of the disks that it was last given.
+    pub fn has_rejected_disks(&self, machine_id: usize) -> bool {
+        self.state.lock().machines[&machine_id].has_rejected_disks
     }
 
-    /// Gives the address of a machine whose member is down to a stranger, or back.
-    pub fn set_stranger(&self, number: usize, is_stranger: bool) {
-        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            machine.is_stranger = is_stranger;
+    /// Gives the address of a machine whose member is down to a server from another cluster, or takes it back.
+    pub fn set_foreign(&self, machine_id: usize, is_foreign: bool) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
+            machine.is_foreign = is_foreign;
         }
     }
 
-    pub fn is_stranger(&self, number: usize) -> bool {
-        self.state.lock().machines[&number].is_stranger
+    pub fn is_foreign(&self, machine_id: usize) -> bool {
+        self.state.lock().machines[&machine_id].is_foreign
     }
 
-    /// The flags with which `etcdutl` restores this machine as a member of all.
-    pub fn restore_flags(&self, number: usize) -> String {
-        flags::of_restore(&self.settings, number, &self.numbers())
+    /// The flags with which `etcdutl` restores this machine as a member of a cluster of all machines.
+    pub fn restore_flags(&self, machine_id: usize) -> String {
+        flags::restore_flags(&self.settings, machine_id, &self.machine_ids())
     }
 
-    /// Allows a member to end because it was removed.
-    pub fn expect_removal(&self, number: usize) {
-        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+    /// Allows a member to exit because it was removed.
+    pub fn expect_removal(&self, machine_id: usize) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
             machine.is_leaving = true;
         }
     }
 
-    /// Takes a machine away for ever.
-    pub fn remove(&self, number: usize) {
-        self.kill(number);
-        self.state.lock().machines.remove(&number);
+    /// Removes a machine permanently.
+    pub fn remove(&self, machine_id: usize) {
+        self.kill(machine_id);
+        self.state.lock().machines.remove(&machine_id);
         self.record_machines();
     }
 
-    /// Takes all other machines away. From its next start on, the replica on this one recovers their cluster.
-    pub fn leave_only(&self, survivor: usize) {
-        for number in self.numbers() {
-            if number != survivor {
-                self.remove(number);
-            } else if let Some(machine) = self.state.lock().machines.get_mut(&number) {
+    /// Removes all other machines. From its next start, the replica on this one recovers their cluster.
+    pub fn remove_all_except(&self, survivor: usize) {
+        for machine_id in self.machine_ids() {
+            if machine_id != survivor {
+                self.remove(machine_id);
+            } else if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
                 machine.is_survivor = true;
             }
         }
     }
 
     fn record_machines(&self) {
-        let machines = (system::now(), self.numbers());
-        self.journal.open().history.machines.push(machines);
+        let machines = (system::now(), self.machine_ids());
+        self.journal.lock().history.machines.push(machines);
     }
 
-    /// Lets a fault of network, disk, clock or process work until `during` has ended.
-    pub async fn suffer<T>(self: &Arc<Self>, harm: &Harm, during: impl Future<Output = T>) -> T {
-        for number in harm.members.iter().copied() {
-            match harm.fault {
-                Fault::Reset => self.network.reset(number),
-                Fault::Kill => self.kill(number),
+    /// Injects a network, disk, clock or process fault until `during` completes.
+    pub async fn inject_fault<T>(
+        self: &Arc<Self>,
+        injection: &InjectedFault,
+        during: impl Future<Output = T>,
+    ) -> T {
+        for machine_id in injection.members.iter().copied() {
+            match injection.fault {
+                Fault::Reset => self.network.reset(machine_id),
+                Fault::Kill => self.kill(machine_id),
                 // The others notice nothing until the machine is back.
-                Fault::PowerLoss => self.end_process(number, FaultDisk::crash),
-                Fault::Stop => self.member(number).iter().for_each(|member| member.stop()),
+                Fault::PowerLoss => self.kill_process(machine_id, FaultDisk::crash),
+                Fault::Stop => self
+                    .member(machine_id)
+                    .iter()
+                    .for_each(|member| member.stop()),
                 _ => {}
             }
         }
-        self.state.lock().faults.push(harm.clone());
+        self.state.lock().faults.push(injection.clone());
         self.update();
         let result = during.await;
         self.state
             .lock()
             .faults
-            .extract_if(.., |other| other == harm)
+            .extract_if(.., |other| other == injection)
             .next();
         self.update();
         result
     }
 
-    fn kill(&self, number: usize) {
-        self.end_process(number, FaultDisk::kill);
-        self.network.leave(number);
+    fn kill(&self, machine_id: usize) {
+        self.kill_process(machine_id, FaultDisk::kill);
+        self.network.leave(machine_id);
     }
 
-    fn end_process(&self, number: usize, remains: fn(&FaultDisk) -> FaultDisk) {
-        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            machine.disks = machine.disks.each_ref().map(remains);
-            machine.bucket = machine.bucket.as_ref().map(remains);
+    fn kill_process(&self, machine_id: usize, surviving_state: fn(&FaultDisk) -> FaultDisk) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
+            machine.disks = machine.disks.each_ref().map(surviving_state);
+            machine.bucket = machine.bucket.as_ref().map(surviving_state);
             if let Some(member) = machine.member.take() {
                 member.process.kill();
-                member.gone.cancel();
+                member.exited.cancel();
             }
         }
     }
 
-    /// Brings all links and machines in line with the faults.
+    /// Updates all links and machines to match the active faults.
     fn update(self: &Arc<Self>) {
-        let numbers = self.numbers();
+        let machine_ids = self.machine_ids();
         let State { machines, faults } = &mut *self.state.lock();
-        for (number, machine) in machines {
-            for to in &numbers {
+        for (machine_id, machine) in machines {
+            for to in &machine_ids {
                 self.network
-                    .set_link(*number, *to, self.link(faults, number, to));
+                    .set_link(*machine_id, *to, self.link(faults, machine_id, to));
             }
-            let percent = *self.settings.clock_rates.get(*number).unwrap_or(&100);
+            let percent = *self.settings.clock_rates.get(*machine_id).unwrap_or(&100);
             let mut clock = Clock {
                 rate: f64::from(percent) / 100.0,
                 ..Clock::default()
@@ -333,62 +344,73 @@ impl Cluster {
             let mut is_down = false;
             let mut is_paused = false;
             let mut is_slow = false;
-            let own = || faults.iter().filter(|harm| harm.members.contains(number));
-            for harm in own() {
-                match harm.fault {
+            let machine_faults = || {
+                faults
+                    .iter()
+                    .filter(|injection| injection.members.contains(machine_id))
+            };
+            for injection in machine_faults() {
+                match injection.fault {
                     Fault::Kill | Fault::PowerLoss | Fault::Stop => is_down = true,
                     Fault::Pause => is_paused = true,
                     Fault::Clock { seconds } => {
-                        let wall = clock.wall.as_secs().saturating_add_signed(seconds.into());
-                        clock.wall = Duration::from_secs(wall);
+                        let wall = clock
+                            .wall_epoch
+                            .as_secs()
+                            .saturating_add_signed(seconds.into());
+                        clock.wall_epoch = Duration::from_secs(wall);
                     }
                     Fault::SlowDisk { .. } | Fault::HungDisk { .. } => is_slow = true,
                     _ => {}
                 }
             }
             if machine.member.is_none() && !is_down {
-                self.start_member(*number, machine, clock);
+                self.start_member(*machine_id, machine, clock);
             }
             machine.was_slow |= is_slow || is_paused;
             if let Some(member) = &machine.member {
-                let health = |volume| self.health(own().filter(|harm| harm.hits_disk(volume)));
+                let health = |volume| {
+                    self.disk_health(
+                        machine_faults().filter(|injection| injection.affects_disk(volume)),
+                    )
+                };
                 member
                     .drive
                     .set_health([Volume::Data, Volume::Log].map(health));
-                member.process.pause(is_paused);
-                member.process.set_wall_clock(clock.wall);
+                member.process.set_paused(is_paused);
+                member.process.set_wall_clock(clock.wall_epoch);
             }
         }
     }
 
     /// The state of a disk with these faults.
-    fn health<'a>(&self, faults: impl Iterator<Item = &'a Harm>) -> Health {
-        let mut health = Health {
+    fn disk_health<'a>(&self, faults: impl Iterator<Item = &'a InjectedFault>) -> DiskHealth {
+        let mut health = DiskHealth {
             delay: Duration::from_micros(self.settings.disk_us),
-            ..Health::default()
+            ..DiskHealth::default()
         };
-        for harm in faults {
-            match harm.fault {
+        for injection in faults {
+            match injection.fault {
                 Fault::SlowDisk { ms } => health.delay = Duration::from_millis(ms),
                 Fault::HungDisk { writes } => {
                     health.hangs = true;
                     health.is_frozen |= writes;
                 }
-                Fault::FullDisk => (health.is_full, health.looks_full) = (true, true),
+                Fault::FullDisk => (health.is_full, health.reports_full) = (true, true),
                 Fault::UsedQuota => health.is_full = true,
-                Fault::DiskErrors { percent } => health.errors = share(percent),
+                Fault::DiskErrors { percent } => health.error_rate = to_fraction(percent),
                 _ => {}
             }
         }
         health
     }
 
-    fn link(&self, faults: &[Harm], from: &usize, to: &usize) -> Link {
+    fn link(&self, faults: &[InjectedFault], from: &usize, to: &usize) -> Link {
         let mut link = Link {
             delay: Duration::from_micros(self.settings.network_us),
             ..Link::default()
         };
-        for Harm { fault, members, .. } in faults {
+        for InjectedFault { fault, members, .. } in faults {
             let from = members.contains(from);
             let to = members.contains(to);
             match *fault {
@@ -396,17 +418,17 @@ impl Cluster {
                 Fault::Split => link.is_closed |= from && to,
                 Fault::Deaf | Fault::PowerLoss => link.is_closed |= to,
                 Fault::Mute => link.is_closed |= from,
-                Fault::Firewall => link.refuses |= from,
-                Fault::Unreachable => link.refuses |= to,
-                Fault::Reject(Connections::Inbound) => link.rejects |= !from && to,
-                Fault::Reject(Connections::Outbound) => link.rejects |= from && !to,
-                Fault::Reject(Connections::Both) => link.rejects |= from != to,
-                Fault::Reject(Connections::Among) => link.rejects |= from && to,
+                Fault::Firewall => link.refuses_connections |= from,
+                Fault::Unreachable => link.refuses_connections |= to,
+                Fault::Reject(Connections::Inbound) => link.resets_connections |= !from && to,
+                Fault::Reject(Connections::Outbound) => link.resets_connections |= from && !to,
+                Fault::Reject(Connections::Both) => link.resets_connections |= from != to,
+                Fault::Reject(Connections::Among) => link.resets_connections |= from && to,
                 Fault::SlowNetwork { ms } if from || to => link.delay = Duration::from_millis(ms),
                 Fault::Narrow { mb } if from || to => {
                     link.rate = Some(u64::from(mb.max(1)) * 1_000_000)
                 }
-                Fault::PacketLoss { percent } if from || to => link.loss = share(percent),
+                Fault::PacketLoss { percent } if from || to => link.loss = to_fraction(percent),
                 _ => {}
             }
         }
@@ -414,6 +436,6 @@ impl Cluster {
     }
 }
 
-fn share(percent: u8) -> f64 {
+fn to_fraction(percent: u8) -> f64 {
     f64::from(percent.min(100)) / 100.0
 }

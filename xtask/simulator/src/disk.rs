@@ -1,4 +1,4 @@
-//! The disks of a member as its process sees them: descriptors, delays and errors.
+//! A member's disks as its process sees them: file descriptors, delays and errors.
 //!
 //! raft-node's [`FaultDisk`] holds the data, and decides what survives a power loss.
 
@@ -19,32 +19,32 @@ use raft_node::disk::{
 
 use crate::plan::Volume;
 
-/// Where the disk for the log is mounted.
+/// The mount point of the WAL disk.
 pub const LOG_MOUNT: &str = "/log";
-/// Where the disk for a continuous backup is mounted.
+/// The mount point of the continuous backup disk.
 pub const BUCKET_MOUNT: &str = "/bucket";
 /// The size that each disk reports.
 pub const DISK_BYTES: u64 = 1 << 40;
-/// How often a hanging operation looks whether its disk is back.
-const HANG_STEP: Duration = Duration::from_millis(50);
-/// Descriptors of the kernel are below this number.
+/// How often a hung operation checks whether its disk has recovered.
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Real file descriptors are below this number.
 const FIRST_DESCRIPTOR: c_int = 1 << 30;
 
 /// The disks of a machine, in the order of [`Volume`].
 pub type Disks = [FaultDisk; 2];
 
-/// The disks of a machine with the open files of one process.
+/// A machine's disks, together with the open files of one process.
 pub struct Drive {
     disks: Mutex<Disks>,
-    /// It is as slow as the data disk, but is never full and has no errors.
+    /// The backup disk. It is as slow as the data disk, but is never full and has no errors.
     bucket: Option<FaultDisk>,
     state: Mutex<State>,
 }
 
 /// How well a disk works.
 #[derive(Clone, Copy, Default)]
-pub struct Health {
-    /// Longest time of a sync.
+pub struct DiskHealth {
+    /// Maximum duration of a sync.
     pub delay: Duration,
     /// Operations that wait for the disk do not return.
     pub hangs: bool,
@@ -53,42 +53,42 @@ pub struct Health {
     /// No file can grow.
     pub is_full: bool,
     /// The file system reports no free space.
-    pub looks_full: bool,
-    /// Share of the changes and syncs that fail, half done.
-    pub errors: f64,
+    pub reports_full: bool,
+    /// The fraction of modifications and syncs that fail partway through.
+    pub error_rate: f64,
 }
 
-/// What has a name.
-pub enum Kind {
+/// What a path refers to.
+pub enum EntryKind {
     Directory,
-    /// With its size and its inode.
+    /// A file, with its size and inode number.
     File(u64, u64),
 }
 
-impl Kind {
-    fn of(file: &dyn DiskFile) -> io::Result<Kind> {
+impl EntryKind {
+    fn from_file(file: &dyn DiskFile) -> io::Result<EntryKind> {
         let (_, inode) = file.identity()?.unwrap_or_default();
-        Ok(Kind::File(file.size()?, inode))
+        Ok(EntryKind::File(file.size()?, inode))
     }
 }
 
 #[derive(Default)]
 struct State {
-    open: BTreeMap<c_int, (PathBuf, Open)>,
-    opened: c_int,
-    health: [Health; 2],
-    /// The next operation on a disk fails when this reaches 1.
-    wear: [f64; 2],
-    /// Where the next read without an offset begins.
+    open_files: BTreeMap<c_int, (PathBuf, OpenFile)>,
+    open_count: c_int,
+    health: [DiskHealth; 2],
+    /// Accumulates each disk's error rate. The next operation on a disk fails when this reaches 1.
+    error_accumulator: [f64; 2],
+    /// The offset at which the next sequential read starts.
     cursors: BTreeMap<c_int, u64>,
-    /// Counts the mounts.
+    /// The device number, which is incremented by each mount.
     device: u32,
     has_failed: bool,
     was_full: bool,
 }
 
-enum Open {
-    /// With the names that were not read yet.
+enum OpenFile {
+    /// A directory, with the names that have not been read yet.
     Directory(Vec<String>),
     File(Box<dyn DiskFile>),
 }
@@ -109,10 +109,10 @@ impl Drive {
         Drive { bucket, ..self }
     }
 
-    /// Takes other disks, unless a file is open.
+    /// Replaces the disks, unless a file is open.
     pub fn mount(&self, disks: &Disks) -> bool {
         let mut state = self.state.lock();
-        let is_idle = state.open.is_empty();
+        let is_idle = state.open_files.is_empty();
         if is_idle {
             state.device += 1;
             *self.disks.lock() = disks.clone();
@@ -124,7 +124,7 @@ impl Drive {
         self.state.lock().device
     }
 
-    pub fn set_health(&self, health: [Health; 2]) {
+    pub fn set_health(&self, health: [DiskHealth; 2]) {
         let mut state = self.state.lock();
         state.health = health;
         for (disk, health) in self.disks.lock().iter().zip(health) {
@@ -133,192 +133,198 @@ impl Drive {
         }
     }
 
-    /// Whether the process has got an I/O error.
+    /// Whether the process has received an I/O error.
     pub fn has_failed(&self) -> bool {
         self.state.lock().has_failed
     }
 
-    /// Whether the disk was full at some time of the process.
+    /// Whether the disk was full at any time while the process was running.
     pub fn was_full(&self) -> bool {
         self.state.lock().was_full
     }
 
     pub fn free_bytes(&self, path: &Path) -> u64 {
-        match self.health(path).looks_full {
+        match self.health(path).reports_full {
             true => 0,
             false => DISK_BYTES,
         }
     }
 
-    /// Takes the time of a slow operation. Faults can wait for its line, such as `disk: sync /data/member/snap/db`.
+    /// Blocks for as long as a slow operation takes. Faults can be triggered by its log line, such as `disk: sync
+    /// /data/member/snap/db`.
     pub fn wait(&self, operation: &str, path: &Path) {
         tracing::trace!(target: "disk", "disk: {operation} {}", path.display());
         thread::sleep(self.health(path).delay.mul_f64(rand::random()));
         while self.health(path).hangs {
-            thread::sleep(HANG_STEP);
+            thread::sleep(HANG_POLL_INTERVAL);
         }
     }
 
     /// Waits until an open file can be written.
-    pub fn wait_for_write(&self, file: c_int) {
-        while self.health_of(file).is_frozen {
-            thread::sleep(HANG_STEP);
+    pub fn wait_for_write(&self, fd: c_int) {
+        while self.health_of(fd).is_frozen {
+            thread::sleep(HANG_POLL_INTERVAL);
         }
     }
 
     /// The path with which a descriptor was opened.
-    pub fn name(&self, file: c_int) -> PathBuf {
-        let path = self.state.lock().get(file).map(|(path, _)| path.clone());
+    pub fn opened_path(&self, fd: c_int) -> PathBuf {
+        let path = self.state.lock().get(fd).map(|(path, _)| path.clone());
         path.unwrap_or_default()
     }
 
-    /// Opens a file or directory, with the flags of `open`.
+    /// Opens a file or directory, with the flags of `open(2)`.
     pub fn open(&self, path: &Path, flags: c_int) -> io::Result<c_int> {
-        let has = |flag| flags & flag != 0;
+        let has_flag = |flag| flags & flag != 0;
         if flags & libc::O_TMPFILE == libc::O_TMPFILE {
-            // The caller then creates a file, and removes its name.
+            // The caller then falls back to creating a file and unlinking it.
             return Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP));
         }
-        let create = || self.change_names(path, |disk| disk.create(path));
-        let open = match self.disk(path).open(path, Access::ReadWrite) {
-            Ok(_) if has(libc::O_DIRECTORY) => return Err(ErrorKind::NotADirectory.into()),
-            Ok(_) if has(libc::O_EXCL) => return Err(ErrorKind::AlreadyExists.into()),
-            Ok(_) if has(libc::O_TRUNC) => Open::File(create()?),
-            Ok(file) => Open::File(file),
+        let create = || self.modify_dir(path, |disk| disk.create(path));
+        let open_file = match self.disk(path).open(path, Access::ReadWrite) {
+            Ok(_) if has_flag(libc::O_DIRECTORY) => return Err(ErrorKind::NotADirectory.into()),
+            Ok(_) if has_flag(libc::O_EXCL) => return Err(ErrorKind::AlreadyExists.into()),
+            Ok(_) if has_flag(libc::O_TRUNC) => OpenFile::File(create()?),
+            Ok(file) => OpenFile::File(file),
             Err(error) => match error.kind() {
-                ErrorKind::IsADirectory => Open::Directory(self.disk(path).list(path)?),
-                ErrorKind::NotFound if has(libc::O_CREAT) => Open::File(create()?),
+                ErrorKind::IsADirectory => OpenFile::Directory(self.disk(path).list(path)?),
+                ErrorKind::NotFound if has_flag(libc::O_CREAT) => OpenFile::File(create()?),
                 _ => return Err(error),
             },
         };
         let mut state = self.state.lock();
-        state.opened += 1;
-        let descriptor = FIRST_DESCRIPTOR + state.opened;
-        state.open.insert(descriptor, (path.into(), open));
+        state.open_count += 1;
+        let descriptor = FIRST_DESCRIPTOR + state.open_count;
+        state
+            .open_files
+            .insert(descriptor, (path.into(), open_file));
         Ok(descriptor)
     }
 
-    pub fn close(&self, file: c_int) -> io::Result<()> {
-        let closed = self.state.lock().open.remove(&file);
-        closed.map(drop).ok_or_else(not_open)
+    pub fn close(&self, fd: c_int) -> io::Result<()> {
+        let closed = self.state.lock().open_files.remove(&fd);
+        closed.map(drop).ok_or_else(bad_descriptor)
     }
 
-    /// The path of a name in an open directory, or in the working directory.
-    pub fn path(&self, dir: c_int, name: &Path) -> io::Result<PathBuf> {
+    /// Resolves a name relative to an open directory, or to the working directory.
+    pub fn resolve_path(&self, dir: c_int, name: &Path) -> io::Result<PathBuf> {
         match dir {
             libc::AT_FDCWD => Ok(name.into()),
             _ => Ok(self.state.lock().get(dir)?.0.join(name)),
         }
     }
 
-    /// What an open file is, or a name in an open directory.
-    pub fn kind(&self, open: c_int, name: &Path) -> io::Result<Kind> {
-        if let Ok(file) = self.state.lock().file(open) {
-            return Kind::of(file);
+    /// Returns the kind of an open file, or of a name in an open directory.
+    pub fn kind(&self, fd: c_int, name: &Path) -> io::Result<EntryKind> {
+        if let Ok(file) = self.state.lock().file(fd) {
+            return EntryKind::from_file(file);
         }
-        let path = self.path(open, name)?;
+        let path = self.resolve_path(fd, name)?;
         match self.disk(&path).open(&path, Access::Read) {
-            Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(Kind::Directory),
-            file => Kind::of(&*file?),
+            Err(error) if error.kind() == ErrorKind::IsADirectory => Ok(EntryKind::Directory),
+            file => EntryKind::from_file(&*file?),
         }
     }
 
     pub fn next_name(&self, dir: c_int) -> io::Result<Option<String>> {
         match self.state.lock().get(dir)? {
-            (_, Open::Directory(names)) => Ok(names.pop()),
-            (_, Open::File(_)) => Err(ErrorKind::NotADirectory.into()),
+            (_, OpenFile::Directory(names)) => Ok(names.pop()),
+            (_, OpenFile::File(_)) => Err(ErrorKind::NotADirectory.into()),
         }
     }
 
-    pub fn read(&self, file: c_int, buffer: &mut [u8], at: u64) -> io::Result<usize> {
-        self.state.lock().file(file)?.read_at(buffer, at)
+    pub fn read(&self, fd: c_int, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.state.lock().file(fd)?.read_at(buffer, offset)
     }
 
-    /// Reads what follows the last such read.
-    pub fn read_on(&self, file: c_int, buffer: &mut [u8]) -> io::Result<usize> {
-        let at = *self.state.lock().cursors.entry(file).or_default();
-        let count = self.read(file, buffer, at)?;
-        self.state.lock().cursors.insert(file, at + count as u64);
+    /// Reads from the file's cursor, and advances it.
+    pub fn read_sequential(&self, fd: c_int, buffer: &mut [u8]) -> io::Result<usize> {
+        let offset = *self.state.lock().cursors.entry(fd).or_default();
+        let count = self.read(fd, buffer, offset)?;
+        self.state.lock().cursors.insert(fd, offset + count as u64);
         Ok(count)
     }
 
-    pub fn lock(&self, file: c_int) -> io::Result<()> {
-        match self.state.lock().file(file)?.try_lock()? {
+    pub fn lock(&self, fd: c_int) -> io::Result<()> {
+        match self.state.lock().file(fd)?.try_lock()? {
             true => Ok(()),
             false => Err(ErrorKind::WouldBlock.into()),
         }
     }
 
-    pub fn change(
+    pub fn modify_file(
         &self,
-        file: c_int,
+        fd: c_int,
         change: impl FnOnce(&dyn DiskFile) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.wear(self.volume_of(file));
-        change(self.state.lock().file(file)?)
+        self.maybe_inject_error(self.volume_of(fd));
+        change(self.state.lock().file(fd)?)
     }
 
-    /// Writes the start of some data. The write of all of it follows, and reports any error.
-    pub fn write_part(&self, file: c_int, data: &[u8], at: u64) {
-        if let Ok(file) = self.state.lock().file(file) {
-            let _ = file.write_at(data, at);
+    /// Writes a prefix of some data. The full write follows, and reports any error.
+    pub fn write_part(&self, fd: c_int, data: &[u8], offset: u64) {
+        if let Ok(file) = self.state.lock().file(fd) {
+            let _ = file.write_at(data, offset);
         }
     }
 
-    pub fn change_names<T>(
+    pub fn modify_dir<T>(
         &self,
         path: &Path,
         change: impl FnOnce(&dyn Disk) -> io::Result<T>,
     ) -> io::Result<T> {
-        self.wear(volume(path));
+        self.maybe_inject_error(volume_index(path));
         change(&self.disk(path))
     }
 
     pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        if volume(from) != volume(to) {
+        if volume_index(from) != volume_index(to) {
             return Err(ErrorKind::CrossesDevices.into());
         }
-        self.change_names(from, |disk| disk.rename(from, to))
+        self.modify_dir(from, |disk| disk.rename(from, to))
     }
 
-    pub fn sync(&self, file: c_int) -> io::Result<()> {
-        self.wear(self.volume_of(file));
-        match self.state.lock().get(file)? {
-            (path, Open::Directory(_)) => self.disk(path).sync_dir(path),
-            (_, Open::File(file)) => file.sync_data(),
+    pub fn sync(&self, fd: c_int) -> io::Result<()> {
+        self.maybe_inject_error(self.volume_of(fd));
+        match self.state.lock().get(fd)? {
+            (path, OpenFile::Directory(_)) => self.disk(path).sync_dir(path),
+            (_, OpenFile::File(file)) => file.sync_data(),
         }
     }
 
-    /// The disk that has a path.
+    /// The disk that holds a path.
     pub fn disk(&self, path: &Path) -> FaultDisk {
         let bucket = self
             .bucket
             .as_ref()
             .filter(|_| path.starts_with(BUCKET_MOUNT));
-        bucket.map_or_else(|| self.disks.lock()[volume(path)].clone(), FaultDisk::clone)
+        bucket.map_or_else(
+            || self.disks.lock()[volume_index(path)].clone(),
+            FaultDisk::clone,
+        )
     }
 
-    fn health(&self, path: &Path) -> Health {
-        self.state.lock().health[volume(path)]
+    fn health(&self, path: &Path) -> DiskHealth {
+        self.state.lock().health[volume_index(path)]
     }
 
-    fn health_of(&self, file: c_int) -> Health {
-        let volume = self.volume_of(file);
+    fn health_of(&self, fd: c_int) -> DiskHealth {
+        let volume = self.volume_of(fd);
         self.state.lock().health[volume]
     }
 
-    fn volume_of(&self, file: c_int) -> usize {
+    fn volume_of(&self, fd: c_int) -> usize {
         let mut state = self.state.lock();
-        state.get(file).map_or(0, |(path, _)| volume(path))
+        state.get(fd).map_or(0, |(path, _)| volume_index(path))
     }
 
-    /// Lets the next operation on a disk fail, if it is its turn.
-    fn wear(&self, volume: usize) {
+    /// Makes the next operation on a disk fail, if the error rate says that a failure is due.
+    fn maybe_inject_error(&self, volume: usize) {
         let state = &mut *self.state.lock();
         let disk = &self.disks.lock()[volume];
-        state.wear[volume] += state.health[volume].errors;
-        if state.wear[volume] >= 1.0 {
-            state.wear[volume] = 0.0;
+        state.error_accumulator[volume] += state.health[volume].error_rate;
+        if state.error_accumulator[volume] >= 1.0 {
+            state.error_accumulator[volume] = 0.0;
             state.has_failed = true;
             disk.plan(Plan {
                 fail_at: Some((disk.operations() + 1, ErrorKind::Other)),
@@ -328,21 +334,21 @@ impl Drive {
     }
 }
 
-/// Disks without files.
+/// Creates empty disks.
 pub fn empty_disks() -> Disks {
     [Volume::Data, Volume::Log].map(|_| FaultDisk::new(rand::random()))
 }
 
 /// Creates the directory for a continuous backup on its disk.
 pub fn create_bucket(disk: &FaultDisk) {
-    let made = disk
+    let result = disk
         .create_dir(BUCKET_MOUNT.as_ref())
         .and_then(|()| disk.sync_dir("/".as_ref()));
-    made.expect("a disk without a plan does not fail");
+    result.expect("a disk without a plan does not fail");
 }
 
-/// The number of the disk that has a path.
-fn volume(path: &Path) -> usize {
+/// The index of the disk that holds a path.
+fn volume_index(path: &Path) -> usize {
     match path.starts_with(LOG_MOUNT) {
         true => Volume::Log as usize,
         false => Volume::Data as usize,
@@ -350,18 +356,20 @@ fn volume(path: &Path) -> usize {
 }
 
 impl State {
-    fn get(&mut self, descriptor: c_int) -> io::Result<&mut (PathBuf, Open)> {
-        self.open.get_mut(&descriptor).ok_or_else(not_open)
+    fn get(&mut self, descriptor: c_int) -> io::Result<&mut (PathBuf, OpenFile)> {
+        self.open_files
+            .get_mut(&descriptor)
+            .ok_or_else(bad_descriptor)
     }
 
     fn file(&mut self, descriptor: c_int) -> io::Result<&dyn DiskFile> {
         match self.get(descriptor)? {
-            (_, Open::File(file)) => Ok(&**file),
-            (_, Open::Directory(_)) => Err(ErrorKind::IsADirectory.into()),
+            (_, OpenFile::File(file)) => Ok(&**file),
+            (_, OpenFile::Directory(_)) => Err(ErrorKind::IsADirectory.into()),
         }
     }
 }
 
-fn not_open() -> io::Error {
+fn bad_descriptor() -> io::Error {
     io::Error::from_raw_os_error(libc::EBADF)
 }

@@ -1,8 +1,8 @@
 //! Reads the continuous backup of each machine after a run, and after a power loss of its disk.
 //!
-//! With `--backup`, each member sends a backup to a further disk of its machine. That disk shares the delays, hangs and
-//! power losses of the data disk. It is never full or wiped. Some plans also have a bucket outage when a machine first
-//! starts, or a crash loop. After the run the disk loses power once more, and then:
+//! With `--backup`, each member sends a backup to an extra disk on its machine. That disk shares the delays, hangs and
+//! power losses of the data disk, but is never full or wiped. Some plans also have a bucket outage when a machine first
+//! starts, or a crash loop. After the run, the disk loses power once more, and then:
 //!
 //! - every history with a base must verify;
 //! - the state before a random entry of each is exported, and must have the keys of the model at that revision. A third
@@ -11,7 +11,7 @@
 //! - the last state must have every write. That of one member is also restored and served;
 //! - after an outage, an initial member must have a base from the start of that outage.
 //!
-//! S3, encryption and the metric of the coverage are not simulated.
+//! S3, encryption and the coverage metric are not simulated.
 
 use std::{
     error::Error,
@@ -25,7 +25,7 @@ use kvstore::{
     Store, StoreConfig, backend::bolt::BoltBackend, bolt::disk::MemoryDisk,
     pb::etcdserverpb::RangeResponse,
 };
-use node_backup::{Archive, BackupError, Exported, History, Name, Target};
+use node_backup::{Archive, BackupError, ExportedSnapshot, History, Name, Target};
 use tokio::time::{sleep, timeout};
 use transport_http::net::TcpConnector;
 
@@ -34,7 +34,7 @@ use crate::{
     client::Client,
     cluster::Cluster,
     disk::{BUCKET_MOUNT, Drive, empty_disks},
-    history::{Backup, RECOVERY_MAX},
+    history::{Backup, RECOVERY_TIMEOUT},
     plan::Volume,
     restore::read_restored,
     scheduler::Clock,
@@ -42,41 +42,41 @@ use crate::{
     work::read_all,
 };
 
-/// Longest time until a member has a base: the pause between two, on a slow clock.
-const BASE_MAX: Duration = Duration::from_secs(40);
+/// Maximum time until a member has a base: the interval between two bases, on a slow clock.
+const BASE_TIMEOUT: Duration = Duration::from_secs(40);
 /// A base taken within this time of the first attempt to create its history has not waited for the bucket.
-const EARLY_MS: u64 = 1000;
+const EARLY_BASE_MS: u64 = 1000;
 const CACHE_BYTES: usize = 1 << 20;
 const RULE: &str = "backup: it cannot be exported";
 
 struct Export {
     path: PathBuf,
-    /// The revision that it must reach.
-    known: i64,
+    /// The revision that the export must reach.
+    min_revision: i64,
     keys: Result<RangeResponse, String>,
-    /// The name under which the run counts it.
+    /// The name of the counter that records this export.
     kind: &'static str,
 }
 
 /// Records the exported states. The check of backups compares them with the model.
-pub async fn examine(cluster: &Arc<Cluster>) {
+pub async fn record_exports(cluster: &Arc<Cluster>) {
     let client = &mut Client::new(cluster.clone(), 0);
     client.member = cluster.leader();
-    client.is_unlucky = false;
-    // Fails if auth is off. Another check reports a cluster that does not answer.
+    client.is_flaky = false;
+    // Fails if auth is disabled. A separate check reports an unresponsive cluster.
     let _ = client.log_in().await;
     let _ = client.call(read_all()).await;
-    sleep(BASE_MAX).await;
+    sleep(BASE_TIMEOUT).await;
     let mut covers_outage = false;
-    for (at, member) in cluster.numbers().into_iter().enumerate() {
+    for (position, member) in cluster.machine_ids().into_iter().enumerate() {
         let disks = empty_disks();
         let drive = Drive::new(disks.clone()).with_bucket(cluster.crash_bucket(member));
-        let (result, mut ended) = channel();
-        let written = client.revision;
+        let (result_tx, mut result_rx) = channel();
+        let written_revision = client.revision;
         let tool = Process::start(Clock::default(), Arc::new(drive), move || {
-            result.send(export_all(written).map_err(|error| error.to_string()));
+            result_tx.send(export_all(written_revision).map_err(|error| error.to_string()));
         });
-        let exports = timeout(RECOVERY_MAX, ended.receive()).await;
+        let exports = timeout(RECOVERY_TIMEOUT, result_rx.receive()).await;
         tool.kill();
         let (mut exports, has_early_base) = match exports
             .ok()
@@ -84,73 +84,80 @@ pub async fn examine(cluster: &Arc<Cluster>) {
             .unwrap_or(Err("the export does not end".into()))
         {
             Ok(exports) => exports,
-            Err(why) => return cluster.journal.trouble(RULE, format!("n{member}: {why}")),
+            Err(reason) => {
+                return cluster
+                    .journal
+                    .record_violation(RULE, format!("n{member}: {reason}"));
+            }
         };
         covers_outage |= has_early_base && member < cluster.settings.members;
         // A restore allocates a whole WAL segment, which takes as long as half a run.
-        if at == 0 {
+        if position == 0 {
             let file = disks[Volume::Data as usize].content(&exports[0].path);
             exports[0].keys = read_restored(&file.unwrap_or_default(), read_all()).await;
         }
-        let mut pages = cluster.journal.open();
+        let mut journal = cluster.journal.lock();
         for export in exports {
-            pages.count(export.kind);
-            pages.history.backups.push(Backup {
+            journal.count(export.kind);
+            journal.history.backups.push(Backup {
                 member,
                 at: system::now(),
-                known: export.known,
+                min_revision: export.min_revision,
                 restored: export.keys,
             });
         }
     }
     if covers_outage && cluster.settings.bucket_outage_ms.is_some() {
-        cluster.journal.open().count("bases from an outage");
+        cluster.journal.lock().count("bases from an outage");
     } else if must_cover_outage(cluster) {
-        let why = "no initial member has a base from before its bucket was there";
-        cluster.journal.trouble(RULE, why.into());
+        let reason = "no initial member has a base from before its bucket was there";
+        cluster.journal.record_violation(RULE, reason.into());
     }
 }
 
-/// Whether the run began with a bucket outage, and nothing else kept the first leader from storing its first base.
+/// Whether the run started with a bucket outage, and nothing else prevented the first leader from storing its first
+/// base.
 fn must_cover_outage(cluster: &Cluster) -> bool {
-    let numbers = cluster.numbers();
+    let numbers = cluster.machine_ids();
     let all_remain = (0..cluster.settings.members).all(|number| numbers.contains(&number));
     cluster.settings.bucket_outage_ms.is_some_and(|outage_ms| {
-        let stored = Duration::from_millis(2 * outage_ms);
-        let pages = cluster.journal.open();
-        let was_calm = (pages.history.faults.iter()).all(|(time, _)| time.start >= stored);
-        all_remain && was_calm && outage_ms > 2 * EARLY_MS
+        let store_deadline = Duration::from_millis(2 * outage_ms);
+        let journal = cluster.journal.lock();
+        let was_fault_free =
+            (journal.history.faults.iter()).all(|(time, _)| time.start >= store_deadline);
+        all_remain && was_fault_free && outage_ms > 2 * EARLY_BASE_MS
     })
 }
 
-/// All keys of a snapshot file.
-fn read(path: &Path) -> Result<RangeResponse, Box<dyn Error>> {
-    let backend = BoltBackend::on(MemoryDisk::new(fs::read(path)?), CACHE_BYTES)?;
+/// Reads all keys from a snapshot file.
+fn read_snapshot_keys(path: &Path) -> Result<RangeResponse, Box<dyn Error>> {
+    let backend = BoltBackend::with_disk(MemoryDisk::new(fs::read(path)?), CACHE_BYTES)?;
     let store = Store::open_on(StoreConfig::new(path), Arc::new(backend))?;
     Ok(store.reader().range(&read_all())?)
 }
 
-/// The last state of all comes first. Also returns whether the first history got its base without delay.
-fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
+/// Exports the backed-up states, the newest one first. Also returns whether the first history got its base without
+/// delay.
+fn export_all(written_revision: i64) -> Result<(Vec<Export>, bool), BackupError> {
     let url = format!("file://{BUCKET_MOUNT}");
     let mut archive = Archive::open(&url, &|_| None, Arc::new(TcpConnector::default()))?;
-    archive.scratch = "/".into();
+    archive.scratch_dir = "/".into();
     let export = |history: &History, target, name: &str, kind| {
         let path = PathBuf::from(format!("/{name}.db"));
-        let Exported {
+        let ExportedSnapshot {
             index,
-            revision: known,
+            revision: min_revision,
             ..
         } = archive.export(history, target, &path)?;
         let keys = match target {
             Target::Before(next) if index + 1 != next => Err(format!(
                 "the export before entry {next} ends with entry {index}"
             )),
-            _ => read(&path).map_err(|error| error.to_string()),
+            _ => read_snapshot_keys(&path).map_err(|error| error.to_string()),
         };
         Ok::<_, BackupError>(Export {
             path,
-            known,
+            min_revision,
             keys,
             kind,
         })
@@ -160,16 +167,16 @@ fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
     let newest = with_base.clone().max_by_key(|history| history.end().index);
     let newest = newest.ok_or_else(|| BackupError::NoBase("of any name".into()))?;
     let mut exports = vec![export(newest, Target::End, "end", "exports")?];
-    exports[0].known = written;
+    exports[0].min_revision = written_revision;
     let mut has_early_base = false;
     for history in with_base {
         archive.verify(history)?;
         let (first, _) = history.bases[0];
         has_early_base |= history.id == histories[0].id
-            && first.time_ms < archive.info(history)?.began_ms + EARLY_MS;
+            && first.time_ms < archive.info(history)?.began_ms + EARLY_BASE_MS;
         if rand::random_ratio(1, 3) {
             let name = Name::Base(history.id, first);
-            // If it stays, the history needs no other one.
+            // If the removal fails, the history simply does not need another base.
             let _ = fs::remove_file(format!("{BUCKET_MOUNT}/{name}"));
         }
     }
@@ -184,10 +191,11 @@ fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
         let last = if rand::random() { first } else { last }.last;
         let index = rand::random_range(first.first..=last);
         let member = member_of(history);
-        let own = Vec::from_iter(histories.iter().filter(|other| member_of(other) == member));
+        let member_histories =
+            Vec::from_iter(histories.iter().filter(|other| member_of(other) == member));
         let kind = match history.bases.first() {
             Some((base, _)) if base.index < index => "exports",
-            _ if is_between_bases(history, &own, index - 1) => "joined exports",
+            _ if is_between_bases(history, &member_histories, index - 1) => "joined exports",
             _ => continue,
         };
         exports.push(export(
@@ -200,27 +208,32 @@ fn export_all(written: i64) -> Result<(Vec<Export>, bool), BackupError> {
     Ok((exports, has_early_base))
 }
 
-/// Whether no entry is missing from a base before `history` to the next base after `index`. `all` are those of its member.
+/// Whether all entries are present from a base before `history` to the next base after `index`. `all` holds all
+/// histories of the same member.
 fn is_between_bases(history: &History, all: &[&History], index: u64) -> bool {
-    let have = |histories: &[&History], after: u64, until: u64| {
+    let has_entries = |histories: &[&History], after: u64, until: u64| {
         let segments = histories.iter().flat_map(|history| &history.segments);
         (after + 1..=until).all(|index| {
             (segments.clone()).any(|(name, _)| (name.first..=name.last).contains(&index))
         })
     };
-    let begin = history.segments[0].0.first - 1;
+    let start_index = history.segments[0].0.first - 1;
     // Only a base after one of its entries proves that the history continues the one before it.
     let is_later = |other: &&History| {
         let after_base = other.bases.first().map(|(base, _)| base.index);
         let after_entry = other.segments.first().map(|(name, _)| name.first - 1);
-        after_base.into_iter().chain(after_entry).min() > Some(begin)
+        after_base.into_iter().chain(after_entry).min() > Some(start_index)
     };
-    let onward = Vec::from_iter(all.iter().copied().filter(is_later).chain([history]));
+    let later_histories = Vec::from_iter(all.iter().copied().filter(is_later).chain([history]));
     let mut bases = all.iter().flat_map(|history| &history.bases);
-    bases.any(|(base, _)| base.index <= begin && have(all, base.index, begin))
+    bases.any(|(base, _)| base.index <= start_index && has_entries(all, base.index, start_index))
         && match history.bases.first() {
-            Some((base, _)) => have(&[history], index, base.index),
-            None => (onward.iter().filter_map(|later| later.bases.first()))
-                .any(|(base, _)| base.index >= index && have(&onward, index, base.index)),
+            Some((base, _)) => has_entries(&[history], index, base.index),
+            None => (later_histories
+                .iter()
+                .filter_map(|later| later.bases.first()))
+            .any(|(base, _)| {
+                base.index >= index && has_entries(&later_histories, index, base.index)
+            }),
         }
 }

@@ -1,4 +1,4 @@
-//! What happened in a run: what members applied, and what clients asked and learned. All times are simulated ones.
+//! The record of a run: what members applied, and what clients requested and received. All times are simulated.
 
 mod members_file;
 
@@ -22,25 +22,25 @@ use crate::{
 pub const NO_CONNECTION: &str = "connection refused";
 
 /// After the last fault, all members must serve clients within this time.
-pub const RECOVERY_MAX: Duration = Duration::from_secs(10);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The input of all checks. Each list is in the order of time.
+/// The input of all checks. Each list is in chronological order.
 #[derive(Default)]
 pub struct History {
     pub settings: Settings,
-    /// The numbers of all machines, from each change on.
+    /// The set of machine numbers after each change, with the time of the change.
     pub machines: Vec<(Duration, Vec<usize>)>,
-    /// When the process of a member has started.
+    /// When each member process started.
     pub starts: Vec<(Duration, usize)>,
-    /// When the cluster had learned the versions of all its members. Before that, a member that starts waits for silent
-    /// ones, because an entry in the wrong form can crash them.
-    pub formed: Option<Duration>,
+    /// When the cluster learned the versions of all its members. Until then, a starting member waits for unresponsive
+    /// ones, because an entry in the wrong format can crash them.
+    pub formed_at: Option<Duration>,
     pub applied: Vec<Applied>,
     pub leaders: Vec<Leadership>,
     /// When members first heard from the leader of a term.
     pub followers: Vec<Leadership>,
-    /// When members began an election, joined a new term without leading it, or gave up their leadership.
-    pub unrest: Vec<(Duration, usize)>,
+    /// When members started an election, joined a new term as a non-leader, or stepped down.
+    pub election_events: Vec<(Duration, usize)>,
     /// The end time and the replica of each leadership transfer attempt that a slow snapshot caused.
     pub snapshot_transfers: Vec<(Duration, usize)>,
     /// Values of [`Call`], for all methods.
@@ -48,51 +48,51 @@ pub struct History {
     pub watches: Vec<Watch>,
     /// Number of watches whose events are never read.
     pub unread_watches: usize,
-    pub holds: Vec<Hold>,
-    /// For each request that a client has taken from member to member, the tries that have failed.
-    pub errands: Vec<Vec<Miss>>,
-    /// Leases that a client has renewed each second, and until when.
-    pub renewed: Vec<(i64, Duration)>,
+    pub lock_holds: Vec<LockHold>,
+    /// The failed attempts of each request that a client retried across members.
+    pub retried_requests: Vec<Vec<FailedAttempt>>,
+    /// Leases that a client renewed every second, and until when.
+    pub renewed_leases: Vec<(i64, Duration)>,
     pub probes: Vec<Probe>,
     pub backups: Vec<Backup>,
-    /// The calls of clients at replicas.
-    pub ledger: Vec<LedgerCall>,
-    /// When faults were at work, in the order of their ends.
-    pub faults: Vec<(Range<Duration>, Harm)>,
-    /// Panics, members that have ended without a reason, and work that was not done in time: the rule, and what happened.
-    pub troubles: Vec<(Duration, &'static str, String)>,
+    /// Client requests to replicas.
+    pub ledger_calls: Vec<LedgerCall>,
+    /// The periods during which faults were active, ordered by end time.
+    pub faults: Vec<(Range<Duration>, InjectedFault)>,
+    /// Panics, unexpected member exits and missed deadlines: the violated rule and a description.
+    pub violations: Vec<(Duration, &'static str, String)>,
     /// The first local and the first cluster-wide violation of Raft's invariants, each with the member.
     pub raft_violations: Vec<(Duration, usize, Violation)>,
-    /// What the checks of mistakes read, with the machine.
-    pub signs: Vec<(Duration, usize, Sign)>,
-    /// What the checks of `--members-file` read, with the machine.
+    /// The input of the operator-mistake checks, each with its machine.
+    pub observations: Vec<(Duration, usize, Observation)>,
+    /// The input of the `--members-file` checks, each with its machine.
     pub list_events: Vec<(Duration, usize, ListEvent)>,
     /// The first rule about cloned, old or rolled-back volumes that the operator has seen violated, with the machine.
     pub volume_violation: Option<(Duration, usize, &'static str)>,
     /// Whether more voters have lost their data than a cluster with `--members-file` is certain to survive.
     pub may_lose_quorum: bool,
-    /// The bytes that each link has carried until the last step has ended.
+    /// The number of bytes that each link carried up to the end of the last step.
     pub traffic: BTreeMap<(usize, usize), usize>,
-    /// Number of snapshots that were begun.
+    /// Number of snapshot transfers that were started.
     pub snapshots: usize,
-    /// The members that have begun to receive a snapshot, each with the time.
-    pub receivers: Vec<(Duration, usize)>,
-    /// The members at the end.
+    /// The members that started to receive a snapshot, each with the time.
+    pub snapshot_receivers: Vec<(Duration, usize)>,
+    /// The members that remain at the end of the run.
     pub survivors: Vec<Survivor>,
     pub end: Duration,
 }
 
-/// What an operator, a member that heals, or a client has done or seen at a machine.
+/// Something that the operator, a self-healing member or a client did or observed on a machine.
 #[derive(Clone, Debug)]
-pub enum Sign {
-    /// A stranger has taken the address, or has left it.
+pub enum Observation {
+    /// An unrelated process has taken over the address, or has released it.
     Stranger(bool),
-    /// The machine has other files. Old ones lack entries, and may not show it.
+    /// The machine's files were replaced. Old files are missing entries, which may not be detectable.
     Files {
         are_old: bool,
         by_rollout: bool,
     },
-    /// With the id of the cluster.
+    /// The member bootstraps a cluster with this ID.
     Founds(String),
     Joins {
         cluster: String,
@@ -102,18 +102,18 @@ pub enum Sign {
     PutsAside {
         is_damaged: bool,
     },
-    /// With the log line, which names a path that was put aside.
+    /// Holds the log line, which names a path that was set aside.
     Deletes(#[expect(dead_code, reason = "the report prints it")] String),
-    /// A linearizable read lacks this acknowledged key.
+    /// This acknowledged key is missing from a linearizable read.
     Lacks(#[expect(dead_code, reason = "the report prints it")] Bytes),
     ReadyAsLearner,
-    /// It exits with 0, as after a person's removal.
+    /// The member exits with status 0, as it does after a manual removal.
     EndsAsRemoved,
-    /// It exits with an error.
+    /// The member exits with an error.
     Fails,
 }
 
-/// A member has applied an entry of the log.
+/// A log entry that a member applied.
 #[derive(Clone, Debug, Default)]
 pub struct Applied {
     pub at: Duration,
@@ -129,7 +129,7 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// A member leads or follows in a term.
+/// Records that a member is the leader or a follower in a term.
 #[derive(Clone, Copy, Debug)]
 pub struct Leadership {
     pub at: Duration,
@@ -137,72 +137,72 @@ pub struct Leadership {
     pub term: u64,
 }
 
-/// A request with its answer.
+/// A request with its response.
 #[derive(Clone, Debug)]
 pub struct Call<M: Method> {
     pub member: usize,
-    pub sent: Duration,
-    pub ended: Duration,
+    pub sent_at: Duration,
+    pub finished_at: Duration,
     pub request: M,
-    pub answer: Result<M::Response, ServerError>,
+    pub response: Result<M::Response, ServerError>,
 }
 
-/// A request to a replica, from its first try to its last answer.
+/// A request to a replica, from its first attempt to its last response.
 #[derive(Clone, Debug)]
 pub struct LedgerCall {
-    /// The member of the last try.
+    /// The member that received the last attempt.
     pub member: usize,
     pub time: Range<Duration>,
     pub request: ledger::Request,
-    pub answer: ledger::Answer,
+    pub response: ledger::Response,
 }
 
 /// A watch on one connection.
 #[derive(Clone, Debug)]
 pub struct Watch {
     pub member: usize,
-    /// From the request until the stream has ended, or the client has left.
+    /// From the request until the stream closed or the client disconnected.
     pub time: Range<Duration>,
     pub request: WatchCreateRequest,
     pub responses: Vec<(Duration, WatchResponse)>,
 }
 
-/// A client has held a lock or led in an election.
+/// A period during which a client held a lock or was the leader of an election.
 #[derive(Clone, Debug)]
-pub struct Hold {
+pub struct LockHold {
     pub name: Bytes,
     pub lease: i64,
-    /// From the answer until the client gave it up.
+    /// From the response until the client released it.
     pub time: Range<Duration>,
 }
 
-/// A fault, with the members and the disk that it hits.
+/// A fault, with the members and the disk that it affects.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Harm {
+pub struct InjectedFault {
     pub fault: Fault,
     pub members: Vec<usize>,
     /// `None` for all disks.
     pub disk: Option<Volume>,
 }
 
-impl Harm {
-    pub fn new(fault: Fault, members: Vec<usize>) -> Harm {
+impl InjectedFault {
+    pub fn new(fault: Fault, members: Vec<usize>) -> InjectedFault {
         let disk = None;
-        Harm {
+        InjectedFault {
             fault,
             members,
             disk,
         }
     }
 
-    pub fn hits_disk(&self, volume: Volume) -> bool {
+    pub fn affects_disk(&self, volume: Volume) -> bool {
         self.disk.is_none_or(|disk| disk == volume)
     }
 }
 
-/// A request that a member has not served.
+/// A request attempt that a member failed to serve.
 #[derive(Clone, Debug)]
-pub struct Miss {
+pub struct FailedAttempt {
     pub member: usize,
     pub time: Range<Duration>,
     /// The path of the method.
@@ -210,35 +210,35 @@ pub struct Miss {
     pub error: ServerError,
 }
 
-/// A member is asked whether it is ready.
+/// A readiness probe of a member.
 #[derive(Clone, Debug)]
 pub struct Probe {
     pub member: usize,
     pub time: Range<Duration>,
-    /// Its answer, if it has given one.
+    /// The member's response, if there was one.
     pub is_ready: Option<bool>,
-    /// The error of a linearizable read, if the member has said yes and then not served it.
-    pub lie: Option<ServerError>,
+    /// The error of a linearizable read, if the member reported ready but then failed to serve the read.
+    pub read_error: Option<ServerError>,
 }
 
 /// A snapshot that a client has saved and restored.
 #[derive(Clone, Debug)]
 pub struct Backup {
     pub member: usize,
-    /// When the client had the whole file.
+    /// When the client finished receiving the file.
     pub at: Duration,
-    /// The revision that this member had answered before.
-    pub known: i64,
+    /// The revision that this member had already reported.
+    pub min_revision: i64,
     /// All keys of the restored member.
     pub restored: Result<RangeResponse, String>,
 }
 
-/// A member after all faults.
+/// The state of a member after all faults have cleared.
 #[derive(Clone, Debug)]
 pub struct Survivor {
     pub member: usize,
     /// The result of a put, a linearizable read and a health check.
-    pub serves: Result<(), ServerError>,
+    pub health: Result<(), ServerError>,
     pub memory_bytes: usize,
 }
 
@@ -247,8 +247,8 @@ impl History {
         self.calls.push(Box::new(call));
     }
 
-    /// When the last fault has ended.
-    pub fn calm(&self) -> Duration {
+    /// When the last fault ended.
+    pub fn faults_end(&self) -> Duration {
         self.faults
             .last()
             .map_or(Duration::ZERO, |(time, _)| time.end)
@@ -260,51 +260,59 @@ impl History {
     }
 
     /// The successful calls of a method, with their responses.
-    pub fn answers<M: Method>(&self) -> impl Iterator<Item = (&Call<M>, &M::Response)> {
+    pub fn responses<M: Method>(&self) -> impl Iterator<Item = (&Call<M>, &M::Response)> {
         let calls = self.calls::<M>();
-        calls.filter_map(|call| Some((call, call.answer.as_ref().ok()?)))
+        calls.filter_map(|call| Some((call, call.response.as_ref().ok()?)))
     }
 }
 
 impl<M: Method> fmt::Display for Call<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let member = self.member;
-        let sent = Time(self.sent);
-        let ended = Time(self.ended);
-        writeln!(f, "{sent}  n{member} is asked {}", brief(&self.request))?;
-        write!(f, "{ended}  n{member} answers {}", brief(&self.answer))
+        let sent_at = Time(self.sent_at);
+        let finished_at = Time(self.finished_at);
+        writeln!(
+            f,
+            "{sent_at}  n{member} is asked {}",
+            summarize(&self.request)
+        )?;
+        write!(
+            f,
+            "{finished_at}  n{member} answers {}",
+            summarize(&self.response)
+        )
     }
 }
 
 impl fmt::Display for LedgerCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let member = self.member;
-        let sent = Time(self.time.start);
-        let ended = Time(self.time.end);
-        writeln!(f, "{sent}  a client asks {:?}", self.request)?;
-        write!(f, "{ended}  n{member} answers {:?}", self.answer)
+        let sent_at = Time(self.time.start);
+        let finished_at = Time(self.time.end);
+        writeln!(f, "{sent_at}  a client asks {:?}", self.request)?;
+        write!(f, "{finished_at}  n{member} answers {:?}", self.response)
     }
 }
 
-impl fmt::Display for Miss {
+impl fmt::Display for FailedAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Miss {
+        let FailedAttempt {
             member,
             time,
             method,
             error,
         } = self;
-        let sent = Time(time.start);
-        let took = time.end - time.start;
+        let sent_at = Time(time.start);
+        let elapsed = time.end - time.start;
         write!(
             f,
-            "{sent}  n{member} fails {method} after {took:.0?}: {error}"
+            "{sent_at}  n{member} fails {method} after {elapsed:.0?}: {error}"
         )
     }
 }
 
-/// Whether an error promises that nothing was changed.
-pub fn is_refusal(error: &ServerError) -> bool {
+/// Whether an error guarantees that nothing was changed.
+pub fn is_rejection(error: &ServerError) -> bool {
     use ServerError::*;
     matches!(
         error,
@@ -312,7 +320,7 @@ pub fn is_refusal(error: &ServerError) -> bool {
     )
 }
 
-/// A simulated time at the start of a line.
+/// Formats a simulated time for the start of a line.
 pub struct Time(pub Duration);
 
 impl fmt::Display for Time {
@@ -321,14 +329,14 @@ impl fmt::Display for Time {
     }
 }
 
-/// A message for people: without the fields that are not set, and without the dots that fill values.
-pub fn brief(message: &impl fmt::Debug) -> String {
-    const UNSET: [&str; 5] = [": 0,", ": false,", ": None,", ": [],", ": b\"\","];
-    const DULL: [&str; 3] = ["cluster_id", "member_id", "raft_term"];
+/// Formats a message for humans, omitting unset fields and the dots that pad values.
+pub fn summarize(message: &impl fmt::Debug) -> String {
+    const UNSET_SUFFIXES: [&str; 5] = [": 0,", ": false,", ": None,", ": [],", ": b\"\","];
+    const OMITTED_FIELDS: [&str; 3] = ["cluster_id", "member_id", "raft_term"];
     let text = format!("{message:#?}").replace("..", "");
     let lines = text.lines().map(str::trim);
-    let lines = lines.filter(|line| !UNSET.iter().any(|end| line.ends_with(end)));
-    let lines = lines.filter(|line| !DULL.iter().any(|start| line.starts_with(start)));
+    let lines = lines.filter(|line| !UNSET_SUFFIXES.iter().any(|end| line.ends_with(end)));
+    let lines = lines.filter(|line| !OMITTED_FIELDS.iter().any(|start| line.starts_with(start)));
     let text = lines.collect::<Vec<_>>().join(" ");
     text.replace("( ", "(")
         .replace(", )", ")")

@@ -1,4 +1,4 @@
-//! Collects what happens in a run: the history, the members' logs, and the events that a report tells.
+//! Collects what happens in a run: the history, the members' logs, and the events shown in the report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,37 +23,38 @@ use tracing_subscriber::{
 
 use crate::{
     channel::{Receiver, Sender, channel},
-    history::{Applied, History, Leadership, ListEvent, Sign},
+    history::{Applied, History, Leadership, ListEvent, Observation},
     system::{self, Process},
 };
 
-/// Longest rest of a thread that has given a cue. The fault hits it there, or a little later.
-const CUE_REST_MAX: Duration = Duration::from_micros(500);
+/// Maximum time that a thread sleeps after it logs a cue, a line that triggers a fault. The fault hits it during that
+/// sleep, or slightly later.
+const MAX_CUE_DELAY: Duration = Duration::from_micros(500);
 
-/// What a member with `--self-heal` logs before it founds a cluster.
-pub const UNREACHED: &str = "healing: all initial members are empty";
-/// A thread rests for so long after that line, if a fault waits for it.
-const UNREACHED_REST: Duration = Duration::from_secs(1);
+/// What a member with `--self-heal` logs before it bootstraps a cluster.
+pub const BOOTSTRAP_MESSAGE: &str = "healing: all initial members are empty";
+/// How long a thread sleeps after logging that line, if a fault is waiting for it.
+const BOOTSTRAP_CUE_DELAY: Duration = Duration::from_secs(1);
 
-/// All processes of a run write to it. Clones share it.
+/// The shared record that all processes of a run write to. Clones share the same state.
 #[derive(Clone, Default)]
-pub struct Journal(Arc<Mutex<Pages>>);
+pub struct Journal(Arc<Mutex<JournalState>>);
 
 #[derive(Default)]
-pub struct Pages {
+pub struct JournalState {
     pub history: History,
     pub audit: Audit,
     pub lines: Vec<Line>,
-    /// How often something happened that a run should contain.
+    /// Counts of the events that a run is expected to contain.
     pub counts: BTreeMap<String, u64>,
     /// The member that runs in each process.
     pub members: BTreeMap<Process, usize>,
     /// Processes that may belong to a second cluster: clones, members of an earlier cluster, and wiped members whose flags
     /// name only themselves. Their terms and entries are left out of the history, and they must not serve clients.
     pub outsiders: BTreeSet<Process>,
-    /// The members that have lost files. No other one may heal.
-    pub damaged: BTreeSet<usize>,
-    /// Faults that wait for a line with this text.
+    /// The members that have lost files. No other member may self-heal.
+    pub corrupt_members: BTreeSet<usize>,
+    /// Faults that are waiting for a log line that contains the text.
     cues: Vec<(String, Sender<usize>)>,
 }
 
@@ -66,22 +67,21 @@ pub struct Line {
 }
 
 impl Journal {
-    /// A journal that gets the logs and panics of this program. Call it once.
+    /// Creates a journal that captures the logs and panics of this process. Call it only once.
     pub fn install() -> Result<Journal, String> {
         let journal = Journal::default();
         let subscriber = tracing_subscriber::registry().with(journal.clone());
         tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())?;
-        let pages = journal.clone();
-        let default = panic::take_hook();
+        let hook_journal = journal.clone();
+        let default_hook = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             // The simulator itself may panic while it has the lock.
-            let members = pages.0.try_lock().map(|pages| pages.members.clone());
+            let members = hook_journal.0.try_lock().map(|state| state.members.clone());
             match members.unwrap_or_default().get(&Process::current()) {
-                Some(member) => {
-                    pages.trouble("liveness: a member panics", format!("n{member} {panic}"))
-                }
-                None => system::outside(|| {
-                    default(panic);
+                Some(member) => hook_journal
+                    .record_violation("liveness: a member panics", format!("n{member} {panic}")),
+                None => system::outside_simulation(|| {
+                    default_hook(panic);
                     std::process::abort()
                 }),
             }
@@ -89,74 +89,76 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Do not wait for anything while you have the result.
-    pub fn open(&self) -> MutexGuard<'_, Pages> {
+    /// Locks the journal. Do not block or await while holding the guard.
+    pub fn lock(&self) -> MutexGuard<'_, JournalState> {
         self.0.lock()
     }
 
     /// Records an event for the report.
-    pub fn tell(&self, text: String) {
-        self.open().tell(system::now(), text);
+    pub fn record_event(&self, text: String) {
+        self.lock().record_event(system::now(), text);
     }
 
-    /// Records something that must not happen.
-    pub fn trouble(&self, rule: &'static str, text: String) {
-        self.open()
+    /// Records a violation of `rule`.
+    pub fn record_violation(&self, rule: &'static str, text: String) {
+        self.lock()
             .history
-            .troubles
+            .violations
             .push((system::now(), rule, text));
     }
 
-    /// Returns a channel that gets the next member that logs this text.
-    pub fn cue(&self, text: &str) -> Receiver<usize> {
+    /// Returns a channel that receives the next member to log this text.
+    pub fn subscribe_to_cue(&self, text: &str) -> Receiver<usize> {
         let (sender, receiver) = channel();
-        self.open().cues.push((text.into(), sender));
+        self.lock().cues.push((text.into(), sender));
         receiver
     }
 }
 
-impl Pages {
-    pub fn count(&mut self, what: &str) {
-        *self.counts.entry(what.into()).or_default() += 1;
+impl JournalState {
+    pub fn count(&mut self, counter: &str) {
+        *self.counts.entry(counter.into()).or_default() += 1;
     }
 
-    pub fn sign(&mut self, member: usize, sign: Sign) {
-        self.history.signs.push((system::now(), member, sign));
+    pub fn record_observation(&mut self, member: usize, observation: Observation) {
+        self.history
+            .observations
+            .push((system::now(), member, observation));
     }
 
-    /// Records the steps of a healing.
-    fn note_sign(&mut self, at: Duration, member: usize, text: &str) {
+    /// Records a log line if it describes a step of self-healing.
+    fn record_healing_step(&mut self, at: Duration, member: usize, text: &str) {
         let cluster = || text.rsplit('=').next().unwrap_or_default().to_owned();
-        let sign = if text.starts_with(UNREACHED) {
-            Sign::Founds(cluster())
+        let observation = if text.starts_with(BOOTSTRAP_MESSAGE) {
+            Observation::Founds(cluster())
         } else if let Some(role) = text.strip_prefix("healing: joining as a ") {
             let cluster = cluster();
             let is_learner = role.starts_with("learner");
-            Sign::Joins {
+            Observation::Joins {
                 cluster,
                 is_learner,
             }
         } else if text.starts_with("healing: moved the old files aside") {
-            let is_damaged = self.history.settings.mistakes && self.damaged.remove(&member);
+            let is_damaged = self.history.settings.mistakes && self.corrupt_members.remove(&member);
             self.count("directories put aside");
-            Sign::PutsAside { is_damaged }
+            Observation::PutsAside { is_damaged }
         } else if text.starts_with("disk: remove") && text.contains("damaged-") {
-            Sign::Deletes(text.into())
+            Observation::Deletes(text.into())
         } else if text.starts_with("ready to serve client requests") {
-            Sign::Serves
+            Observation::Serves
         } else {
             return;
         };
-        self.history.signs.push((at, member, sign));
+        self.history.observations.push((at, member, observation));
     }
 
-    fn tell(&mut self, at: Duration, text: String) {
+    fn record_event(&mut self, at: Duration, text: String) {
         let member = None;
         self.lines.push(Line { at, member, text });
     }
 
-    /// Records what a member logs. Returns the faults that have waited for it, with their cues.
-    fn logged(
+    /// Records a member's log event. Returns the faults that were waiting for it, with their cues.
+    fn record_log(
         &mut self,
         at: Duration,
         member: usize,
@@ -179,7 +181,7 @@ impl Pages {
         }
         let mut text = String::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            // A string takes all text.
+            // Writing to a `String` cannot fail.
             let _ = match field.name() {
                 "message" => write!(text, "{value:?}"),
                 "local_member_id" => Ok(()),
@@ -187,22 +189,22 @@ impl Pages {
             };
         });
         if *level == Level::DEBUG {
-            // The server itself logs no pre-vote.
+            // The server itself does not log pre-votes.
             if text.contains("became pre-candidate") {
-                self.history.unrest.push((at, member));
+                self.history.election_events.push((at, member));
             }
             return Vec::new();
         }
-        let cued = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
-        let cued = cued.collect();
+        let triggered = self.cues.extract_if(.., |(cue, _)| text.contains(&**cue));
+        let triggered = triggered.collect();
         if is_outsider {
             let member = Some(member);
             let text = format!("{level} {text}");
             self.lines
                 .extend((target != "disk").then_some(Line { at, member, text }));
-            return cued;
+            return triggered;
         }
-        self.note_sign(at, member, &text);
+        self.record_healing_step(at, member, &text);
         if self.history.settings.members_file
             && let Some(event) = ListEvent::parse(&text)
         {
@@ -212,7 +214,7 @@ impl Pages {
             }
         }
         if target == "disk" {
-            return cued;
+            return triggered;
         }
         let term = text
             .rsplit_once(" at term ")
@@ -223,53 +225,53 @@ impl Pages {
             match words[..] {
                 [_, "became", "leader", ..] => {
                     self.history.leaders.push(leadership);
-                    self.tell(at, format!("n{member} leads in term {term}"));
+                    self.record_event(at, format!("n{member} leads in term {term}"));
                 }
-                [_, "became", ..] => self.history.unrest.push((at, member)),
+                [_, "became", ..] => self.history.election_events.push((at, member)),
                 [_, id, "elected", "leader", leader, ..] if id != leader => {
                     self.history.followers.push(leadership)
                 }
                 _ => {}
             }
         } else if text.starts_with("cluster version is updated") && !text.ends_with("\"3.0\"") {
-            self.history.formed.get_or_insert(at);
+            self.history.formed_at.get_or_insert(at);
         } else if text.ends_with("cause=\"a slow snapshot\"") {
             self.history.snapshot_transfers.push((at, member));
         } else if text.starts_with("sending database snapshot") {
             self.history.snapshots += 1;
         } else if text.starts_with("receiving database snapshot") {
-            self.history.receivers.push((at, member));
+            self.history.snapshot_receivers.push((at, member));
         } else if text.starts_with("sending entries from the WAL") {
             self.count("catch-ups from the WAL");
-            self.tell(at, format!("n{member} sends entries from its WAL"));
+            self.record_event(at, format!("n{member} sends entries from its WAL"));
         } else if text.starts_with("resuming database snapshot") {
             self.count("resumed snapshots");
         } else if text.contains("sending buffer is full") && text.contains("streamMsgAppV2") {
             let rule = "links: the queue of an append stream overflows";
             self.history
-                .troubles
+                .violations
                 .push((at, rule, format!("n{member} {text}")));
         } else if text.starts_with("applied snapshot") {
             self.count("snapshot installs");
-            self.tell(at, format!("n{member} has installed a snapshot"));
+            self.record_event(at, format!("n{member} has installed a snapshot"));
         } else if text.starts_with("healing: the data equals") {
             self.count("healings");
-            self.tell(at, format!("n{member} has healed"));
+            self.record_event(at, format!("n{member} has healed"));
         } else if text.starts_with("this member's data is damaged")
-            && !self.damaged.contains(&member)
+            && !self.corrupt_members.contains(&member)
             && !self.history.settings.mistakes
         {
-            let trouble = (
+            let violation = (
                 at,
                 "healing: a sound member heals",
                 format!("n{member} {text}"),
             );
-            self.history.troubles.push(trouble);
+            self.history.violations.push(violation);
         }
         let member = Some(member);
         let text = format!("{level} {text}");
         self.lines.push(Line { at, member, text });
-        cued
+        triggered
     }
 }
 
@@ -283,21 +285,23 @@ impl<S: Subscriber> Layer<S> for Journal {
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let Some(member) = self.open().members.get(&Process::current()).copied() else {
+        let Some(member) = self.lock().members.get(&Process::current()).copied() else {
             return;
         };
         let at = system::now();
-        for (cue, fault) in system::outside(|| self.open().logged(at, member, event)) {
-            fault.send(member);
+        for (cue, fault_tx) in
+            system::outside_simulation(|| self.lock().record_log(at, member, event))
+        {
+            fault_tx.send(member);
             thread::sleep(match &*cue {
-                UNREACHED => UNREACHED_REST,
-                _ => CUE_REST_MAX.mul_f64(rand::random()),
+                BOOTSTRAP_MESSAGE => BOOTSTRAP_CUE_DELAY,
+                _ => MAX_CUE_DELAY.mul_f64(rand::random()),
             });
         }
     }
 }
 
-/// Reads the event of raft-node's apply loop.
+/// Parses the event that raft-node's apply loop emits.
 impl Visit for Applied {
     fn record_u64(&mut self, field: &Field, value: u64) {
         match field.name() {

@@ -1,6 +1,6 @@
-//! The application of `--replica`: a list of numbers that only grows, in memory or in a file of its own.
+//! The application used by `--replica`: an append-only list of numbers, stored in memory or in its own file.
 //!
-//! Each answer has the length of the list and a hash of it, so it has one place in the history.
+//! Each response carries the length and the hash of the list, which identify a unique position in the history.
 
 use std::{
     io::{self, Read, Write},
@@ -14,13 +14,13 @@ use raft_node::disk::{Access, Disk, RealDisk};
 use raft_node_replica::{Codec, Persistent, Replicated};
 use serde::{Deserialize, Serialize};
 
-/// The errors of a ledger's own file begin with this.
-pub const FILE_ERROR: &str = "the file of the ledger";
+/// The prefix of errors from the ledger's own file.
+pub const FILE_ERROR_PREFIX: &str = "the file of the ledger";
 
-/// What a client or the operator asks of a member.
+/// A request from a client or the operator to a member.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
-    /// Appends a number that no other command has. With a token, it may be asked for again.
+    /// Appends a number that is unique to this command. With a token, the request may be retried.
     Append {
         number: u64,
         bytes: usize,
@@ -28,7 +28,7 @@ pub enum Request {
     },
     Read,
     ReadLocal,
-    /// A read with all numbers.
+    /// A read that returns all numbers.
     List,
     AddLearner(u64, String),
     Promote(u64),
@@ -37,12 +37,12 @@ pub enum Request {
     HandOver(u64),
 }
 
-/// The ledger as an answer shows it.
+/// The state of the ledger as reported in a response.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct View {
     pub length: usize,
     pub hash: u64,
-    /// Empty, unless they were asked for.
+    /// Empty unless the numbers were requested.
     pub numbers: Vec<u64>,
 }
 
@@ -52,7 +52,7 @@ pub struct Failure {
     pub may_still_apply: bool,
 }
 
-pub type Answer = Result<View, Failure>;
+pub type Response = Result<View, Failure>;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Ledger {
@@ -60,36 +60,36 @@ pub struct Ledger {
     pub hash: u64,
 }
 
-/// The hash of a list, from that of the list without its last number.
-pub fn chain(hash: u64, number: u64) -> u64 {
+/// Computes the hash of a list from its last number and the hash of the preceding numbers.
+pub fn chain_hash(hash: u64, number: u64) -> u64 {
     (hash.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl Replicated for Ledger {
-    /// The text only takes space in the log.
+    /// The string is only padding that takes up space in the log.
     type Command = (u64, String);
     /// Length and hash.
     type Output = (usize, u64);
 
     fn apply(&mut self, (number, _): (u64, String)) -> (usize, u64) {
         self.numbers.push(number);
-        self.hash = chain(self.hash, number);
+        self.hash = chain_hash(self.hash, number);
         (self.numbers.len(), self.hash)
     }
 
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
         thread::sleep(Duration::from_millis(self.hash % 251));
-        self.encode(to)
+        self.encode(writer)
     }
 
-    fn restore(from: &mut dyn Read) -> io::Result<Self> {
-        Self::decode(from)
+    fn restore(reader: &mut dyn Read) -> io::Result<Self> {
+        Self::decode(reader)
     }
 
-    /// Only half of the time, so that a run has both ways to write a snapshot. Either takes a while.
+    /// Returns a view only half of the time, so that a run exercises both ways to write a snapshot. Both take a while.
     fn snapshot_view(&self) -> Option<raft_node_replica::View> {
         let copy = self.hash.is_multiple_of(2).then(|| self.clone())?;
-        Some(Box::new(move |to| copy.snapshot(to)))
+        Some(Box::new(move |writer| copy.snapshot(writer)))
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -97,15 +97,15 @@ impl Replicated for Ledger {
     }
 }
 
-/// A ledger whose commit replaces a file.
-pub struct Filed {
+/// A ledger that commits by replacing a file.
+pub struct FileLedger {
     dir: &'static Path,
     ledger: Ledger,
     bookmark: Option<Vec<u8>>,
 }
 
-impl Filed {
-    pub fn open(dir: &'static Path) -> io::Result<Filed> {
+impl FileLedger {
+    pub fn open(dir: &'static Path) -> io::Result<FileLedger> {
         RealDisk.create_dir(dir)?;
         let mut ledger = Ledger::default();
         let mut bookmark = None;
@@ -117,7 +117,7 @@ impl Filed {
             ledger = Ledger::decode(&mut rest)?;
             bookmark = Some(rest.to_vec());
         }
-        Ok(Filed {
+        Ok(FileLedger {
             dir,
             ledger,
             bookmark,
@@ -133,7 +133,7 @@ impl Filed {
     }
 }
 
-impl Deref for Filed {
+impl Deref for FileLedger {
     type Target = Ledger;
 
     fn deref(&self) -> &Ledger {
@@ -141,7 +141,7 @@ impl Deref for Filed {
     }
 }
 
-impl Persistent for Filed {
+impl Persistent for FileLedger {
     type Command = (u64, String);
     type Output = (usize, u64);
 
@@ -154,19 +154,19 @@ impl Persistent for Filed {
         self.ledger.encode(&mut bytes)?;
         bytes.extend(bookmark);
         self.replace(&bytes)
-            .map_err(|error| io::Error::other(format!("{FILE_ERROR}: {error}")))
+            .map_err(|error| io::Error::other(format!("{FILE_ERROR_PREFIX}: {error}")))
     }
 
     fn bookmark(&self) -> io::Result<Option<Vec<u8>>> {
         Ok(self.bookmark.clone())
     }
 
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-        self.ledger.snapshot(to)
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+        self.ledger.snapshot(writer)
     }
 
-    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
-        self.ledger = Ledger::restore(from)?;
+    fn restore(&mut self, reader: &mut dyn Read) -> io::Result<()> {
+        self.ledger = Ledger::restore(reader)?;
         Ok(())
     }
 

@@ -1,14 +1,15 @@
-//! `cargo xtask simulate`: runs clusters of real members under simulated time, with faults, and checks all answers.
+//! `cargo xtask simulate`: runs clusters of real members under simulated time, injects faults, and checks all
+//! responses.
 //!
-//! A seed decides the plan of a run, which thread runs, and what time it is. So a run can be repeated exactly.
-//! `README.md` beside this folder describes the faults, and how to repeat a failure.
+//! The seed determines the plan of a run, the thread schedule and the clock, so a run can be reproduced exactly.
+//! `README.md` next to this directory describes the faults and how to reproduce a failure.
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
 use std::process::ExitCode;
 
 use anyhow::Result;
-use xtask::cli::{self, Verb};
+use xtask::cli::{self, XtaskCommand};
 
 // rustfmt finds the modules in this macro.
 cfg_if::cfg_if! {
@@ -49,7 +50,7 @@ cfg_if::cfg_if! {
         use xtask::workspace;
 
         /// Maximum CPU time of a run.
-        const RUN_SECONDS_MAX: u16 = 300;
+        const MAX_RUN_CPU_SECS: u16 = 300;
         /// Each planted bug must be found by one of these seeds.
         const PLANTED_SEEDS: Range<u64> = 0..1000;
     } else {
@@ -60,54 +61,55 @@ cfg_if::cfg_if! {
 }
 
 fn main() -> ExitCode {
-    cli::run(Some("simulate"), |verb| match verb {
-        Verb::Simulate(options) => simulate(options),
+    cli::run(Some("simulate"), |command| match command {
+        XtaskCommand::Simulate(options) => simulate(options),
         _ => unreachable!("the verb is implied"),
     })
 }
 
 #[cfg(target_os = "linux")]
 fn simulate(options: cli::Simulate) -> Result<()> {
-    if let Some(printed) = options.here {
-        return here(&printed);
+    if let Some(output_mode) = options.here {
+        return run_in_process(&output_mode);
     }
     // Containers often forbid it.
-    if let Err(error) = system::fix_addresses() {
+    if let Err(error) = system::disable_aslr() {
         eprintln!("Runs may not repeat, because random addresses cannot be switched off: {error}");
     }
     let seeds = cli::chosen_seeds(options.seed, options.seeds);
     if options.planted {
         return planted::find_all(seeds.unwrap_or(PLANTED_SEEDS));
     }
-    let plan_of = if options.replica {
-        |seed| Plan::of(seed).for_replicas()
+    let plan_for_seed = if options.replica {
+        |seed| Plan::from_seed(seed).for_replicas()
     } else if options.heal {
-        Plan::of_healing
+        Plan::healing_from_seed
     } else if options.mistakes {
-        Plan::of_mistakes
+        Plan::mistakes_from_seed
     } else if options.backup {
-        Plan::of_backup
+        Plan::backup_from_seed
     } else if options.members_file {
-        Plan::of_members_file
+        Plan::members_file_from_seed
     } else if options.restarts {
-        Plan::of_restarts
+        Plan::restarts_from_seed
     } else {
-        Plan::of
+        Plan::from_seed
     };
     let mut search = Search {
-        runner: Runner::this(),
-        twice: options.twice,
-        prints_log: options.log,
-        shrinks: options.plan.is_none(),
-        time_max: options.seconds.map(Duration::from_secs),
+        runner: Runner::current_exe(),
+        run_twice: options.twice,
+        print_log: options.log,
+        should_shrink: options.plan.is_none(),
+        time_limit: options.seconds.map(Duration::from_secs),
     };
     if let Some(bug) = options.bug {
         search.runner = planted::runner(bug)?;
     }
     let Some(file) = options.plan else {
-        let new = u64::from(rand::random::<u32>());
-        let seeds = seeds.unwrap_or(new..search.time_max.map_or(new + 1, |_| u64::MAX));
-        return search.run(seeds.map(plan_of));
+        let random_seed = u64::from(rand::random::<u32>());
+        let seeds =
+            seeds.unwrap_or(random_seed..search.time_limit.map_or(random_seed + 1, |_| u64::MAX));
+        return search.run(seeds.map(plan_for_seed));
     };
     let plan: Plan = workspace::read(&file)?
         .parse()
@@ -119,15 +121,15 @@ fn simulate(options: cli::Simulate) -> Result<()> {
     }
 }
 
-/// The process of one run: reads its plan, and prints its verdict in the last line.
+/// The entry point of a single run's process: reads the plan and prints the verdict as the last line.
 #[cfg(target_os = "linux")]
-fn here(printed: &str) -> Result<()> {
-    system::end_after(RUN_SECONDS_MAX);
+fn run_in_process(output_mode: &str) -> Result<()> {
+    system::set_time_limit(MAX_RUN_CPU_SECS);
     let plan = io::read_to_string(io::stdin())?;
     let verdict = run::run(
         plan.parse().map_err(anyhow::Error::msg)?,
-        printed == "steps",
-        printed == "log",
+        output_mode == "steps",
+        output_mode == "log",
     )?;
     println!("{}", serde_json::to_string(&verdict)?);
     Ok(())

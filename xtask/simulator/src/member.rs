@@ -1,4 +1,4 @@
-//! A whole member in a simulated process of its own. This file stands for `main` of the server.
+//! A complete member in its own simulated process. This file takes the place of the server's `main`.
 
 mod replica;
 
@@ -12,7 +12,7 @@ use std::{
 
 use node_bin::{
     LocalClient, config,
-    life::{self, End, Failure},
+    life::{self, ExitReason, Failure},
     start::Running,
 };
 use parking_lot::Mutex;
@@ -23,35 +23,35 @@ pub use self::replica::{Setup, replica_id};
 use crate::{
     channel::{Receiver, Sender, channel},
     disk::Drive,
-    ledger::{Answer, Request},
-    network::{Door, Network, client_url, url},
+    ledger::{Request, Response},
+    network::{Network, PortKind, client_url, url},
     scheduler::Clock,
     system::Process,
 };
 
-/// Threads of a member that serve its clients.
+/// Number of worker threads that serve a member's clients.
 const WORKERS: usize = 2;
 
-/// The client through which all calls reach a member, with the token of the last login.
+/// The client through which all requests reach a member. It holds the token of the last login.
 pub type Connection = Arc<Mutex<LocalClient>>;
 
 /// Work for the member's runtime.
 enum Job {
     Server(Box<dyn FnOnce(Connection) + Send>),
-    Ledger(Request, Sender<Answer>),
+    Ledger(Request, Sender<Response>),
 }
 
 /// A member that was started.
 pub struct Member {
     pub process: Process,
     pub drive: Arc<Drive>,
-    /// Cancelled when the process is gone.
-    pub gone: CancellationToken,
+    /// Cancelled when the process has exited.
+    pub exited: CancellationToken,
     is_ready: Arc<AtomicBool>,
     jobs: Sender<Job>,
 }
 
-/// Why the process of a member ends.
+/// Why a member's process exits.
 #[derive(Debug, thiserror::Error)]
 pub enum Exit {
     #[error("has stopped")]
@@ -67,7 +67,7 @@ pub enum Exit {
 }
 
 impl Member {
-    /// Starts a member on the network. The channel tells when it wants to exit; kill it then.
+    /// Starts a member on the network. The channel reports when it wants to exit; the caller must then kill it.
     pub fn start(
         number: usize,
         flags: Vec<String>,
@@ -85,7 +85,7 @@ impl Member {
         })
     }
 
-    /// As [`start`](Member::start), for a replica with a ledger.
+    /// Like [`start`](Member::start), but for a replica with a ledger.
     pub fn start_replica(
         setup: Setup,
         (clock, drive): (Clock, Arc<Drive>),
@@ -101,7 +101,7 @@ impl Member {
         main: impl FnOnce(Arc<AtomicBool>, Receiver<Job>) -> F + Send + 'static,
     ) -> (Member, Receiver<Exit>) {
         let (jobs, receiver) = channel();
-        let (exit, exits) = channel();
+        let (exit_tx, exit_rx) = channel();
         let is_ready = Arc::<AtomicBool>::default();
         let ready = is_ready.clone();
         let process = Process::start(clock, drive.clone(), move || {
@@ -109,32 +109,32 @@ impl Member {
             let runtime = runtime.worker_threads(WORKERS).enable_time().build();
             let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
             runtime.block_on(async {
-                let ended = tokio::spawn(main(ready, receiver)).await;
-                exit.send(ended.unwrap_or_else(|panic| Exit::Failed(panic.to_string())));
+                let result = tokio::spawn(main(ready, receiver)).await;
+                exit_tx.send(result.unwrap_or_else(|panic| Exit::Failed(panic.to_string())));
             });
             runtime.shutdown_background();
         });
-        let gone = CancellationToken::new();
+        let exited = CancellationToken::new();
         (
             Member {
                 process,
                 drive,
-                gone,
+                exited,
                 is_ready,
                 jobs,
             },
-            exits,
+            exit_rx,
         )
     }
 
-    /// Whether its port for clients is open.
+    /// Whether the member's client port is open.
     pub fn is_ready(&self) -> bool {
         self.is_ready.load(Relaxed)
     }
 
     /// Runs a call on the member's runtime. The channel gets what the call sends, and then its result.
     ///
-    /// Dropping the channel cancels the call, like the end of a connection.
+    /// Dropping the channel cancels the call, as closing a connection would.
     pub fn call<T, F>(
         &self,
         call: impl FnOnce(Connection, Sender<T>) -> F + Send + 'static,
@@ -143,26 +143,26 @@ impl Member {
         F: Future<Output = T> + Send + 'static,
         T: Send + 'static,
     {
-        let (answer, answers) = channel();
+        let (response_tx, response_rx) = channel();
         self.jobs.send(Job::Server(Box::new(move |connection| {
             tokio::spawn(async move {
                 tokio::select! {
-                    result = call(connection, answer.clone()) => answer.finish(result),
-                    () = answer.closed() => {}
+                    result = call(connection, response_tx.clone()) => response_tx.finish(result),
+                    () = response_tx.closed() => {}
                 }
             });
         })));
-        answers
+        response_rx
     }
 
-    /// As [`call`](Member::call), at a replica.
-    pub fn ask(&self, request: Request) -> Receiver<Answer> {
-        let (answer, answers) = channel();
-        self.jobs.send(Job::Ledger(request, answer));
-        answers
+    /// Like [`call`](Member::call), but for a replica.
+    pub fn request(&self, request: Request) -> Receiver<Response> {
+        let (response_tx, response_rx) = channel();
+        self.jobs.send(Job::Ledger(request, response_tx));
+        response_rx
     }
 
-    /// Asks the member to stop in order, like SIGTERM.
+    /// Requests a graceful shutdown, like SIGTERM.
     pub fn stop(&self) {
         self.is_ready.store(false, Relaxed);
         self.jobs.close();
@@ -181,7 +181,8 @@ pub fn flags(name: &str, number: usize) -> Vec<String> {
     ]
 }
 
-/// Where clients reach the member that runs in a process now. A process that heals has several, one after the other.
+/// Where clients reach the member that currently runs in a process. A self-healing process runs several members in
+/// succession.
 struct ClientPort {
     number: usize,
     network: Network,
@@ -190,9 +191,9 @@ struct ClientPort {
 }
 
 /// Closes the port when it is dropped.
-struct Open(Arc<ClientPort>);
+struct OpenPortGuard(Arc<ClientPort>);
 
-impl Drop for Open {
+impl Drop for OpenPortGuard {
     fn drop(&mut self) {
         self.0.is_ready.store(false, Relaxed);
         self.0.connection.lock().take();
@@ -207,13 +208,13 @@ impl ClientPort {
         }
         *self.connection.lock() = Some(Arc::new(Mutex::new(running.client())));
         self.is_ready.store(true, Relaxed);
-        running.serve_connections(self.network.listen(self.number, Door::Clients));
-        let _open = Open(self);
+        running.serve_connections(self.network.listen(self.number, PortKind::Clients));
+        let _guard = OpenPortGuard(self);
         pending().await
     }
 }
 
-/// Serves calls until the member is asked to stop, or ends by itself.
+/// Serves requests until the member is told to stop or exits on its own.
 async fn run(flags: Vec<String>, port: Arc<ClientPort>, mut jobs: Receiver<Job>) -> Exit {
     let config = match config::embedded(&flags, &mut Vec::new()) {
         Ok(config) => config,
@@ -229,12 +230,12 @@ async fn run(flags: Vec<String>, port: Arc<ClientPort>, mut jobs: Receiver<Job>)
         "terminated"
     };
     let network = || port.network.join(port.number);
-    let living = life::live(config, network, signal, |running| {
+    let lifecycle = life::live(config, network, signal, |running| {
         Box::pin(port.clone().serve(running))
     });
-    match living.await {
-        Ok(End::Stopped) => Exit::Stopped,
-        Ok(End::Removed) => Exit::Removed,
+    match lifecycle.await {
+        Ok(ExitReason::Stopped) => Exit::Stopped,
+        Ok(ExitReason::Removed) => Exit::Removed,
         Err(Failure::StopTimedOut) => Exit::StopTimedOut,
         Err(error @ (Failure::Start(_) | Failure::Healing(_))) => {
             Exit::CannotStart(error.to_string())

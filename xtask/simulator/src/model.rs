@@ -1,4 +1,5 @@
-//! A plain model of etcd's keys and leases, which shares no code with the store. It replays the log and forgets nothing.
+//! A simple model of etcd's keys and leases that shares no code with the store. It replays the log and retains the full
+//! history.
 
 mod auth;
 
@@ -24,19 +25,20 @@ use crate::history::{Applied, Entry};
 #[derive(Default)]
 pub struct Model {
     pub keys: Keyspace,
-    /// The entries of writes, by their encoded requests.
-    pub writes: HashMap<Vec<u8>, Vec<Written>>,
+    /// The log entries of writes, keyed by encoded request.
+    pub writes: HashMap<Vec<u8>, Vec<WriteOutcome>>,
     /// The revisions of compactions, and when the first member applied them.
     pub compactions: Vec<(Duration, i64)>,
     pub leases: Vec<Lease>,
-    /// When the first member applied each revision, from the second on.
-    revised: Vec<Duration>,
-    /// Whether the alarm `NOSPACE` is raised.
+    /// When each revision was first applied by any member, starting with revision 2.
+    revision_times: Vec<Duration>,
+    /// Whether the `NOSPACE` alarm is raised.
     pub alarm: Timeline<bool>,
     pub auth: Auth,
 }
 
-/// The values of something, with the times at which the first member applied them. It begins with the default.
+/// The successive values of something, each with the time when a member first applied it. The initial value is the
+/// default.
 #[derive(Default)]
 pub struct Timeline<T>(Vec<(Duration, T)>);
 
@@ -49,7 +51,7 @@ impl<T: Copy + Default> Timeline<T> {
         self.0.last().map_or_else(T::default, |(_, value)| *value)
     }
 
-    /// The values that a linearizable read in this time may see.
+    /// The values that a linearizable read during this period may observe.
     pub fn during(&self, time: Range<Duration>) -> Vec<T> {
         let before = self.0.iter().rfind(|(at, _)| *at < time.start);
         let before = before.map_or_else(T::default, |(_, value)| *value);
@@ -62,11 +64,11 @@ impl<T: Copy + Default> Timeline<T> {
 }
 
 /// The index of a write's entry, and its result.
-type Written = (u64, Result<Answer, ApplyError>);
+type WriteOutcome = (u64, Result<KvResponse, ApplyError>);
 
-/// What an answer of the KV service says.
+/// The contents of a KV service response.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Answer {
+pub struct KvResponse {
     pub revision: i64,
     /// Whether the request has changed a key.
     pub changed: bool,
@@ -74,17 +76,17 @@ pub struct Answer {
     pub keys: Vec<KeyValue>,
 }
 
-/// The life of a lease, with the times at which the first member applied its entries.
+/// The lifetime of a lease, with the times when a member first applied its entries.
 #[derive(Clone, Copy, Debug)]
 pub struct Lease {
     pub id: i64,
     pub ttl: Duration,
-    pub granted: Duration,
-    pub revoked: Option<Duration>,
+    pub granted_at: Duration,
+    pub revoked_at: Option<Duration>,
 }
 
 /// The request in an entry, with its header.
-pub fn request_of(entry: &Entry) -> Option<(Request, RequestHeader)> {
+pub fn decode_request(entry: &Entry) -> Option<(Request, RequestHeader)> {
     let message = InternalRaftRequest::decode(entry.data.clone())
         .ok()
         .filter(|_| !entry.changes_members)?;
@@ -96,32 +98,35 @@ impl Model {
     pub fn replay(log: &[&Applied]) -> Model {
         let mut model = Model::default();
         for applied in log {
-            if let Some((request, header)) = request_of(&applied.entry) {
+            if let Some((request, header)) = decode_request(&applied.entry) {
                 model.apply(applied, request, &header);
             }
             model
-                .revised
+                .revision_times
                 .resize(model.keys.revision as usize - 1, applied.at);
         }
         model
     }
 
     /// When the first member applied a revision that has an event.
-    pub fn time_of(&self, revision: i64) -> Duration {
-        self.revised[revision as usize - 2]
+    pub fn revision_time(&self, revision: i64) -> Duration {
+        self.revision_times[revision as usize - 2]
     }
 
     /// The highest compaction that any member had applied at a time.
-    pub fn compacted(&self, at: Duration) -> i64 {
-        let last = self.compactions.iter().rfind(|(applied, _)| *applied <= at);
+    pub fn compact_revision_at(&self, at: Duration) -> i64 {
+        let last = self
+            .compactions
+            .iter()
+            .rfind(|(applied_at, _)| *applied_at <= at);
         last.map_or(0, |(_, revision)| *revision)
     }
 
-    /// The lease that had this id at a time, or last before it.
+    /// The lease that had this ID at the given time, or most recently before it.
     pub fn lease(&self, id: i64, at: Duration) -> Option<&Lease> {
         self.leases
             .iter()
-            .rfind(|lease| lease.id == id && lease.granted <= at)
+            .rfind(|lease| lease.id == id && lease.granted_at <= at)
     }
 
     fn apply(&mut self, applied: &Applied, request: Request, header: &RequestHeader) {
@@ -133,7 +138,7 @@ impl Model {
             Request::Txn(txn) => txn.success.iter().chain(&txn.failure).any(is_put),
             _ => false,
         };
-        let lacks_space = needs_space && self.alarm.last();
+        let is_out_of_space = needs_space && self.alarm.last();
         let (encoded, operations) = match request {
             Request::Put(put) => (put.encode_to_vec(), vec![Operation::RequestPut(put)]),
             Request::DeleteRange(delete) => (
@@ -141,26 +146,36 @@ impl Model {
                 vec![Operation::RequestDeleteRange(delete)],
             ),
             Request::Txn(txn) => {
-                let holds = txn.compare.iter().all(|compare| self.keys.holds(compare));
-                let branch = if holds { &txn.success } else { &txn.failure };
+                let succeeded = txn
+                    .compare
+                    .iter()
+                    .all(|compare| self.keys.evaluate_compare(compare));
+                let branch = if succeeded {
+                    &txn.success
+                } else {
+                    &txn.failure
+                };
                 let operations = branch
                     .iter()
                     .filter_map(|RequestOp { request }| request.clone());
                 (txn.encode_to_vec(), operations.collect())
             }
-            Request::Compaction(to)
-                if (self.compacted(at) + 1..=self.keys.revision).contains(&to.revision) =>
+            Request::Compaction(compaction)
+                if (self.compact_revision_at(at) + 1..=self.keys.revision)
+                    .contains(&compaction.revision) =>
             {
-                return self.compactions.push((at, to.revision));
+                return self.compactions.push((at, compaction.revision));
             }
-            Request::LeaseGrant(grant) if self.living(grant.id).is_none() && !lacks_space => {
+            Request::LeaseGrant(grant)
+                if self.find_live_lease(grant.id).is_none() && !is_out_of_space =>
+            {
                 let id = grant.id;
                 let ttl = Duration::from_secs(grant.ttl as u64);
                 return self.leases.push(Lease {
                     id,
                     ttl,
-                    granted: at,
-                    revoked: None,
+                    granted_at: at,
+                    revoked_at: None,
                 });
             }
             Request::LeaseRevoke(revoke) => {
@@ -171,11 +186,11 @@ impl Model {
             }
             other => return self.auth.apply(at, other, header),
         };
-        let result = match lacks_space {
+        let result = match is_out_of_space {
             true => Err(ApplyError::NoSpace),
             false => self
                 .auth
-                .permit(header)
+                .authorize(header)
                 .and_then(|()| self.write(operations)),
         };
         self.writes
@@ -184,26 +199,26 @@ impl Model {
             .push((applied.index, result));
     }
 
-    fn living(&self, id: i64) -> Option<usize> {
+    fn find_live_lease(&self, id: i64) -> Option<usize> {
         self.leases
             .iter()
-            .position(|lease| lease.id == id && lease.revoked.is_none())
+            .position(|lease| lease.id == id && lease.revoked_at.is_none())
     }
 
     /// Runs operations in one revision.
-    fn write(&mut self, operations: Vec<Operation>) -> Result<Answer, ApplyError> {
-        let lacks_lease = |put: &PutRequest| put.lease != 0 && self.living(put.lease).is_none();
-        if operations
-            .iter()
-            .any(|operation| matches!(operation, Operation::RequestPut(put) if lacks_lease(put)))
-        {
+    fn write(&mut self, operations: Vec<Operation>) -> Result<KvResponse, ApplyError> {
+        let is_lease_missing =
+            |put: &PutRequest| put.lease != 0 && self.find_live_lease(put.lease).is_none();
+        if operations.iter().any(
+            |operation| matches!(operation, Operation::RequestPut(put) if is_lease_missing(put)),
+        ) {
             return Err(ApplyError::LeaseNotFound);
         }
         let mut keys = Vec::new();
         for operation in operations {
             match operation {
                 Operation::RequestRange(range) => {
-                    keys.extend(self.keys.now(&range.key, &range.range_end))
+                    keys.extend(self.keys.current_range(&range.key, &range.range_end))
                 }
                 Operation::RequestPut(put) => {
                     keys.extend(self.keys.put(&put).filter(|_| put.prev_kv))
@@ -217,7 +232,7 @@ impl Model {
             }
         }
         let changed = self.keys.commit();
-        Ok(Answer {
+        Ok(KvResponse {
             revision: self.keys.revision,
             changed,
             keys,
@@ -225,12 +240,12 @@ impl Model {
     }
 
     fn revoke(&mut self, id: i64, at: Duration, may_write: bool) {
-        let mut keys = self.keys.now(b"", b"\0");
+        let mut keys = self.keys.current_range(b"", b"\0");
         keys.retain(|kv| kv.lease == id);
-        if let Some(lease) = self.living(id)
+        if let Some(lease) = self.find_live_lease(id)
             && (may_write || keys.is_empty())
         {
-            self.leases[lease].revoked = Some(at);
+            self.leases[lease].revoked_at = Some(at);
             for kv in keys {
                 self.keys.delete(&kv.key, b"");
             }

@@ -1,4 +1,4 @@
-//! The network between simulated members, whose links can be closed, slow, narrow or lossy for a time.
+//! The network between simulated members. Links can temporarily be blocked, slow, bandwidth-limited or lossy.
 //!
 //! Members see TCP, which hides lost packets: while a direction is closed, its bytes wait, and members notice it only by
 //! their timeouts. Member 0 has the address 10.0.0.1:2380, member 1 has 10.0.0.2:2380, and so on.
@@ -24,17 +24,17 @@ use tokio::{
 use transport_http::net::{Accepted, BoxFuture, BoxIo, Connector, PeerUrl};
 
 use crate::{
-    channel::{Receiver, Sender, Waiting, channel},
+    channel::{Receiver, Sender, Waiters, channel},
     system,
 };
 
-/// Most bytes in flight in one direction of a connection. Beyond it, the writer waits.
+/// Maximum number of bytes in flight in one direction of a connection. Beyond that, the writer blocks.
 const PIPE_BYTES_MAX: usize = 64 << 10;
-/// Most connections of a member that wait to be accepted.
+/// Maximum number of a member's connections that are waiting to be accepted.
 const BACKLOG_MAX: usize = 128;
-/// Time until TCP sends a lost packet again. It doubles with each further loss.
-const RESEND: Duration = Duration::from_millis(200);
-/// Most losses of one packet.
+/// Time until TCP retransmits a lost packet. It doubles with each further loss.
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Maximum number of times that one packet is lost.
 const LOSSES_MAX: usize = 4;
 const CLIENT_PORT: &str = "2379";
 
@@ -46,19 +46,19 @@ pub struct Network(Arc<Mutex<State>>);
 struct State {
     links: BTreeMap<(usize, usize), Link>,
     /// Where new connections to a member arrive.
-    listening: BTreeMap<(usize, Door), Sender<End>>,
+    listeners: BTreeMap<(usize, PortKind), Sender<Endpoint>>,
     /// Each direction of each connection, until nobody reads it any more.
     pipes: BTreeMap<usize, Pipe>,
-    pipes_ever: usize,
-    /// For each link, the bytes that were written to it, and when it has sent them all.
+    last_pipe_id: usize,
+    /// For each link, the number of bytes written to it, and when it will have sent them all.
     traffic: BTreeMap<(usize, usize), (usize, Duration)>,
-    /// Connections that cannot begin yet.
-    connecting: Waiting,
+    /// Connection attempts that cannot proceed yet.
+    connecting: Waiters,
 }
 
 /// What listens on a port.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Door {
+pub enum PortKind {
     Peers,
     Clients,
 }
@@ -66,25 +66,25 @@ pub enum Door {
 /// The state of one direction between two members.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub struct Link {
-    /// No byte arrives.
+    /// No bytes are delivered.
     pub is_closed: bool,
     /// No connection can be opened in this direction.
-    pub refuses: bool,
-    /// Like `refuses`, but the connections that were opened in this direction are also reset.
-    pub rejects: bool,
-    /// Longest time that a packet takes.
+    pub refuses_connections: bool,
+    /// Like `refuses_connections`, but existing connections that were opened in this direction are also reset.
+    pub resets_connections: bool,
+    /// Maximum latency of a packet.
     pub delay: Duration,
-    /// Share of the packets that are lost.
+    /// Fraction of packets that are lost.
     pub loss: f64,
     /// Its bandwidth in bytes per second, which all connections share.
     pub rate: Option<u64>,
 }
 
 impl Link {
-    /// The time that the next packet takes.
-    fn time(&self) -> Duration {
+    /// Returns the latency of the next packet.
+    fn sample_latency(&self) -> Duration {
         let losses = (0..LOSSES_MAX).take_while(|_| rand::random_bool(self.loss));
-        self.delay.mul_f64(rand::random()) + RESEND * ((1 << losses.count()) - 1)
+        self.delay.mul_f64(rand::random()) + RETRANSMIT_TIMEOUT * ((1 << losses.count()) - 1)
     }
 }
 
@@ -93,14 +93,14 @@ struct Pipe {
     /// The members that write and read.
     link: (usize, usize),
     /// The members that opened and accepted the connection.
-    opened: (usize, usize),
-    /// What is on the way, with the time of its arrival.
+    endpoints: (usize, usize),
+    /// The data in flight, with arrival times.
     chunks: VecDeque<(Duration, Vec<u8>)>,
     bytes: usize,
     /// Nothing more will be written.
     is_finished: bool,
-    reader: Waiting,
-    writer: Waiting,
+    reader: Waiters,
+    writer: Waiters,
 }
 
 impl Pipe {
@@ -118,22 +118,22 @@ impl Drop for Pipe {
 }
 
 impl Network {
-    /// What a member needs to take part. Call it on the member's runtime.
+    /// Returns what a member needs to use the network. Call it on the member's runtime.
     pub fn join(&self, member: usize) -> PeerNetwork {
         PeerNetwork {
-            connector: Arc::new(Port {
+            connector: Arc::new(MemberConnector {
                 network: self.clone(),
                 member,
             }),
-            accepted: Some(self.listen(member, Door::Peers)),
+            accepted: Some(self.listen(member, PortKind::Peers)),
         }
     }
 
-    /// Opens a port, in place of what has listened there. Call it on the member's runtime.
-    pub fn listen(&self, member: usize, door: Door) -> mpsc::Receiver<Accepted> {
+    /// Opens a port, replacing any previous listener. Call it on the member's runtime.
+    pub fn listen(&self, member: usize, port_kind: PortKind) -> mpsc::Receiver<Accepted> {
         let (sender, connections) = channel();
-        let earlier = self.0.lock().listening.insert((member, door), sender);
-        earlier.iter().for_each(Sender::close);
+        let previous = self.0.lock().listeners.insert((member, port_kind), sender);
+        previous.iter().for_each(Sender::close);
         let (accepted, receiver) = mpsc::channel(BACKLOG_MAX);
         tokio::spawn(accept(connections, accepted));
         receiver
@@ -142,15 +142,15 @@ impl Network {
     /// Closes all connections of a member, and refuses new ones until it joins again. Its last bytes still arrive.
     pub fn leave(&self, member: usize) {
         // Dropped without the lock, because it may hold connections.
-        let _listeners = [Door::Peers, Door::Clients]
-            .map(|door| self.0.lock().listening.remove(&(member, door)));
+        let _listeners = [PortKind::Peers, PortKind::Clients]
+            .map(|port_kind| self.0.lock().listeners.remove(&(member, port_kind)));
         let pipes = &mut self.0.lock().pipes;
         pipes.retain(|_, pipe| pipe.link.1 != member);
-        let written = pipes.values_mut().filter(|pipe| pipe.link.0 == member);
-        written.for_each(Pipe::finish);
+        let outgoing = pipes.values_mut().filter(|pipe| pipe.link.0 == member);
+        outgoing.for_each(Pipe::finish);
     }
 
-    /// Breaks all connections of a member. Bytes on the way are lost.
+    /// Resets all connections of a member. Bytes in flight are lost.
     pub fn reset(&self, member: usize) {
         let pipes = &mut self.0.lock().pipes;
         pipes.retain(|_, pipe| pipe.link.0 != member && pipe.link.1 != member);
@@ -165,15 +165,15 @@ impl Network {
             .collect()
     }
 
-    /// Changes the direction from one member to another.
+    /// Sets the state of the link from one member to another.
     pub fn set_link(&self, from: usize, to: usize, link: Link) {
         let state = &mut *self.0.lock();
         if state.links.insert((from, to), link) == Some(link) {
             return;
         }
         state.connecting.wake();
-        if link.rejects {
-            state.pipes.retain(|_, pipe| pipe.opened != (from, to));
+        if link.resets_connections {
+            state.pipes.retain(|_, pipe| pipe.endpoints != (from, to));
         }
         let pipes = state.pipes.values_mut();
         for pipe in pipes.filter(|pipe| pipe.link == (from, to)) {
@@ -187,24 +187,24 @@ impl State {
         self.links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    fn add_pipe(&mut self, link: (usize, usize), opened: (usize, usize)) -> usize {
+    fn add_pipe(&mut self, link: (usize, usize), endpoints: (usize, usize)) -> usize {
         let pipe = Pipe {
             link,
-            opened,
+            endpoints,
             chunks: VecDeque::new(),
             bytes: 0,
             is_finished: false,
-            reader: Waiting::default(),
-            writer: Waiting::default(),
+            reader: Waiters::default(),
+            writer: Waiters::default(),
         };
-        self.pipes_ever += 1;
-        self.pipes.insert(self.pipes_ever, pipe);
-        self.pipes_ever
+        self.last_pipe_id += 1;
+        self.pipes.insert(self.last_pipe_id, pipe);
+        self.last_pipe_id
     }
 }
 
-/// Hands new connections over to the member.
-async fn accept(mut connections: Receiver<End>, accepted: mpsc::Sender<Accepted>) {
+/// Forwards new connections to the member.
+async fn accept(mut connections: Receiver<Endpoint>, accepted: mpsc::Sender<Accepted>) {
     while let Some(connection) = connections.receive().await {
         let from = SocketAddr::from(([10, 0, 0, connection.peer as u8 + 1], 40_000));
         if accepted
@@ -219,62 +219,64 @@ async fn accept(mut connections: Receiver<End>, accepted: mpsc::Sender<Accepted>
 
 /// The first URL of a member.
 pub fn url(member: usize) -> String {
-    format!("http://{}2380", address(member))
+    format!("http://{}2380", address_prefix(member))
 }
 
-/// The URL at which a healing member calls another one.
+/// The URL at which a self-healing member contacts another member.
 pub fn client_url(member: usize) -> String {
-    format!("http://{}{CLIENT_PORT}", address(member))
+    format!("http://{}{CLIENT_PORT}", address_prefix(member))
 }
 
 /// The URL of a member after an update.
 pub fn second_url(member: usize) -> String {
-    format!("http://{}2381", address(member))
+    format!("http://{}2381", address_prefix(member))
 }
 
-/// What all URLs of a member have before the port.
-pub fn address(member: usize) -> String {
+/// The part that precedes the port in all URLs of a member.
+pub fn address_prefix(member: usize) -> String {
     format!("10.0.0.{}:", member + 1)
 }
 
-/// Where a member opens its connections.
-struct Port {
+/// Opens a member's outgoing connections.
+struct MemberConnector {
     network: Network,
     member: usize,
 }
 
-impl Connector for Port {
+impl Connector for MemberConnector {
     fn connect<'a>(&'a self, to: &'a PeerUrl, _: Duration) -> BoxFuture<'a, io::Result<BoxIo>> {
-        Box::pin(poll_fn(|context| {
-            let Port { network, member } = self;
+        Box::pin(poll_fn(|cx| {
+            let MemberConnector { network, member } = self;
             let mut state = network.0.lock();
             let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
-            let is_asked = |(peer, door): &(usize, Door)| {
-                let port = to.authority().strip_prefix(&address(*peer));
-                port.is_some_and(|port| (port == CLIENT_PORT) == (*door == Door::Clients))
+            let is_target = |(peer, port_kind): &(usize, PortKind)| {
+                let port = to.authority().strip_prefix(&address_prefix(*peer));
+                port.is_some_and(|port| (port == CLIENT_PORT) == (*port_kind == PortKind::Clients))
             };
-            let Some((peer, door)) = state.listening.keys().copied().find(is_asked) else {
+            let Some((peer, port_kind)) = state.listeners.keys().copied().find(is_target) else {
                 return Poll::Ready(Err(refused));
             };
-            if state.link(*member, peer).refuses || state.link(*member, peer).rejects {
+            if state.link(*member, peer).refuses_connections
+                || state.link(*member, peer).resets_connections
+            {
                 return Poll::Ready(Err(refused));
             } else if state.link(*member, peer).is_closed || state.link(peer, *member).is_closed {
-                state.connecting.add(context.waker());
+                state.connecting.add(cx.waker());
                 return Poll::Pending;
             }
-            let there = state.add_pipe((*member, peer), (*member, peer));
-            let back = state.add_pipe((peer, *member), (*member, peer));
-            let end = |peer, reads, writes| End {
+            let outbound = state.add_pipe((*member, peer), (*member, peer));
+            let inbound = state.add_pipe((peer, *member), (*member, peer));
+            let endpoint = |peer, read_pipe, write_pipe| Endpoint {
                 network: network.clone(),
                 peer,
-                reads,
-                writes,
+                read_pipe,
+                write_pipe,
             };
-            let listener = state.listening[&(peer, door)].clone();
-            // A listener that has ended drops the connection, which needs the lock.
+            let listener = state.listeners[&(peer, port_kind)].clone();
+            // A closed listener drops the connection, which takes the lock.
             drop(state);
-            listener.send(end(*member, there, back));
-            Poll::Ready(Ok(Box::new(end(peer, back, there)) as BoxIo))
+            listener.send(endpoint(*member, outbound, inbound));
+            Poll::Ready(Ok(Box::new(endpoint(peer, inbound, outbound)) as BoxIo))
         }))
     }
 
@@ -284,34 +286,34 @@ impl Connector for Port {
 }
 
 /// One end of a connection.
-struct End {
+struct Endpoint {
     network: Network,
     peer: usize,
     /// The pipes that this end reads and writes.
-    reads: usize,
-    writes: usize,
+    read_pipe: usize,
+    write_pipe: usize,
 }
 
-impl AsyncRead for End {
+impl AsyncRead for Endpoint {
     fn poll_read(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let State { pipes, links, .. } = &mut *self.network.0.lock();
-        let Some(pipe) = pipes.get_mut(&self.reads) else {
+        let Some(pipe) = pipes.get_mut(&self.read_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         let is_closed = links.get(&pipe.link).is_some_and(|link| link.is_closed);
         if is_closed || (pipe.chunks.is_empty() && !pipe.is_finished) {
-            pipe.reader.add(context.waker());
+            pipe.reader.add(cx.waker());
             return Poll::Pending;
         }
         let Some((arrival, chunk)) = pipe.chunks.front_mut() else {
             return Poll::Ready(Ok(()));
         };
         if system::now() < *arrival {
-            pipe.reader.add(context.waker());
+            pipe.reader.add(cx.waker());
             pipe.reader.wake_at(*arrival);
             return Poll::Pending;
         }
@@ -327,10 +329,10 @@ impl AsyncRead for End {
     }
 }
 
-impl AsyncWrite for End {
+impl AsyncWrite for Endpoint {
     fn poll_write(
         self: Pin<&mut Self>,
-        context: &mut Context<'_>,
+        cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let State {
@@ -339,25 +341,25 @@ impl AsyncWrite for End {
             traffic,
             ..
         } = &mut *self.network.0.lock();
-        let open = pipes.get_mut(&self.writes);
-        let Some(pipe) = open.filter(|pipe| !pipe.is_finished) else {
+        let write_end = pipes.get_mut(&self.write_pipe);
+        let Some(pipe) = write_end.filter(|pipe| !pipe.is_finished) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
         let count = bytes.len().min(PIPE_BYTES_MAX - pipe.bytes);
         if bytes.is_empty() {
             return Poll::Ready(Ok(0));
         } else if count == 0 {
-            pipe.writer.add(context.waker());
+            pipe.writer.add(cx.waker());
             return Poll::Pending;
         }
-        system::output(&bytes[..count]);
+        system::record_output(&bytes[..count]);
         let link = links.get(&pipe.link).copied().unwrap_or_default();
-        let (carried, sent_at) = traffic.entry(pipe.link).or_default();
-        *carried += count;
+        let (total_bytes, sent_at) = traffic.entry(pipe.link).or_default();
+        *total_bytes += count;
         *sent_at = link.rate.map_or(system::now(), |rate| {
             system::now().max(*sent_at) + Duration::from_secs_f64(count as f64 / rate as f64)
         });
-        let arrival = *sent_at + link.time();
+        let arrival = *sent_at + link.sample_latency();
         // Bytes stay in order.
         let last = pipe.chunks.back().map(|(arrival, _)| *arrival);
         let arrival = arrival.max(last.unwrap_or_default());
@@ -372,19 +374,19 @@ impl AsyncWrite for End {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(pipe) = self.network.0.lock().pipes.get_mut(&self.writes) {
+        if let Some(pipe) = self.network.0.lock().pipes.get_mut(&self.write_pipe) {
             pipe.finish();
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl Drop for End {
+impl Drop for Endpoint {
     fn drop(&mut self) {
         let pipes = &mut self.network.0.lock().pipes;
-        if let Some(pipe) = pipes.get_mut(&self.writes) {
+        if let Some(pipe) = pipes.get_mut(&self.write_pipe) {
             pipe.finish();
         }
-        pipes.remove(&self.reads);
+        pipes.remove(&self.read_pipe);
     }
 }

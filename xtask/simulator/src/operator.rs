@@ -1,4 +1,4 @@
-//! Lets the faults of a plan happen, and adds and removes members as etcd's guides say: one at a time.
+//! Injects the faults of a plan, and adds and removes members one at a time, as etcd's guides recommend.
 
 mod loss;
 mod members_file;
@@ -22,91 +22,95 @@ use tokio::{
 };
 
 use crate::{
-    client::{Client, may_have_worked},
+    client::{Client, may_have_been_proposed},
     cluster::Cluster,
-    history::Harm,
+    history::InjectedFault,
     ledger::Request,
     member::replica_id,
-    network::{address, second_url, url},
+    network::{address_prefix, second_url, url},
     plan::{Connections, Fault, Listing, MEMBERS_MAX, Strike},
     replicas, system,
 };
 
-/// Longest wait for a cue. After it, the fault happens anyway.
-const CUE_MAX: Duration = Duration::from_secs(8);
-/// Pause before a refused change is tried again.
-const RETRY: Duration = Duration::from_millis(300);
+/// Maximum time to wait for a cue. After that, the fault is injected anyway.
+const CUE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Delay before a rejected change is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 pub struct Operator {
     cluster: Arc<Cluster>,
-    /// The number of the next new machine. Locked during a change of the members.
-    next: Mutex<usize>,
-    /// All faults share it, except the loss of files.
-    turn: RwLock<()>,
-    /// Locked while the disks of a machine are swapped, and while a stranger has its address.
-    machines: [Mutex<()>; MEMBERS_MAX],
+    /// The number of the next new machine. Locked during a membership change.
+    next_machine: Mutex<usize>,
+    /// Held shared by all faults, except for data losses, which hold it exclusively.
+    fault_lock: RwLock<()>,
+    /// Locked while a machine's disks are swapped, and while an unrelated server occupies its address.
+    machine_locks: [Mutex<()>; MEMBERS_MAX],
     /// Every version of the members file so far.
-    versions: parking_lot::Mutex<Vec<Listing>>,
+    listing_versions: parking_lot::Mutex<Vec<Listing>>,
 }
 
 impl Operator {
     pub fn new(cluster: Arc<Cluster>) -> Operator {
-        let next = Mutex::new(cluster.numbers().len());
-        let turn = RwLock::new(());
+        let next_machine = Mutex::new(cluster.machine_ids().len());
+        let fault_lock = RwLock::new(());
         Operator {
-            versions: vec![cluster.settings.first_listing()].into(),
+            listing_versions: vec![cluster.settings.first_listing()].into(),
             cluster,
-            next,
-            turn,
-            machines: Default::default(),
+            next_machine,
+            fault_lock,
+            machine_locks: Default::default(),
         }
     }
 
-    /// Lets a fault happen, and ends it after `time`.
-    pub async fn strike(&self, strike: Strike, time: Duration) {
+    /// Injects a fault, and clears it after `duration`.
+    pub async fn run_strike(&self, planned_fault: Strike, duration: Duration) {
         let cluster = &self.cluster;
-        let fault = strike.fault;
+        let fault = planned_fault.fault;
         let client = &mut Client::new(cluster.clone(), rand::random());
         if let Fault::Edit(listing) = fault {
-            return self.edit(listing, time).await;
+            return self.edit_members_file(listing, duration).await;
         } else if let Fault::Reattach { size, replaced } = fault {
-            return self.reattach(client, size, replaced, time).await;
+            return self.reattach(client, size, replaced, duration).await;
         } else if fault == Fault::Forgotten {
-            return self.power_on_forgotten(time).await;
+            return self.power_on_forgotten(duration).await;
         } else if fault == Fault::Stray {
-            return self.list_stray(time).await;
+            return self.list_stray(duration).await;
         } else if fault == Fault::Rollback && cluster.settings.members_file {
-            return self.roll_back(client, strike.first, time).await;
+            return self.roll_back(client, planned_fault.first, duration).await;
         } else if fault.loses_data() && cluster.settings.members_file {
-            return self.lose_listed(&strike).await;
+            return self.lose_data_with_members_file(&planned_fault).await;
         } else if fault.loses_data() && cluster.settings.mistakes {
-            return self.make_mistake(client, &strike, time).await;
+            return self.make_mistake(client, &planned_fault, duration).await;
         } else if fault.loses_data() {
-            return self.lose_data(client, &strike, time).await;
+            return self.lose_data(client, &planned_fault, duration).await;
         }
-        let _shared = self.turn.read().await;
-        let cued = self.cued(&strike).await;
-        let harm = self.aim(&strike, cued);
+        let _shared_guard = self.fault_lock.read().await;
+        let cue_member = self.wait_for_cue(&planned_fault).await;
+        let injected = self.choose_targets(&planned_fault, cue_member);
         if fault == Fault::MoveLeader {
-            let moving = self.move_leader(client, harm.members[0]);
-            self.record(&harm, moving).await;
+            let transfer = self.move_leader(client, injected.members[0]);
+            self.record_fault(&injected, transfer).await;
         } else if fault == Fault::Clone {
-            self.run_clones(&harm, time).await;
+            self.run_clones(&injected, duration).await;
         } else if fault.changes_members() {
-            self.change_members(client, &harm, time).await;
+            self.change_members(client, &injected, duration).await;
         } else {
-            let cue = cued.and(strike.cue);
+            let cue = cue_member.and(planned_fault.cue);
             let cue = cue.map(|(text, ms)| format!(", {ms} ms after {text:?}"));
-            self.tell(&harm, &format!(" for {time:?}{}", cue.unwrap_or_default()));
-            self.record(&harm, cluster.suffer(&harm, sleep(time))).await;
+            self.log_fault(
+                &injected,
+                &format!(" for {duration:?}{}", cue.unwrap_or_default()),
+            );
+            self.record_fault(&injected, cluster.inject_fault(&injected, sleep(duration)))
+                .await;
         }
     }
 
-    /// Chooses the members that a fault hits.
-    fn aim(&self, strike: &Strike, cued: Option<usize>) -> Harm {
+    /// Chooses the members that a fault affects.
+    fn choose_targets(&self, strike: &Strike, cue_member: Option<usize>) -> InjectedFault {
         let cluster = &self.cluster;
-        let mut members = cluster.numbers();
-        let origin = cued.unwrap_or_else(|| cluster.leader());
+        let mut members = cluster.machine_ids();
+        let origin = cue_member.unwrap_or_else(|| cluster.leader());
         let origin = members.iter().position(|number| *number == origin);
         let first = (origin.unwrap_or_default() + strike.first) % members.len();
         members.rotate_left(first);
@@ -115,32 +119,32 @@ impl Operator {
             fault if fault.loses_data() && !cluster.settings.mistakes => 1,
             _ => strike.members.max(1),
         });
-        let has_two_disks = cluster.journal.open().history.settings.log_disk;
-        Harm {
+        let has_two_disks = cluster.journal.lock().history.settings.log_disk;
+        InjectedFault {
             fault: strike.fault,
             members,
             disk: strike.disk.filter(|_| {
-                has_two_disks && (strike.fault.hits_disk() || strike.fault == Fault::LateVolume)
+                has_two_disks && (strike.fault.affects_disk() || strike.fault == Fault::LateVolume)
             }),
         }
     }
 
-    /// Tells of a fault in the report, and counts it.
-    fn tell(&self, harm: &Harm, more: &str) {
-        let Harm {
+    /// Adds a fault to the report, and counts it.
+    fn log_fault(&self, injected: &InjectedFault, suffix: &str) {
+        let InjectedFault {
             fault,
             members,
             disk,
-        } = harm;
+        } = injected;
         let names: Vec<_> = members.iter().map(|number| format!("n{number}")).collect();
         let disk = disk.map(|disk| format!(" ({disk:?})")).unwrap_or_default();
         let journal = &self.cluster.journal;
-        journal.tell(format!("{}: {fault:?}{disk}{more}", names.join(" ")));
+        journal.record_event(format!("{}: {fault:?}{disk}{suffix}", names.join(" ")));
         let kind = match fault {
             Fault::Kill => "kills",
             Fault::Reject(_) => "false refusals",
             Fault::PowerLoss => "power losses",
-            Fault::Cut if members.len() < self.cluster.numbers().len() => "partitions",
+            Fault::Cut if members.len() < self.cluster.machine_ids().len() => "partitions",
             Fault::HungDisk { .. } => "hung disks",
             Fault::Wipe => "lost directories",
             Fault::Rollback => "rollbacks",
@@ -155,54 +159,66 @@ impl Operator {
             Fault::Rollout => "steps of a rollout",
             _ => return,
         };
-        journal.open().count(kind);
+        journal.lock().count(kind);
     }
 
-    /// Records that a fault is at work until `during` has ended.
-    async fn record<T>(&self, harm: &Harm, during: impl Future<Output = T>) -> T {
-        let begun = system::now();
+    /// Records that a fault is active until `during` completes.
+    async fn record_fault<T>(
+        &self,
+        injected: &InjectedFault,
+        during: impl Future<Output = T>,
+    ) -> T {
+        let started = system::now();
         let result = during.await;
-        let mut pages = self.cluster.journal.open();
-        pages.count("faults");
-        let time = begun..system::now();
-        pages.history.faults.push((time, harm.clone()));
+        let mut journal = self.cluster.journal.lock();
+        journal.count("faults");
+        let time = started..system::now();
+        journal.history.faults.push((time, injected.clone()));
         result
     }
 
-    /// Changes the members, unless another change is under way.
-    async fn change_members(&self, client: &mut Client, harm: &Harm, time: Duration) {
-        let Ok(mut next) = self.next.try_lock() else {
+    /// Changes the membership, unless another change is in progress.
+    async fn change_members(
+        &self,
+        client: &mut Client,
+        injected: &InjectedFault,
+        duration: Duration,
+    ) {
+        let Ok(mut next_machine) = self.next_machine.try_lock() else {
             return;
         };
-        let fault = harm.fault;
-        let member = harm.members[0];
-        let size = || self.cluster.numbers().len();
-        let changing = async {
+        let fault = injected.fault;
+        let member = injected.members[0];
+        let size = || self.cluster.machine_ids().len();
+        let change = async {
             if fault == Fault::Update {
-                return self.update(client, member).await;
+                return self.update_peer_url(client, member).await;
             }
             if matches!(fault, Fault::Remove | Fault::Replace) && size() > 1 {
                 self.remove(client, member).await;
             }
             if fault != Fault::Remove && size() < MEMBERS_MAX {
-                let learns = (fault != Fault::Add).then_some(time);
+                let learner_time = (fault != Fault::Add).then_some(duration);
                 match self.cluster.settings.replica {
-                    true => self.add_replica(client, *next, learns).await,
-                    false => self.add(client, *next, learns).await,
+                    true => self.add_replica(client, *next_machine, learner_time).await,
+                    false => self.add(client, *next_machine, learner_time).await,
                 }
-                *next += 1;
+                *next_machine += 1;
             }
         };
-        self.record(harm, changing).await;
+        self.record_fault(injected, change).await;
     }
 
-    /// Waits for the cue of a fault, and the time after it. Returns the member that has logged it.
-    async fn cued(&self, strike: &Strike) -> Option<usize> {
+    /// Waits for a fault's cue and for the delay after it. Returns the member that logged the cue.
+    async fn wait_for_cue(&self, strike: &Strike) -> Option<usize> {
         let (text, ms) = strike.cue.as_ref()?;
         let delay = Duration::from_millis(*ms);
-        let member = timeout(CUE_MAX, self.cluster.journal.cue(text).receive())
-            .await
-            .ok()?;
+        let member = timeout(
+            CUE_TIMEOUT,
+            self.cluster.journal.subscribe_to_cue(text).receive(),
+        )
+        .await
+        .ok()?;
         // The shortest sleep takes a millisecond.
         if !delay.is_zero() {
             sleep(delay).await;
@@ -213,17 +229,17 @@ impl Operator {
     async fn move_leader(&self, client: &mut Client, to: usize) {
         if self.cluster.settings.replica {
             client.member = self.cluster.leader();
-            // Any result is right.
-            return drop(replicas::ask(client, Request::HandOver(replica_id(to))).await);
+            // Any result is acceptable.
+            return drop(replicas::send_request(client, Request::HandOver(replica_id(to))).await);
         }
-        let Some(member) = find(client, to).await else {
+        let Some(member) = find_member(client, to).await else {
             return;
         };
         self.cluster
             .journal
-            .tell(format!("the operator asks n{to} to lead"));
+            .record_event(format!("the operator asks n{to} to lead"));
         client.member = self.cluster.leader();
-        // Any result is right.
+        // Any result is acceptable.
         let _ = client
             .call(MoveLeaderRequest {
                 target_id: member.id,
@@ -231,130 +247,138 @@ impl Operator {
             .await;
     }
 
-    /// As [`add`](Operator::add), for a replica. It is always a learner first.
-    async fn add_replica(&self, client: &mut Client, number: usize, learns: Option<Duration>) {
-        replicas::insist(client, Request::AddLearner(replica_id(number), url(number))).await;
+    /// Like [`add`](Operator::add), but for a replica, which always starts as a learner.
+    async fn add_replica(
+        &self,
+        client: &mut Client,
+        number: usize,
+        learner_time: Option<Duration>,
+    ) {
+        replicas::retry_until_ok(client, Request::AddLearner(replica_id(number), url(number)))
+            .await;
         self.cluster
-            .add(number, [self.cluster.numbers(), vec![number]].concat());
-        self.changed(format!("n{number} is added as a learner"));
-        sleep(learns.unwrap_or_default()).await;
-        replicas::insist(client, Request::Promote(replica_id(number))).await;
-        self.changed(format!("n{number} is promoted"));
+            .add(number, [self.cluster.machine_ids(), vec![number]].concat());
+        self.record_membership_change(format!("n{number} is added as a learner"));
+        sleep(learner_time.unwrap_or_default()).await;
+        replicas::retry_until_ok(client, Request::Promote(replica_id(number))).await;
+        self.record_membership_change(format!("n{number} is promoted"));
     }
 
-    /// Adds a member. With a time, it is a learner for so long.
-    async fn add(&self, client: &mut Client, number: usize, learns: Option<Duration>) {
+    /// Adds a member. If `learner_time` is set, it stays a learner for that long.
+    async fn add(&self, client: &mut Client, number: usize, learner_time: Option<Duration>) {
         let request = MemberAddRequest {
             peer_urls: vec![url(number)],
-            is_learner: learns.is_some(),
+            is_learner: learner_time.is_some(),
         };
-        let initial = [self.cluster.numbers(), vec![number]].concat();
+        let initial_members = [self.cluster.machine_ids(), vec![number]].concat();
         let id = loop {
-            // A request without an answer may have worked, so the list decides.
-            let answer = client.call(request.clone()).await;
-            let found = find(client, number).await;
-            // If it has, the cluster may need the new voter before it can answer again.
-            if found.is_some() || answer.is_err_and(|error| may_have_worked(&error)) {
-                self.cluster.add(number, initial.clone());
+            // A request that got no response may still have succeeded, so the member list decides.
+            let response = client.call(request.clone()).await;
+            let found = find_member(client, number).await;
+            // If it did, the cluster may need the new voter before it can respond again.
+            if found.is_some() || response.is_err_and(|error| may_have_been_proposed(&error)) {
+                self.cluster.add(number, initial_members.clone());
             }
             match found {
                 Some(member) => break member.id,
-                None => sleep(RETRY).await,
+                None => sleep(RETRY_DELAY).await,
             }
         };
-        let role = learns.map_or("voter", |_| "learner");
-        self.changed(format!("n{number} is added as a {role}"));
+        let role = learner_time.map_or("voter", |_| "learner");
+        self.record_membership_change(format!("n{number} is added as a {role}"));
         while !self
             .cluster
             .member(number)
             .is_some_and(|member| member.is_ready())
         {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
-        if let Some(time) = learns {
-            sleep(time).await;
+        if let Some(learner_duration) = learner_time {
+            sleep(learner_duration).await;
             while !is_done(
                 client.call(MemberPromoteRequest { id }).await,
                 ApplyError::MemberNotLearner,
             ) {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
-            self.changed(format!("n{number} is promoted"));
+            self.record_membership_change(format!("n{number} is promoted"));
         }
     }
 
-    async fn update(&self, client: &mut Client, number: usize) {
+    async fn update_peer_url(&self, client: &mut Client, number: usize) {
         if self.cluster.settings.replica {
-            replicas::insist(
+            replicas::retry_until_ok(
                 client,
                 Request::SetUrl(replica_id(number), second_url(number)),
             )
             .await;
         } else {
             let request = MemberUpdateRequest {
-                id: id_of(client, number).await,
+                id: member_id(client, number).await,
                 peer_urls: vec![second_url(number)],
             };
             while !is_done(
                 client.call(request.clone()).await,
                 ApplyError::PeerUrlExists,
             ) {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
         self.cluster.use_second_url(number);
-        self.changed(format!("n{number} has another URL"));
+        self.record_membership_change(format!("n{number} has another URL"));
     }
 
     async fn remove(&self, client: &mut Client, number: usize) {
-        let id = id_of(client, number).await;
+        let id = member_id(client, number).await;
         self.cluster.expect_removal(number);
         self.cluster
             .journal
-            .tell(format!("the operator asks to remove n{number}"));
+            .record_event(format!("the operator asks to remove n{number}"));
         if self.cluster.settings.replica {
-            replicas::insist(client, Request::Remove(id)).await;
+            replicas::retry_until_ok(client, Request::Remove(id)).await;
         } else {
             while !is_done(
                 client.call(MemberRemoveRequest { id }).await,
                 ApplyError::MemberNotFound,
             ) {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         }
-        self.changed(format!("n{number} is removed"));
-        sleep(RETRY).await;
+        self.record_membership_change(format!("n{number} is removed"));
+        sleep(RETRY_DELAY).await;
         self.cluster.remove(number);
     }
 
-    fn changed(&self, text: String) {
-        self.cluster.journal.tell(text);
-        self.cluster.journal.open().count("changes of members");
+    fn record_membership_change(&self, text: String) {
+        self.cluster.journal.record_event(text);
+        self.cluster.journal.lock().count("changes of members");
     }
 }
 
-/// Looks for the member on a machine in the list of the client's member.
-async fn find(client: &mut Client, number: usize) -> Option<Member> {
+/// Looks up the member on a machine in the member list of the member that the client is connected to.
+async fn find_member(client: &mut Client, number: usize) -> Option<Member> {
     let list = client.call(MemberListRequest::default()).await.ok()?;
-    let is_its = |url: &String| url.contains(&address(number));
+    let is_machine_url = |url: &String| url.contains(&address_prefix(number));
     list.members
         .into_iter()
-        .find(|member| member.peer_urls.iter().any(is_its))
+        .find(|member| member.peer_urls.iter().any(is_machine_url))
 }
 
-async fn id_of(client: &mut Client, number: usize) -> u64 {
+async fn member_id(client: &mut Client, number: usize) -> u64 {
     if client.cluster.settings.replica {
         return replica_id(number);
     }
     loop {
-        match find(client, number).await {
+        match find_member(client, number).await {
             Some(member) => return member.id,
-            None => sleep(RETRY).await,
+            None => sleep(RETRY_DELAY).await,
         }
     }
 }
 
-/// Whether a change is made. An earlier request may have made it; the answer is `already` then.
-fn is_done<T>(answer: Result<T, ServerError>, already: ApplyError) -> bool {
-    answer.err().is_none_or(|error| error == already.into())
+/// Whether a change has been made. If an earlier request made it, the response is `already_done_error`.
+fn is_done<T>(response: Result<T, ServerError>, already_done_error: ApplyError) -> bool {
+    response
+        .err()
+        .is_none_or(|error| error == already_done_error.into())
 }

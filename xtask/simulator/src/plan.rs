@@ -1,6 +1,7 @@
-//! What happens in a run: plain data that exists before it, so that it can be printed, read and shortened.
+//! The plan of a run: plain data that is generated beforehand, so that it can be printed, parsed and shrunk.
 //!
-//! As text, a plan has a line of JSON for the settings and one for each step. Lines that begin with `#` are comments.
+//! In text form, a plan has one line of JSON for the settings and one for each step. Lines that start with `#` are
+//! comments.
 
 mod random;
 
@@ -8,18 +9,19 @@ use std::{fmt, ops::Not, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// Most members of a cluster.
+/// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 5;
-/// The slowest and the fastest clock, in percent.
+/// The slowest and the fastest clock rate, in percent.
 pub const CLOCK_RATES: [u32; 2] = [90, 110];
 
 /// The file that holds the root password on each machine with a members file.
 pub const ROOT_PASSWORD_FILE: &str = "/password";
 
-/// Largest command of a replica. A ledger does not keep these bytes, so more would show nothing.
+/// Maximum size of a replica's command. The ledger does not store these bytes, so larger commands would test nothing
+/// more.
 const REPLICA_BYTES_MAX: usize = 3000;
 
-/// All that is decided before a run.
+/// Everything that is decided before a run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub settings: Settings,
@@ -30,28 +32,28 @@ pub struct Plan {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Decides the order of threads, and all random numbers of members, disks and network.
+    /// Determines the thread schedule, and all random numbers used by the members, the disks and the network.
     pub seed: u64,
     /// Number of members at the start.
     pub members: usize,
-    /// Longest time of a sync without a fault.
+    /// Maximum duration of a sync when no fault is active.
     pub disk_us: u64,
-    /// Longest time of a packet without a fault.
+    /// Maximum latency of a packet when no fault is active.
     pub network_us: u64,
-    /// The speed of each member's clock, in percent; 100 for those that are left out.
+    /// The speed of each member's clock, in percent; 100 for members that are omitted.
     pub clock_rates: Vec<u32>,
-    /// Flags of etcd, the same for all members.
+    /// The etcd flags, which are the same for all members.
     pub flags: Vec<String>,
     /// Whether each member has a second disk for its log (`--wal-dir`).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub log_disk: bool,
-    /// Whether the members are replicas with a ledger, and not servers. A second disk is then that of the ledger.
+    /// Whether the members are replicas with a ledger instead of servers. A second disk then holds the ledger.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub replica: bool,
-    /// Whether the members have `--self-heal`. Then the operator replaces none that has lost files.
+    /// Whether the members run with `--self-heal`. If so, the operator does not replace members that have lost files.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub heals: bool,
-    /// Whether members that heal lose files in any number. Then only the checks of mistakes apply.
+    /// Whether any number of self-healing members may lose files. If so, only the operator-mistake checks apply.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub mistakes: bool,
     /// Whether all machines run with `--members-file`. The first list has the first `members` of them.
@@ -60,7 +62,7 @@ pub struct Settings {
     /// Whether the only faults are graceful restarts and leadership transfers, so that no request may fail.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub graceful: bool,
-    /// Whether each member sends a continuous backup to a further disk of its machine.
+    /// Whether each member sends a continuous backup to an extra disk on its machine.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub backup: bool,
     /// For how long the backup directory of each new machine is missing.
@@ -68,7 +70,7 @@ pub struct Settings {
     pub bucket_outage_ms: Option<u64>,
 }
 
-/// A fault or a client, with its time.
+/// A fault or a client, with its start time and duration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Step {
     pub at_ms: u64,
@@ -84,19 +86,19 @@ pub enum What {
     Client(Work),
 }
 
-/// A fault, and whom it hits.
+/// A fault and the members that it targets.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Strike {
     pub fault: Fault,
-    /// The fault waits for a line with this text in a member's log, and then so many milliseconds.
+    /// The fault waits until a member logs a line that contains this text, and then for this many milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cue: Option<(String, u64)>,
-    /// The first member that it hits, counted from the one that gave the cue, or else from the leader.
+    /// The first targeted member, counted from the one that logged the cue, or otherwise from the leader.
     pub first: usize,
-    /// Number of members that it hits.
+    /// Number of targeted members.
     pub members: usize,
-    /// The only disk that it hits, if members have two.
+    /// The only targeted disk, if members have two.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<Volume>,
 }
@@ -109,19 +111,19 @@ pub enum Volume {
     Log,
 }
 
-/// What can happen to members.
+/// The faults that can be injected into members.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// No byte passes between these members and the others.
+    /// No bytes pass between these members and the others.
     Cut,
-    /// No byte passes among these members. Each still reaches the others.
+    /// No bytes pass among these members. Each of them can still reach the others.
     Split,
-    /// Nothing arrives at these members.
+    /// These members receive nothing.
     Deaf,
-    /// Nothing leaves these members.
+    /// Nothing that these members send is delivered.
     Mute,
-    /// These members cannot open connections. Without their streams, they get all messages by the pipeline.
+    /// These members cannot open connections. Without their streams, they receive all messages through the pipeline.
     Firewall,
     /// No connection to these members can be opened. They can still connect to the others.
     Unreachable,
@@ -130,22 +132,22 @@ pub enum Fault {
     SlowNetwork {
         ms: u64,
     },
-    /// The links of these members carry so many MB a second.
+    /// The links of these members are limited to this many MB per second.
     Narrow {
         mb: u8,
     },
     PacketLoss {
         percent: u8,
     },
-    /// All connections of these members break.
+    /// All connections of these members are reset.
     Reset,
-    /// `kill -9`, and a new start at the end. It can end a write after any page.
+    /// `kill -9`, followed by a restart at the end of the step. It can interrupt a write after any page.
     Kill,
     /// Like a kill, but unsynced writes may be lost, and connections fall silent.
     PowerLoss,
-    /// A stop in order, and a new start at the end.
+    /// A graceful shutdown, followed by a restart at the end of the step.
     Stop,
-    /// The machines rest.
+    /// The machines are suspended.
     Pause,
     /// The wall clock jumps, and jumps back at the end.
     Clock {
@@ -154,7 +156,7 @@ pub enum Fault {
     SlowDisk {
         ms: u64,
     },
-    /// No sync, rename or removal returns. With `writes`, no write returns either.
+    /// Syncs, renames and removals hang. With `writes`, writes hang too.
     HungDisk {
         writes: bool,
     },
@@ -173,7 +175,7 @@ pub enum Fault {
     Learner,
     /// The operator removes the first of these members.
     Remove,
-    /// A removal, and then a learner.
+    /// The operator removes a member, and then adds a learner.
     Replace,
     /// The operator gives the first of these members another peer URL.
     Update,
@@ -182,15 +184,16 @@ pub enum Fault {
     /// Like a wipe, but the member gets its files back as they were at the start of this step. With a members file, the
     /// cluster is resized in between.
     Rollback,
-    /// Like a wipe, but only a part of the files is damaged.
+    /// Like a wipe, but only some of the files are corrupted.
     Damage(Part),
-    /// These members start without their disks, or without one of them, and start again with them at the end.
+    /// These members start without their disks, or without one of them, and restart with them at the end of the step.
     LateVolume,
-    /// At the end, these members are restored from a backup of the start of this step.
+    /// At the end of the step, these members are restored from a backup that was taken at its start.
     Restore,
-    /// A server with another token, whose flags name only itself, has the address of each of these members.
+    /// The address of each of these members is taken over by a server that has a different token and whose flags list
+    /// only itself.
     Stranger,
-    /// These members are wiped in turn, each when the one before it is ready.
+    /// These members are wiped one after another, each as soon as the previous one is ready.
     Rollout,
     /// The operator edits the members file. Each machine receives it at a random time during the step.
     Edit(Listing),
@@ -246,7 +249,7 @@ impl Listing {
     }
 }
 
-pub fn set_of(machines: &[usize]) -> u8 {
+pub fn machine_set(machines: &[usize]) -> u8 {
     machines.iter().fold(0, |set, number| set | 1 << number)
 }
 
@@ -254,7 +257,7 @@ pub fn machines_in(set: u8) -> impl Iterator<Item = usize> {
     (0..MEMBERS_MAX).filter(move |number| set >> number & 1 == 1)
 }
 
-/// The part of a member's files that a fault damages.
+/// The part of a member's files that a fault corrupts.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Part {
@@ -264,21 +267,21 @@ pub enum Part {
     AllPages,
     /// The database is deleted.
     Database,
-    /// The files of the log are deleted.
+    /// The WAL files are deleted.
     Log,
-    /// The last segment of the log is cut at a random place.
+    /// The last WAL segment is truncated at a random offset.
     EndOfLog,
 }
 
 impl Fault {
-    /// Whether it is a change of the members by the operator.
+    /// Whether this is a membership change made by the operator.
     pub fn changes_members(self) -> bool {
         use Fault::*;
         matches!(self, Add | Learner | Remove | Replace | Update)
     }
 
-    /// Whether it makes a disk work badly.
-    pub fn hits_disk(self) -> bool {
+    /// Whether this fault degrades a disk.
+    pub fn affects_disk(self) -> bool {
         use Fault::*;
         matches!(self, SlowDisk { .. } | HungDisk { .. } | DiskErrors { .. }) || self.fills_disk()
     }
@@ -297,8 +300,9 @@ impl Fault {
         )
     }
 
-    /// Whether the files of a member may not prove the loss. With two disks, a volume could be late.
-    pub fn may_lack_proof(self, has_log_disk: bool) -> bool {
+    /// Whether a member's files might not prove the loss. With two disks, it could also be a volume that is attached
+    /// late.
+    pub fn may_be_undetectable(self, has_log_disk: bool) -> bool {
         match self {
             Fault::Damage(Part::Log | Part::Database) => has_log_disk,
             fault => matches!(fault, Fault::Rollback | Fault::Damage(Part::EndOfLog)),
@@ -311,9 +315,9 @@ impl Fault {
 #[serde(deny_unknown_fields)]
 pub struct Work {
     pub client: Task,
-    /// How often it does its task.
+    /// How many times the client performs its task.
     pub times: u32,
-    /// Decides its requests.
+    /// Determines the client's requests.
     pub seed: u32,
 }
 
@@ -332,7 +336,7 @@ pub enum Task {
     Put {
         bytes: usize,
     },
-    /// A watch that continues the one before it.
+    /// A watch that resumes where the previous one stopped.
     Watch,
     /// A watch whose events are never read.
     UnreadWatch,
@@ -345,32 +349,32 @@ pub enum Task {
     Compact,
     Defragment,
     Hash,
-    /// Adds a user and turns auth on. All clients must log in from then on.
+    /// Adds a user and enables auth. From then on, all clients must log in.
     Auth,
     /// Adds a role with a permission, reads it, and deletes it.
     Roles,
-    /// Raises the alarm `NOSPACE`, reads it, and clears it.
+    /// Raises the `NOSPACE` alarm, reads it, and disarms it.
     Alarm,
-    /// Begins a downgrade, and cancels it. No member can join meanwhile.
+    /// Starts a downgrade and cancels it. No member can join in between.
     Downgrade,
     /// Saves a snapshot, restores it on another machine, and reads all keys there.
     Backup,
-    /// A put or a linearizable read with a short deadline, which goes from member to member until one answers.
+    /// A put or a linearizable read with a short deadline, retried on one member after another until one responds.
     Errand {
         writes: bool,
     },
-    /// A lease that is renewed like an errand each second, and abandoned after this time.
+    /// A lease that is renewed every second, with the same retries as `Errand`, and abandoned after this time.
     Renewer {
         seconds: u64,
     },
-    /// Asks each member whether it is ready, and then for a linearizable read.
+    /// Probes the readiness of each member, and then sends it a linearizable read.
     Probe,
-    /// Puts a new key, and looks for all acknowledged ones at a member that is ready.
+    /// Puts a new key, and checks that a ready member has all acknowledged keys.
     Witness,
 }
 
 impl Plan {
-    /// The same faults for replicas. Their only clients append and read.
+    /// Adapts the plan to replicas: the faults are the same, but clients only append and read.
     pub fn for_replicas(mut self) -> Plan {
         self.settings.replica = true;
         self.steps.retain_mut(|step| match &mut step.what {
@@ -387,7 +391,7 @@ impl Plan {
         self
     }
 
-    /// The same plan with another order of threads.
+    /// The same plan with a different thread schedule.
     pub fn with_seed(&self, seed: u64) -> Plan {
         let mut plan = self.clone();
         plan.settings.seed = seed;
@@ -412,7 +416,7 @@ impl Step {
         Duration::from_millis(self.at_ms)
     }
 
-    pub fn length(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         Duration::from_millis(self.for_ms)
     }
 }
@@ -461,12 +465,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_printed_plan_is_read_again() {
+    fn plan_round_trips_through_text() {
         for plan in (0..200).flat_map(|seed| {
             [
-                Plan::of(seed),
-                Plan::of_healing(seed),
-                Plan::of_mistakes(seed),
+                Plan::from_seed(seed),
+                Plan::healing_from_seed(seed),
+                Plan::mistakes_from_seed(seed),
             ]
         }) {
             let text = format!("\u{feff}# Why.\n\n{plan}").replace('\n', "\r\n");
@@ -475,8 +479,8 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_its_line() {
-        let mut plan = Plan::of(0);
+    fn parse_error_includes_the_line_number() {
+        let mut plan = Plan::from_seed(0);
         plan.steps.clear();
         let text = format!(r#"{plan}{{"at_ms":0,"for_ms":0,"fault":"flood"}}"#);
         let error = text.parse::<Plan>().unwrap_err();

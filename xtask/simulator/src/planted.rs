@@ -1,8 +1,9 @@
 //! `--planted`: shows that the simulator finds bugs, by planting known ones in a copy of the server.
 //!
-//! Each patch in `planted/` makes its mistake only if the variable `PLANTED` has its name. So one build serves for all.
+//! Each patch in `planted/` activates its bug only if the `PLANTED` environment variable holds its name, so one build
+//! covers all bugs.
 //!
-//! The bugs in recovery must be found without a seed, by raft-node's enumeration of crash points.
+//! Recovery bugs must be found without a seed, by raft-node's enumeration of crash points.
 //!
 //! | bug | mistake | found by |
 //! |---|---|---|
@@ -67,43 +68,43 @@ use crate::{
     runner::{Runner, run_all},
 };
 
-/// A simulator whose server has this bug.
+/// Returns a runner for a simulator whose server has this bug.
 pub fn runner(bug: String) -> Result<Runner> {
     let patches = workspace::planted_bugs()?;
-    let names = names(&patches);
+    let names = bug_names(&patches);
     if !names.contains(&&*bug) {
         let names = names.join(", ");
         bail!("no planted bug is called `{bug}`; there are {names}");
     }
     Ok(Runner {
-        program: build(&plant(&patches)?)?,
+        binary: build(&apply_patches(&patches)?)?,
         bug: Some(bug),
     })
 }
 
-/// Looks for each bug until a seed finds it.
+/// Searches for each bug until a seed finds it.
 pub fn find_all(seeds: Range<u64>) -> Result<()> {
     let patches = workspace::planted_bugs()?;
-    let copy = plant(&patches)?;
-    let program = build(&copy)?;
+    let patched_dir = apply_patches(&patches)?;
+    let binary = build(&patched_dir)?;
     let runner = |bug: Option<&str>| Runner {
-        program: program.clone(),
+        binary: binary.clone(),
         bug: bug.map(Into::into),
     };
     let mut missed = Vec::new();
-    let (in_recovery, others): (Vec<_>, Vec<_>) = names(&patches)
+    let (recovery_bugs, other_bugs): (Vec<_>, Vec<_>) = bug_names(&patches)
         .into_iter()
         .partition(|name| name.starts_with("recovery-"));
-    if let Some(rule) = enumerate_crash_points(&copy, "")? {
+    if let Some(rule) = enumerate_crash_points(&patched_dir, "")? {
         bail!("the crash points also fail without a planted bug: {rule}");
     }
-    for name in in_recovery {
-        match enumerate_crash_points(&copy, name)? {
+    for name in recovery_bugs {
+        match enumerate_crash_points(&patched_dir, name)? {
             Some(rule) => println!("{name:<28} no seed   {rule}"),
             None => bail!("the crash points do not find {name}"),
         }
     }
-    for name in others {
+    for name in other_bugs {
         let run = |plan: &Plan| {
             let verdict = runner(Some(name)).run(plan)?;
             match verdict.failure.is_some() && runner(None).run(plan)?.failure.is_some() {
@@ -114,28 +115,33 @@ pub fn find_all(seeds: Range<u64>) -> Result<()> {
                 false => Ok(verdict),
             }
         };
-        let plan_of = match name.split('-').next() {
-            Some("healing") => Plan::of_healing,
-            Some("mistake") => Plan::of_mistakes,
-            Some("list") => Plan::of_members_file,
-            Some("restart") => Plan::of_restarts,
-            _ => Plan::of,
+        let plan_for_seed = match name.split('-').next() {
+            Some("healing") => Plan::healing_from_seed,
+            Some("mistake") => Plan::mistakes_from_seed,
+            Some("list") => Plan::members_file_from_seed,
+            Some("restart") => Plan::restarts_from_seed,
+            _ => Plan::from_seed,
         };
-        let mut order: Vec<u64> = seeds.clone().collect();
-        let mut tried = 0;
-        order.sort_by_cached_key(|seed| !likely_themes(name).contains(&Plan::theme_of(*seed)));
-        let found = run_all(order.into_iter().map(plan_of), run, |plan, verdict| {
-            let seed = plan.settings.seed;
-            tried += 1;
-            if tried % 20 == 0 {
-                println!("{name:<28} not found in {tried} seeds yet");
-            }
-            verdict
-                .failure
-                .map_or(ControlFlow::Continue(()), |failure| {
-                    ControlFlow::Break((seed, failure.rule))
-                })
-        })?;
+        let mut ordered_seeds: Vec<u64> = seeds.clone().collect();
+        let mut seeds_tried = 0;
+        ordered_seeds
+            .sort_by_cached_key(|seed| !likely_themes(name).contains(&Plan::theme_name(*seed)));
+        let found = run_all(
+            ordered_seeds.into_iter().map(plan_for_seed),
+            run,
+            |plan, verdict| {
+                let seed = plan.settings.seed;
+                seeds_tried += 1;
+                if seeds_tried % 20 == 0 {
+                    println!("{name:<28} not found in {seeds_tried} seeds yet");
+                }
+                verdict
+                    .failure
+                    .map_or(ControlFlow::Continue(()), |failure| {
+                        ControlFlow::Break((seed, failure.rule))
+                    })
+            },
+        )?;
         match found {
             Some((seed, rule)) => println!("{name:<28} seed {seed:<4} {rule}"),
             None => missed.push(name),
@@ -173,57 +179,58 @@ fn likely_themes(bug: &str) -> &'static [&'static str] {
     }
 }
 
-fn names(patches: &[PathBuf]) -> Vec<&str> {
+fn bug_names(patches: &[PathBuf]) -> Vec<&str> {
     let names = patches.iter().map(|patch| patch.file_stem()?.to_str());
     names.flatten().collect()
 }
 
-/// Runs raft-node's enumeration of crash points with this bug, and returns the first rule that it finds broken.
-fn enumerate_crash_points(copy: &Path, bug: &str) -> Result<Option<String>> {
-    let mut cargo = cargo_in(copy, "test --package raft-node --lib crash_points");
+/// Runs raft-node's enumeration of crash points with this bug, and returns the first rule that is violated.
+fn enumerate_crash_points(patched_dir: &Path, bug: &str) -> Result<Option<String>> {
+    let mut cargo = cargo_in(patched_dir, "test --package raft-node --lib crash_points");
     let output = cargo.env("PLANTED", bug).output();
     let output = output.context("cannot run cargo")?;
-    let printed = String::from_utf8_lossy(&output.stdout);
-    match printed.lines().find(|line| line.starts_with("raft: ")) {
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    match stdout.lines().find(|line| line.starts_with("raft: ")) {
         None if !output.status.success() => {
-            bail!("{printed}{}", String::from_utf8_lossy(&output.stderr))
+            bail!("{stdout}{}", String::from_utf8_lossy(&output.stderr))
         }
         rule => Ok(rule.map(String::from)),
     }
 }
 
-/// Returns a copy of the workspace with all patches.
-fn plant(patches: &[PathBuf]) -> Result<PathBuf> {
-    let draft = workspace::folder("planted-draft")?;
-    workspace::copy_sources(&workspace::root(), &draft)?;
+/// Returns a copy of the workspace with all patches applied.
+fn apply_patches(patches: &[PathBuf]) -> Result<PathBuf> {
+    let staging_dir = workspace::target_subdir("planted-draft")?;
+    workspace::copy_sources(&workspace::root(), &staging_dir)?;
     // Outside of a repository, git patches the files below its working directory.
     let mut apply = workspace::command("git apply");
     apply.env("GIT_CEILING_DIRECTORIES", workspace::target());
-    workspace::run(apply.args(patches).current_dir(&draft))?;
-    // With a version of their own, these crates can share the target directory, and the libraries in it.
-    let manifest = draft.join("Cargo.toml");
+    workspace::run(apply.args(patches).current_dir(&staging_dir))?;
+    // With their own version number, these crates can share the target directory and the libraries in it.
+    let manifest = staging_dir.join("Cargo.toml");
     let version = env!("CARGO_PKG_VERSION");
     let text = workspace::read(&manifest)?.replacen(version, &format!("{version}+planted"), 1);
     workspace::write(&manifest, text)?;
-    // Only real changes arrive here, so a second build has nothing to do.
-    let copy = workspace::folder("planted")?;
-    workspace::copy_sources(&draft, &copy)?;
-    Ok(copy)
+    // Only files that actually changed are copied here, so a second build has nothing to do.
+    let patched_dir = workspace::target_subdir("planted")?;
+    workspace::copy_sources(&staging_dir, &patched_dir)?;
+    Ok(patched_dir)
 }
 
-fn cargo_in(copy: &Path, arguments: &str) -> Command {
+fn cargo_in(patched_dir: &Path, arguments: &str) -> Command {
     let mut cargo = workspace::cargo(arguments);
     cargo
-        .current_dir(copy)
+        .current_dir(patched_dir)
         .env("CARGO_TARGET_DIR", workspace::target());
     cargo
 }
 
 /// Builds the simulator in the patched copy.
-fn build(copy: &Path) -> Result<PathBuf> {
-    let mut cargo = cargo_in(copy, workspace::BUILD_SIMULATOR);
-    let built = workspace::executable(&mut cargo, "simulator")?;
-    let program = copy.join("simulator");
-    fs::rename(built, &program).with_context(|| format!("cannot create {}", program.display()))?;
-    Ok(program)
+fn build(patched_dir: &Path) -> Result<PathBuf> {
+    let mut cargo = cargo_in(patched_dir, workspace::BUILD_SIMULATOR_ARGS);
+    let executable = workspace::executable(&mut cargo, "simulator")?;
+    let binary = patched_dir.join("simulator");
+    fs::rename(executable, &binary)
+        .with_context(|| format!("cannot create {}", binary.display()))?;
+    Ok(binary)
 }

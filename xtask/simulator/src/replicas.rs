@@ -1,13 +1,14 @@
-//! What clients and the operator do if the members are replicas.
+//! What clients and the operator do when the members are replicas.
 //!
-//! With `--replica`, each member is a `Replica` with a list of numbers. It meets the same faults and changes of members
-//! as the server with that seed. In plans with a second disk, the list has its own file there. Clients append with and
-//! without tokens, and read. Snapshots take up to 250 ms, and half of them come from a view. Members compare their
-//! hashes. At the end all members but one are lost; that one recovers the cluster, with power losses in between.
+//! With `--replica`, each member is a `Replica` that holds a list of numbers. It goes through the same faults and
+//! membership changes as the server does with that seed. In plans with a second disk, the list is stored in its own
+//! file there. Clients append, with and without tokens, and read. Snapshots take up to 250 ms, and half of them come
+//! from a view. Members compare their hashes. At the end, all members but one are lost; the survivor recovers the
+//! cluster, interrupted by power losses.
 //!
-//! Each answer has the length and a hash of the list. It must fit the final list and real time. No command is in the
-//! list twice, and none whose error has said that it cannot apply. The checks of agreement and liveness hold, too;
-//! those of memory and of service during a fault do not run.
+//! Each response carries the length and a hash of the list, and must be consistent with the final list and with real
+//! time. No command may appear in the list twice, nor may any command whose error said that it cannot be applied. The
+//! agreement and liveness checks also apply; the checks of memory and of service during a fault do not run.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -15,83 +16,83 @@ use rand::Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
-    client::{BURST_PAUSE_MAX, Client},
+    client::{Client, MAX_BURST_DELAY},
     cluster::Cluster,
-    history::{Harm, LedgerCall, NO_CONNECTION},
-    ledger::{Answer, Failure, Request},
+    history::{InjectedFault, LedgerCall, NO_CONNECTION},
+    ledger::{Failure, Request, Response},
     plan::{Fault, Task, Work},
     system,
 };
 
-/// Clients begin their requests at multiples of this time, so that they often meet.
-const BEAT: Duration = Duration::from_millis(250);
-/// Pause after an error.
+/// Clients start their requests at multiples of this interval, so that requests often overlap.
+const TICK: Duration = Duration::from_millis(250);
+/// Delay after an error.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// Longer than a replica's own timeout, so that its errors are checked too.
 const LONG_TIMEOUT: Duration = Duration::from_secs(13);
 
-/// Appends and reads, spread over `time`. Faults can make it take longer.
-pub async fn work(cluster: Arc<Cluster>, work: Work, time: Duration) {
-    let client = &mut Client::new(cluster, work.seed.into());
-    if client.random.random_ratio(1, 4) {
+/// Appends and reads, spread over `duration`. Faults can make it take longer.
+pub async fn run_client(cluster: Arc<Cluster>, workload: Work, duration: Duration) {
+    let client = &mut Client::new(cluster, workload.seed.into());
+    if client.rng.random_ratio(1, 4) {
         client.timeout = LONG_TIMEOUT;
     }
-    let bytes = match work.client {
+    let bytes = match workload.client {
         Task::Keys { bytes } => bytes,
         Task::Burst { ms } => return burst(client, Duration::from_millis(ms)).await,
         _ => 0,
     };
-    let begun = Instant::now();
-    let beats = time.div_duration_f64(BEAT) as u32;
-    let mut starts: Vec<_> = (0..work.times)
-        .map(|_| begun + BEAT * client.random.random_range(0..=beats))
+    let started = Instant::now();
+    let ticks = duration.div_duration_f64(TICK) as u32;
+    let mut starts: Vec<_> = (0..workload.times)
+        .map(|_| started + TICK * client.rng.random_range(0..=ticks))
         .collect();
     starts.sort();
     for start in starts {
         sleep_until(start).await;
-        if client.random.random_ratio(1, 4) {
-            client.change_member();
+        if client.rng.random_ratio(1, 4) {
+            client.switch_to_random_member();
         }
         loop {
-            let request = match client.random.random_range(0..10) {
+            let request = match client.rng.random_range(0..10) {
                 0 => Request::ReadLocal,
                 1..4 => Request::Read,
-                kind => append(client.random.random_range(0..=bytes), kind > 6),
+                kind => append(client.rng.random_range(0..=bytes), kind > 6),
             };
-            if call(client, request).await.is_ok() {
+            if send_and_record(client, request).await.is_ok() {
                 break;
             }
         }
     }
 }
 
-/// Appends without a token and reads at random members for `time`. The history records the errors.
-async fn burst(client: &mut Client, time: Duration) {
+/// For `duration`, appends without a token and reads on random members. The history records the errors.
+async fn burst(client: &mut Client, duration: Duration) {
     client.backoff = Duration::ZERO;
-    let end = system::now() + time;
+    let end = system::now() + duration;
     while system::now() < end {
-        client.change_member();
-        let request = if client.random.random_ratio(1, 3) {
+        client.switch_to_random_member();
+        let request = if client.rng.random_ratio(1, 3) {
             Request::Read
         } else {
             append(0, false)
         };
-        drop(call(client, request).await);
-        client.rest(BURST_PAUSE_MAX).await;
+        drop(send_and_record(client, request).await);
+        client.sleep_up_to(MAX_BURST_DELAY).await;
     }
 }
 
-/// Checks that each member takes a command and lists all numbers, after all faults.
-pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
+/// Checks that, after all faults, each member accepts a command and lists all numbers.
+pub async fn check_members_serve(cluster: &Arc<Cluster>, request_timeout: Duration) {
     let client = &mut Client::new(cluster.clone(), 0);
-    client.timeout = time_max;
-    client.is_unlucky = false;
-    for member in cluster.numbers() {
+    client.timeout = request_timeout;
+    client.is_flaky = false;
+    for member in cluster.machine_ids() {
         for request in [append(0, false), Request::List] {
             client.member = member;
-            if let Err(failure) = call(client, request).await {
+            if let Err(failure) = send_and_record(client, request).await {
                 let evidence = format!("n{member} answers: {}", failure.cause);
-                cluster.journal.trouble(
+                cluster.journal.record_violation(
                     "liveness: a member does not serve after the faults",
                     evidence,
                 );
@@ -100,29 +101,29 @@ pub async fn examine(cluster: &Arc<Cluster>, time_max: Duration) {
     }
 }
 
-/// Loses all members but one, just after that one has acknowledged a command. It recovers the cluster, and loses its power
-/// meanwhile.
-pub async fn recover(cluster: &Arc<Cluster>, time_max: Duration) {
+/// Destroys all members but one, just after that one has acknowledged a command. The survivor recovers the cluster, and
+/// loses power while doing so.
+pub async fn recover(cluster: &Arc<Cluster>, request_timeout: Duration) {
     let client = &mut Client::new(cluster.clone(), rand::random());
-    client.timeout = time_max;
-    client.is_unlucky = false;
-    client.change_member();
+    client.timeout = request_timeout;
+    client.is_flaky = false;
+    client.switch_to_random_member();
     let survivor = client.member;
-    if call(client, append(0, false)).await.is_err() {
+    if send_and_record(client, append(0, false)).await.is_err() {
         return;
     }
-    // Terms begin again, so only the answers count from here on.
-    let before = mem::take(&mut cluster.journal.open().history);
-    cluster.leave_only(survivor);
-    let power_loss = Harm::new(Fault::PowerLoss, vec![survivor]);
+    // Terms restart, so only the responses count from here on.
+    let before = mem::take(&mut cluster.journal.lock().history);
+    cluster.remove_all_except(survivor);
+    let power_loss = InjectedFault::new(Fault::PowerLoss, vec![survivor]);
     for _ in 0..3 {
-        cluster.suffer(&power_loss, sleep(BACKOFF)).await;
+        cluster.inject_fault(&power_loss, sleep(BACKOFF)).await;
         sleep(Duration::from_micros(
-            2f64.powf(client.random.random_range(7.0..19.0)) as u64,
+            2f64.powf(client.rng.random_range(7.0..19.0)) as u64,
         ))
         .await;
     }
-    let deadline = Instant::now() + time_max;
+    let deadline = Instant::now() + request_timeout;
     while Instant::now() < deadline
         && !cluster
             .member(survivor)
@@ -130,24 +131,27 @@ pub async fn recover(cluster: &Arc<Cluster>, time_max: Duration) {
     {
         sleep(BACKOFF).await;
     }
-    examine(cluster, time_max).await;
-    let mut pages = cluster.journal.open();
-    pages.count("recoveries");
-    let after = mem::replace(&mut pages.history, before);
-    pages.history.ledger.extend(after.ledger);
-    pages.history.troubles.extend(after.troubles);
-    pages.history.raft_violations.extend(after.raft_violations);
+    check_members_serve(cluster, request_timeout).await;
+    let mut journal = cluster.journal.lock();
+    journal.count("recoveries");
+    let after = mem::replace(&mut journal.history, before);
+    journal.history.ledger_calls.extend(after.ledger_calls);
+    journal.history.violations.extend(after.violations);
+    journal
+        .history
+        .raft_violations
+        .extend(after.raft_violations);
 }
 
-/// Asks one member after the other, until one has done it.
-pub async fn insist(client: &mut Client, request: Request) {
-    while ask(client, request.clone()).await.is_err() {
-        turn_away(client).await;
+/// Sends the request to one member after another until it succeeds.
+pub async fn retry_until_ok(client: &mut Client, request: Request) {
+    while send_request(client, request.clone()).await.is_err() {
+        fail_over(client).await;
     }
 }
 
-/// Asks the client's member once, without a record.
-pub async fn ask(client: &mut Client, request: Request) -> Answer {
+/// Sends the request to the client's member once, without recording it.
+pub async fn send_request(client: &mut Client, request: Request) -> Response {
     let failure = |cause: &str, may_still_apply| {
         Err(Failure {
             cause: cause.into(),
@@ -158,10 +162,14 @@ pub async fn ask(client: &mut Client, request: Request) -> Answer {
     let Some(member) = member.filter(|member| member.is_ready()) else {
         return failure(NO_CONNECTION, false);
     };
-    let time_max = client.next_timeout().await;
-    let mut answers = member.ask(request);
-    let answer = timeout(time_max, member.gone.run_until_cancelled(answers.receive())).await;
-    answer
+    let request_timeout = client.next_timeout().await;
+    let mut response_rx = member.request(request);
+    let response = timeout(
+        request_timeout,
+        member.exited.run_until_cancelled(response_rx.receive()),
+    )
+    .await;
+    response
         .ok()
         .flatten()
         .flatten()
@@ -178,11 +186,11 @@ fn append(bytes: usize, has_token: bool) -> Request {
     }
 }
 
-/// Makes a call, and records it. A command with a token is repeated until it has an answer.
-async fn call(client: &mut Client, request: Request) -> Answer {
-    let sent = system::now();
-    let mut answer = ask(client, request.clone()).await;
-    while answer.is_err()
+/// Sends a request and records it. A command with a token is retried until it gets a response.
+async fn send_and_record(client: &mut Client, request: Request) -> Response {
+    let sent_at = system::now();
+    let mut response = send_request(client, request.clone()).await;
+    while response.is_err()
         && matches!(
             request,
             Request::Append {
@@ -191,25 +199,31 @@ async fn call(client: &mut Client, request: Request) -> Answer {
             }
         )
     {
-        client.cluster.journal.open().count("repeated commands");
-        turn_away(client).await;
-        answer = ask(client, request.clone()).await;
+        client.cluster.journal.lock().count("repeated commands");
+        fail_over(client).await;
+        response = send_request(client, request.clone()).await;
     }
     let call = LedgerCall {
         member: client.member,
-        time: sent..system::now(),
+        time: sent_at..system::now(),
         request,
-        answer: answer.clone(),
+        response: response.clone(),
     };
-    client.cluster.journal.open().history.ledger.push(call);
-    match answer.is_ok() {
-        true => client.cluster.journal.open().count("answered requests"),
-        false => turn_away(client).await,
+    client
+        .cluster
+        .journal
+        .lock()
+        .history
+        .ledger_calls
+        .push(call);
+    match response.is_ok() {
+        true => client.cluster.journal.lock().count("answered requests"),
+        false => fail_over(client).await,
     }
-    answer
+    response
 }
 
-async fn turn_away(client: &mut Client) {
-    client.change_member();
+async fn fail_over(client: &mut Client) {
+    client.switch_to_random_member();
     sleep(client.backoff).await;
 }

@@ -1,4 +1,4 @@
-//! The result of a run, and the page that explains a failure.
+//! The result of a run, and the report that explains a failure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,51 +9,51 @@ use serde::{Deserialize, Serialize};
 
 use crate::{check::Violation, history::Time, journal::Line, scheduler::Summary};
 
-/// Events on the page.
+/// Maximum number of events in the report.
 const EVENTS_MAX: usize = 20;
-/// Log lines on the page, of all members together.
+/// Maximum number of log lines in the report, across all members.
 const LOG_LINES_MAX: usize = 15;
-/// Longest line of an event or a log, in characters.
-const WIDTH: usize = 160;
-/// Longest line of a contradiction.
-const EVIDENCE_WIDTH: usize = 3 * WIDTH;
+/// Maximum length of an event or log line, in characters.
+const MAX_LINE_WIDTH: usize = 160;
+/// Maximum length of a line of evidence.
+const MAX_EVIDENCE_WIDTH: usize = 3 * MAX_LINE_WIDTH;
 
 /// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunResult {
     pub summary: Summary,
-    /// How many kills, answered requests and so on it had.
+    /// How many kills, completed requests and so on the run had.
     pub counts: BTreeMap<String, u64>,
     pub failure: Option<Failure>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Failure {
-    /// The check and its rule that was broken.
+    /// The check and the rule that was violated.
     pub rule: String,
     pub page: String,
 }
 
-/// Tells what happened until a violation.
-pub fn failure(violation: Violation, lines: &[Line]) -> Failure {
+/// Describes what happened up to a violation.
+pub fn describe_failure(violation: Violation, lines: &[Line]) -> Failure {
     let lines = &lines[..lines.partition_point(|line| line.at <= violation.at)];
-    let last = |member, count| {
-        let own: Vec<_> = lines.iter().filter(|line| line.member == member).collect();
-        let last = own[own.len().saturating_sub(count)..].iter();
-        last.map(|line| cut(&line.to_string(), WIDTH))
+    let last_lines = |member, count| {
+        let member_lines: Vec<_> = lines.iter().filter(|line| line.member == member).collect();
+        let tail = member_lines[member_lines.len().saturating_sub(count)..].iter();
+        tail.map(|line| truncate_line(&line.to_string(), MAX_LINE_WIDTH))
             .collect::<String>()
     };
     let members: BTreeSet<_> = lines.iter().filter_map(|line| line.member).collect();
     let logs: String = members
         .iter()
-        .map(|member| last(Some(*member), LOG_LINES_MAX / members.len()))
+        .map(|member| last_lines(Some(*member), LOG_LINES_MAX / members.len()))
         .collect();
     let evidence: String = violation
         .evidence
         .lines()
-        .map(|line| cut(line, EVIDENCE_WIDTH))
+        .map(|line| truncate_line(line, MAX_EVIDENCE_WIDTH))
         .collect();
-    let events = last(None, EVENTS_MAX);
+    let events = last_lines(None, EVENTS_MAX);
     Failure {
         rule: violation.rule.into(),
         page: format!(
@@ -62,7 +62,7 @@ pub fn failure(violation: Violation, lines: &[Line]) -> Failure {
     }
 }
 
-fn cut(line: &str, width: usize) -> String {
+fn truncate_line(line: &str, width: usize) -> String {
     match line.char_indices().nth(width) {
         Some((end, _)) => format!("{}…\n", &line[..end]),
         None => format!("{line}\n"),

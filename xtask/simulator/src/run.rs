@@ -1,4 +1,4 @@
-//! Runs a plan in this process: starts the members, lets faults happen while clients work, and checks the history.
+//! Runs a plan in this process: starts the members, injects faults while clients run, and checks the history.
 
 use std::{mem, sync::Arc, thread, time::Duration};
 
@@ -13,12 +13,12 @@ use tokio::{
 
 use crate::{
     audit,
-    check::{check, intact_machines, watched_seconds},
-    client::{Client, ask_readiness},
+    check::{check, checked_seconds, intact_machines},
+    client::{Client, query_readiness},
     cluster::Cluster,
     disk::{Drive, empty_disks},
     exports,
-    history::{RECOVERY_MAX, Survivor},
+    history::{RECOVERY_TIMEOUT, Survivor},
     journal::Journal,
     operator::Operator,
     plan::{Plan, What},
@@ -26,47 +26,47 @@ use crate::{
     report::{self, RunResult},
     scheduler::Clock,
     system::{self, Process},
-    work::{clear_alarm, put, read_all, work},
+    work::{clear_alarm, put_request, read_all, run_client},
 };
 
 /// Time for clients and the operator to finish after the end of the plan.
-const OVERTIME_MAX: Duration = Duration::from_secs(60);
-/// Mistakes wait for each other, and a rollout for each member.
-const MISTAKES_OVERTIME_MAX: Duration = Duration::from_secs(300);
-/// The deadline of calls after all faults.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Longer, because mistakes wait for each other, and a rollout waits for each member.
+const MISTAKES_GRACE_PERIOD: Duration = Duration::from_secs(300);
+/// The timeout of requests that are sent after all faults.
+const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a plan. Call it once in a process. It can print each step of the scheduler, and the whole log.
-pub fn run(plan: Plan, prints_steps: bool, prints_log: bool) -> Result<RunResult> {
+/// Runs a plan. Call it only once per process. It can print each scheduler step, and the full log.
+pub fn run(plan: Plan, print_steps: bool, print_log: bool) -> Result<RunResult> {
     let journal = Journal::install().map_err(anyhow::Error::msg)?;
     audit::install(&journal);
-    let ((), summary) = system::simulate(plan.settings.seed, prints_steps, || {
-        calibrate();
+    let ((), summary) = system::simulate(plan.settings.seed, print_steps, || {
+        calibrate_metrics_clock();
         let runtime = Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("a runtime without sockets needs nothing of the system");
-        runtime.block_on(play(plan, journal.clone()));
-        journal.open().history.end = system::now();
+        runtime.block_on(execute_plan(plan, journal.clone()));
+        journal.lock().history.end = system::now();
     });
-    let mut pages = mem::take(&mut *journal.open());
-    if prints_log {
-        pages.lines.iter().for_each(|line| println!("{line}"));
+    let mut state = mem::take(&mut *journal.lock());
+    if print_log {
+        state.lines.iter().for_each(|line| println!("{line}"));
     }
-    let watched = Some(watched_seconds(&pages.history))
-        .filter(|seconds| *seconds > 0 && !pages.history.settings.members_file);
+    let watched = Some(checked_seconds(&state.history))
+        .filter(|seconds| *seconds > 0 && !state.history.settings.members_file);
     let watched = watched.map(|seconds| ("seconds of service beside a fault".into(), seconds));
-    pages.counts.extend(watched);
-    let failure = check(&pages.history).err();
-    let failure = failure.map(|violation| report::failure(violation, &pages.lines));
+    state.counts.extend(watched);
+    let failure = check(&state.history).err();
+    let failure = failure.map(|violation| report::describe_failure(violation, &state.lines));
     Ok(RunResult {
         summary,
-        counts: pages.counts,
+        counts: state.counts,
         failure,
     })
 }
 
-/// The first recorder of metrics compares the clocks of system and processor in a loop, whose length varies. With a very
-/// fast clock, that loop ends at once.
-fn calibrate() {
+/// The first metrics recorder calibrates the CPU clock against the system clock in a loop of varying length. With a
+/// very fast clock, that loop finishes immediately.
+fn calibrate_metrics_clock() {
     let clock = Clock {
         rate: 1e8,
         ..Clock::default()
@@ -76,70 +76,71 @@ fn calibrate() {
     thread::sleep(Duration::from_millis(1));
 }
 
-async fn play(plan: Plan, journal: Journal) {
+async fn execute_plan(plan: Plan, journal: Journal) {
     let cluster = Cluster::start(plan.settings, journal.clone());
     let operator = Arc::new(Operator::new(cluster.clone()));
     let end = plan
         .steps
         .iter()
-        .map(|step| step.start() + step.length())
+        .map(|step| step.start() + step.duration())
         .max();
-    let overtime = match cluster.settings.mistakes {
-        true => MISTAKES_OVERTIME_MAX,
-        false => OVERTIME_MAX,
+    let grace_period = match cluster.settings.mistakes {
+        true => MISTAKES_GRACE_PERIOD,
+        false => GRACE_PERIOD,
     };
-    let deadline = end.unwrap_or_default() + overtime;
+    let deadline = end.unwrap_or_default() + grace_period;
     let mut steps = JoinSet::new();
     for step in plan.steps {
         let cluster = cluster.clone();
         let operator = operator.clone();
         let journal = journal.clone();
         steps.spawn(async move {
-            let doing = async {
+            let run_step = async {
                 sleep(step.start()).await;
                 match step.what.clone() {
-                    What::Fault(strike) => operator.strike(strike, step.length()).await,
+                    What::Fault(strike) => operator.run_strike(strike, step.duration()).await,
                     What::Client(client) if cluster.settings.replica => {
-                        replicas::work(cluster, client, step.length()).await
+                        replicas::run_client(cluster, client, step.duration()).await
                     }
-                    What::Client(client) => work(cluster, client, step.length()).await,
+                    What::Client(client) => run_client(cluster, client, step.duration()).await,
                 }
             };
-            if timeout(deadline, doing).await.is_err() {
-                journal.trouble("liveness: a step does not end", format!("{:?}", step.what));
+            if timeout(deadline, run_step).await.is_err() {
+                journal
+                    .record_violation("liveness: a step does not end", format!("{:?}", step.what));
             }
         });
     }
     steps.join_all().await;
-    journal.open().history.traffic = cluster.network.traffic();
+    journal.lock().history.traffic = cluster.network.traffic();
     if cluster.settings.mistakes {
-        return examine_intact(&cluster).await;
+        return check_intact_voters(&cluster).await;
     }
-    let serving = if cluster.settings.members_file {
+    let serving_members = if cluster.settings.members_file {
         operator.converge().await
     } else {
-        cluster.numbers()
+        cluster.machine_ids()
     };
-    let calm = journal.open().history.calm();
-    sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
+    let faults_end = journal.lock().history.faults_end();
+    sleep((faults_end + RECOVERY_TIMEOUT).saturating_sub(system::now())).await;
     if cluster.settings.replica {
-        replicas::examine(&cluster, TIMEOUT).await;
-        return replicas::recover(&cluster, TIMEOUT).await;
+        replicas::check_members_serve(&cluster, FINAL_REQUEST_TIMEOUT).await;
+        return replicas::recover(&cluster, FINAL_REQUEST_TIMEOUT).await;
     }
-    for member in serving {
-        let survivor = examine(&cluster, member).await;
-        journal.open().history.survivors.push(survivor);
+    for member in serving_members {
+        let survivor = check_member(&cluster, member).await;
+        journal.lock().history.survivors.push(survivor);
     }
     if cluster.settings.backup {
-        exports::examine(&cluster).await;
+        exports::record_exports(&cluster).await;
     }
 }
 
-/// Examines the voters that no mistake has left without their data, if they are a majority.
-async fn examine_intact(cluster: &Arc<Cluster>) {
+/// Checks the voters that have not lost their data to a mistake, provided that they form a majority.
+async fn check_intact_voters(cluster: &Arc<Cluster>) {
     let journal = &cluster.journal;
-    sleep(RECOVERY_MAX).await;
-    let intact = intact_machines(&journal.open().history);
+    sleep(RECOVERY_TIMEOUT).await;
+    let intact = intact_machines(&journal.lock().history);
     let client = &mut Client::new(cluster.clone(), 0);
     let mut voters = Vec::new();
     for member in intact {
@@ -153,41 +154,41 @@ async fn examine_intact(cluster: &Arc<Cluster>) {
             voters.push(member);
         }
     }
-    if 2 * voters.len() <= cluster.numbers().len() {
+    if 2 * voters.len() <= cluster.machine_ids().len() {
         return;
     }
-    journal.open().count("intact majorities");
+    journal.lock().count("intact majorities");
     for member in voters {
-        let survivor = examine(cluster, member).await;
-        journal.open().history.survivors.push(survivor);
+        let survivor = check_member(cluster, member).await;
+        journal.lock().history.survivors.push(survivor);
     }
 }
 
-/// Asks a member for a put, all keys, their hash, and whether it is ready.
-async fn examine(cluster: &Arc<Cluster>, member: usize) -> Survivor {
+/// Sends a member a put, a read of all keys, a hash request and a readiness probe.
+async fn check_member(cluster: &Arc<Cluster>, member: usize) -> Survivor {
     let client = &mut Client::new(cluster.clone(), 0);
     client.member = member;
-    client.timeout = TIMEOUT;
-    client.is_unlucky = false;
-    let serves = async {
-        // Fails if auth is off.
+    client.timeout = FINAL_REQUEST_TIMEOUT;
+    client.is_flaky = false;
+    let health_check = async {
+        // Fails if auth is disabled.
         let _ = client.log_in().await;
-        // A request without an answer may have raised it late.
+        // A request that got no response may have raised the alarm late.
         clear_alarm(client).await?;
-        let request = put(client, "last".into(), 0);
+        let request = put_request(client, "last".into(), 0);
         client.call(request).await?;
         client.call(read_all()).await?;
         client.call(HashKvRequest { revision: 0 }).await?;
-        match ask_readiness(client).await? {
+        match query_readiness(client).await? {
             true => Ok(()),
             false => Err(ServerError::Other("it says that it is not ready".into())),
         }
     };
     Survivor {
         member,
-        serves: serves.await,
+        health: health_check.await,
         memory_bytes: cluster
             .member(member)
-            .map_or(0, |member| member.process.memory()),
+            .map_or(0, |member| member.process.allocated_bytes()),
     }
 }

@@ -1,5 +1,5 @@
-//! Runs plans, each in a process of its own: some state of std and tokio lasts as long as the process, and killed
-//! members leave their memory.
+//! Runs each plan in its own process, because some state in std and tokio lasts as long as the process, and killed
+//! members leak their memory.
 
 use std::{
     io::Write,
@@ -20,40 +20,40 @@ use crate::{
     system,
 };
 
-/// One arena of large pages that never shrinks: only one thread runs at a time, and a run is short.
-const ALLOCATOR: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=33554432:\
+/// A single arena of huge pages that never shrinks, because only one thread runs at a time and runs are short.
+const MALLOC_TUNABLES: &str = "glibc.malloc.arena_max=1:glibc.malloc.mmap_threshold=33554432:\
     glibc.malloc.trim_threshold=4294967296:glibc.malloc.top_pad=16777216:glibc.malloc.hugetlb=1:\
     glibc.malloc.tcache_count=64";
-/// Steps that are shown before the first difference of two runs.
-const STEPS_SHOWN: usize = 20;
+/// Number of steps that are shown before the first difference between two runs.
+const CONTEXT_STEPS: usize = 20;
 
-/// A simulator that runs plans.
+/// A simulator binary that runs plans.
 pub struct Runner {
-    pub program: PathBuf,
-    /// The planted bug that is switched on.
+    pub binary: PathBuf,
+    /// The planted bug that is enabled.
     pub bug: Option<String>,
 }
 
 impl Runner {
-    /// This program, even if a build replaces its file.
-    pub fn this() -> Runner {
+    /// Uses the running binary, even if a build replaces its file.
+    pub fn current_exe() -> Runner {
         Runner {
-            program: "/proc/self/exe".into(),
+            binary: "/proc/self/exe".into(),
             bug: None,
         }
     }
 
     pub fn run(&self, plan: &Plan) -> Result<RunResult> {
-        Ok(self.printing(plan, "none")?.0)
+        Ok(self.run_with_output(plan, "none")?.0)
     }
 
-    /// Runs a plan. Also returns its `log`, its `steps`, or `none`.
-    pub fn printing(&self, plan: &Plan, what: &str) -> Result<(RunResult, String)> {
-        let mut command = Command::new(&self.program);
+    /// Runs a plan, and also returns the output that `output_mode` selects: `log`, `steps` or `none`.
+    pub fn run_with_output(&self, plan: &Plan, output_mode: &str) -> Result<(RunResult, String)> {
+        let mut command = Command::new(&self.binary);
         command
-            .args(["--here", what])
+            .args(["--here", output_mode])
             .env_clear()
-            .env("GLIBC_TUNABLES", ALLOCATOR);
+            .env("GLIBC_TUNABLES", MALLOC_TUNABLES);
         command.envs(self.bug.iter().map(|bug| ("PLANTED", bug)));
         command
             .stdin(Stdio::piped())
@@ -65,10 +65,10 @@ impl Runner {
             }
             child.wait_with_output()
         });
-        let output = output.with_context(|| format!("cannot run {}", self.program.display()))?;
+        let output = output.with_context(|| format!("cannot run {}", self.binary.display()))?;
         let stdout = String::from_utf8_lossy(&output.stdout);
-        let (printed, last) = stdout.trim_end().rsplit_once('\n').unwrap_or(("", &stdout));
-        let verdict = serde_json::from_str(last).unwrap_or_else(|_| {
+        let (run_output, last_line) = stdout.trim_end().rsplit_once('\n').unwrap_or(("", &stdout));
+        let verdict = serde_json::from_str(last_line).unwrap_or_else(|_| {
             let rule = match output.status.signal() {
                 Some(libc::SIGPROF) => "liveness: a thread never waits".into(),
                 Some(libc::SIGALRM) => {
@@ -76,53 +76,53 @@ impl Runner {
                 }
                 _ => format!("the simulation has ended with {}", output.status),
             };
-            let page = String::from_utf8_lossy(&output.stderr).into();
+            let stderr = String::from_utf8_lossy(&output.stderr).into();
             RunResult {
-                failure: Some(Failure { rule, page }),
+                failure: Some(Failure { rule, page: stderr }),
                 ..RunResult::default()
             }
         });
-        Ok((verdict, printed.into()))
+        Ok((verdict, run_output.into()))
     }
 
-    /// Runs a plan twice. If the runs differ, the error shows the first step that does.
-    pub fn twice(&self, plan: &Plan) -> Result<RunResult> {
+    /// Runs a plan twice. If the runs differ, the error shows the first step that differs.
+    pub fn run_twice(&self, plan: &Plan) -> Result<RunResult> {
         let verdict = self.run(plan)?;
         if self.run(plan)? == verdict {
             return Ok(verdict);
         }
-        let first = self.printing(plan, "steps")?.1;
-        let second = self.printing(plan, "steps")?.1;
+        let first = self.run_with_output(plan, "steps")?.1;
+        let second = self.run_with_output(plan, "steps")?.1;
         let first: Vec<_> = first.lines().collect();
         let second: Vec<_> = second.lines().collect();
-        let same = first
+        let common_len = first
             .iter()
             .zip(&second)
             .take_while(|(first, second)| first == second)
             .count();
-        let before = first[same.saturating_sub(STEPS_SHOWN)..same].join("\n");
+        let context = first[common_len.saturating_sub(CONTEXT_STEPS)..common_len].join("\n");
         let seed = plan.settings.seed;
-        let first = first.get(same);
-        let second = second.get(same);
-        bail!("two runs of seed {seed} differ:\n{before}\n{first:?}\n{second:?}")
+        let first = first.get(common_len);
+        let second = second.get(common_len);
+        bail!("two runs of seed {seed} differ:\n{context}\n{first:?}\n{second:?}")
     }
 }
 
-/// Runs plans on all processors, and passes each result to `take` until that has found what it looks for.
+/// Runs plans on all CPUs, and passes each result to `on_result` until it breaks.
 pub fn run_all<T>(
     plans: impl Iterator<Item = Plan> + Send,
     run: impl Fn(&Plan) -> Result<RunResult> + Sync,
-    mut take: impl FnMut(Plan, RunResult) -> ControlFlow<T>,
+    mut on_result: impl FnMut(Plan, RunResult) -> ControlFlow<T>,
 ) -> Result<Option<T>> {
     let plans = &Mutex::new(plans);
     let run = &run;
     thread::scope(|scope| {
         let (sender, results) = mpsc::sync_channel(0);
-        for processor in 0..thread::available_parallelism().map_or(1, usize::from) {
+        for cpu in 0..thread::available_parallelism().map_or(1, usize::from) {
             let sender = sender.clone();
             scope.spawn(move || {
-                // A failure costs only time.
-                let _ = system::use_one_processor(processor);
+                // A failure only slows the run down.
+                let _ = system::pin_to_cpu(cpu);
                 let next = || plans.lock().next();
                 while let Some(plan) = next()
                     && sender.send((run(&plan), plan)).is_ok()
@@ -131,7 +131,7 @@ pub fn run_all<T>(
         }
         drop(sender);
         for (verdict, plan) in results {
-            if let ControlFlow::Break(found) = take(plan, verdict?) {
+            if let ControlFlow::Break(found) = on_result(plan, verdict?) {
                 return Ok(Some(found));
             }
         }

@@ -1,12 +1,13 @@
 //! Decides which thread runs and what time it is.
 //!
-//! This is plain data; `system.rs` stops and starts the real threads. One thread runs at a time. Computing takes no
-//! simulated time: a thread's turn has a random length, and when all threads sleep, the time moves to the next deadline.
+//! This module only holds data; `system.rs` stops and starts the real threads. One thread runs at a time. Computation
+//! takes no simulated time: a thread's time slice has a random length, and when all threads sleep, time advances to the
+//! next deadline.
 //!
-//! Each thread belongs to a process, like a member or the program with the clients. A process has its own clock, and can
-//! be paused or killed at any time, but only between two turns.
+//! Each thread belongs to a process, such as a member or the process that runs the clients. A process has its own
+//! clock, and can be paused or killed at any time, but only between two time slices.
 //!
-//! Invariant: the seed and the calls of the threads decide everything.
+//! Invariant: the seed and the threads' calls determine everything.
 
 use std::{
     collections::BTreeSet,
@@ -21,16 +22,16 @@ use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use rustc_hash::FxHasher;
 use serde::{Deserialize, Serialize};
 
-/// Length of a turn, in nanoseconds.
-const TURN_NANOS: Range<u64> = 1_000..30_000;
-/// Time that a read of the clock takes. Some callers wait in a loop until the clock moves.
-const READ: Duration = Duration::from_nanos(20);
-/// One of this many wakes also ends the turn of the thread that wakes others.
-const INTERRUPTED: u32 = 8;
-/// One of this many interrupted threads waits for a processor, as on a busy machine.
-const DISPLACED: u32 = 64;
-/// Longest such wait.
-const DISPLACED_MAX: Duration = Duration::from_millis(20);
+/// Length of a time slice, in nanoseconds.
+const TIME_SLICE_NANOS: Range<u64> = 1_000..30_000;
+/// The time that reading the clock takes. Some callers spin until the clock advances.
+const CLOCK_READ_COST: Duration = Duration::from_nanos(20);
+/// One in this many wakeups also preempts the waking thread.
+const PREEMPT_ONE_IN: u32 = 8;
+/// One in this many preempted threads has to wait for a CPU, as on a busy machine.
+const CPU_WAIT_ONE_IN: u32 = 64;
+/// Maximum duration of that wait.
+const MAX_CPU_WAIT: Duration = Duration::from_millis(20);
 
 /// A simulated thread. The first one has number 0.
 pub type ThreadId = usize;
@@ -40,29 +41,29 @@ pub type ProcessId = usize;
 /// What a thread can wait for, besides a deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
-    /// A wake of the futex at this address.
+    /// A wakeup of the futex at this address.
     Futex(usize),
-    /// The end of a thread.
+    /// The exit of a thread.
     End(ThreadId),
-    /// News for a process from another one.
+    /// A notification for a process from another process.
     News(ProcessId),
 }
 
-/// How a process sees the time.
+/// A process's view of time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Clock {
     /// Its speed, relative to simulated time.
     pub rate: f64,
     /// What the wall clock showed at the start of the simulation.
-    pub wall: Duration,
+    pub wall_epoch: Duration,
 }
 
 impl Default for Clock {
-    /// An exact clock, at a day in 2027.
+    /// An exact clock, set to a day in 2027.
     fn default() -> Self {
         Clock {
             rate: 1.0,
-            wall: Duration::from_secs(1_800_000_000),
+            wall_epoch: Duration::from_secs(1_800_000_000),
         }
     }
 }
@@ -81,25 +82,25 @@ struct Thread {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Runs, or could run.
+    /// Running or runnable.
     Ready {
         deadline_passed: bool,
     },
-    Asleep {
+    Sleeping {
         event: Option<Event>,
         deadline: Option<Duration>,
     },
-    Ended,
+    Exited,
 }
 
 impl Hash for Event {
-    /// Leaves out the address, which differs between machines.
+    /// Omits the address, which differs between machines.
     fn hash<H: Hasher>(&self, state: &mut H) {
         mem::discriminant(self).hash(state);
     }
 }
 
-/// What a thread asks for, and what the scheduler decides.
+/// A request from a thread, or a decision of the scheduler.
 #[derive(Debug, Hash)]
 enum Step {
     Create(ThreadId),
@@ -123,12 +124,12 @@ enum Step {
     Output(u32),
 }
 
-/// What happened so far.
+/// A summary of the run so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// Simulated time since the start.
     pub time: Duration,
-    /// Number of times that another thread got the turn.
+    /// Number of context switches.
     pub switches: u64,
     /// Equal checksums mean equal runs: the same threads made the same calls at the same times, with the same data.
     pub checksum: u64,
@@ -150,7 +151,7 @@ impl fmt::Display for Summary {
 
 /// The simulated threads and their clock.
 pub struct Scheduler {
-    random: SmallRng,
+    rng: SmallRng,
     /// Simulated time since the start.
     now: Duration,
     running: ThreadId,
@@ -162,16 +163,16 @@ pub struct Scheduler {
     deadlines: BTreeSet<(Duration, ThreadId)>,
     processes: Vec<Process>,
     switches: u64,
-    steps: FxHasher,
+    step_hasher: FxHasher,
     /// Whether to print each step.
-    prints: bool,
+    print_steps: bool,
 }
 
 impl Scheduler {
-    /// A simulation in which the first thread runs. It can print each step.
-    pub fn new(seed: u64, prints: bool) -> Scheduler {
+    /// Creates a simulation in which the first thread is running. It can print each step.
+    pub fn new(seed: u64, print_steps: bool) -> Scheduler {
         let mut scheduler = Scheduler {
-            random: SmallRng::seed_from_u64(seed),
+            rng: SmallRng::seed_from_u64(seed),
             now: Duration::ZERO,
             running: 0,
             threads: Vec::new(),
@@ -180,10 +181,10 @@ impl Scheduler {
             deadlines: BTreeSet::new(),
             processes: vec![Process::default()],
             switches: 0,
-            steps: FxHasher::default(),
-            prints,
+            step_hasher: FxHasher::default(),
+            print_steps,
         };
-        scheduler.create(0);
+        scheduler.create_thread(0);
         scheduler
     }
 
@@ -194,165 +195,175 @@ impl Scheduler {
         self.processes.len() - 1
     }
 
-    /// Adds a thread that can run.
-    pub fn create(&mut self, process: ProcessId) -> ThreadId {
+    /// Adds a runnable thread.
+    pub fn create_thread(&mut self, process: ProcessId) -> ThreadId {
         let id = self.threads.len();
-        let state = State::Ended;
+        let state = State::Exited;
         self.threads.push(Thread { process, state });
-        self.set(id, State::WOKEN);
+        self.set_state(id, State::WOKEN);
         self.record(Step::Create(id));
         id
     }
 
-    /// The process of the thread that has the turn.
-    pub fn process(&self) -> ProcessId {
+    /// The process of the running thread.
+    pub fn current_process(&self) -> ProcessId {
         self.threads[self.running].process
     }
 
-    /// The clock of the process that has the turn.
-    pub fn clock_of_process(&self) -> Clock {
-        self.processes[self.process()].clock
+    /// The clock of the running thread's process.
+    pub fn current_process_clock(&self) -> Clock {
+        self.processes[self.current_process()].clock
     }
 
     /// Sets what the wall clock of a process showed at the start.
-    pub fn set_wall_clock(&mut self, process: ProcessId, wall: Duration) {
-        self.processes[process].clock.wall = wall;
+    pub fn set_wall_clock(&mut self, process: ProcessId, wall_epoch: Duration) {
+        self.processes[process].clock.wall_epoch = wall_epoch;
     }
 
-    /// Ends all threads of another process.
+    /// Terminates all threads of another process.
     pub fn kill(&mut self, process: ProcessId) {
-        assert_ne!(process, self.process(), "a process cannot kill itself");
-        self.set_all(process, |_| State::Ended);
+        assert_ne!(
+            process,
+            self.current_process(),
+            "a process cannot kill itself"
+        );
+        self.update_process_threads(process, |_| State::Exited);
         self.record(Step::Kill(process));
     }
 
-    /// Lets the threads of another process rest, or go on.
-    pub fn pause(&mut self, process: ProcessId, is_paused: bool) {
-        assert_ne!(process, self.process(), "a process cannot pause itself");
+    /// Pauses or resumes the threads of another process.
+    pub fn set_paused(&mut self, process: ProcessId, is_paused: bool) {
+        assert_ne!(
+            process,
+            self.current_process(),
+            "a process cannot pause itself"
+        );
         self.processes[process].is_paused = is_paused;
-        self.set_all(process, |state| state);
+        self.update_process_threads(process, |state| state);
         self.record(Step::Pause(process, is_paused));
     }
 
-    /// The thread that has the turn.
-    pub fn running(&self) -> ThreadId {
+    /// The thread that is currently running.
+    pub fn running_thread(&self) -> ThreadId {
         self.running
     }
 
     /// Reads the simulated time.
-    pub fn clock(&mut self) -> Duration {
-        self.now += READ;
+    pub fn read_clock(&mut self) -> Duration {
+        self.now += CLOCK_READ_COST;
         self.record(Step::Clock);
         self.now
     }
 
-    /// Fills a buffer with random numbers of this seed.
-    pub fn fill(&mut self, buffer: &mut [u8]) {
-        self.random.fill_bytes(buffer);
+    /// Fills a buffer with random bytes derived from the seed.
+    pub fn fill_random(&mut self, buffer: &mut [u8]) {
+        self.rng.fill_bytes(buffer);
         let bytes = buffer.len();
         self.record(Step::Fill { bytes });
     }
 
     /// Adds data to the checksum of the run.
-    pub fn output(&mut self, data: &[u8]) {
+    pub fn record_output(&mut self, data: &[u8]) {
         self.record(Step::Output(crc32c::crc32c(data)));
     }
 
-    /// Lets the running thread sleep until an event or a deadline. [`Scheduler::choose`] must follow.
+    /// Puts the running thread to sleep until an event or a deadline. [`Scheduler::schedule_next`] must be called next.
     pub fn sleep(&mut self, event: Option<Event>, deadline: Option<Duration>) {
-        self.set(self.running, State::Asleep { event, deadline });
+        self.set_state(self.running, State::Sleeping { event, deadline });
         self.record(Step::Sleep { event, deadline });
     }
 
-    /// Whether the deadline ended the last sleep of the running thread.
+    /// Whether the running thread's last sleep timed out.
     pub fn deadline_passed(&self) -> bool {
-        self.threads[self.running].state == State::LATE
+        self.threads[self.running].state == State::TIMED_OUT
     }
 
-    /// Wakes up to `count` threads that wait for this event. Returns their number.
+    /// Wakes up to `count` threads that are waiting for this event. Returns the number of woken threads.
     pub fn wake(&mut self, event: Event, count: usize) -> usize {
         let waiting = self.waiting_for(event).count();
         let woken = waiting.min(count);
-        for left in (waiting - woken + 1..=waiting).rev() {
-            let drawn = self.random.random_range(0..left);
-            let thread = self.waiting_for(event).nth(drawn);
-            self.set(thread.expect("so many threads wait"), State::WOKEN);
+        for remaining in (waiting - woken + 1..=waiting).rev() {
+            let index = self.rng.random_range(0..remaining);
+            let thread = self.waiting_for(event).nth(index);
+            self.set_state(thread.expect("so many threads wait"), State::WOKEN);
         }
         self.record(Step::Wake { event, woken });
         woken
     }
 
-    /// Ends the sleep of the thread that waits for this event at this time, or before.
-    pub fn wake_by(&mut self, event: Event, time: Duration) {
+    /// Ensures that the thread that is waiting for this event wakes no later than `time`.
+    pub fn wake_no_later_than(&mut self, event: Event, time: Duration) {
         let waiting = self.waiting_for(event).next();
         if let Some(thread) = waiting
-            && let State::Asleep { event, deadline } = self.threads[thread].state
+            && let State::Sleeping { event, deadline } = self.threads[thread].state
             && deadline.is_none_or(|deadline| time < deadline)
         {
             let deadline = Some(time);
-            self.set(thread, State::Asleep { event, deadline });
+            self.set_state(thread, State::Sleeping { event, deadline });
         }
     }
 
-    /// Whether the running thread loses its turn after it has woken others. If so, [`Scheduler::choose`] must follow.
-    pub fn interrupts(&mut self) -> bool {
-        let interrupts = self.random.random_ratio(1, INTERRUPTED);
-        if interrupts && self.random.random_ratio(1, DISPLACED) {
-            let wait = DISPLACED_MAX.mul_f64(self.random.random());
+    /// Decides whether the running thread is preempted after waking others. If so, [`Scheduler::schedule_next`] must be
+    /// called next.
+    pub fn maybe_preempt(&mut self) -> bool {
+        let is_preempted = self.rng.random_ratio(1, PREEMPT_ONE_IN);
+        if is_preempted && self.rng.random_ratio(1, CPU_WAIT_ONE_IN) {
+            let wait = MAX_CPU_WAIT.mul_f64(self.rng.random());
             self.sleep(None, Some(self.now + wait));
         }
-        interrupts
+        is_preempted
     }
 
-    /// Ends the running thread. [`Scheduler::choose`] must follow.
-    pub fn end(&mut self) {
+    /// Exits the running thread. [`Scheduler::schedule_next`] must be called next.
+    pub fn exit_thread(&mut self) {
         self.record(Step::End);
-        self.set(self.running, State::Ended);
+        self.set_state(self.running, State::Exited);
         self.wake(Event::End(self.running), usize::MAX);
     }
 
-    /// Whether a thread has not ended.
+    /// Whether a thread has not exited yet.
     pub fn is_alive(&self, thread: ThreadId) -> bool {
-        self.threads[thread].state != State::Ended
+        self.threads[thread].state != State::Exited
     }
 
-    /// Ends the turn and chooses the next thread; it can be the same one. `None` means that all threads wait forever.
-    pub fn choose(&mut self) -> Option<ThreadId> {
-        self.now += Duration::from_nanos(self.random.random_range(TURN_NANOS));
+    /// Ends the time slice and chooses the next thread, which may be the same one. `None` means that all threads are
+    /// blocked forever.
+    pub fn schedule_next(&mut self) -> Option<ThreadId> {
+        self.now += Duration::from_nanos(self.rng.random_range(TIME_SLICE_NANOS));
         while let Some(&(deadline, thread)) = self.deadlines.first()
             && (deadline <= self.now || self.ready.is_empty())
         {
             self.now = self.now.max(deadline);
-            self.set(thread, State::LATE);
+            self.set_state(thread, State::TIMED_OUT);
         }
-        let next = *self.ready.choose(&mut self.random)?;
+        let next = *self.ready.choose(&mut self.rng)?;
         self.switches += u64::from(next != self.running);
         self.record(Step::Turn(next));
         self.running = next;
         Some(next)
     }
 
-    /// What happened so far.
+    /// Returns a summary of the run so far.
     pub fn summary(&self) -> Summary {
         Summary {
             time: self.now,
             switches: self.switches,
-            checksum: self.steps.finish(),
+            checksum: self.step_hasher.finish(),
         }
     }
 
     fn record(&mut self, step: Step) {
-        if self.prints {
+        if self.print_steps {
             println!("{:?} thread {}: {step:?}", self.now, self.running);
         }
-        (self.now, self.running, step).hash(&mut self.steps);
+        (self.now, self.running, step).hash(&mut self.step_hasher);
     }
 
     /// Changes the state of a thread, and the lists that contain it.
-    fn set(&mut self, id: ThreadId, state: State) {
+    fn set_state(&mut self, id: ThreadId, state: State) {
         match mem::replace(&mut self.threads[id].state, state) {
             State::Ready { .. } => self.ready.retain(|other| *other != id),
-            State::Asleep { event, deadline } => {
+            State::Sleeping { event, deadline } => {
                 if let Some(event) = event {
                     self.events.remove(&(event, id));
                 }
@@ -360,23 +371,23 @@ impl Scheduler {
                     self.deadlines.remove(&(deadline, id));
                 }
             }
-            State::Ended => {}
+            State::Exited => {}
         }
         match state {
             State::Ready { .. } if self.processes[self.threads[id].process].is_paused => {}
             State::Ready { .. } => self.ready.push(id),
-            State::Asleep { event, deadline } => {
+            State::Sleeping { event, deadline } => {
                 self.events.extend(event.map(|event| (event, id)));
                 self.deadlines.extend(deadline.map(|time| (time, id)));
             }
-            State::Ended => {}
+            State::Exited => {}
         }
     }
 
-    fn set_all(&mut self, process: ProcessId, change: impl Fn(State) -> State) {
+    fn update_process_threads(&mut self, process: ProcessId, change: impl Fn(State) -> State) {
         for id in 0..self.threads.len() {
             if self.threads[id].process == process {
-                self.set(id, change(self.threads[id].state));
+                self.set_state(id, change(self.threads[id].state));
             }
         }
     }
@@ -391,7 +402,7 @@ impl State {
     const WOKEN: State = State::Ready {
         deadline_passed: false,
     };
-    const LATE: State = State::Ready {
+    const TIMED_OUT: State = State::Ready {
         deadline_passed: true,
     };
 }
@@ -403,60 +414,60 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn when_all_threads_sleep_the_time_moves_to_the_next_deadline() {
+    fn time_advances_to_the_next_deadline_when_all_threads_sleep() {
         let mut scheduler = Scheduler::new(1, false);
-        let other = scheduler.create(0);
+        let other = scheduler.create_thread(0);
         scheduler.sleep(None, Some(SECOND));
-        assert_eq!(scheduler.choose(), Some(other));
+        assert_eq!(scheduler.schedule_next(), Some(other));
         scheduler.sleep(Some(Event::Futex(7)), Some(2 * SECOND));
-        assert_eq!(scheduler.choose(), Some(0));
-        assert!((SECOND..2 * SECOND).contains(&scheduler.clock()));
+        assert_eq!(scheduler.schedule_next(), Some(0));
+        assert!((SECOND..2 * SECOND).contains(&scheduler.read_clock()));
         scheduler.sleep(None, Some(3 * SECOND));
-        assert_eq!(scheduler.choose(), Some(other));
+        assert_eq!(scheduler.schedule_next(), Some(other));
         assert!(scheduler.deadline_passed());
     }
 
     #[test]
-    fn a_wake_ends_only_sleeps_that_wait_for_its_event() {
+    fn wake_only_affects_threads_waiting_for_its_event() {
         let mut scheduler = Scheduler::new(1, false);
-        let other = scheduler.create(0);
+        let other = scheduler.create_thread(0);
         scheduler.sleep(Some(Event::Futex(7)), Some(SECOND));
-        assert_eq!(scheduler.choose(), Some(other));
+        assert_eq!(scheduler.schedule_next(), Some(other));
         assert_eq!(scheduler.wake(Event::Futex(8), 9), 0);
         assert_eq!(scheduler.wake(Event::Futex(7), 9), 1);
-        scheduler.end();
-        assert_eq!(scheduler.choose(), Some(0));
+        scheduler.exit_thread();
+        assert_eq!(scheduler.schedule_next(), Some(0));
         assert!(!scheduler.deadline_passed() && !scheduler.is_alive(other));
     }
 
     #[test]
-    fn a_paused_process_rests_and_a_killed_one_never_returns() {
+    fn paused_and_killed_processes_are_not_scheduled() {
         let mut scheduler = Scheduler::new(1, false);
         let process = scheduler.create_process(Clock::default());
-        let other = scheduler.create(process);
-        scheduler.pause(process, true);
+        let other = scheduler.create_thread(process);
+        scheduler.set_paused(process, true);
         scheduler.sleep(None, Some(SECOND));
-        assert_eq!(scheduler.choose(), Some(0));
-        scheduler.pause(process, false);
+        assert_eq!(scheduler.schedule_next(), Some(0));
+        scheduler.set_paused(process, false);
         scheduler.sleep(None, Some(2 * SECOND));
-        assert_eq!(scheduler.choose(), Some(other));
-        assert_eq!(scheduler.process(), process);
+        assert_eq!(scheduler.schedule_next(), Some(other));
+        assert_eq!(scheduler.current_process(), process);
         scheduler.sleep(None, Some(3 * SECOND));
-        assert_eq!(scheduler.choose(), Some(0));
+        assert_eq!(scheduler.schedule_next(), Some(0));
         scheduler.kill(process);
         scheduler.sleep(None, Some(9 * SECOND));
-        assert_eq!(scheduler.choose(), Some(0));
+        assert_eq!(scheduler.schedule_next(), Some(0));
     }
 
     #[test]
-    fn a_thread_can_wait_for_the_end_of_another() {
+    fn a_thread_can_wait_for_another_to_exit() {
         let mut scheduler = Scheduler::new(1, false);
-        let other = scheduler.create(0);
+        let other = scheduler.create_thread(0);
         scheduler.sleep(Some(Event::End(other)), None);
-        assert_eq!(scheduler.choose(), Some(other));
-        scheduler.end();
-        assert_eq!(scheduler.choose(), Some(0));
+        assert_eq!(scheduler.schedule_next(), Some(other));
+        scheduler.exit_thread();
+        assert_eq!(scheduler.schedule_next(), Some(0));
         scheduler.sleep(Some(Event::End(other)), None);
-        assert_eq!(scheduler.choose(), None, "all threads wait forever");
+        assert_eq!(scheduler.schedule_next(), None, "all threads wait forever");
     }
 }

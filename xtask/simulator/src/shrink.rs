@@ -1,36 +1,39 @@
-//! Shortens a failing plan, as long as it breaks the same rule.
+//! Shrinks a failing plan for as long as it violates the same rule.
 //!
-//! Each change of a plan also changes the order of threads. So a shorter plan is tried with several seeds.
+//! Any change to a plan also changes the thread schedule, so each smaller plan is tried with several seeds.
 
 use crate::plan::{Plan, What};
 
-/// Seeds with which each shorter plan is tried.
-const SEEDS: u64 = 4;
+/// Number of seeds with which each smaller plan is tried.
+const SEEDS_PER_CANDIDATE: u64 = 4;
 
-/// Returns a short plan that still fails. `failing` finds a failing plan among some, if there is one.
+/// Returns a small plan that still fails. `find_failing` returns a failing plan from among the candidates, if there is
+/// one.
 pub fn shrink<E>(
     mut plan: Plan,
-    mut failing: impl FnMut(Vec<Plan>) -> Result<Option<Plan>, E>,
+    mut find_failing: impl FnMut(Vec<Plan>) -> Result<Option<Plan>, E>,
 ) -> Result<Plan, E> {
     let mut attempt = |plan: &mut Plan, change: &dyn Fn(&mut Plan)| {
-        let mut shorter = plan.clone();
-        change(&mut shorter);
-        if shorter == *plan {
+        let mut candidate = plan.clone();
+        change(&mut candidate);
+        if candidate == *plan {
             return Ok(false);
         }
-        let seeds = (0..SEEDS).map(|more| shorter.with_seed(plan.settings.seed.wrapping_add(more)));
-        let found = failing(seeds.collect())?;
+        let seeds = (0..SEEDS_PER_CANDIDATE)
+            .map(|offset| candidate.with_seed(plan.settings.seed.wrapping_add(offset)));
+        let found = find_failing(seeds.collect())?;
         Ok(found.map(|found| *plan = found).is_some())
     };
-    // Halves of the steps, then quarters, down to single ones. From the end, because later steps matter least.
-    let mut size = plan.steps.len().div_ceil(2);
-    while size > 0 {
-        for end in (1..=plan.steps.len()).rev().step_by(size) {
+    // Remove half of the steps, then quarters, down to single steps. Start from the end, because later steps matter
+    // least.
+    let mut chunk_size = plan.steps.len().div_ceil(2);
+    while chunk_size > 0 {
+        for end in (1..=plan.steps.len()).rev().step_by(chunk_size) {
             attempt(&mut plan, &|plan| {
-                drop(plan.steps.drain(end.saturating_sub(size)..end))
+                drop(plan.steps.drain(end.saturating_sub(chunk_size)..end))
             })?;
         }
-        size /= 2;
+        chunk_size /= 2;
     }
     for step in 0..plan.steps.len() {
         while attempt(&mut plan, &|plan| match &mut plan.steps[step].what {
@@ -54,21 +57,24 @@ mod tests {
     use crate::plan::{Fault, Task};
 
     #[test]
-    fn only_what_a_failure_needs_is_left() {
+    fn shrink_retains_only_what_the_failure_needs() {
         let fails = |plan: &Plan| {
-            let has = |wanted: fn(&What) -> bool| plan.steps.iter().any(|step| wanted(&step.what));
+            let has_step =
+                |predicate: fn(&What) -> bool| plan.steps.iter().any(|step| predicate(&step.what));
             plan.settings.seed.is_multiple_of(3)
-                && has(|what| matches!(what, What::Fault(strike) if strike.fault == Fault::Kill))
-                && has(|what| matches!(what, What::Client(work) if work.client == Task::Watch))
+                && has_step(
+                    |what| matches!(what, What::Fault(strike) if strike.fault == Fault::Kill),
+                )
+                && has_step(|what| matches!(what, What::Client(work) if work.client == Task::Watch))
         };
-        let failing = (1..).map(Plan::of).find(fails).unwrap();
-        let short = shrink(failing, |plans| Ok::<_, ()>(plans.into_iter().find(fails))).unwrap();
-        assert!(fails(&short));
+        let failing = (1..).map(Plan::from_seed).find(fails).unwrap();
+        let shrunk = shrink(failing, |plans| Ok::<_, ()>(plans.into_iter().find(fails))).unwrap();
+        assert!(fails(&shrunk));
         assert_eq!(
             (
-                short.steps.len(),
-                short.settings.members,
-                short.settings.flags.len()
+                shrunk.steps.len(),
+                shrunk.settings.members,
+                shrunk.settings.flags.len()
             ),
             (2, 1, 0)
         );

@@ -1,10 +1,10 @@
-//! The saved plans: each has shown a bug.
+//! Runs the saved plans, each of which once exposed a bug.
 
 #![cfg(target_os = "linux")]
 
 use std::{fs, process::Command};
 
-/// Each change of the code changes the order of threads, so a plan is tried with several orders.
+/// Any code change alters the thread schedule, so each plan is tried with several seeds.
 const SEEDS: &str = "0..12";
 
 #[test]
@@ -16,31 +16,35 @@ fn no_saved_plan_fails() {
         simulator.args(["--seeds", SEEDS, "--plan"]);
         let plan = plan.unwrap().path();
         let output = simulator.arg(&plan).output().unwrap();
-        let printed = [output.stdout, output.stderr].concat();
-        let printed = String::from_utf8_lossy(&printed);
-        assert!(output.status.success(), "{}\n{printed}", plan.display());
+        let combined_output = [output.stdout, output.stderr].concat();
+        let combined_output = String::from_utf8_lossy(&combined_output);
+        assert!(
+            output.status.success(),
+            "{}\n{combined_output}",
+            plan.display()
+        );
     }
 }
 
-/// These rules learn from lines of the log when they apply. If a line changes, they would pass each run.
+/// These rules rely on log lines to detect when they apply. If such a line changed, they would pass on every run.
 #[test]
-fn the_rules_of_service_apply_beside_a_hanging_disk() {
+fn service_checks_apply_while_a_disk_hangs() {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
     simulator.args(["--plan", "plans/quiet-leader-hangs.plan"]);
-    let printed = String::from_utf8(simulator.output().unwrap().stdout).unwrap();
+    let stdout = String::from_utf8(simulator.output().unwrap().stdout).unwrap();
     assert!(
-        printed.contains("seconds of service beside a fault"),
-        "{printed}"
+        stdout.contains("seconds of service beside a fault"),
+        "{stdout}"
     );
 }
 
-fn assert_passes(mode: &str, seeds: &str, shown: &str) {
+fn assert_passes(mode: &str, seeds: &str, expected_output: &str) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_simulator"));
     let output = simulator.args([mode, "--seeds", seeds]).output().unwrap();
-    let printed = String::from_utf8(output.stdout).unwrap();
+    let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(
-        output.status.success() && printed.contains(shown),
-        "{printed}"
+        output.status.success() && stdout.contains(expected_output),
+        "{stdout}"
     );
 }
 
@@ -55,17 +59,17 @@ fn graceful_restarts_of_servers_and_replicas_fail_no_request() {
 }
 
 #[test]
-fn members_heal_beside_faults() {
+fn members_self_heal_during_faults() {
     assert_passes("--heal", "0..2", "healings");
 }
 
 #[test]
-fn old_and_rolled_back_volumes_do_not_harm_a_cluster() {
+fn cluster_tolerates_old_and_rolled_back_volumes() {
     assert_passes("--members-file", "1..2", "reattached clusters");
     assert_passes("--members-file", "2..3", "rollbacks");
 }
 
 #[test]
-fn healing_keeps_its_promises_beside_mistakes() {
+fn self_healing_guarantees_hold_despite_operator_mistakes() {
     assert_passes("--mistakes", "0..2", "looks for all writes");
 }

@@ -1,60 +1,61 @@
-//! The public paths of some crates, from rustdoc's JSON. Re-exports are followed, also into another of these crates.
+//! The public paths of a set of crates, taken from rustdoc's JSON. Re-exports are followed, including into other crates
+//! of the set.
 //!
-//! The documentation of the crate `rustdoc-types` describes the format.
+//! The format is described in the documentation of the `rustdoc-types` crate.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde_json::Value;
 
-/// An item, with the description of the crate that defines it. Ids in the item refer to that description.
+/// An item, with the rustdoc JSON of the crate that defines it. IDs in the item refer to that JSON.
 #[derive(Clone, Copy)]
 pub struct Item<'a> {
-    pub home: &'a Value,
+    pub krate: &'a Value,
     pub json: &'a Value,
 }
 
 impl<'a> Item<'a> {
     /// The item with this id, if that crate defines it.
-    pub fn local(home: &'a Value, id: &Value) -> Option<Item<'a>> {
-        let json = home["index"].get(id.to_string())?;
-        (json["crate_id"] == 0).then_some(Item { home, json })
+    pub fn local(krate: &'a Value, id: &Value) -> Option<Item<'a>> {
+        let json = krate["index"].get(id.to_string())?;
+        (json["crate_id"] == 0).then_some(Item { krate, json })
     }
 
-    /// Differs for any two items.
+    /// A key that is unique to this item.
     pub fn key(self) -> *const Value {
         self.json
     }
 
     pub fn name(self) -> &'a str {
-        text(&self.json["name"])
+        as_str(&self.json["name"])
     }
 
-    /// Its kind, such as `struct`, and what belongs to that kind.
+    /// The item's kind, such as `struct`, and the data that is specific to that kind.
     pub fn inner(self) -> (&'a str, &'a Value) {
         variant(&self.json["inner"])
     }
 
     /// Whether it has `#[doc(hidden)]` itself.
     pub fn is_hidden(self) -> bool {
-        list(&self.json["attrs"]).any(|attribute| attribute["other"] == "#[doc(hidden)]")
+        elements(&self.json["attrs"]).any(|attribute| attribute["other"] == "#[doc(hidden)]")
     }
 
     pub fn is_type(self) -> bool {
         matches!(self.inner().0, "struct" | "enum" | "union" | "trait")
     }
 
-    /// The items of a list of ids, without the private ones.
-    pub fn parts(self, ids: &'a Value) -> impl Iterator<Item = Item<'a>> {
-        list(ids).filter_map(move |id| Item::local(self.home, id))
+    /// Resolves a list of IDs to items, omitting private ones.
+    pub fn children(self, ids: &'a Value) -> impl Iterator<Item = Item<'a>> {
+        elements(ids).filter_map(move |id| Item::local(self.krate, id))
     }
 }
 
-/// Where a path or an id leads.
+/// What a path or an ID resolves to.
 #[derive(Clone)]
 pub enum Target<'a> {
-    Own(Item<'a>),
+    Local(Item<'a>),
     /// An item of a dependency, by the path of its definition.
-    Foreign(String),
+    External(String),
 }
 
 /// Rust lets a type, a value and a macro share a name.
@@ -62,38 +63,38 @@ type Namespace = &'static str;
 
 /// The published crates of one revision.
 pub struct Crates<'a> {
-    pub descriptions: &'a [Value],
-    /// Items by the kind and path of their definition. Other crates name them so.
-    defined: HashMap<String, Item<'a>>,
+    pub crate_docs: &'a [Value],
+    /// Items keyed by the kind and path of their definition, which is how other crates refer to them.
+    definitions: HashMap<String, Item<'a>>,
     /// Every path that a caller can write.
     pub paths: BTreeMap<(String, Namespace), Target<'a>>,
-    /// The paths that pass something with `#[doc(hidden)]`, or that start at an internal crate.
+    /// The paths that go through an item with `#[doc(hidden)]`, or that start at an internal crate.
     pub hidden_paths: HashSet<(String, Namespace)>,
     /// The names of the internal crates.
     internal: HashSet<&'a str>,
 }
 
 impl<'a> Crates<'a> {
-    pub fn new(descriptions: &'a [Value]) -> Crates<'a> {
+    pub fn new(crate_docs: &'a [Value]) -> Crates<'a> {
         let mut crates = Crates {
-            descriptions,
-            defined: HashMap::new(),
+            crate_docs,
+            definitions: HashMap::new(),
             paths: BTreeMap::new(),
             hidden_paths: HashSet::new(),
             internal: HashSet::new(),
         };
-        for home in descriptions {
-            for item in items(home) {
-                if let Some(summary) = home["paths"].get(item.json["id"].to_string()) {
-                    crates.defined.insert(definition(summary), item);
+        for krate in crate_docs {
+            for item in items(krate) {
+                if let Some(summary) = krate["paths"].get(item.json["id"].to_string()) {
+                    crates.definitions.insert(definition_key(summary), item);
                 }
             }
         }
-        for home in descriptions {
-            if let Some(root) = Item::local(home, &home["root"]) {
-                let is_internal = home["internal"] == true;
+        for krate in crate_docs {
+            if let Some(root) = Item::local(krate, &krate["root"]) {
+                let is_internal = krate["internal"] == true;
                 crates.internal.extend(is_internal.then_some(root.name()));
-                crates.add(root.name().into(), Target::Own(root), &[], is_internal);
+                crates.add_path(root.name().into(), Target::Local(root), &[], is_internal);
             }
         }
         crates
@@ -105,27 +106,27 @@ impl<'a> Crates<'a> {
         self.internal.contains(root)
     }
 
-    /// Where an id in the description of a crate leads.
-    pub fn resolve(&self, home: &'a Value, id: &Value) -> Target<'a> {
-        let summary = &home["paths"][id.to_string()];
-        let elsewhere = || self.defined.get(&definition(summary)).copied();
-        match Item::local(home, id).or_else(elsewhere) {
-            Some(item) => Target::Own(item),
-            None => Target::Foreign(path(summary)),
+    /// Resolves an ID from a crate's rustdoc JSON.
+    pub fn resolve(&self, krate: &'a Value, id: &Value) -> Target<'a> {
+        let summary = &krate["paths"][id.to_string()];
+        let in_other_crate = || self.definitions.get(&definition_key(summary)).copied();
+        match Item::local(krate, id).or_else(in_other_crate) {
+            Some(item) => Target::Local(item),
+            None => Target::External(path(summary)),
         }
     }
 
-    /// The names of the types that signatures use, but that no path leads to.
-    pub fn pathless_types(&self) -> HashSet<&'a str> {
+    /// The names of the types that appear in signatures but have no public path.
+    pub fn unnameable_types(&self) -> HashSet<&'a str> {
         let with_path: HashSet<_> = self
             .paths
             .values()
             .filter_map(|target| match target {
-                Target::Own(item) => Some(item.key()),
-                Target::Foreign(_) => None,
+                Target::Local(item) => Some(item.key()),
+                Target::External(_) => None,
             })
             .collect();
-        let all = self.descriptions.iter().flat_map(items);
+        let all = self.crate_docs.iter().flat_map(items);
         all.filter(|item| item.is_type() && !with_path.contains(&item.key()))
             .map(Item::name)
             .collect()
@@ -134,22 +135,28 @@ impl<'a> Crates<'a> {
     /// The items that have paths, but only hidden ones.
     pub fn hidden_items(&self) -> HashSet<*const Value> {
         let items = |is_hidden: bool| -> HashSet<_> {
-            let own = self.paths.iter().filter_map(|(key, target)| match target {
-                Target::Own(item) if self.hidden_paths.contains(key) == is_hidden => {
+            let local_items = self.paths.iter().filter_map(|(key, target)| match target {
+                Target::Local(item) if self.hidden_paths.contains(key) == is_hidden => {
                     Some(item.key())
                 }
                 _ => None,
             });
-            own.collect()
+            local_items.collect()
         };
         &items(true) - &items(false)
     }
 
-    /// Adds a path, and the paths below it. `above` has the modules on the way there.
-    fn add(&mut self, path: String, target: Target<'a>, above: &[*const Value], is_hidden: bool) {
+    /// Adds a path and the paths below it. `ancestors` holds the modules that lead to it.
+    fn add_path(
+        &mut self,
+        path: String,
+        target: Target<'a>,
+        ancestors: &[*const Value],
+        is_hidden: bool,
+    ) {
         let (kind, is_hidden) = match &target {
-            Target::Own(item) => (item.inner().0, is_hidden || item.is_hidden()),
-            Target::Foreign(_) => ("", is_hidden),
+            Target::Local(item) => (item.inner().0, is_hidden || item.is_hidden()),
+            Target::External(_) => ("", is_hidden),
         };
         let namespace = match kind {
             "function" | "constant" | "static" => "value",
@@ -164,8 +171,8 @@ impl<'a> Crates<'a> {
             self.hidden_paths.insert(key.clone());
         }
         self.paths.insert(key, target.clone());
-        if let (Target::Own(module), "module") = (target, kind) {
-            self.add_contents(&path, module, above, is_hidden);
+        if let (Target::Local(module), "module") = (target, kind) {
+            self.add_contents(&path, module, ancestors, is_hidden);
         }
     }
 
@@ -174,66 +181,75 @@ impl<'a> Crates<'a> {
         &mut self,
         path: &str,
         parent: Item<'a>,
-        above: &[*const Value],
+        ancestors: &[*const Value],
         is_hidden: bool,
     ) {
-        // Re-exports may form a circle.
-        if above.contains(&parent.key()) {
+        // Re-exports may form a cycle.
+        if ancestors.contains(&parent.key()) {
             return;
         }
-        let above = [above, &[parent.key()]].concat();
+        let ancestors = [ancestors, &[parent.key()]].concat();
         let (_, inner) = parent.inner();
-        let mut items: Vec<_> = parent.parts(&inner["items"]).collect();
+        let mut items: Vec<_> = parent.children(&inner["items"]).collect();
         items.retain(|item| item.json["visibility"] == "public");
-        items.extend(parent.parts(&inner["variants"]));
-        // A name hides the same name from a glob.
+        items.extend(parent.children(&inner["variants"]));
+        // An explicit name shadows the same name from a glob import.
         items.sort_by_key(|item| item.inner().1["is_glob"] == true);
         for item in items {
             let (kind, inner) = item.inner();
             let (name, target) = match kind {
-                "use" => (text(&inner["name"]), self.resolve(item.home, &inner["id"])),
-                _ => (item.name(), Target::Own(item)),
+                "use" => (
+                    as_str(&inner["name"]),
+                    self.resolve(item.krate, &inner["id"]),
+                ),
+                _ => (item.name(), Target::Local(item)),
             };
             let is_hidden = is_hidden || item.is_hidden();
             match (inner["is_glob"] == true, target) {
-                (true, Target::Own(source)) => self.add_contents(path, source, &above, is_hidden),
-                (true, source) => self.add(format!("{path}::*{name}"), source, &above, is_hidden),
-                (false, target) => self.add(format!("{path}::{name}"), target, &above, is_hidden),
+                (true, Target::Local(source)) => {
+                    self.add_contents(path, source, &ancestors, is_hidden)
+                }
+                (true, source) => {
+                    self.add_path(format!("{path}::*{name}"), source, &ancestors, is_hidden)
+                }
+                (false, target) => {
+                    self.add_path(format!("{path}::{name}"), target, &ancestors, is_hidden)
+                }
             }
         }
     }
 }
 
 /// All items of a crate that a caller can reach.
-pub fn items(home: &Value) -> impl Iterator<Item = Item<'_>> {
-    let all = home["index"].as_object().into_iter().flatten();
-    all.map(move |(_, json)| Item { home, json })
+pub fn items(krate: &Value) -> impl Iterator<Item = Item<'_>> {
+    let all = krate["index"].as_object().into_iter().flatten();
+    all.map(move |(_, json)| Item { krate, json })
         .filter(|item| item.json["crate_id"] == 0)
 }
 
-fn definition(summary: &Value) -> String {
+fn definition_key(summary: &Value) -> String {
     format!("{} {}", summary["kind"], path(summary))
 }
 
 fn path(summary: &Value) -> String {
-    let parts: Vec<_> = list(&summary["path"]).map(text).collect();
+    let parts: Vec<_> = elements(&summary["path"]).map(as_str).collect();
     parts.join("::")
 }
 
-/// The name and the content of an enum's value, as serde writes it.
+/// The variant name and contents of an enum value, as serde serializes it.
 pub fn variant(value: &Value) -> (&str, &Value) {
     match value.as_object().and_then(|map| map.iter().next()) {
         Some((name, content)) => (name, content),
-        None => (text(value), &Value::Null),
+        None => (as_str(value), &Value::Null),
     }
 }
 
-/// The elements of an array. Other values have none.
-pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
+/// The elements of an array, or nothing for any other value.
+pub fn elements(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// A string. Other values are empty.
-pub fn text(value: &Value) -> &str {
+/// The contents of a string, or an empty string for any other value.
+pub fn as_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -1,10 +1,10 @@
-//! The real rustdoc describes small crates before and after a change.
+//! Runs the real rustdoc on small crates before and after a change.
 
 use std::sync::OnceLock;
 
 use super::*;
 
-const OLD: &str = "
+const OLD_SOURCE: &str = "
     pub mod shape {
         pub struct Point { pub x: u8 }
         pub enum Side { Left, Right(u8) }
@@ -22,64 +22,67 @@ const OLD: &str = "
     }
     pub use shape::Line;";
 
-/// Describes the crate `top`, which depends on `low`.
-fn described(folder: &str, low: &str, top: &str) -> Vec<Value> {
-    let dir = workspace::folder(&format!("api-tests/{folder}")).unwrap();
-    let run = |program: &Path, words: &str| {
-        let mut command = workspace::program(program);
+/// Generates the rustdoc JSON for the crate `top`, which depends on `low`.
+fn rustdoc_json(dir_name: &str, low: &str, top: &str) -> Vec<Value> {
+    let dir = workspace::target_subdir(&format!("api-tests/{dir_name}")).unwrap();
+    let run = |binary: &Path, args: &str| {
+        let mut command = workspace::new_command(binary);
         command.args(["--edition=2024", "--crate-type=lib"]);
-        workspace::output_of(command.args(words.split(' ')).current_dir(&dir)).unwrap();
+        workspace::output_of(command.args(args.split(' ')).current_dir(&dir)).unwrap();
     };
     workspace::write(&dir.join("low.rs"), low).unwrap();
     workspace::write(&dir.join("top.rs"), top).unwrap();
-    let rustdoc = workspace::root().join(RUSTDOC);
+    let rustdoc = workspace::root().join(RUSTDOC_WRAPPER);
     run("rustc".as_ref(), "low.rs --emit=metadata");
     run(&rustdoc, "low.rs");
     run(&rustdoc, "top.rs --extern=low=liblow.rmeta");
-    read(&dir.join("doc")).unwrap()
+    read_rustdoc_json(&dir.join("doc")).unwrap()
 }
 
-/// The facts of [`OLD`] in `top` that these crates break.
-fn broken(folder: &str, low: &str, top: &str) -> Vec<String> {
+/// The facts of [`OLD_SOURCE`] in `top` that these crates break.
+fn broken_facts(dir_name: &str, low: &str, top: &str) -> Vec<String> {
     static BEFORE: OnceLock<Vec<Value>> = OnceLock::new();
-    // Other tests may run in other processes, so they share no folder.
-    let before = BEFORE.get_or_init(|| described(&format!("{folder}-before"), "", OLD));
-    let (old, new) = compare(before, &described(folder, low, top), true);
+    // Other tests may run in other processes, so they do not share a directory.
+    let before = BEFORE.get_or_init(|| rustdoc_json(&format!("{dir_name}-before"), "", OLD_SOURCE));
+    let (old, new) = comparable_facts(before, &rustdoc_json(dir_name, low, top), true);
     missing(&old, &new).into_iter().map(Into::into).collect()
 }
 
-/// The same, after all has moved to `low` and was changed there.
-fn broken_by(folder: &str, changes: &[(&str, &str)]) -> Vec<String> {
+/// Like `broken_facts`, after moving everything to `low` and applying `changes` there.
+fn facts_broken_by(dir_name: &str, changes: &[(&str, &str)]) -> Vec<String> {
     let change = |source: String, (from, to): &(&str, &str)| {
         assert!(source.contains(from), "{from}");
         source.replace(from, to)
     };
-    let low = changes.iter().fold(OLD.into(), change);
-    broken(folder, &low, "#[doc(hidden)] pub use low::*;")
+    let low = changes.iter().fold(OLD_SOURCE.into(), change);
+    broken_facts(dir_name, &low, "#[doc(hidden)] pub use low::*;")
 }
 
 #[test]
-fn an_item_may_move_to_another_crate_if_its_old_paths_lead_to_it() {
-    let low = OLD
+fn an_item_may_move_to_another_crate_if_its_old_paths_still_resolve() {
+    let low = OLD_SOURCE
         .replace("pub mod shape", "mod inner")
         .replace("shape::Line", "inner::*");
     let top = "#[doc(hidden)] pub mod shape { pub use low::{Draw, Line, Point, Side, origin}; }";
     assert_eq!(
-        broken("move", &low, &format!("{top} pub use low::Line;")),
+        broken_facts("move", &low, &format!("{top} pub use low::Line;")),
         [""; 0]
     );
-    let lost = broken("move", &low, top);
+    let lost = broken_facts("move", &low, top);
     assert!(lost.contains(&"top::Line struct".into()), "{lost:?}");
 }
 
 #[test]
-fn a_path_must_lead_to_the_same_item_as_before() {
+fn a_path_must_resolve_to_the_same_item_as_before() {
     let other = "pub use low::Line; pub mod shape { pub use low::shape::*; pub struct Line; }";
-    assert_eq!(broken("same", OLD, other), ["top::shape::Line = top::Line"]);
+    assert_eq!(
+        broken_facts("same", OLD_SOURCE, other),
+        ["top::shape::Line = top::Line"]
+    );
 }
 
 #[test]
-fn removals_are_found_behind_a_re_export() {
+fn removals_behind_a_re_export_are_detected() {
     let changes = [
         ("pub fn origin", "fn origin"),
         ("pub fn end", "fn end"),
@@ -92,11 +95,11 @@ fn removals_are_found_behind_a_re_export() {
         "top::Line::end function (&Self, top::shape::Side) -> top::shape::Point",
         "top::shape::origin function () ->",
     ];
-    assert_eq!(broken_by("removals", &changes), expected);
+    assert_eq!(facts_broken_by("removals", &changes), expected);
 }
 
 #[test]
-fn changed_types_are_found() {
+fn changed_types_are_detected() {
     let changes = [
         ("x: u8", "x: u16"),
         ("Right(u8)", "Right(i8)"),
@@ -107,7 +110,7 @@ fn changed_types_are_found() {
         "top::shape::Point.x struct_field u8",
         "top::shape::Side::Right.0 struct_field u8",
     ];
-    assert_eq!(broken_by("types", &changes), expected);
+    assert_eq!(facts_broken_by("types", &changes), expected);
 }
 
 #[test]
@@ -117,11 +120,11 @@ fn only_traits_that_callers_can_name_count() {
         "top::Line implements core::marker::Sync",
         "top::Line implements core::panic::unwind_safe::RefUnwindSafe",
     ];
-    assert_eq!(broken_by("traits", &changes), expected);
+    assert_eq!(facts_broken_by("traits", &changes), expected);
 }
 
 #[test]
-fn an_addition_breaks_callers_that_must_name_all_parts() {
+fn additions_to_exhaustive_types_and_traits_are_breaking() {
     let harmless = [
         ("Line(u8);", "Line { length: u8, pub width: u8 }"),
         ("fn draw(&self);", "fn draw(&self); fn clear(&self) {}"),
@@ -130,7 +133,7 @@ fn an_addition_breaks_callers_that_must_name_all_parts() {
         ("mod steps {", "pub type Byte = u8; pub mod steps {"),
         ("x: u8", "x: Byte"),
     ];
-    assert_eq!(broken_by("additions", &harmless), [""; 0]);
+    assert_eq!(facts_broken_by("additions", &harmless), [""; 0]);
     let breaking = [
         ("x: u8", "x: u8, y: u8"),
         ("Left,", "Left, Top,"),
@@ -141,16 +144,16 @@ fn an_addition_breaks_callers_that_must_name_all_parts() {
         "top::shape::Point consists of plain {x}",
         "top::shape::Side consists of {Left, Right}",
     ];
-    assert_eq!(broken_by("additions", &breaking), expected);
+    assert_eq!(facts_broken_by("additions", &breaking), expected);
 }
 
 #[test]
-fn a_feature_must_stay() {
-    let new = described("features", "", "");
+fn removing_a_feature_is_breaking() {
+    let new = rustdoc_json("features", "", "");
     let mut old = new.clone();
     old.iter_mut()
         .for_each(|json| json["features"] = ["tls"].into());
-    let (old, new) = compare(&old, &new, false);
+    let (old, new) = comparable_facts(&old, &new, false);
     assert!(
         missing(&old, &new).contains(&r#"top feature "tls""#),
         "{old:?}"
@@ -158,8 +161,8 @@ fn a_feature_must_stay() {
 }
 
 #[test]
-fn hidden_items_hold_only_in_the_first_release() {
-    let shown = "#[non_exhaustive] pub struct Line {}";
+fn hidden_items_are_checked_only_against_the_first_release() {
+    let documented_source = "#[non_exhaustive] pub struct Line {}";
     let top = "
         #[non_exhaustive] pub struct Line { #[doc(hidden)] pub width: u8 }
         impl Line { #[doc(hidden)] pub fn end() {} }
@@ -167,13 +170,16 @@ fn hidden_items_hold_only_in_the_first_release() {
         #[doc(hidden)] pub mod inner { pub struct Point; impl Point { pub fn new() {} } }
         #[doc(hidden)] pub use low::origin;
         #[doc(hidden)] pub use Line as Moved;";
-    let old = described("hidden", "#![doc(hidden)] pub fn origin() {}", top);
-    let new = described("hidden", "", shown);
-    let (held, now) = compare(&old, &new, false);
-    assert_eq!(missing(&held, &now), ["top::Moved = top::Line"]);
+    let old = rustdoc_json("hidden", "#![doc(hidden)] pub fn origin() {}", top);
+    let new = rustdoc_json("hidden", "", documented_source);
+    let (old_facts, new_facts) = comparable_facts(&old, &new, false);
+    assert_eq!(missing(&old_facts, &new_facts), ["top::Moved = top::Line"]);
 
-    let (held, now) = compare(&old, &new, true);
-    let lost: Vec<_> = missing(&held, &now).into_iter().map(subject).collect();
+    let (old_facts, new_facts) = comparable_facts(&old, &new, true);
+    let lost: Vec<_> = missing(&old_facts, &new_facts)
+        .into_iter()
+        .map(subject)
+        .collect();
     for path in "Line Line.width Line::end inner inner::Point inner::Point::new origin".split(' ') {
         assert!(lost.contains(&&*format!("top::{path}")), "{path}: {lost:?}");
     }
@@ -182,19 +188,19 @@ fn hidden_items_hold_only_in_the_first_release() {
 #[test]
 fn an_internal_crate_counts_only_where_it_is_re_exported() {
     let describe = |low: &str, top: &str| {
-        let mut crates = described("internal", low, top);
+        let mut crates = rustdoc_json("internal", low, top);
         for json in &mut crates {
             json["internal"] = (json["index"][json["root"].to_string()]["name"] == "low").into();
         }
         crates
     };
-    let broken = |old: &[Value], new: &[Value]| {
-        let (old, new) = compare(old, new, false);
+    let broken_between = |old: &[Value], new: &[Value]| {
+        let (old, new) = comparable_facts(old, new, false);
         missing(&old, &new).join("\n")
     };
     let top = "pub use low as api;";
-    let released = describe("", &format!("pub mod api {{ {OLD} }}"));
-    assert_eq!(broken(&released, &describe(OLD, top)), "");
+    let released = describe("", &format!("pub mod api {{ {OLD_SOURCE} }}"));
+    assert_eq!(broken_between(&released, &describe(OLD_SOURCE, top)), "");
 
     let low = "pub struct Spare; pub struct Point { pub x: u8 }";
     let old = describe(low, "pub use low::Point;");
@@ -202,11 +208,11 @@ fn an_internal_crate_counts_only_where_it_is_re_exported() {
         "pub struct Dot { pub x: u16 }",
         "pub use low::Dot as Point;",
     );
-    assert_eq!(broken(&old, &new), "top::Point.x struct_field u8");
+    assert_eq!(broken_between(&old, &new), "top::Point.x struct_field u8");
 }
 
 #[test]
-fn a_new_error_enum_must_be_able_to_grow() {
+fn a_new_error_enum_must_be_non_exhaustive() {
     let error = |attribute: &str, name: &str| {
         format!(
             "{attribute} #[derive(Debug)] pub enum {name}<T> {{ One(T) }}
@@ -223,6 +229,6 @@ fn a_new_error_enum_must_be_able_to_grow() {
         error("#[doc(hidden)]", "Hidden"),
     ];
     let new = format!("{old} {} pub enum Side {{ Left }}", added.concat());
-    let [old, new] = [old, new].map(|top| described("errors", "", &top));
+    let [old, new] = [old, new].map(|top| rustdoc_json("errors", "", &top));
     assert_eq!(new_exhaustive_errors(&old, &new), ["top::Closed"]);
 }

@@ -1,4 +1,4 @@
-//! The options of verbs that have no subcommands.
+//! The options of commands that have no subcommands.
 
 use std::{ops::Range, path::PathBuf};
 
@@ -80,7 +80,7 @@ pub struct Simulate {
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
     /// Run these seeds on all processors, and print a line for each.
-    #[arg(long, value_name = "A..B", value_parser = seeds)]
+    #[arg(long, value_name = "A..B", value_parser = parse_seed_range)]
     pub seeds: Option<Range<u64>>,
     /// Do not start new runs after this time; without seeds, keep trying new ones until then.
     #[arg(long, value_name = "N")]
@@ -137,12 +137,12 @@ pub struct Dist {
     pub profile: Option<PathBuf>,
 }
 
-/// The range of `--seeds`, or else that of the one `--seed`.
+/// The range given by `--seeds`, or otherwise a range that holds only `--seed`.
 pub fn chosen_seeds(seed: Option<u64>, seeds: Option<Range<u64>>) -> Option<Range<u64>> {
     seeds.or(seed.map(|seed| seed..seed.saturating_add(1)))
 }
 
-pub(super) fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
+pub(super) fn parse_seed_range(text: &str) -> Result<Range<u64>, &'static str> {
     match text.split_once("..").map(|(a, b)| (a.parse(), b.parse())) {
         Some((Ok(first), Ok(end))) if first < end => Ok(first..end),
         _ => Err("expected a range such as 0..100"),

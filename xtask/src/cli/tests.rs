@@ -1,7 +1,7 @@
 use super::*;
 
-/// Command lines of CI, of the documentation, and of programs that run themselves again. `''` is an empty word.
-const LINES: &str = "
+/// Command lines used by CI, the documentation, and binaries that re-execute themselves. `''` is an empty argument.
+const KNOWN_COMMAND_LINES: &str = "
     up; up --load --backup --check --release; fix; go; macos; failover; verify --no-tests; codegen --check
     test; test kvstore --fast; test node-bin/tools lease --all --jobs 8; test --ignored; nightly; nightly soak --long
     alone; alone transport-http raft-node --minimal; alone --light; alone --abort; alone --oldest
@@ -27,21 +27,21 @@ const LINES: &str = "
     helm --lint; helm --kubeconfig file --image a:b; helm scale restore --kubeconfig file --image a:b --keep
     pgo --profile file; fuzz; fuzz wal snap --seconds 20; dist --only-make --profile file; dist --only-try";
 
-fn parsed(line: &str) -> Result<Verb, clap::Error> {
-    let words = line.split_whitespace().map(|word| word.replace("''", ""));
-    parse(&verbs_first(words.collect()))
+fn parse_line(line: &str) -> Result<XtaskCommand, clap::Error> {
+    let args = line.split_whitespace().map(|arg| arg.replace("''", ""));
+    parse(&move_subcommands_first(args.collect()))
 }
 
 #[test]
 fn known_command_lines_are_accepted() {
-    for line in LINES.trim().split([';', '\n']) {
-        parsed(line).unwrap_or_else(|error| panic!("{line}: {error}"));
+    for line in KNOWN_COMMAND_LINES.trim().split([';', '\n']) {
+        parse_line(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 }
 
 #[test]
-fn options_may_stand_before_their_verb() {
-    for (line, usual) in [
+fn options_may_precede_their_subcommand() {
+    for (line, canonical) in [
         ("--release up", "up --release"),
         ("alone a --minimal b", "alone a b --minimal"),
         ("bench --short storms", "bench storms --short"),
@@ -54,17 +54,21 @@ fn options_may_stand_before_their_verb() {
             "suites robustness --rounds 2",
         ),
     ] {
-        assert_eq!(parsed(line).unwrap(), parsed(usual).unwrap(), "{line}");
+        assert_eq!(
+            parse_line(line).unwrap(),
+            parse_line(canonical).unwrap(),
+            "{line}"
+        );
     }
 }
 
 #[test]
-fn a_verb_sees_its_arguments_after_a_sub_verb() {
+fn a_command_accepts_its_arguments_after_a_subcommand() {
     for (line, part) in [
         ("suites KV --go", None),
         ("suites e2e KV --go", Some(Suite::E2e)),
     ] {
-        let Ok(Verb::Workflow(Workflow::Suites(suites))) = parsed(line) else {
+        let Ok(XtaskCommand::Workflow(Workflow::Suites(suites))) = parse_line(line) else {
             panic!("{line}");
         };
         assert_eq!(
@@ -72,23 +76,26 @@ fn a_verb_sees_its_arguments_after_a_sub_verb() {
             (part, Some("KV".into()), true)
         );
     }
-    let soak = parsed("soak ours --minutes 2").unwrap();
+    let soak = parse_line("soak ours --minutes 2").unwrap();
     assert!(matches!(
         soak,
-        Verb::Workflow(Workflow::Soak(Soak { minutes: 2, .. }))
+        XtaskCommand::Workflow(Workflow::Soak(Soak { minutes: 2, .. }))
     ));
 }
 
 #[test]
 fn the_help_lists_every_command_in_exactly_one_group() {
-    let help = parsed("--help").unwrap_err().to_string();
-    for name in Verb::command().get_subcommands().map(Command::get_name) {
+    let help = parse_line("--help").unwrap_err().to_string();
+    for name in XtaskCommand::command()
+        .get_subcommands()
+        .map(Command::get_name)
+    {
         assert_eq!(help.matches(&format!("\n  {name} ")).count(), 1, "{name}");
     }
 }
 
 #[test]
-fn bad_arguments_are_refused() {
+fn invalid_arguments_are_rejected() {
     for line in [
         "crash --seed",
         "crash --seed x",
@@ -110,30 +117,30 @@ fn bad_arguments_are_refused() {
         "helm --image a:b",
         "helm --lint scale",
     ] {
-        assert!(parsed(line).is_err(), "{line}");
+        assert!(parse_line(line).is_err(), "{line}");
     }
 }
 
 #[test]
-fn the_help_of_each_verb_has_its_options_its_needs_and_its_time() {
-    Verb::command().debug_assert();
-    let tree = Verb::command();
-    let mut verbs = Vec::from_iter(tree.get_subcommands());
-    while let Some(verb) = verbs.pop() {
-        let help = verb.clone().render_long_help().to_string();
+fn each_command_documents_its_options_requirements_and_duration() {
+    XtaskCommand::command().debug_assert();
+    let tree = XtaskCommand::command();
+    let mut commands = Vec::from_iter(tree.get_subcommands());
+    while let Some(command) = commands.pop() {
+        let help = command.clone().render_long_help().to_string();
         assert!(
             help.contains("\nNeeds: ") && help.contains("\nTakes"),
             "{help}"
         );
-        // Without a comment on the verb, clap takes that of its options.
+        // If a command has no doc comment, clap uses the one on its options struct.
         assert!(
-            verb.get_about().is_some() && !help.starts_with("The options"),
+            command.get_about().is_some() && !help.starts_with("The options"),
             "{help}"
         );
         assert!(
-            verb.get_arguments().all(|one| one.get_help().is_some()),
+            command.get_arguments().all(|arg| arg.get_help().is_some()),
             "{help}"
         );
-        verbs.extend(verb.get_subcommands());
+        commands.extend(command.get_subcommands());
     }
 }

@@ -1,7 +1,7 @@
-//! Reads which modules of a crate import which others.
+//! Extracts the import graph of a crate's modules.
 //!
-//! The source text must be formatted: the end of an item shows in its indentation. Tests do not count. A name counts for
-//! the module that defines it, also if another module exports it again.
+//! The source must be formatted, because the end of an item is detected from its indentation. Test code is ignored. A
+//! name is attributed to the module that defines it, even if another module re-exports it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,19 +15,19 @@ pub struct Modules(BTreeMap<String, Module>);
 #[derive(Default)]
 struct Module {
     file: String,
-    /// The module of the whole file.
-    owner: String,
+    /// The top-level module of the file that contains this module.
+    file_module: String,
     /// Everything that it uses, as paths from the root of the crate.
     paths: BTreeSet<String>,
     /// The names that it imports, with their paths.
-    names: BTreeMap<String, String>,
+    imports: BTreeMap<String, String>,
 }
 
-/// An import between two parts of the same folder. All that a part holds counts as one.
+/// An import from one module into a sibling in the same directory. A module's submodules count as part of it.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Arrow {
-    /// The path of the folder.
-    pub folder: String,
+pub struct ImportEdge {
+    /// The path of the directory.
+    pub dir: String,
     pub from: String,
     pub to: String,
     /// The file with the import.
@@ -35,11 +35,11 @@ pub struct Arrow {
 }
 
 impl Modules {
-    /// Reads the crate with this root file. `source` returns the text of a file.
-    pub fn read(root: &str, source: &impl Fn(&str) -> Option<String>) -> Modules {
+    /// Reads the crate with this root file. `read_source` returns the text of a file.
+    pub fn read(root: &str, read_source: &impl Fn(&str) -> Option<String>) -> Modules {
         let mut modules = Modules::default();
-        if let Some(text) = source(root) {
-            modules.add("", root, &text, source);
+        if let Some(text) = read_source(root) {
+            modules.add("", root, &text, read_source);
         }
         modules
     }
@@ -50,19 +50,20 @@ impl Modules {
         module: &str,
         file: &str,
         text: &str,
-        source: &impl Fn(&str) -> Option<String>,
+        read_source: &impl Fn(&str) -> Option<String>,
     ) {
         self.0.entry(module.to_owned()).or_default();
-        // The modules around the current line, with the indentation at which each ends.
-        let mut around = vec![(0, module.to_owned())];
+        // The modules that enclose the current line, each with the indentation of its closing brace.
+        let mut enclosing = vec![(0, module.to_owned())];
         let mut lines = text.lines().filter(|line| !line.trim().starts_with("//"));
         while let Some(line) = lines.next() {
             let indent = |line: &str| line.len() - line.trim_start().len();
-            let current = around.last().map_or("", |(_, module)| module).to_owned();
+            let current = enclosing.last().map_or("", |(_, module)| module).to_owned();
             let item = line.trim_start();
             if item == "#[cfg(test)]" {
-                let ends = |next: &&str| indent(next) <= indent(line) && next.ends_with([';', '}']);
-                lines.by_ref().find(ends);
+                let is_item_end =
+                    |next: &&str| indent(next) <= indent(line) && next.ends_with([';', '}']);
+                lines.by_ref().find(is_item_end);
                 continue;
             }
             let item = match item.strip_prefix("pub") {
@@ -71,18 +72,18 @@ impl Modules {
             };
             let entry = self.0.entry(current.clone()).or_default();
             entry.file = file.to_owned();
-            entry.owner = module.to_owned();
+            entry.file_module = module.to_owned();
             if let Some(name) = item.strip_prefix("mod ") {
                 let inner = join(&current, name.trim_end_matches([';', '{', ' ']));
                 if item.ends_with('{') {
-                    around.push((indent(line), inner));
+                    enclosing.push((indent(line), inner));
                     continue;
                 }
                 let dir = file.split_inclusive("src/").next().unwrap_or_default();
                 let path = inner.replace("::", "/");
                 for file in [format!("{dir}{path}.rs"), format!("{dir}{path}/mod.rs")] {
-                    if let Some(text) = source(&file) {
-                        self.add(&inner, &file, &text, source);
+                    if let Some(text) = read_source(&file) {
+                        self.add(&inner, &file, &text, read_source);
                     }
                 }
             } else if item.starts_with("use ") {
@@ -93,55 +94,58 @@ impl Modules {
                     tree += next.trim();
                 }
                 let tree = tree["use ".len()..].trim_end_matches(';');
-                expand("", tree, &mut |path| {
+                expand_use_tree("", tree, &mut |path| {
                     entry.import(&current, path, is_export)
                 });
             } else if line.trim() == "}"
-                && around.len() > 1
-                && around.last().is_some_and(|(at, _)| *at == indent(line))
+                && enclosing.len() > 1
+                && enclosing
+                    .last()
+                    .is_some_and(|(closing_indent, _)| *closing_indent == indent(line))
             {
-                around.pop();
+                enclosing.pop();
             } else {
-                let words = line.split(|letter: char| {
-                    !letter.is_alphanumeric() && !['_', ':'].contains(&letter)
-                });
-                let paths =
-                    words.filter(|word| word.starts_with("crate::") || word.starts_with("super::"));
+                let tokens = line.split(|c: char| !c.is_alphanumeric() && !['_', ':'].contains(&c));
+                let paths = tokens
+                    .filter(|token| token.starts_with("crate::") || token.starts_with("super::"));
                 entry
                     .paths
-                    .extend(paths.map(|path| absolute(&current, path)));
+                    .extend(paths.map(|path| absolute_path(&current, path)));
             }
         }
     }
 
-    /// The imports between the parts of each folder.
-    pub fn arrows(&self) -> BTreeSet<Arrow> {
-        let mut arrows = BTreeSet::new();
+    /// Returns the imports between sibling modules in each directory.
+    pub fn edges(&self) -> BTreeSet<ImportEdge> {
+        let mut edges = BTreeSet::new();
         for Module {
-            file, owner, paths, ..
+            file,
+            file_module: owner,
+            paths,
+            ..
         } in self.0.values()
         {
             for path in paths {
                 let mut from = owner.split("::");
-                let mut to = self.origin(path, 0).split("::");
-                // The source folder of the crate.
-                let mut folder = file
+                let mut to = self.defining_module(path, 0).split("::");
+                // The crate's source directory.
+                let mut dir = file
                     .split_inclusive("src")
                     .next()
                     .unwrap_or_default()
                     .to_owned();
                 while let (Some(from), Some(to)) = (from.next(), to.next()) {
                     if from == to {
-                        folder += &format!("/{from}");
+                        dir += &format!("/{from}");
                         continue;
                     }
-                    // The root is part of no folder, and all others are parts of it.
+                    // The root module has no siblings: all other modules are its children.
                     if !from.is_empty() && !to.is_empty() {
                         let from = from.into();
                         let to = to.into();
                         let file = file.clone();
-                        arrows.insert(Arrow {
-                            folder,
+                        edges.insert(ImportEdge {
+                            dir,
                             from,
                             to,
                             file,
@@ -151,23 +155,23 @@ impl Modules {
                 }
             }
         }
-        arrows
+        edges
     }
 
     /// The module that defines `path`.
-    fn origin(&self, path: &str, followed: usize) -> &str {
+    fn defining_module(&self, path: &str, depth: usize) -> &str {
         let mut module = path;
         while !self.0.contains_key(module) && !module.is_empty() {
             module = module.rsplit_once("::").map_or("", |(parent, _)| parent);
         }
-        let Some((found, Module { names, .. })) = self.0.get_key_value(module) else {
+        let Some((found, Module { imports: names, .. })) = self.0.get_key_value(module) else {
             return "";
         };
         let rest = path[module.len()..].trim_start_matches("::");
-        let (name, after) = rest.split_once("::").unwrap_or((rest, ""));
+        let (name, suffix) = rest.split_once("::").unwrap_or((rest, ""));
         match names.get(name) {
             // The limit ends the search if two modules import the name from each other.
-            Some(path) if followed < 10 => self.origin(&join(path, after), followed + 1),
+            Some(path) if depth < 10 => self.defining_module(&join(path, suffix), depth + 1),
             _ => found,
         }
     }
@@ -180,10 +184,10 @@ impl Module {
             Some((path, alias)) => (path, Some(alias)),
             None => (path, None),
         };
-        let path = absolute(module, path.trim_end_matches("::self"));
+        let path = absolute_path(module, path.trim_end_matches("::self"));
         let name = alias.or(path.rsplit("::").next()).unwrap_or_default();
         if name != "*" {
-            self.names.insert(name.into(), path.clone());
+            self.imports.insert(name.into(), path.clone());
         }
         if !(is_export && path.split("::").any(|part| part == COMPAT)) {
             self.paths.insert(path);
@@ -191,8 +195,8 @@ impl Module {
     }
 }
 
-/// A path in `module` as a path from the root of the crate.
-fn absolute(module: &str, path: &str) -> String {
+/// Resolves a path used in `module` to a path from the crate root.
+fn absolute_path(module: &str, path: &str) -> String {
     let mut base = module;
     let mut rest = path;
     while let Some((first, after)) = rest.split_once("::") {
@@ -208,22 +212,22 @@ fn absolute(module: &str, path: &str) -> String {
 }
 
 /// Calls `add` with every path of a `use` tree: `a::{b, c::d}` is `a::b` and `a::c::d`.
-fn expand(prefix: &str, tree: &str, add: &mut impl FnMut(&str)) {
+fn expand_use_tree(prefix: &str, tree: &str, add: &mut impl FnMut(&str)) {
     let Some((head, group)) = tree.split_once('{') else {
         return add(&format!("{prefix}{tree}"));
     };
     let prefix = format!("{prefix}{head}");
     let mut depth = 0;
     let mut start = 0;
-    for (at, letter) in group.char_indices() {
-        match letter {
+    for (index, c) in group.char_indices() {
+        match c {
             '{' => depth += 1,
             ',' | '}' if depth == 0 => {
-                let part = group[start..at].trim();
+                let part = group[start..index].trim();
                 if !part.is_empty() {
-                    expand(&prefix, part, add);
+                    expand_use_tree(&prefix, part, add);
                 }
-                start = at + 1;
+                start = index + 1;
             }
             '}' => depth -= 1,
             _ => {}
@@ -231,21 +235,21 @@ fn expand(prefix: &str, tree: &str, add: &mut impl FnMut(&str)) {
     }
 }
 
-fn join(path: &str, more: &str) -> String {
-    let separator = if path.is_empty() || more.is_empty() {
+fn join(path: &str, suffix: &str) -> String {
+    let separator = if path.is_empty() || suffix.is_empty() {
         ""
     } else {
         "::"
     };
-    format!("{path}{separator}{more}")
+    format!("{path}{separator}{suffix}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The arrows in a crate with the modules `a`, `b` and `b::c`, as `from -> to`.
-    fn arrows(root: &str, a: &str, b: &str, c: &str) -> Vec<String> {
+    /// Returns the edges of a crate with the modules `a`, `b` and `b::c`, formatted as `from -> to`.
+    fn edges(root: &str, a: &str, b: &str, c: &str) -> Vec<String> {
         let root = format!("//! A crate.\nmod a;\npub(crate) mod b;\n{root}");
         let b = format!("pub mod c;\n{b}");
         let modules = Modules::read("x/src/lib.rs", &|path| match path {
@@ -255,54 +259,51 @@ mod tests {
             "x/src/b/c.rs" => Some(c.into()),
             _ => None,
         });
-        let arrows = modules.arrows().into_iter();
-        let shown = arrows.map(|arrow| format!("{} -> {}", arrow.from, arrow.to));
-        shown.collect()
+        let edges = modules.edges().into_iter();
+        let formatted = edges.map(|edge| format!("{} -> {}", edge.from, edge.to));
+        formatted.collect()
     }
 
     #[test]
-    fn imports_between_parts_of_a_folder_are_arrows() {
-        assert_eq!(arrows("", "use crate::b::B;", "", ""), ["a -> b"]);
-        assert_eq!(
-            arrows("", "use std::b;", "use super::a::A;", ""),
-            ["b -> a"]
-        );
+    fn imports_between_sibling_modules_are_edges() {
+        assert_eq!(edges("", "use crate::b::B;", "", ""), ["a -> b"]);
+        assert_eq!(edges("", "use std::b;", "use super::a::A;", ""), ["b -> a"]);
         let c = "pub(super) use super::{\n    // Why.\n    super::a::{self, A},\n};\n";
-        assert_eq!(arrows("", "", "", c), ["b -> a"]);
-        assert_eq!(arrows("", "", "", "use crate::{d, a::{A, X}};"), ["b -> a"]);
+        assert_eq!(edges("", "", "", c), ["b -> a"]);
+        assert_eq!(edges("", "", "", "use crate::{d, a::{A, X}};"), ["b -> a"]);
     }
 
     #[test]
-    fn a_path_without_an_import_is_an_arrow() {
+    fn a_qualified_path_without_an_import_is_an_edge() {
         let function = "fn f(b: &crate::b::c::C) -> super::b::B {}";
-        assert_eq!(arrows("", function, "", ""), ["a -> b"]);
+        assert_eq!(edges("", function, "", ""), ["a -> b"]);
         assert_eq!(
-            arrows("", "/// As [`crate::b::B`].\nfn f() {}", "", ""),
+            edges("", "/// As [`crate::b::B`].\nfn f() {}", "", ""),
             [""; 0]
         );
     }
 
     #[test]
-    fn a_folder_is_one_with_its_module_file() {
+    fn imports_between_parent_and_child_modules_are_not_edges() {
         let c = "use super::B;\nuse crate::D;";
-        assert_eq!(arrows("use b::c::C;", "", "use c::C;", c), [""; 0]);
+        assert_eq!(edges("use b::c::C;", "", "use c::C;", c), [""; 0]);
     }
 
     #[test]
-    fn a_module_within_a_file_is_a_part_of_it() {
+    fn an_inline_module_belongs_to_its_file() {
         let root = "pub mod old {\n    pub use crate::a::A;\n}\n";
-        assert_eq!(arrows(root, "", "use crate::old::A;", ""), ["b -> a"]);
+        assert_eq!(edges(root, "", "use crate::old::A;", ""), ["b -> a"]);
     }
 
     #[test]
-    fn a_name_counts_for_the_module_that_defines_it() {
+    fn a_reexported_name_is_attributed_to_its_defining_module() {
         let root = "pub use b::c::C as D;";
-        assert_eq!(arrows(root, "use crate::D;", "", ""), ["a -> b"]);
-        assert_eq!(arrows(root, "use crate::C;", "", ""), [""; 0]);
+        assert_eq!(edges(root, "use crate::D;", "", ""), ["a -> b"]);
+        assert_eq!(edges(root, "use crate::C;", "", ""), [""; 0]);
     }
 
     #[test]
-    fn files_declared_within_a_module_are_found() {
+    fn files_declared_in_an_inline_module_are_found() {
         let root = "mod d {\n    mod e;\n    pub mod f;\n}\nmod g;\n";
         let modules = Modules::read("x/src/main.rs", &|path| match path {
             "x/src/main.rs" => Some(root.into()),
@@ -310,14 +311,14 @@ mod tests {
             "x/src/d/f/mod.rs" | "x/src/g.rs" => Some(String::new()),
             _ => None,
         });
-        let arrow = |folder: &str, from: &str, to: &str| Arrow {
-            folder: folder.into(),
+        let edge = |dir: &str, from: &str, to: &str| ImportEdge {
+            dir: dir.into(),
             from: from.into(),
             to: to.into(),
             file: "x/src/d/e.rs".into(),
         };
-        let expected = [arrow("x/src", "d", "g"), arrow("x/src/d", "e", "f")];
-        assert!(modules.arrows().iter().eq(&expected));
+        let expected = [edge("x/src", "d", "g"), edge("x/src/d", "e", "f")];
+        assert!(modules.edges().iter().eq(&expected));
     }
 
     #[test]
@@ -329,18 +330,18 @@ mod tests {
             "x/src/compat.rs" => Some("pub fn old() {}".into()),
             _ => None,
         });
-        let arrows = modules.arrows();
-        let found = arrows.iter().map(|arrow| (&*arrow.from, &*arrow.to));
-        assert!(found.eq([("b", "compat")]), "{arrows:?}");
+        let edges = modules.edges();
+        let found = edges.iter().map(|edge| (&*edge.from, &*edge.to));
+        assert!(found.eq([("b", "compat")]), "{edges:?}");
     }
 
     #[test]
-    fn tests_do_not_count() {
+    fn imports_in_test_code_are_ignored() {
         let tests = "#[cfg(test)]\nmod tests {\n    use crate::b;\n\n    fn f() {}\n}\n";
-        assert_eq!(arrows("", tests, "", ""), [""; 0]);
-        let more = format!("{tests}use crate::b;\n");
-        assert_eq!(arrows("", &more, "", ""), ["a -> b"]);
+        assert_eq!(edges("", tests, "", ""), [""; 0]);
+        let with_import = format!("{tests}use crate::b;\n");
+        assert_eq!(edges("", &with_import, "", ""), ["a -> b"]);
         let file = "#[cfg(test)]\n#[path = \"x.rs\"]\nmod tests;\n\n#[cfg(test)]\nuse crate::b;\n";
-        assert_eq!(arrows("", file, "", ""), [""; 0]);
+        assert_eq!(edges("", file, "", ""), [""; 0]);
     }
 }

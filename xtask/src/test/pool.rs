@@ -1,6 +1,7 @@
-//! Runs tests side by side, each with a deadline.
+//! Runs tests in parallel, each with a timeout.
 //!
-//! Invariant: a test that fails, hangs or is interrupted leaves no member behind. Each test is a process group.
+//! Invariant: a test that fails, hangs or is interrupted leaves no member running. Each test runs in its own process
+//! group.
 
 use std::{
     env, fs,
@@ -25,10 +26,10 @@ use xtask::{
 /// Most tests take a few milliseconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// A failure prints at most this many lines of its output, from its first panic on.
-const REPORT_LINES: usize = 30;
+/// The maximum number of output lines printed for a failure, starting at the first panic.
+const MAX_EXCERPT_LINES: usize = 30;
 
-/// A command that prints the results of libtest.
+/// A command that prints results in libtest's format.
 pub struct Job {
     pub name: String,
     pub command: Command,
@@ -38,43 +39,44 @@ pub struct Pool {
     pub passed: usize,
     /// A line for each job that has failed.
     pub failures: Vec<String>,
-    /// The folder that keeps the output of failed jobs.
-    logs: PathBuf,
+    /// The directory that retains the output of failed jobs.
+    log_dir: PathBuf,
     /// The `TMPDIR` of all jobs, because a killed test leaves its files. Its path is short enough for Unix sockets.
-    scratch: PathBuf,
-    deadline: Duration,
+    temp_dir: PathBuf,
+    timeout: Duration,
     is_interrupted: Arc<AtomicBool>,
 }
 
-struct Running {
+struct RunningJob {
     name: String,
     process: Process,
     log: PathBuf,
-    begun: Instant,
+    started: Instant,
     has_passed: bool,
 }
 
 impl Pool {
-    /// `folder` is in the target directory.
-    pub fn new(folder: &str, deadline: Duration) -> Result<Pool> {
+    /// Creates a pool that writes logs to `dir`, relative to the target directory.
+    pub fn new(dir: &str, timeout: Duration) -> Result<Pool> {
         let name = format!(
             "t{:x}-{:x}",
             std::process::id(),
             UNIX_EPOCH.elapsed()?.subsec_nanos()
         );
-        let scratch = env::temp_dir().join(name);
-        fs::create_dir(&scratch).with_context(|| format!("cannot create {}", scratch.display()))?;
+        let temp_dir = env::temp_dir().join(name);
+        fs::create_dir(&temp_dir)
+            .with_context(|| format!("cannot create {}", temp_dir.display()))?;
         Ok(Pool {
-            scratch,
+            temp_dir,
             passed: 0,
             failures: Vec::new(),
-            logs: workspace::folder(folder)?,
-            deadline,
+            log_dir: workspace::target_subdir(dir)?,
+            timeout,
             is_interrupted: Arc::default(),
         })
     }
 
-    /// The terminal's Ctrl-C does not reach other process groups, so this process must end them.
+    /// Handles termination signals. Ctrl-C does not reach other process groups, so this process must kill them.
     pub fn stop_on_signals(&self) -> Result<()> {
         for signal in [SIGHUP, SIGINT, SIGTERM] {
             signal_hook::flag::register(signal, self.is_interrupted.clone())?;
@@ -82,60 +84,60 @@ impl Pool {
         Ok(())
     }
 
-    /// Runs all jobs, also after a failure.
-    pub fn run(&mut self, jobs: Vec<Job>, at_once: usize) -> Result<()> {
+    /// Runs all jobs, continuing after failures.
+    pub fn run(&mut self, jobs: Vec<Job>, concurrency: usize) -> Result<()> {
         let count = jobs.len();
         let mut waiting = jobs.into_iter();
         let mut running = Vec::new();
-        let mut shown = Instant::now();
+        let mut last_progress_at = Instant::now();
         loop {
-            for job in waiting.by_ref().take(at_once - running.len()) {
+            for job in waiting.by_ref().take(concurrency - running.len()) {
                 running.push(self.start(job)?);
             }
-            let Some(Running { name, begun, .. }) = running.first() else {
+            let Some(RunningJob { name, started, .. }) = running.first() else {
                 return Ok(());
             };
             ensure!(
                 !self.is_interrupted.load(Ordering::Relaxed),
                 "interrupted while {name} ran"
             );
-            if shown.elapsed() > PROGRESS_INTERVAL {
-                shown = Instant::now();
+            if last_progress_at.elapsed() > PROGRESS_INTERVAL {
+                last_progress_at = Instant::now();
                 let done = count - waiting.len() - running.len();
-                let seconds = begun.elapsed().as_secs();
+                let seconds = started.elapsed().as_secs();
                 println!("{done:>4} of {count}; running for {seconds} s: {name}");
             }
             thread::sleep(POLL_INTERVAL);
-            running.retain_mut(|job| !self.has_ended(job));
+            running.retain_mut(|job| !self.reap_if_finished(job));
         }
     }
 
-    fn start(&self, Job { name, mut command }: Job) -> Result<Running> {
+    fn start(&self, Job { name, mut command }: Job) -> Result<RunningJob> {
         let file = name.replace(['/', ' ', ':'], "-");
         let log = self
-            .logs
+            .log_dir
             .join(format!("{file:.230}.{}.log", std::process::id()));
-        command.env("TMPDIR", &self.scratch);
+        command.env("TMPDIR", &self.temp_dir);
         workspace::log_to(command.stdin(Stdio::null()).process_group(0), &log)?;
-        Ok(Running {
+        Ok(RunningJob {
             process: Process::start(&mut command)?,
             name,
             log,
-            begun: Instant::now(),
+            started: Instant::now(),
             has_passed: false,
         })
     }
 
-    /// Counts a job if it has ended or is late.
-    fn has_ended(&mut self, job: &mut Running) -> bool {
+    /// Returns whether a job has exited or timed out, and if so records its result.
+    fn reap_if_finished(&mut self, job: &mut RunningJob) -> bool {
         let problem = match job.process.child.try_wait() {
-            Ok(None) if job.begun.elapsed() < self.deadline => return false,
-            Ok(None) => Some(format!("hangs; killed after {:?}", self.deadline)),
+            Ok(None) if job.started.elapsed() < self.timeout => return false,
+            Ok(None) => Some(format!("hangs; killed after {:?}", self.timeout)),
             Ok(Some(status)) => (!status.success()).then(|| status.to_string()),
             Err(error) => Some(error.to_string()),
         };
         let output = workspace::read(&job.log).unwrap_or_default();
-        match (problem, passed(&output)) {
+        match (problem, count_passed(&output)) {
             (None, Some(count)) => {
                 self.passed += count;
                 job.has_passed = true;
@@ -159,12 +161,12 @@ impl Drop for Pool {
     fn drop(&mut self) {
         // A member that was just killed may still add a file.
         let _ = process::eventually(Duration::from_secs(5), || {
-            workspace::remove_dir(&self.scratch)
+            workspace::remove_dir(&self.temp_dir)
         });
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningJob {
     fn drop(&mut self) {
         if self.has_passed {
             // `cargo clean` deletes what is left.
@@ -176,19 +178,19 @@ impl Drop for Running {
     }
 }
 
-/// The sum of passed tests in the results of libtest, if there are any.
-fn passed(output: &str) -> Option<usize> {
+/// Returns the total number of passed tests in libtest's output, or `None` if it has no result lines.
+fn count_passed(output: &str) -> Option<usize> {
     let results = output.split("test result: ok. ").skip(1);
     let counts = results.filter_map(|result| result.split_once(" passed")?.0.parse().ok());
     counts.reduce(|sum: usize, count| sum + count)
 }
 
-/// The lines from the first panic on, or else the last ones.
+/// Returns the lines starting at the first panic, or the last lines if there is no panic.
 fn excerpt(output: &str) -> String {
     let lines = Vec::from_iter(output.lines());
     let panic = lines.iter().position(|line| line.contains("panicked at"));
-    let lines = &lines[panic.unwrap_or(lines.len().saturating_sub(REPORT_LINES))..];
-    lines[..lines.len().min(REPORT_LINES)].join("\n")
+    let lines = &lines[panic.unwrap_or(lines.len().saturating_sub(MAX_EXCERPT_LINES))..];
+    lines[..lines.len().min(MAX_EXCERPT_LINES)].join("\n")
 }
 
 #[cfg(test)]
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn results_are_added_up_and_failures_are_named() {
+    fn passes_are_summed_and_failures_are_listed() {
         let mut pool = Pool::new("tmp/pool", HOUR).unwrap();
         let jobs = ["exit 3", &format!("{RESULT}; {RESULT}"), "exit 0", RESULT];
         pool.run(jobs.map(script).into(), 2).unwrap();
@@ -223,26 +225,26 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_hangs_is_named() {
+    fn a_hung_test_is_killed_and_reported() {
         let mut pool = Pool::new("tmp/pool", Duration::from_millis(50)).unwrap();
         pool.run(vec![script("sleep 3600")], 1).unwrap();
         assert_eq!(pool.failures, ["sleep 3600: hangs; killed after 50ms"]);
     }
 
     #[test]
-    fn the_children_of_a_test_end_with_it() {
+    fn child_processes_are_killed_with_their_test() {
         let (mut reader, writer) = io::pipe().unwrap();
         let Job { name, mut command } = script("sleep 3600 & echo; wait");
-        let running = Running {
+        let running = RunningJob {
             process: Process::start(command.stdout(writer).process_group(0)).unwrap(),
             name,
             log: PathBuf::new(),
-            begun: Instant::now(),
+            started: Instant::now(),
             has_passed: false,
         };
         reader.read_exact(&mut [0]).unwrap();
         drop((running, command));
-        // The pipe ends when `sleep` does.
+        // The pipe reaches EOF when `sleep` exits.
         assert_eq!(reader.read(&mut [0]).unwrap(), 0);
     }
 }

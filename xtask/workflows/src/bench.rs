@@ -1,13 +1,12 @@
-//! `cargo xtask bench`: measures our server and Go's in the same run.
+//! `cargo xtask bench`: benchmarks node-bin and etcd in the same run.
 //!
-//! Each [`Benchmark`] is a module; `calls` has the default one and `tls`.
+//! Each [`Benchmark`] has its own module; `requests` implements both the default benchmark and `tls`.
 //!
-//! Both servers take turns, so that other load on the machine slows both. The figures are medians over the rounds and
-//! ratios of these medians. The module `report` judges each ratio.
+//! The two servers run alternately, so that other load on the machine affects both. The figures are medians over the
+//! rounds, and ratios of those medians. The `report` module checks each ratio.
 
 mod all;
 mod backup;
-mod calls;
 mod chart;
 mod clients;
 mod du;
@@ -20,11 +19,13 @@ mod links;
 mod nodes;
 mod page;
 mod pods;
+mod puts;
 mod quiet;
 mod ranges;
-mod reading;
+mod raw_codec;
 mod replica;
 mod report;
+mod requests;
 mod restarts;
 mod rounds;
 mod store;
@@ -35,7 +36,6 @@ mod training;
 mod transport;
 pub mod usage;
 mod watch;
-mod writing;
 
 use std::{path, time::Duration};
 
@@ -45,85 +45,87 @@ pub use training::train;
 use xtask::cli::{self, Benchmark};
 
 pub use self::{
-    du::json_of,
-    links::wire::{Shape, Wires},
+    du::run_tool_json,
+    links::throttle::{LinkShape, ThrottledRelays},
     storms::container::Container,
-    usage::{cpu_seconds, own_bytes},
+    usage::{anonymous_bytes, cpu_seconds},
 };
 use self::{
     report::{Reference, Report},
-    rounds::Programs,
+    rounds::Binaries,
 };
 use crate::workspace;
 
-/// Runs the workflow.
+/// Runs the `bench` command.
 pub fn bench(options: cli::Bench) -> Result<()> {
-    let what = options.part;
+    let benchmark = options.part;
     let case = options.case;
     let json = options.json;
-    let programs = Programs {
+    let binaries = Binaries {
         // The paths must be absolute, because members run in a different working directory.
         server: options.server.map(path::absolute).transpose()?,
         against: options.against.map(path::absolute).transpose()?,
     };
-    let names_no_other = case.is_none() && programs.against.is_none();
-    let has_no_options = names_no_other && programs.server.is_none();
+    let has_no_case_or_baseline = case.is_none() && binaries.against.is_none();
+    let has_no_options = has_no_case_or_baseline && binaries.server.is_none();
 
-    let is_on_page = !matches!(&what, Some(Benchmark::Store(store)) if !store.has_default_size());
-    let page = workspace::read(&page::path())?;
-    let name = what.as_ref().map_or("", name);
+    let is_on_page =
+        !matches!(&benchmark, Some(Benchmark::Store(store)) if !store.has_default_size());
+    let page = workspace::read(&page::appendix_path())?;
+    let name = benchmark.as_ref().map_or("", subcommand_name);
     let table = page::read(&page, format!("bench {name}").trim_end());
-    let mut report = Report::new(match what {
+    let mut report = Report::new(match benchmark {
         Some(Benchmark::Backup) => Reference::WithoutBackup,
-        Some(Benchmark::Tools) => Reference::GoTools,
-        _ if programs.against.is_some() => Reference::OtherBuild,
+        Some(Benchmark::Tools) => Reference::EtcdTools,
+        _ if binaries.against.is_some() => Reference::OtherBuild,
         _ => Reference::Page(table.ok().filter(|_| is_on_page).unwrap_or_default()),
     });
-    let part = case.as_deref().unwrap_or_default();
-    let measure = |cases, secure, report| rounds::measure(cases, part, secure, &programs, report);
-    match what {
-        Some(Benchmark::All { text }) if names_no_other && json.is_none() => {
-            return all::bench(&text.unwrap_or_default(), &programs);
+    let case_filter = case.as_deref().unwrap_or_default();
+    let measure =
+        |cases, use_tls, report| rounds::measure(cases, case_filter, use_tls, &binaries, report);
+    match benchmark {
+        Some(Benchmark::All { text }) if has_no_case_or_baseline && json.is_none() => {
+            return all::bench(&text.unwrap_or_default(), &binaries);
         }
         Some(Benchmark::Storms(options)) => {
-            storms::bench(&options.into(), part, &programs, &mut report)
+            storms::bench(&options.into(), case_filter, &binaries, &mut report)
         }
         Some(Benchmark::Store(options)) if case.is_none() => {
-            store::bench(&options, &programs, &mut report)
+            store::bench(&options, &binaries, &mut report)
         }
-        Some(Benchmark::Large { keys }) if programs.against.is_none() => {
-            large::bench(keys, part, &programs, &mut report)
+        Some(Benchmark::Large { keys }) if binaries.against.is_none() => {
+            large::bench(keys, case_filter, &binaries, &mut report)
         }
-        Some(Benchmark::Usage { keys }) => du::bench(keys, part, &programs, &mut report)
-            .and_then(|()| top::bench(part, &programs, &mut report)),
-        None => measure(calls::CASES, false, &mut report),
-        Some(Benchmark::Tls) => measure(calls::CASES, true, &mut report),
+        Some(Benchmark::Usage { keys }) => du::bench(keys, case_filter, &binaries, &mut report)
+            .and_then(|()| top::bench(case_filter, &binaries, &mut report)),
+        None => measure(requests::CASES, false, &mut report),
+        Some(Benchmark::Tls) => measure(requests::CASES, true, &mut report),
         Some(Benchmark::Generator) => measure(generator::CASES, false, &mut report),
-        Some(Benchmark::Nodes) => nodes::bench(part, &programs, &mut report),
-        Some(Benchmark::Quiet) => quiet::bench(part, &programs, &mut report),
+        Some(Benchmark::Nodes) => nodes::bench(case_filter, &binaries, &mut report),
+        Some(Benchmark::Quiet) => quiet::bench(case_filter, &binaries, &mut report),
         Some(Benchmark::Ranges) => measure(ranges::CASES, false, &mut report),
         Some(Benchmark::Restarts { only_ours }) => {
-            restarts::bench(part, only_ours, &programs, &mut report)
+            restarts::bench(case_filter, only_ours, &binaries, &mut report)
         }
         Some(Benchmark::Watch) => measure(watch::CASES, false, &mut report),
         Some(Benchmark::Lease) => measure(lease::CASES, false, &mut report),
-        Some(Benchmark::Kubernetes) if case.is_none() => kubernetes::bench(&programs, &mut report),
-        Some(Benchmark::Backup) if names_no_other => backup::bench(&programs, &mut report),
-        Some(Benchmark::Links) => links::bench(part, &programs, &mut report),
-        Some(Benchmark::Tools) if names_no_other => tools::bench(&programs, &mut report),
+        Some(Benchmark::Kubernetes) if case.is_none() => kubernetes::bench(&binaries, &mut report),
+        Some(Benchmark::Backup) if has_no_case_or_baseline => backup::bench(&binaries, &mut report),
+        Some(Benchmark::Links) => links::bench(case_filter, &binaries, &mut report),
+        Some(Benchmark::Tools) if has_no_case_or_baseline => tools::bench(&binaries, &mut report),
         Some(Benchmark::Transport) if has_no_options => transport::bench(&mut report),
         Some(Benchmark::Replica) if has_no_options => replica::bench(&mut report),
         _ => bail!("`{name}` does not take these options"),
     }?;
-    // With a case missing, `bench all` would take the file for the whole table.
+    // If a case was skipped, `bench all` would mistake the file for the complete table.
     if let Some(path) = json.filter(|_| workspace::first_skip().is_none()) {
         workspace::write(&path, format!("{:#}\n", Value::from(&*report.cases)))?;
     }
-    report.conclude()
+    report.finish()
 }
 
-/// The sub-verb, which also names the table on the page.
-fn name(benchmark: &Benchmark) -> &'static str {
+/// Returns the subcommand's name, which also identifies its table on the performance page.
+fn subcommand_name(benchmark: &Benchmark) -> &'static str {
     match benchmark {
         Benchmark::All { .. } => "all",
         Benchmark::Tls => "tls",
@@ -147,17 +149,17 @@ fn name(benchmark: &Benchmark) -> &'static str {
     }
 }
 
-/// The median; of an even number of values the greater of the two in the middle. 0 without values.
+/// Returns the median: the greater of the two middle values for an even count, or 0 if there are none.
 fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// A quantile of times, in microseconds.
-fn percentile(times: &mut [Duration], part: f64) -> f64 {
+/// Returns a quantile of the durations, in microseconds.
+fn percentile(times: &mut [Duration], quantile: f64) -> f64 {
     times.sort_unstable();
-    let at = (times.len() as f64 * part) as usize;
-    let time = times.get(at.min(times.len().saturating_sub(1)));
+    let index = (times.len() as f64 * quantile) as usize;
+    let time = times.get(index.min(times.len().saturating_sub(1)));
     time.map_or(0.0, |time| time.as_secs_f64() * 1e6)
 }
 
@@ -166,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_does_not_care_for_order() {
+    fn the_median_is_independent_of_input_order() {
         assert_eq!(median(vec![9.0, 1.0, 3.0]), 3.0);
         assert_eq!(median(vec![2.0, 1.0]), 2.0);
         assert_eq!(median(Vec::new()), 0.0);

@@ -29,7 +29,7 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Creates one certificate for each name.
+    /// Issues a certificate and key, in files named after `name`.
     pub fn issue(&self, name: &str) -> Result<Certificates> {
         let certificates = Certificates {
             certificate: self.dir.join(format!("{name}.pem")),
@@ -40,7 +40,7 @@ impl Authority {
         Ok(certificates)
     }
 
-    /// As [`Self::issue`], with this serial number.
+    /// Like [`Self::issue`], but with the given serial number.
     pub fn issue_with_serial(&self, name: &str, serial: u8) -> Result<Certificates> {
         let certificates = self.issue(name)?;
         let mut params = CertificateParams::default();
@@ -49,18 +49,18 @@ impl Authority {
         Ok(certificates)
     }
 
-    /// A revocation list in DER with these serial numbers.
-    pub fn revoke(&self, serials: &[u8]) -> Vec<u8> {
+    /// Returns a DER-encoded certificate revocation list with these serial numbers.
+    pub fn revocation_list(&self, serials: &[u8]) -> Vec<u8> {
         self.issuer.revoke_until(serials, 2100).1
     }
 
-    /// Replaces a certificate and its key by new ones from the same authority.
+    /// Replaces a certificate and its key with new ones from the same authority.
     pub fn renew(&self, certificates: &Certificates) -> Result<()> {
         self.replace(certificates, CertificateParams::default())
     }
 
-    /// As [`Self::renew`], with a certificate of one year that has about these days left.
-    pub fn age(&self, certificates: &Certificates, days: u32) -> Result<()> {
+    /// Like [`Self::renew`], but with a one-year certificate that expires in about `days` days.
+    pub fn renew_expiring_in(&self, certificates: &Certificates, days: u32) -> Result<()> {
         let now = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
         let mut params = CertificateParams::default();
         let day = Duration::from_secs(86_400);
@@ -71,7 +71,7 @@ impl Authority {
 
     fn replace(&self, certificates: &Certificates, mut params: CertificateParams) -> Result<()> {
         params.subject_alt_names = vec![SanType::IpAddress([127, 0, 0, 1].into())];
-        let (certificate, key) = self.issuer.sign(params, authority::LEAF.keys);
+        let (certificate, key) = self.issuer.sign(params, authority::LEAF.key_algorithm);
         write(&certificates.certificate, certificate)?;
         write(&certificates.key, key)
     }
@@ -81,7 +81,7 @@ impl Authority {
     }
 }
 
-/// Files in PEM.
+/// The paths of a certificate, its key and the CA certificate, all in PEM format.
 pub struct Certificates {
     pub certificate: PathBuf,
     pub key: PathBuf,
@@ -94,7 +94,8 @@ impl Certificates {
         Authority::new(dir)?.issue("member")
     }
 
-    /// Settings for our transport, as from etcd's peer flags with these files. Other members must show a certificate.
+    /// Returns the transport's TLS settings, equivalent to etcd's peer flags with these files. Peers must present a
+    /// certificate.
     pub fn settings(&self) -> TlsSettings {
         TlsSettings {
             cert_file: Some(self.certificate.clone()),
@@ -105,20 +106,20 @@ impl Certificates {
         }
     }
 
-    /// Flags with these names for the certificate, the key and the authority.
+    /// Returns flags with the given names for the certificate, the key and the CA certificate.
     pub fn as_flags(&self, names: [&str; 3]) -> [String; 3] {
         let files = [&self.certificate, &self.key, &self.authority];
-        [0, 1, 2].map(|at| format!("--{}={}", names[at], files[at].display()))
+        [0, 1, 2].map(|i| format!("--{}={}", names[i], files[i].display()))
     }
 
-    /// Adds the flags for TLS between members. Call this before the first start.
-    pub fn give_to(&self, member: &mut Member) {
+    /// Adds the flags for peer TLS to a member. Call this before it is first started.
+    pub fn enable_peer_tls(&self, member: &mut Member) {
         member.peer_url = member.peer_url.replacen("http:", "https:", 1);
-        member.extra.extend(self.as_flags([
+        member.extra_flags.extend(self.as_flags([
             "peer-cert-file",
             "peer-key-file",
             "peer-trusted-ca-file",
         ]));
-        member.extra.push("--peer-client-cert-auth".into());
+        member.extra_flags.push("--peer-client-cert-auth".into());
     }
 }

@@ -23,12 +23,12 @@ use tonic_prost::ProstCodec;
 /// The connection's flow-control window. h2 derives its limit on unread small frames from it, and with tonic's default
 /// a watcher that falls some 10 000 events behind is disconnected.
 const CONNECTION_WINDOW: u32 = 1 << 30;
-/// Timeout of a connect.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout of a call.
-pub const CALL_DEADLINE: Duration = Duration::from_secs(8);
-/// Largest response.
-const ANSWER_BYTES_MAX: usize = 4 << 30;
+/// The timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default timeout for an RPC.
+pub const RPC_TIMEOUT: Duration = Duration::from_secs(8);
+/// The maximum size of a response.
+const MAX_RESPONSE_BYTES: usize = 4 << 30;
 
 /// Waits for a future on this thread, which must belong to a runtime.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -44,41 +44,38 @@ pub struct HashKv {
     pub compact_revision: i64,
 }
 
-/// A call that failed. In a workflow it becomes a message for the user.
+/// A failed RPC. Workflows show it to the user as an error message.
 #[derive(Debug)]
-pub struct CallError {
+pub struct RpcError {
     pub status: Status,
     path: &'static str,
     endpoint: String,
 }
 
-impl CallError {
+impl RpcError {
     pub fn code(&self) -> Code {
         self.status.code()
     }
 }
 
-impl fmt::Display for CallError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for RpcError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let code = self.code();
         let message = self.status.message();
-        write!(
-            out,
-            "{} at {}: {code:?}: {message}",
-            self.path, self.endpoint
-        )
+        write!(f, "{} at {}: {code:?}: {message}", self.path, self.endpoint)
     }
 }
 
-impl std::error::Error for CallError {}
+impl std::error::Error for RpcError {}
 
-/// Adds a token to a member's URL, in the place of the user name. [`Client::lazy`] accepts such URLs.
+/// Adds an auth token to a member's URL, in the user name position. [`Client::lazy`] accepts such URLs.
 pub fn with_token(endpoint: &str, token: &str) -> String {
     endpoint.replacen("://", &format!("://{token}@"), 1)
 }
 
-/// The crate `node-client` for all members, beginning with this one. The first URL may have a token.
-pub fn of_product(endpoints: &[String], first: usize) -> Result<node_client::Client> {
+/// Creates a `node-client` client for all members, starting with the one at index `first`. The first URL may contain a
+/// token.
+pub fn product_client(endpoints: &[String], first: usize) -> Result<node_client::Client> {
     let mut members = clients(endpoints)?;
     let token = members.first().and_then(|member| member.token.clone());
     members.rotate_left(first % endpoints.len());
@@ -104,22 +101,22 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client that connects at the first call and reconnects when needed. The URL may have a token; see
+    /// Creates a client that connects on the first request and reconnects when needed. The URL may contain a token; see
     /// [`with_token`].
     pub fn lazy(endpoint: &str) -> Result<Client> {
-        Client::with_timeout(endpoint, CALL_DEADLINE)
+        Client::with_timeout(endpoint, RPC_TIMEOUT)
     }
 
-    /// A client whose calls may take this long.
-    pub fn with_timeout(endpoint: &str, deadline: Duration) -> Result<Client> {
+    /// Creates a client with the given RPC timeout.
+    pub fn with_timeout(endpoint: &str, timeout: Duration) -> Result<Client> {
         let (scheme, rest) = endpoint.split_once("://").unwrap_or(("http", endpoint));
         let (token, address) = rest.split_once('@').unwrap_or(("", rest));
         let endpoint = format!("{scheme}://{address}");
         let parsed = Endpoint::from_shared(endpoint.clone());
         let parsed = parsed.with_context(|| endpoint.to_owned())?;
         let configured = parsed
-            .connect_timeout(CONNECT_DEADLINE)
-            .timeout(deadline)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(timeout)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .tcp_nodelay(true);
         let channel = configured.connect_lazy();
@@ -129,11 +126,12 @@ impl Client {
             token: None,
             requires_leader: false,
         };
-        Ok(client.by(Some(token).filter(|token| !token.is_empty())))
+        Ok(client.with_auth_token(Some(token).filter(|token| !token.is_empty())))
     }
 
-    /// The same connection for a user with this token. A token that is no valid header is left out.
-    pub fn by(&self, token: Option<&str>) -> Client {
+    /// Returns a client on the same connection that authenticates with `token`. A token that is not a valid header
+    /// value is omitted.
+    pub fn with_auth_token(&self, token: Option<&str>) -> Client {
         let token = token.and_then(|token| token.parse().ok());
         Client {
             token,
@@ -141,7 +139,7 @@ impl Client {
         }
     }
 
-    /// The same connection for calls and streams that fail if the member has no leader.
+    /// Returns a client on the same connection whose RPCs and streams fail if the member has no leader.
     pub fn requiring_leader(&self) -> Client {
         Client {
             requires_leader: true,
@@ -149,18 +147,18 @@ impl Client {
         }
     }
 
-    /// Sends a request, also one that is the only one of its stream.
-    pub async fn call<R: Method>(&self, request: R) -> Result<R::Response, CallError> {
+    /// Sends a single request. This also works for a streaming RPC with only one request.
+    pub async fn call<R: Method>(&self, request: R) -> Result<R::Response, RpcError> {
         self.call_with(request, ProstCodec::default()).await
     }
 
-    /// As [`Client::call`], with another decoder of the response.
+    /// Like [`Client::call`], but with a custom response decoder.
     pub async fn call_with<R: Method, A: Send + Sync + 'static>(
         &self,
         request: R,
         codec: impl Codec<Encode = R, Decode = A>,
-    ) -> Result<A, CallError> {
-        let sent = async {
+    ) -> Result<A, RpcError> {
+        let rpc = async {
             let path = PathAndQuery::from_static(R::PATH);
             let response = self
                 .ready()
@@ -169,24 +167,24 @@ impl Client {
                 .await;
             Ok(response?.into_inner())
         };
-        sent.await.map_err(|status| self.error::<R>(status))
+        rpc.await.map_err(|status| self.error::<R>(status))
     }
 
     /// Sends a stream of requests.
     pub async fn stream<R: Method>(
         &self,
         requests: impl Stream<Item = R> + Send + 'static,
-    ) -> Result<Streaming<R::Response>, CallError> {
+    ) -> Result<Streaming<R::Response>, RpcError> {
         self.stream_with(requests, ProstCodec::default()).await
     }
 
-    /// As [`Client::stream`], with another decoder of the responses.
+    /// Like [`Client::stream`], but with a custom response decoder.
     pub async fn stream_with<R: Method, A: Send + Sync + 'static>(
         &self,
         requests: impl Stream<Item = R> + Send + 'static,
         codec: impl Codec<Encode = R, Decode = A>,
-    ) -> Result<Streaming<A>, CallError> {
-        let opened = async {
+    ) -> Result<Streaming<A>, RpcError> {
+        let rpc = async {
             let path = PathAndQuery::from_static(R::PATH);
             let responses = self
                 .ready()
@@ -195,11 +193,12 @@ impl Client {
                 .await;
             Ok(responses?.into_inner())
         };
-        opened.await.map_err(|status| self.error::<R>(status))
+        rpc.await.map_err(|status| self.error::<R>(status))
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Status> {
-        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        let mut grpc =
+            Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let ready = grpc.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(grpc)
@@ -211,35 +210,35 @@ impl Client {
             request.metadata_mut().insert("token", token.clone());
         }
         if self.requires_leader {
-            let yes = MetadataValue::from_static("true");
-            request.metadata_mut().insert("hasleader", yes);
+            let value = MetadataValue::from_static("true");
+            request.metadata_mut().insert("hasleader", value);
         }
         request
     }
 
-    fn error<R: Method>(&self, status: Status) -> CallError {
-        CallError {
+    fn error<R: Method>(&self, status: Status) -> RpcError {
+        RpcError {
             status,
             path: R::PATH,
             endpoint: self.endpoint.clone(),
         }
     }
 
-    /// Puts and returns the revision.
+    /// Puts a key and returns the new revision.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
-        let answer = self.call(request::put(key, value)).await?;
-        Ok(answer.header.unwrap_or_default().revision)
+        let response = self.call(request::put(key, value)).await?;
+        Ok(response.header.unwrap_or_default().revision)
     }
 
     /// The value of `key`, read linearizably.
-    pub async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, CallError> {
+    pub async fn get(&self, key: &str) -> Result<Option<Vec<u8>>, RpcError> {
         let request = request::get(key);
-        let answer = self.call(request).await?;
-        Ok(answer.kvs.first().map(|kv| kv.value.to_vec()))
+        let response = self.call(request).await?;
+        Ok(response.kvs.first().map(|kv| kv.value.to_vec()))
     }
 
     /// Revokes a lease if it exists.
-    pub async fn revoke(self, id: i64) -> Result<(), CallError> {
+    pub async fn revoke(self, id: i64) -> Result<(), RpcError> {
         match self.call(LeaseRevokeRequest { id }).await {
             Err(error) if error.code() != Code::NotFound => Err(error),
             _ => Ok(()),
@@ -254,10 +253,10 @@ impl Client {
 
     /// The hash of the keyspace at `revision`, 0 for the current one.
     pub async fn hash_kv(&self, revision: i64) -> Result<HashKv> {
-        let answer = self.call(HashKvRequest { revision }).await?;
+        let response = self.call(HashKvRequest { revision }).await?;
         Ok(HashKv {
-            hash: answer.hash,
-            compact_revision: answer.compact_revision,
+            hash: response.hash,
+            compact_revision: response.compact_revision,
         })
     }
 }
@@ -267,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_may_wait_while_it_waits() {
+    fn block_on_can_be_nested() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _entered = runtime.enter();
         let inner = async { tokio::spawn(async { 7 }).await.unwrap() };

@@ -1,4 +1,4 @@
-//! `cargo xtask clients [--short | faults [TEXT] [--sample SEED]]`: runs unmodified clients of etcd against three members.
+//! `cargo xtask clients [--short | faults [TEXT] [--sample SEED]]`: runs unmodified etcd clients against three members.
 //!
 //! A client that cannot be installed is skipped with a note. In CI this is an error.
 //!
@@ -32,7 +32,7 @@ use xtask::cli;
 
 use crate::{
     cluster::Cluster,
-    go_etcd::{self, COMPARED, DEBIAN, GoEtcd},
+    go_etcd::{self, DEBIAN, GoEtcd, REFERENCE_RELEASE},
     workspace,
 };
 
@@ -40,10 +40,10 @@ use crate::{
 const MEMBERS: usize = 3;
 /// Flag that makes password hashes cheap.
 const FLAGS: &[&str] = &["--bcrypt-cost=4"];
-/// The releases of etcdctl that only the long form runs.
+/// The etcdctl releases that are tested only without `--short`.
 const RELEASES: [&str; 3] = [DEBIAN, "3.5.35", "3.7.3"];
 
-/// Runs every client, or only the quick ones. The long form goes on without clients that cannot be installed.
+/// Runs every client, or only the quick ones. A full run skips clients that cannot be installed.
 pub fn clients(
     cli::Clients {
         part,
@@ -51,38 +51,39 @@ pub fn clients(
         sample,
     }: cli::Clients,
 ) -> Result<()> {
-    // A shell starts a background job with SIGINT ignored. Clients would inherit that, but they inherit no handler.
+    // A shell starts a background job with SIGINT ignored. Clients would inherit that, but a handler is reset on exec,
+    // so install one.
     signal_hook::flag::register_conditional_default(SIGINT, Arc::new(true.into()))
         .context("cannot handle SIGINT")?;
     let server = workspace::build_server()?;
     if let Some(cli::ClientsPart::Faults(filter)) = part {
         return faults::faults(
             &server,
-            &ours(&server, "etcdctl")?,
-            &GoEtcd::obtain(COMPARED)?,
+            &link_as_tool(&server, "etcdctl")?,
+            &GoEtcd::obtain(REFERENCE_RELEASE)?,
             &filter.text,
             sample,
         );
     }
-    let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
-    if let Some(go) = &go {
-        let ours = GoEtcd {
-            etcdctl: ours(&server, "etcdctl")?,
+    let etcd = workspace::or_skip(GoEtcd::obtain(REFERENCE_RELEASE))?;
+    if let Some(etcd) = &etcd {
+        let node_bin = GoEtcd {
+            etcdctl: link_as_tool(&server, "etcdctl")?,
             version: "of ours".into(),
-            ..go.clone()
+            ..etcd.clone()
         };
-        formats::formats(&server, &ours.etcdctl, go)?;
-        files::files(&server, &self::ours(&server, "etcdutl")?, go)?;
-        etcdctl::etcdctl(go, &server, go)?;
+        formats::compare_formats(&server, &node_bin.etcdctl, etcd)?;
+        files::compare_etcdutl(&server, &self::link_as_tool(&server, "etcdutl")?, etcd)?;
+        etcdctl::etcdctl(etcd, &server, etcd)?;
         if !short {
-            etcdctl::etcdctl(&ours, &server, go)?;
-            faults::faults(&server, &ours.etcdctl, go, "plain ours", None)?;
+            etcdctl::etcdctl(&node_bin, &server, etcd)?;
+            faults::faults(&server, &node_bin.etcdctl, etcd, "plain ours", None)?;
         }
     }
-    on_three(&server, |endpoints| {
-        for program in go_etcd::CLIENTS {
-            if let Some(built) = workspace::or_skip(go_etcd::build_peer(program))? {
-                run(Command::new(built), endpoints)?;
+    with_cluster(&server, |endpoints| {
+        for name in go_etcd::CLIENTS {
+            if let Some(binary) = workspace::or_skip(go_etcd::build_peer(name))? {
+                run(Command::new(binary), endpoints)?;
             }
         }
         gateway::curl(endpoints)
@@ -91,27 +92,27 @@ pub fn clients(
         return Ok(());
     }
     for release in RELEASES {
-        match (GoEtcd::obtain(release), &go) {
-            (Ok(client), Some(go)) => etcdctl::etcdctl(&client, &server, go)?,
-            (Err(why), _) => workspace::skip(format!("{why:#}"))?,
+        match (GoEtcd::obtain(release), &etcd) {
+            (Ok(client), Some(etcd)) => etcdctl::etcdctl(&client, &server, etcd)?,
+            (Err(error), _) => workspace::skip(format!("{error:#}"))?,
             _ => {}
         }
     }
-    on_three(&server, |endpoints| {
-        for program in [scripts::python(), scripts::npm(), scripts::rust()] {
-            match program {
-                Ok(program) => run(program, endpoints)?,
-                Err(why) => workspace::skip(format!("{why:#}"))?,
+    with_cluster(&server, |endpoints| {
+        for command in [scripts::python(), scripts::npm(), scripts::rust()] {
+            match command {
+                Ok(command) => run(command, endpoints)?,
+                Err(error) => workspace::skip(format!("{error:#}"))?,
             }
         }
         Ok(())
     })
 }
 
-/// Our server under the name of a tool.
-fn ours(server: &Path, tool: &str) -> Result<PathBuf> {
-    let link = workspace::folder("clients/ours")?.join(tool);
-    // There is none before the first run.
+/// Returns a symlink to node-bin that is named after a tool.
+fn link_as_tool(server: &Path, tool: &str) -> Result<PathBuf> {
+    let link = workspace::target_subdir("clients/ours")?.join(tool);
+    // The link does not exist before the first run.
     let _ = fs::remove_file(&link);
     let linked = symlink(server, &link);
     linked.with_context(|| format!("cannot link {}", link.display()))?;
@@ -119,11 +120,11 @@ fn ours(server: &Path, tool: &str) -> Result<PathBuf> {
 }
 
 /// Starts three members and calls `run` with their URLs.
-fn on_three(server: &Path, run: impl FnOnce(&[String]) -> Result<()>) -> Result<()> {
+fn with_cluster(server: &Path, run: impl FnOnce(&[String]) -> Result<()>) -> Result<()> {
     Cluster::new(&[server; MEMBERS], FLAGS)?.run(|cluster| run(&cluster.endpoints()))
 }
 
 /// Runs a program that uses a client library.
-fn run(mut program: Command, endpoints: &[String]) -> Result<()> {
-    workspace::run(program.arg(endpoints.join(",")))
+fn run(mut command: Command, endpoints: &[String]) -> Result<()> {
+    workspace::run(command.arg(endpoints.join(",")))
 }

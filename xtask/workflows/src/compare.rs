@@ -1,20 +1,20 @@
-//! `cargo xtask compare`: sends the same random calls to Go's server and to ours, and compares the answers.
+//! `cargo xtask compare`: sends the same random requests to etcd and to node-bin, and compares the responses.
 //!
-//! Both servers start empty, and the seed determines all calls, so a run can be repeated. Responses must be equal
-//! except for tokens and for the ids and the term in the header. Errors must have the same code and message. Many
-//! sequences turn auth on and send their calls as several users. Each sequence ends with a watch from a past revision,
-//! turns auth off, and compares the hashes of the keyspaces.
+//! Both servers start empty, and the seed determines all requests, so a run is reproducible. Responses must be equal
+//! except for tokens, and the ids and term in the header. Errors must have the same code and message. Many sequences
+//! enable auth and send their requests as several users. Each sequence ends with a watch from a past revision, disables
+//! auth, and compares the hashes of the keyspaces.
 //!
-//! Every second call reaches our server through our `grpc-proxy`, and each watch goes both ways.
+//! Every second request reaches node-bin through its `grpc-proxy`, and each watch uses both routes.
 
-mod callers;
-mod calls;
 pub mod certificates;
 mod chains;
 mod clients;
 mod faults;
 mod frames;
+mod identities;
 mod keys;
+mod requests;
 pub mod settings;
 mod users;
 
@@ -28,45 +28,48 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use testkit::request;
 use xtask::cli::{self, ComparePart};
 
-pub use self::faults::fault::{Fault, FaultyCluster, Role, WELL, delay_syncs};
+pub use self::faults::fault::{Fault, FaultyCluster, HEALTHY, Role, delay_syncs};
 use self::{
-    callers::{Caller, Callers, log_in},
-    calls::{Answer, Call, Scene},
     clients::servers::Proxy,
+    identities::{Identities, Identity, log_in},
+    requests::{Rpc, RpcOutcome, StoreState},
     users::{PASSWORDS, ROOT},
 };
 use crate::{
     client::{Client, block_on},
     cluster::Cluster,
-    go_etcd::{COMPARED, GoEtcd},
-    watching::Watching,
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
+    watch_stream::WatchStream,
     workspace,
 };
 
-/// Number of random calls in a sequence.
-const CALLS: usize = 50;
-/// Number of sequences between two lines of progress.
-const PROGRESS: u64 = 1000;
+/// The number of random requests in a sequence.
+const REQUESTS_PER_SEQUENCE: usize = 50;
+/// The number of sequences between progress lines.
+const PROGRESS_INTERVAL: u64 = 1000;
 /// Flags for cheap password hashes and for tokens that do not expire.
 const FLAGS: &[&str] = &["--bcrypt-cost=4", "--auth-token-ttl=100000"];
-/// Flag for Go's server, so that it does not wait for the disk.
-const GO_FLAGS: &[&str] = &[FLAGS[0], FLAGS[1], "--unsafe-no-fsync"];
+/// The flags for etcd, which also disable fsync so that it does not wait for the disk.
+const ETCD_FLAGS: &[&str] = &[FLAGS[0], FLAGS[1], "--unsafe-no-fsync"];
 /// One in this many sequences has users.
-const WITH_USERS: u32 = 3;
+const WITH_USERS_ONE_IN: u32 = 3;
 
-/// Runs a comparison: of clients, faults, frames, certificates or settings, or of random calls until the first difference.
+/// Runs a comparison of clients, faults, frames, certificates or settings, or sends random requests until the first
+/// difference.
 pub fn compare(options: cli::Compare) -> Result<()> {
     match options.part {
         None => {
             let seed = options.seed.unwrap_or_else(crate::new_seed);
-            with_servers(|server, go| calls(server, go, seed, options.sequences))
+            with_servers(|server, etcd| {
+                compare_random_requests(server, etcd, seed, options.sequences)
+            })
         }
-        Some(ComparePart::Certificates) => with_servers(|server, go| {
+        Some(ComparePart::Certificates) => with_servers(|server, etcd| {
             chains::compare(options.seed.unwrap_or_else(crate::new_seed))?;
-            certificates::compare(server, go)
+            certificates::compare(server, etcd)
         }),
         Some(ComparePart::Settings(filter)) => {
-            with_servers(|server, go| settings::compare(server, go, &filter.text))
+            with_servers(|server, etcd| settings::compare(server, etcd, &filter.text))
         }
         Some(ComparePart::Frames) => with_servers(frames::compare),
         Some(ComparePart::Faults(faults)) => faults::compare(faults),
@@ -75,159 +78,167 @@ pub fn compare(options: cli::Compare) -> Result<()> {
 }
 
 fn with_servers(compare: impl FnOnce(&Path, &GoEtcd) -> Result<()>) -> Result<()> {
-    match workspace::or_skip(GoEtcd::obtain(COMPARED))? {
-        Some(go) => compare(&workspace::build_server()?, &go),
+    match workspace::or_skip(GoEtcd::obtain(REFERENCE_RELEASE))? {
+        Some(etcd) => compare(&workspace::build_server()?, &etcd),
         None => Ok(()),
     }
 }
 
-fn calls(server: &Path, go: &GoEtcd, seed: u64, sequences: u64) -> Result<()> {
+fn compare_random_requests(server: &Path, etcd: &GoEtcd, seed: u64, sequences: u64) -> Result<()> {
     println!(
         "== {sequences} sequences of calls to Go {} and to ours, seed {seed}",
-        go.version
+        etcd.version
     );
-    Cluster::new(&[&go.etcd], GO_FLAGS)?.run(|gos| {
-        Cluster::new(&[server], FLAGS)?.run(|ours| {
-            let proxy = Proxy::start(&ours.members[0], None)?;
+    Cluster::new(&[&etcd.etcd], ETCD_FLAGS)?.run(|etcd_cluster| {
+        Cluster::new(&[server], FLAGS)?.run(|node_bin_cluster| {
+            let proxy = Proxy::start(&node_bin_cluster.members[0], None)?;
             let both = BothServers {
-                go: Client::lazy(&gos.members[0].client_url)?,
-                ours: [
-                    ("ours", Client::lazy(&ours.members[0].client_url)?),
+                etcd: Client::lazy(&etcd_cluster.members[0].client_url)?,
+                node_bin_routes: [
+                    (
+                        "ours",
+                        Client::lazy(&node_bin_cluster.members[0].client_url)?,
+                    ),
                     ("ours, through the proxy", Client::lazy(&proxy.address)?),
                 ],
                 revision: 1,
-                deleted_to_end: BTreeSet::new(),
-                callers: Callers::default(),
+                delete_to_end_revisions: BTreeSet::new(),
+                identities: Identities::default(),
             };
             block_on(both.run(seed, sequences))
         })
     })
 }
 
-/// Both servers.
+/// Clients of both servers, and the state that they share.
 struct BothServers {
-    go: Client,
-    /// The ways to our server, with their names. They change places before each call.
-    ours: [(&'static str, Client); 2],
-    /// Their current revision.
+    etcd: Client,
+    /// The named routes to node-bin. They are swapped before each request.
+    node_bin_routes: [(&'static str, Client); 2],
+    /// The current revision of both servers.
     revision: i64,
-    /// Revisions of transactions that deleted up to the last key. Such a transaction may put a deleted key again. After
-    /// a compaction at exactly its revision, Go's server has lost the key and exits when it is read.
-    deleted_to_end: BTreeSet<i64>,
-    callers: Callers,
+    /// The revisions of transactions that deleted up to the last key. Such a transaction may put a deleted key again.
+    /// After a compaction at exactly that revision, etcd loses the key and exits when it is read.
+    delete_to_end_revisions: BTreeSet<i64>,
+    identities: Identities,
 }
 
 impl BothServers {
     async fn run(mut self, seed: u64, sequences: u64) -> Result<()> {
-        let mut random = SmallRng::seed_from_u64(seed);
-        let begun = Instant::now();
-        for number in 1..=sequences {
-            let sequence = self.sequence(&mut random).await;
-            sequence.with_context(|| format!("seed {seed}, sequence {number}"))?;
-            if number % PROGRESS == 0 || number == sequences {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let started = Instant::now();
+        for sequence_number in 1..=sequences {
+            let result = self.run_sequence(&mut rng).await;
+            result.with_context(|| format!("seed {seed}, sequence {sequence_number}"))?;
+            if sequence_number % PROGRESS_INTERVAL == 0 || sequence_number == sequences {
                 println!(
-                    "{number} sequences have equal answers, after {:?}",
-                    begun.elapsed()
+                    "{sequence_number} sequences have equal answers, after {:?}",
+                    started.elapsed()
                 );
             }
         }
         Ok(())
     }
 
-    async fn sequence(&mut self, random: &mut SmallRng) -> Result<()> {
-        let has_users = random.random_ratio(1, WITH_USERS);
-        let mut caller = Caller::default();
+    async fn run_sequence(&mut self, rng: &mut SmallRng) -> Result<()> {
+        let has_users = rng.random_ratio(1, WITH_USERS_ONE_IN);
+        let mut identity = Identity::default();
         if has_users {
-            self.add_users(random).await?;
+            self.add_users(rng).await?;
         }
-        for _ in 0..CALLS {
-            let call = match random.random_range(0..12) {
+        for _ in 0..REQUESTS_PER_SEQUENCE {
+            let rpc = match rng.random_range(0..12) {
                 0 if has_users => {
-                    let name = users::user(random);
-                    let password = users::password(random);
+                    let name = users::user(rng);
+                    let password = users::password(rng);
                     self.log_in(name, password).await?;
                     continue;
                 }
-                1..4 if has_users => users::call(random),
-                _ => Call::random(
-                    random,
-                    Scene {
+                1..4 if has_users => users::random_request(rng),
+                _ => Rpc::generate(
+                    rng,
+                    StoreState {
                         revision: self.revision,
                         has_users,
                     },
                 ),
             };
             if has_users {
-                caller = self.callers.any(random);
+                identity = self.identities.choose(rng);
             }
-            self.call(call, &caller).await?;
+            self.send_to_both(rpc, &identity).await?;
         }
-        self.watch(random, &caller).await?;
+        self.watch(rng, &identity).await?;
         if has_users {
             self.turn_auth_off().await?;
         }
-        self.call(HashKvRequest { revision: 0 }, &Caller::default())
+        self.send_to_both(HashKvRequest { revision: 0 }, &Identity::default())
             .await
     }
 
-    async fn call(&mut self, call: impl Into<Call>, caller: &Caller) -> Result<()> {
-        let call = call.into();
-        if call
-            .compacts
-            .is_some_and(|revision| self.deleted_to_end.contains(&revision))
+    async fn send_to_both(&mut self, rpc: impl Into<Rpc>, identity: &Identity) -> Result<()> {
+        let rpc = rpc.into();
+        if rpc
+            .compact_revision
+            .is_some_and(|revision| self.delete_to_end_revisions.contains(&revision))
         {
             return Ok(());
         }
-        let (way, ours) = self.next_way();
-        let ((theirs, revision), (own, _)) = tokio::join!(
-            call.send(&self.go, caller.at_go.as_deref()),
-            call.send(&ours, caller.at_ours.as_deref())
+        let (route, node_bin) = self.next_route();
+        let ((etcd_result, revision), (node_bin_result, _)) = tokio::join!(
+            rpc.send(&self.etcd, identity.etcd_token.as_deref()),
+            rpc.send(&node_bin, identity.node_bin_token.as_deref())
         );
         self.revision = self.revision.max(revision);
-        if call.deletes_to_end {
-            self.deleted_to_end.insert(revision);
+        if rpc.deletes_to_end {
+            self.delete_to_end_revisions.insert(revision);
         }
-        same(&call.shown, caller.name, &theirs, (way, &own))
+        ensure_same_response(
+            &rpc.description,
+            identity.name,
+            &etcd_result,
+            (route, &node_bin_result),
+        )
     }
 
-    fn next_way(&mut self) -> (&'static str, Client) {
-        self.ours.reverse();
-        self.ours[0].clone()
+    fn next_route(&mut self) -> (&'static str, Client) {
+        self.node_bin_routes.reverse();
+        self.node_bin_routes[0].clone()
     }
 
-    /// Returns whether the password was right.
+    /// Logs in on both servers, and returns whether the password was correct.
     async fn log_in(&mut self, name: &'static str, password: &'static str) -> Result<bool> {
-        let (way, ours) = self.next_way();
-        let ((theirs, at_go), (own, at_ours)) = tokio::join!(
-            log_in(&self.go, name, password),
-            log_in(&ours, name, password)
+        let (route, node_bin) = self.next_route();
+        let ((etcd_result, etcd_token), (node_bin_result, node_bin_token)) = tokio::join!(
+            log_in(&self.etcd, name, password),
+            log_in(&node_bin, name, password)
         );
-        same(
+        ensure_same_response(
             &format!("log in with {password}"),
             name,
-            &theirs,
-            (way, &own),
+            &etcd_result,
+            (route, &node_bin_result),
         )?;
-        if theirs.is_ok() {
-            self.callers.add(Caller {
+        if etcd_result.is_ok() {
+            self.identities.add(Identity {
                 name,
-                at_go,
-                at_ours,
+                etcd_token,
+                node_bin_token,
             });
         }
-        Ok(theirs.is_ok())
+        Ok(etcd_result.is_ok())
     }
 
     /// Creates users and roles, and usually turns auth on.
-    async fn add_users(&mut self, random: &mut SmallRng) -> Result<()> {
-        let nobody = Caller::default();
-        for call in users::first_calls(random) {
-            self.call(call, &nobody).await?;
+    async fn add_users(&mut self, rng: &mut SmallRng) -> Result<()> {
+        let anonymous = Identity::default();
+        for rpc in users::setup_requests(rng) {
+            self.send_to_both(rpc, &anonymous).await?;
         }
-        if random.random_ratio(3, 4) {
-            self.call(AuthEnableRequest {}, &nobody).await?;
+        if rng.random_ratio(3, 4) {
+            self.send_to_both(AuthEnableRequest {}, &anonymous).await?;
         }
-        for name in users::ALL {
+        for name in users::USERS {
             for password in PASSWORDS {
                 if self.log_in(name, password).await? {
                     break;
@@ -242,45 +253,59 @@ impl BothServers {
         for password in PASSWORDS {
             self.log_in(ROOT, password).await?;
         }
-        let root = self.callers.named(ROOT);
-        self.call(AuthDisableRequest {}, &root).await
+        let root = self.identities.by_name(ROOT);
+        self.send_to_both(AuthDisableRequest {}, &root).await
     }
 
     /// Watches all keys from a random revision up to the current one.
-    async fn watch(&mut self, random: &mut SmallRng, caller: &Caller) -> Result<()> {
+    async fn watch(&mut self, rng: &mut SmallRng, identity: &Identity) -> Result<()> {
         let request = WatchCreateRequest {
-            prev_kv: random.random(),
+            prev_kv: rng.random(),
             ..request::watch(
                 "\0",
                 "\0",
-                self.revision - random.random_range(0..CALLS as i64),
+                self.revision - rng.random_range(0..REQUESTS_PER_SEQUENCE as i64),
             )
         };
-        let at = |client: &Client, token: &Option<String>| {
-            let stream = Watching::open(&client.by(token.as_deref()));
-            watched(stream, request.clone(), self.revision)
+        let watch_on = |client: &Client, token: &Option<String>| {
+            let stream = WatchStream::open(&client.with_auth_token(token.as_deref()));
+            collect_watch_events(stream, request.clone(), self.revision)
         };
-        let [(one_way, one), (other_way, other)] = &self.ours;
-        let (theirs, one, other) = tokio::join!(
-            at(&self.go, &caller.at_go),
-            at(one, &caller.at_ours),
-            at(other, &caller.at_ours)
+        let [(first_route, first_client), (second_route, second_client)] = &self.node_bin_routes;
+        let (etcd_result, first_result, second_result) = tokio::join!(
+            watch_on(&self.etcd, &identity.etcd_token),
+            watch_on(first_client, &identity.node_bin_token),
+            watch_on(second_client, &identity.node_bin_token)
         );
-        let shown = format!("{request:?}");
-        same(&shown, caller.name, &theirs, (one_way, &one))?;
-        same(&shown, caller.name, &theirs, (other_way, &other))
+        let description = format!("{request:?}");
+        ensure_same_response(
+            &description,
+            identity.name,
+            &etcd_result,
+            (first_route, &first_result),
+        )?;
+        ensure_same_response(
+            &description,
+            identity.name,
+            &etcd_result,
+            (second_route, &second_result),
+        )
     }
 }
 
-/// Reads a watch up to this revision, or until it is canceled.
-async fn watched(mut stream: Watching, request: WatchCreateRequest, revision: i64) -> Answer {
-    let is_over = request.start_revision > revision;
-    let text = |error| format!("{error:#}");
-    stream.create(request).await.map_err(text)?;
+/// Collects a watch's events up to `revision`, or until the watch is canceled.
+async fn collect_watch_events(
+    mut stream: WatchStream,
+    request: WatchCreateRequest,
+    revision: i64,
+) -> RpcOutcome {
+    let starts_in_future = request.start_revision > revision;
+    let format_error = |error| format!("{error:#}");
+    stream.create(request).await.map_err(format_error)?;
     let mut events = Vec::new();
-    let mut seen = if is_over { revision } else { 0 };
+    let mut last_revision = if starts_in_future { revision } else { 0 };
     loop {
-        let response = stream.next().await.map_err(text)?;
+        let response = stream.next().await.map_err(format_error)?;
         if response.canceled {
             let reason = response.cancel_reason;
             let compacted = response.compact_revision;
@@ -288,18 +313,25 @@ async fn watched(mut stream: Watching, request: WatchCreateRequest, revision: i6
         }
         for event in response.events {
             let kv = event.kv.as_ref();
-            seen = seen.max(kv.map_or(0, |kv| kv.mod_revision));
+            last_revision = last_revision.max(kv.map_or(0, |kv| kv.mod_revision));
             events.push(format!("{event:?}"));
         }
-        if seen >= revision {
+        if last_revision >= revision {
             return Ok(format!("{events:?}"));
         }
     }
 }
 
-fn same(call: &str, caller: &str, theirs: &Answer, (way, own): (&str, &Answer)) -> Result<()> {
-    if theirs == own {
+fn ensure_same_response(
+    description: &str,
+    user: &str,
+    etcd_result: &RpcOutcome,
+    (route, node_bin_result): (&str, &RpcOutcome),
+) -> Result<()> {
+    if etcd_result == node_bin_result {
         return Ok(());
     }
-    bail!("answered differently\n  call: {call} by `{caller}`\n  Go: {theirs:?}\n  {way}: {own:?}")
+    bail!(
+        "answered differently\n  call: {description} by `{user}`\n  Go: {etcd_result:?}\n  {route}: {node_bin_result:?}"
+    )
 }

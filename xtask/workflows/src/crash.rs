@@ -1,17 +1,18 @@
 //! `cargo xtask crash [--seed N] [--short]`: kills members under load and checks that nothing was lost.
 //!
-//! Log segments and the snapshot count are small, so a run cuts segments and takes, sends and installs snapshots. Files
-//! and metrics of the members prove it. During the load, members are also backed up, defragmented and compacted.
+//! WAL segments and the snapshot count are small, so a run cuts segments and takes, sends and installs snapshots, which
+//! is verified from the members' files and metrics. The members are also backed up, defragmented and compacted under
+//! load.
 //!
-//! At the end the history of every member is read. All histories must be equal, and watchers must have seen every
-//! revision. A renewed lease must not have expired. A lock must have had one holder at a time.
+//! At the end, every member's history is read. All histories must be equal, and watchers must have received every
+//! revision. A renewed lease must not have expired, and a lock must never have had two holders at once.
 
 mod activity;
 mod leases;
 mod lock_history;
 mod locks;
+mod maintenance;
 mod records;
-mod upkeep;
 mod watchers;
 
 use std::{
@@ -28,41 +29,41 @@ pub use self::activity::Activity;
 use crate::{
     client::block_on,
     cluster::{Cluster, Member},
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
     process::eventually,
     steps::rejoin,
     workspace,
 };
 
 /// The size of a run.
-struct Size {
-    /// Number of kills; every third hits a follower, the others the leader.
+struct RunSize {
+    /// Number of kills. Every third one targets a follower, and the others the leader.
     kills: usize,
-    /// Smallest number of acknowledged operations.
-    operations: usize,
-    /// Largest number of records.
-    records: usize,
+    /// Minimum number of acknowledged operations.
+    min_operations: usize,
+    /// Maximum number of records.
+    max_records: usize,
 }
 
-const LONG: Size = Size {
+const LONG: RunSize = RunSize {
     kills: 15,
-    operations: 50_000,
-    records: usize::MAX,
+    min_operations: 50_000,
+    max_records: usize::MAX,
 };
-const SHORT: Size = Size {
+const SHORT: RunSize = RunSize {
     kills: 3,
-    operations: 15_000,
-    records: 100,
+    min_operations: 15_000,
+    max_records: 100,
 };
 
-/// Deadline for kills and load. They usually take a minute or two.
+/// Timeout for the kills and the load, which usually take a minute or two.
 const LOAD_DURATION_MAX: Duration = Duration::from_secs(900);
 /// Concurrent clients.
 const WORKERS: usize = 48;
-/// Pause of a client between two operations. It limits the history that must be verified.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Longest time until a member has installed a snapshot.
-const INSTALLED_DEADLINE: Duration = Duration::from_secs(60);
+/// Delay between a client's operations. It bounds the history that must be verified.
+const OPERATION_DELAY: Duration = Duration::from_millis(20);
+/// How long to wait for a member to install a snapshot.
+const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flags that make segments and snapshots small and frequent.
 const FLAGS: &[&str] = &[
     "--snapshot-count=2000",
@@ -73,62 +74,81 @@ const FLAGS: &[&str] = &[
 /// Runs the workflow.
 pub fn crash(seed: u64, short: bool, server: Option<&Path>) -> Result<()> {
     let size = if short { SHORT } else { LONG };
-    let server = workspace::given_or_built_server(server)?;
-    // Without Go's client, our own puts the records.
-    let go = workspace::or_skip(GoEtcd::obtain(COMPARED))?;
+    let server = workspace::resolve_server_binary(server)?;
+    // If etcd's etcdctl is unavailable, the built-in client writes the records.
+    let etcd = workspace::or_skip(GoEtcd::obtain(REFERENCE_RELEASE))?;
     println!("seed {seed}");
     Cluster::new(&[server.as_path(); 3], FLAGS)?
-        .run(|cluster| scenario(cluster, go.map(|go| go.etcdctl).as_deref(), &size, seed))
+        .run(|cluster| {
+            run_scenario(
+                cluster,
+                etcd.map(|etcd| etcd.etcdctl).as_deref(),
+                &size,
+                seed,
+            )
+        })
         .with_context(|| format!("seed {seed}"))
 }
 
-fn scenario(cluster: &mut Cluster, etcdctl: Option<&Path>, size: &Size, seed: u64) -> Result<()> {
-    let begun = Instant::now();
+fn run_scenario(
+    cluster: &mut Cluster,
+    etcdctl: Option<&Path>,
+    size: &RunSize,
+    seed: u64,
+) -> Result<()> {
+    let started = Instant::now();
     let endpoints = cluster.endpoints();
-    let clients = block_on(Activity::start(cluster, &endpoints, (WORKERS, PAUSE), seed))?;
-    let deadline = begun + LOAD_DURATION_MAX;
+    let clients = block_on(Activity::start(
+        cluster,
+        &endpoints,
+        (WORKERS, OPERATION_DELAY),
+        seed,
+    ))?;
+    let deadline = started + LOAD_DURATION_MAX;
     let runtime = tokio::runtime::Handle::current();
-    let (written, killed) = thread::scope(|scope| {
+    let (write_result, kill_result) = thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let _entered = runtime.enter();
             let mut records = records::records();
-            records.truncate(size.records);
+            records.truncate(size.max_records);
             records::put_all(records, &endpoints, etcdctl, deadline)
         });
-        let killed = kill_members(cluster, size.kills, seed);
-        (writer.join(), killed)
+        let kill_result = kill_members(cluster, size.kills, seed);
+        (writer.join(), kill_result)
     });
     // The wiped member starts with an empty log, possibly after most of the operations. It must fill a segment, too.
-    let has_rotated = |member| Files::of(member).have_rotated();
-    let is_enough =
-        || clients.acknowledged() >= size.operations && cluster.members.iter().all(has_rotated);
-    while killed.is_ok() && !is_enough() && Instant::now() < deadline {
+    let has_rotated = |member| RotationStats::read(member).has_rotated();
+    let has_enough_load =
+        || clients.acknowledged() >= size.min_operations && cluster.members.iter().all(has_rotated);
+    while kill_result.is_ok() && !has_enough_load() && Instant::now() < deadline {
         sleep(Duration::from_millis(50));
     }
-    let ended = block_on(clients.finish())?;
-    killed?;
-    let records = written.ok().context("the writer of records panicked")??;
-    let acknowledged = ended.report.acknowledged_at.len();
-    if acknowledged < size.operations {
+    let results = block_on(clients.finish())?;
+    kill_result?;
+    let records = write_result
+        .ok()
+        .context("the writer of records panicked")??;
+    let acknowledged = results.report.acknowledged_at.len();
+    if acknowledged < size.min_operations {
         bail!("only {acknowledged} operations were acknowledged within {LOAD_DURATION_MAX:?}");
     }
     println!(
         "{} records; {:.0} s so far",
         records.len(),
-        begun.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
-    check_files(cluster)?;
-    let locks = ended.compare(&endpoints, &records)?;
+    check_rotation(cluster)?;
+    let locks = results.verify(&endpoints, &records)?;
     if size.kills == LONG.kills {
         // A short run may have few locks.
         locks.check()?;
     }
-    let took = begun.elapsed();
-    println!("verified after {:.0} s in all", took.as_secs_f64());
+    let elapsed = started.elapsed();
+    println!("verified after {:.0} s in all", elapsed.as_secs_f64());
     Ok(())
 }
 
-/// Kills members, and wipes one of them in between.
+/// Kills members repeatedly, and wipes one of them halfway through.
 fn kill_members(cluster: &mut Cluster, kills: usize, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     for round in 0..kills {
@@ -153,23 +173,23 @@ fn kill_members(cluster: &mut Cluster, kills: usize, seed: u64) -> Result<()> {
 
 /// Deletes the data of a dead member and adds it again. It must receive a snapshot from another member.
 fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Result<()> {
-    let sent = |cluster: &Cluster| -> f64 {
+    let snapshots_sent = |cluster: &Cluster| -> f64 {
         let members = cluster.members.iter();
         members
             .filter_map(|member| member.metric("etcd_network_snapshot_send_success"))
             .sum()
     };
-    let sent_before = sent(cluster);
-    let log_before = workspace::read(&cluster.members[victim].log)?.len();
+    let sent_before = snapshots_sent(cluster);
+    let log_offset = workspace::read(&cluster.members[victim].log)?.len();
     rejoin(cluster, victim, false)?;
     cluster.wait_healthy()?;
     let member = &cluster.members[victim];
-    eventually(INSTALLED_DEADLINE, || {
-        let sent = sent(cluster) - sent_before;
+    eventually(SNAPSHOT_INSTALL_TIMEOUT, || {
+        let sent = snapshots_sent(cluster) - sent_before;
         let received = member
             .metric("etcd_network_snapshot_receive_success")
             .unwrap_or_default();
-        let installed = workspace::read(&member.log)?[log_before..].contains("applied snapshot");
+        let installed = workspace::read(&member.log)?[log_offset..].contains("applied snapshot");
         ensure!(
             sent >= 1.0 && received >= 1.0 && installed,
             "{} was wiped, but snapshots sent: {sent}, received: {received}, installed: {installed}",
@@ -184,47 +204,47 @@ fn rejoin_by_snapshot(cluster: &mut Cluster, victim: usize) -> Result<()> {
     Ok(())
 }
 
-/// What a member's data directory shows of its log rotation.
-struct Files {
+/// The evidence of log rotation in a member's data directory.
+struct RotationStats {
     segments_cut: u64,
-    snapshots_kept: usize,
+    snapshots_retained: usize,
 }
 
-impl Files {
-    fn of(member: &Member) -> Self {
-        let names = |folder: &str| {
-            let entries = fs::read_dir(member.data_dir.join(folder))
+impl RotationStats {
+    fn read(member: &Member) -> Self {
+        let file_names = |dir: &str| {
+            let entries = fs::read_dir(member.data_dir.join(dir))
                 .into_iter()
                 .flatten()
                 .flatten();
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned())
         };
         Self {
-            segments_cut: names("member/wal")
+            segments_cut: file_names("member/wal")
                 .filter_map(|name| segment_number(&name))
                 .max()
                 .unwrap_or_default(),
-            snapshots_kept: names("member/snap")
+            snapshots_retained: file_names("member/snap")
                 .filter(|name| name.ends_with(".snap"))
                 .count(),
         }
     }
 
-    fn have_rotated(&self) -> bool {
-        self.segments_cut > 0 && self.snapshots_kept > 0
+    fn has_rotated(&self) -> bool {
+        self.segments_cut > 0 && self.snapshots_retained > 0
     }
 }
 
-/// Checks on the disk of every member that segments were cut and snapshots taken.
-fn check_files(cluster: &Cluster) -> Result<()> {
+/// Checks in every member's data directory that segments were cut and snapshots were taken.
+fn check_rotation(cluster: &Cluster) -> Result<()> {
     for member in &cluster.members {
-        let files = Files::of(member);
+        let stats = RotationStats::read(member);
         println!(
             "{}: {} segments were cut, {} snapshot files are kept",
-            member.name, files.segments_cut, files.snapshots_kept
+            member.name, stats.segments_cut, stats.snapshots_retained
         );
         ensure!(
-            files.have_rotated(),
+            stats.has_rotated(),
             "{} cut no segment or took no snapshot",
             member.name
         );
@@ -232,7 +252,7 @@ fn check_files(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The number in the name of a segment, `NUMBER-INDEX.wal` in hexadecimal digits.
+/// The sequence number in a segment's name, which is `NUMBER-INDEX.wal` in hexadecimal.
 fn segment_number(name: &str) -> Option<u64> {
     let (number, _) = name.strip_suffix(".wal")?.split_once('-')?;
     u64::from_str_radix(number, 16).ok()
@@ -243,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_says_how_many_were_cut_before_it() {
+    fn segment_number_is_parsed_from_the_file_name() {
         let name = "000000000000001f-00000000000a2b3c.wal";
         assert_eq!(segment_number(name), Some(31));
         assert_eq!(segment_number("0.tmp"), None);

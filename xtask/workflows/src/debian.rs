@@ -1,4 +1,5 @@
-//! Programs from Debian's packages. They are unpacked into the target directory, so that no service starts.
+//! Tools from Debian packages. They are unpacked into the target directory rather than installed, so that no service
+//! starts.
 
 use std::path::PathBuf;
 
@@ -6,18 +7,18 @@ use anyhow::{Context, Result};
 
 use crate::workspace;
 
-/// The folder with `prometheus`, `promtool` and `jsonnet`.
+/// The directory that contains `prometheus`, `promtool` and `jsonnet`.
 pub fn prometheus() -> Result<PathBuf> {
-    let dir = workspace::folder("monitoring")?;
-    let programs = dir.join("usr/bin");
+    let dir = workspace::target_subdir("monitoring")?;
+    let bin_dir = dir.join("usr/bin");
     let names = ["prometheus", "promtool", "jsonnet"];
-    if !names.iter().all(|name| programs.join(name).is_file()) {
-        // `promtool` has a package of its own from Debian 13 on.
-        let unpack = "apt-get download prometheus jsonnet; apt-get download promtool || true; \
+    if !names.iter().all(|name| bin_dir.join(name).is_file()) {
+        // `promtool` is a separate package since Debian 13.
+        let unpack_script = "apt-get download prometheus jsonnet; apt-get download promtool || true; \
             for package in *.deb; do dpkg -x \"$package\" .; done";
-        let mut shell = workspace::program("sh");
-        workspace::output_of(shell.args(["-ec", unpack]).current_dir(&dir))
+        let mut shell = workspace::new_command("sh");
+        workspace::output_of(shell.args(["-ec", unpack_script]).current_dir(&dir))
             .context("no Prometheus (does `apt-get update` help?)")?;
     }
-    Ok(programs)
+    Ok(bin_dir)
 }

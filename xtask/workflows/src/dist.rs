@@ -1,8 +1,8 @@
-//! `cargo xtask dist [--only-make | --only-try] [--profile FILE]`: makes the packages of a release, and tries each as its
-//! users do.
+//! `cargo xtask dist [--only-make | --only-try] [--profile FILE]`: builds the release packages, and tests each one the
+//! way its users would use it.
 //!
-//! For x86-64 and arm64 there are a tarball, a Debian package and a container image, in `target/dist/packages/`. The
-//! program in them contains all libraries, so it runs on every Linux. The Helm chart is packaged alongside them.
+//! For both x86-64 and arm64, `target/dist/packages/` gets a tarball, a Debian package and a container image. The
+//! binary in them is statically linked, so it runs on any Linux. The Helm chart is packaged alongside them.
 
 mod archive;
 mod build;
@@ -23,17 +23,17 @@ use xtask::cli;
 pub use self::archive::Archiver;
 use self::{
     build::{ARCHITECTURES, Architecture},
-    packages::Programs,
+    packages::Packager,
 };
-use crate::{pgo::named_by_content, workspace};
+use crate::{pgo::content_addressed_copy, workspace};
 
-/// A program and the command that installs it.
-type Program = (&'static str, &'static str);
+/// A tool and the command that installs it.
+type Tool = (&'static str, &'static str);
 
 /// The version of the packages.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The programs that make the packages.
-const MAKERS: [Program; 2] = [
+/// The tools needed to build the packages.
+const BUILD_TOOLS: [Tool; 2] = [
     ("cargo-zigbuild", "pip install cargo-zigbuild"),
     ("dpkg-deb", "apt install dpkg"),
 ];
@@ -43,36 +43,37 @@ pub fn dist(options: cli::Dist) -> Result<()> {
     let profile = options
         .profile
         .as_deref()
-        .map(named_by_content)
+        .map(content_addressed_copy)
         .transpose()?;
-    let mut needed = Vec::new();
+    let mut required_tools = Vec::new();
     if !options.only_try {
         build::check_targets()?;
-        needed.extend(MAKERS);
+        required_tools.extend(BUILD_TOOLS);
     }
     if !options.only_make {
-        needed.extend(trials::PROGRAMS);
+        required_tools.extend(trials::REQUIRED_TOOLS);
     }
-    require(&needed)?;
+    require_tools(&required_tools)?;
     if !options.only_make && !process::geteuid().is_root() {
         bail!("only root can try the packages; --only-make makes them");
     }
-    let dir = workspace::folder("dist")?;
+    let dir = workspace::target_subdir("dist")?;
     let packages = dir.join("packages");
     if options.only_try {
         return trials::run(&packages);
     }
-    // The modes of the packed files must not depend on the user.
+    // The modes of the packaged files must not depend on the user's umask.
     process::umask(Mode::from_raw_mode(0o022));
     let archiver = Archiver::new()?;
     let commit = build::commit()?;
-    let make = |sources: &Path, dir: &Path| {
-        let build = |one: &Architecture| one.build(sources, &commit, profile.as_deref());
-        let built = ARCHITECTURES.iter().map(build);
-        pack(&archiver, &built.collect::<Result<Vec<_>>>()?, dir)
+    let build_packages = |sources: &Path, dir: &Path| {
+        let build =
+            |architecture: &Architecture| architecture.build(sources, &commit, profile.as_deref());
+        let binaries = ARCHITECTURES.iter().map(build);
+        create_packages(&archiver, &binaries.collect::<Result<Vec<_>>>()?, dir)
     };
-    let sums = make(&workspace::root(), &dir)?;
-    println!("{sums}\nThe packages are in {}.", packages.display());
+    let checksums = build_packages(&workspace::root(), &dir)?;
+    println!("{checksums}\nThe packages are in {}.", packages.display());
     if options.only_make {
         return Ok(());
     }
@@ -81,54 +82,66 @@ pub fn dist(options: cli::Dist) -> Result<()> {
         build::commit()? == commit,
         "the sources have changed meanwhile, so a second build cannot give the same bytes"
     );
-    // Neither the sources nor the other files of this build are where those of the first build are.
-    let again = workspace::folder("dist/again")?;
-    workspace::copy_sources(&workspace::root(), &again)?;
-    if make(&again, &again)? != sums {
-        let other = again.join("packages");
-        bail!("a second build gives other bytes, in {}", other.display());
+    // Rebuild with both the sources and the build output in a different location than in the first build.
+    let rebuild_dir = workspace::target_subdir("dist/again")?;
+    workspace::copy_sources(&workspace::root(), &rebuild_dir)?;
+    if build_packages(&rebuild_dir, &rebuild_dir)? != checksums {
+        let rebuilt_packages = rebuild_dir.join("packages");
+        bail!(
+            "a second build gives other bytes, in {}",
+            rebuilt_packages.display()
+        );
     }
     println!("A second build gives the same bytes.");
     Ok(())
 }
 
-/// Makes the packages in `dir`, from the program of each architecture. Returns their checksums.
-fn pack(archiver: &Archiver, built: &[PathBuf], dir: &Path) -> Result<String> {
-    let own = ARCHITECTURES.iter().position(Architecture::is_own);
-    let runnable = &built[own.context("packages can be made on x86-64 and arm64 only")?];
-    let parts = dir.join("parts");
+/// Builds the packages in `dir` from each architecture's binary. Returns their checksums.
+fn create_packages(archiver: &Archiver, binaries: &[PathBuf], dir: &Path) -> Result<String> {
+    let host_index = ARCHITECTURES.iter().position(Architecture::is_host);
+    let host_binary =
+        &binaries[host_index.context("packages can be made on x86-64 and arm64 only")?];
+    let staging_dir = dir.join("parts");
     let packages = dir.join("packages");
-    for folder in [&parts, &packages] {
-        // What an earlier run has left.
-        let _ = fs::remove_dir_all(folder);
+    for stale_dir in [&staging_dir, &packages] {
+        // Remove leftovers from an earlier run.
+        let _ = fs::remove_dir_all(stale_dir);
     }
     workspace::create_dir(&packages)?;
-    for (architecture, packed) in ARCHITECTURES.iter().zip(built) {
-        let name = architecture.release();
-        let parts = parts.join(&name);
-        let programs = Programs {
-            packed,
-            runnable,
+    for (architecture, target_binary) in ARCHITECTURES.iter().zip(binaries) {
+        let name = architecture.release_name();
+        let staging_dir = staging_dir.join(&name);
+        let packager = Packager {
+            target_binary,
+            host_binary,
             architecture,
         };
-        programs.tarball(archiver, &name, &parts.join("tarball"), &packages)?;
-        let package = packages.join(architecture.debian_package());
-        programs.debian(archiver, &parts.join("debian"), &package)?;
-        let image = packages.join(architecture.image());
-        image::image(archiver, packed, architecture, &parts.join("image"), &image)?;
+        packager.build_tarball(archiver, &name, &staging_dir.join("tarball"), &packages)?;
+        let package = packages.join(architecture.debian_package_name());
+        packager.build_deb(archiver, &staging_dir.join("debian"), &package)?;
+        let image = packages.join(architecture.image_name());
+        image::build_image(
+            archiver,
+            target_binary,
+            architecture,
+            &staging_dir.join("image"),
+            &image,
+        )?;
     }
-    chart::package(archiver, &parts.join("chart"), &packages)?;
-    let sums = archive::checksums(&packages)?;
-    workspace::write(&packages.join("SHA256SUMS"), &sums)?;
-    Ok(sums)
+    chart::package(archiver, &staging_dir.join("chart"), &packages)?;
+    let checksums = archive::checksums(&packages)?;
+    workspace::write(&packages.join("SHA256SUMS"), &checksums)?;
+    Ok(checksums)
 }
 
-/// Names all programs that are missing, and the commands that install them.
-fn require(programs: &[Program]) -> Result<()> {
-    let missing: Vec<String> = programs
+/// Fails with a list of all missing tools and the commands that install them.
+fn require_tools(tools: &[Tool]) -> Result<()> {
+    let missing: Vec<String> = tools
         .iter()
-        .filter(|(program, _)| !workspace::is_installed(program))
-        .map(|(program, install)| format!("{program} is missing: `{install}` installs it"))
+        .filter(|(tool, _)| !workspace::is_installed(tool))
+        .map(|(tool, install_command)| {
+            format!("{tool} is missing: `{install_command}` installs it")
+        })
         .collect();
     ensure!(missing.is_empty(), missing.join("\n"));
     Ok(())

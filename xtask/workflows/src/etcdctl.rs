@@ -1,4 +1,4 @@
-//! Go's `etcdctl`, the members it talks to, and a record of its commands and their output.
+//! Runs etcd's `etcdctl` against a cluster, and records the commands and their output.
 
 use std::{
     io::Write,
@@ -9,14 +9,14 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{background::Background, process::eventually, workspace::parsed};
+use crate::{background::BackgroundProcess, process::eventually, workspace::parse_json};
 
-/// Longest time until a command works and prints the expected output.
-const DEADLINE: Duration = Duration::from_secs(30);
+/// How long to wait for a command to succeed and print the expected output.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A number with at least this many hexadecimal digits is the id of a member, a cluster or a lease.
-const ID_DIGITS: usize = 14;
-/// Start of every member's address.
-const HOST: &str = "127.0.0.1:";
+const MIN_ID_DIGITS: usize = 14;
+/// The prefix of every member's address.
+const ADDRESS_PREFIX: &str = "127.0.0.1:";
 
 /// A command and its output, without ids and addresses.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,63 +24,63 @@ pub struct Exchange {
     /// The arguments.
     pub command: String,
     /// Stdout and stderr.
-    pub printed: String,
+    pub output: String,
 }
 
 /// An etcdctl that talks to one cluster.
 pub struct Etcdctl {
-    program: PathBuf,
+    binary: PathBuf,
     /// URLs of the members.
     pub endpoints: Vec<String>,
     /// `name:password` of the user, if there is one.
     pub user: Option<&'static str>,
     /// Commands whose output must be the same for both clusters.
     pub exchanges: Vec<Exchange>,
-    tried: Vec<String>,
+    executed_commands: Vec<String>,
 }
 
 impl Etcdctl {
     /// Talks to the members with these URLs.
-    pub fn new(program: &Path, endpoints: Vec<String>) -> Etcdctl {
+    pub fn new(binary: &Path, endpoints: Vec<String>) -> Etcdctl {
         Etcdctl {
-            program: program.to_path_buf(),
+            binary: binary.to_path_buf(),
             endpoints,
             user: None,
             exchanges: Vec::new(),
-            tried: Vec::new(),
+            executed_commands: Vec::new(),
         }
     }
 
-    /// Runs a command that must print this text, with `<id>` for ids and `<address>` for addresses. Blanks may differ,
-    /// because some releases print two between the fields of a message.
-    pub fn expect(&mut self, command: &str, printed: &str) -> Result<()> {
-        self.answer(command, "", printed)
+    /// Runs a command that must print `expected`, with `<id>` in place of ids and `<address>` in place of addresses.
+    /// Whitespace may differ, because some releases print two spaces between the fields of a message.
+    pub fn expect(&mut self, command: &str, expected: &str) -> Result<()> {
+        self.expect_with_input(command, "", expected)
     }
 
     /// [`Etcdctl::expect`] for a command that reads its stdin.
-    pub fn answer(&mut self, command: &str, input: &str, printed: &str) -> Result<()> {
-        let found = without_ids(&self.call(command, input)?);
-        self.record(command, &found);
+    pub fn expect_with_input(&mut self, command: &str, input: &str, expected: &str) -> Result<()> {
+        let actual = normalize(&self.execute(command, input)?);
+        self.record(command, &actual);
         ensure!(
-            found.split_whitespace().eq(printed.split_whitespace()),
-            "`etcdctl {command}` prints {found:?}, not {printed:?}"
+            actual.split_whitespace().eq(expected.split_whitespace()),
+            "`etcdctl {command}` prints {actual:?}, not {expected:?}"
         );
         Ok(())
     }
 
-    /// Runs each of these commands. The expected output is beside it.
+    /// Runs each `(command, expected output)` pair.
     pub fn expect_all(&mut self, commands: &[(&str, &str)]) -> Result<()> {
         commands
             .iter()
-            .try_for_each(|(command, printed)| self.expect(command, printed))
+            .try_for_each(|(command, expected)| self.expect(command, expected))
     }
 
-    /// Runs a command that must fail. The error must contain this text.
-    pub fn refused(&mut self, command: &str, reason: &str) -> Result<()> {
-        match self.call(command, "") {
-            Ok(printed) => bail!("`etcdctl {command}` prints {printed:?} and does not fail"),
+    /// Runs a command that must fail with an error that contains `reason`.
+    pub fn expect_error(&mut self, command: &str, reason: &str) -> Result<()> {
+        match self.execute(command, "") {
+            Ok(output) => bail!("`etcdctl {command}` prints {output:?} and does not fail"),
             Err(error) if format!("{error:#}").contains(reason) => {
-                self.record(command, &without_ids(&format!("{error:#}")));
+                self.record(command, &normalize(&format!("{error:#}")));
                 Ok(())
             }
             Err(error) => bail!("{error:#}\nexpected was: {reason}"),
@@ -89,139 +89,157 @@ impl Etcdctl {
 
     /// Runs a command that must succeed. Its output is compared with that of the other cluster.
     pub fn run(&mut self, command: &str) -> Result<String> {
-        let printed = self.call(command, "")?;
-        self.record(command, &without_ids(&printed));
-        Ok(printed)
+        let output = self.execute(command, "")?;
+        self.record(command, &normalize(&output));
+        Ok(output)
     }
 
-    /// Repeats a command until it succeeds and `holds` accepts its output.
-    pub fn until(&mut self, command: &str, holds: impl Fn(&str) -> bool) -> Result<String> {
-        eventually(DEADLINE, || match self.call(command, "")? {
-            printed if holds(&printed) => Ok(printed),
-            printed => bail!("`etcdctl {command}` prints {printed:?}"),
+    /// Retries a command until it succeeds and its output satisfies `predicate`.
+    pub fn retry_until(
+        &mut self,
+        command: &str,
+        predicate: impl Fn(&str) -> bool,
+    ) -> Result<String> {
+        eventually(RETRY_TIMEOUT, || match self.execute(command, "")? {
+            output if predicate(&output) => Ok(output),
+            output => bail!("`etcdctl {command}` prints {output:?}"),
         })
     }
 
-    /// Runs a command and returns its stdout and stderr without the log. If it fails, they are the error.
-    pub fn call(&mut self, command: &str, input: &str) -> Result<String> {
-        let cannot = || format!("cannot run `etcdctl {command}`");
+    /// Runs a command and returns its stdout and stderr, without log lines. If it fails, the error contains them.
+    pub fn execute(&mut self, command: &str, input: &str) -> Result<String> {
+        let error_context = || format!("cannot run `etcdctl {command}`");
         let mut child = self
-            .prepare(command)
+            .build_command(command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .with_context(cannot)?;
+            .with_context(error_context)?;
         if let Some(mut stdin) = child.stdin.take() {
-            stdin.write_all(input.as_bytes()).with_context(cannot)?;
+            stdin
+                .write_all(input.as_bytes())
+                .with_context(error_context)?;
         }
-        let output = child.wait_with_output().with_context(cannot)?;
-        let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        printed.extend(stderr.split_inclusive('\n').filter(|line| !is_log(line)));
-        if output.status.success() {
-            Ok(printed)
+        let process_output = child.wait_with_output().with_context(error_context)?;
+        let mut output = String::from_utf8_lossy(&process_output.stdout).into_owned();
+        let stderr = String::from_utf8_lossy(&process_output.stderr);
+        output.extend(
+            stderr
+                .split_inclusive('\n')
+                .filter(|line| !is_log_line(line)),
+        );
+        if process_output.status.success() {
+            Ok(output)
         } else {
-            bail!("`etcdctl {command}`: {}: {printed}", output.status)
+            bail!("`etcdctl {command}`: {}: {output}", process_output.status)
         }
     }
 
-    /// Starts a command that runs until it is stopped, without its log.
-    pub fn start(&mut self, command: &str) -> Result<Background> {
-        Background::start(self.prepare(command).stderr(Stdio::null()))
+    /// Starts a command that runs until it is stopped. Its log is discarded.
+    pub fn start(&mut self, command: &str) -> Result<BackgroundProcess> {
+        BackgroundProcess::start(self.build_command(command).stderr(Stdio::null()))
     }
 
-    /// The commands in its help that were never run.
-    pub fn untried(&mut self) -> Result<Vec<String>> {
-        let help = self.call("help", "")?;
-        let mut commands = commands_in(&help);
-        commands.retain(|command| !self.tried.iter().any(|tried| tried.starts_with(command)));
+    /// The commands listed in the help text that were never run.
+    pub fn untested_commands(&mut self) -> Result<Vec<String>> {
+        let help = self.execute("help", "")?;
+        let mut commands = parse_help_commands(&help);
+        commands.retain(|command| {
+            !self
+                .executed_commands
+                .iter()
+                .any(|executed| executed.starts_with(command))
+        });
         Ok(commands)
     }
 
     /// Whether this release has the command.
-    pub fn knows(&mut self, command: &str) -> Result<bool> {
-        let help = self.call("help", "")?;
-        Ok(commands_in(&help).iter().any(|known| known == command))
+    pub fn has_command(&mut self, command: &str) -> Result<bool> {
+        let help = self.execute("help", "")?;
+        Ok(parse_help_commands(&help)
+            .iter()
+            .any(|known| known == command))
     }
 
-    fn prepare(&mut self, command: &str) -> Command {
-        self.tried.push(command.into());
-        let mut prepared = Command::new(&self.program);
-        prepared
+    fn build_command(&mut self, command: &str) -> Command {
+        self.executed_commands.push(command.into());
+        let mut etcdctl = Command::new(&self.binary);
+        etcdctl
             .args(["--endpoints", &self.endpoints.join(",")])
             .args(self.user.iter().flat_map(|user| ["--user", user]))
             .args(command.split(' '));
-        prepared
+        etcdctl
     }
 
-    fn record(&mut self, command: &str, printed: &str) {
+    fn record(&mut self, command: &str, output: &str) {
         self.exchanges.push(Exchange {
-            command: without_ids(command),
-            printed: printed.into(),
+            command: normalize(command),
+            output: output.into(),
         });
     }
 }
 
-/// The first id in an output.
-pub fn id_in(printed: &str) -> Result<String> {
-    printed
-        .split(|letter: char| !letter.is_ascii_hexdigit())
-        .find(|word| word.len() >= ID_DIGITS)
+/// The first id in a command's output.
+pub fn parse_id(output: &str) -> Result<String> {
+    output
+        .split(|ch: char| !ch.is_ascii_hexdigit())
+        .find(|word| word.len() >= MIN_ID_DIGITS)
         .map(Into::into)
-        .with_context(|| format!("there is no id in {printed:?}"))
+        .with_context(|| format!("there is no id in {output:?}"))
 }
 
 /// The revision in the header of a JSON output.
-pub fn revision_in(printed: &str) -> Result<u64> {
-    parsed(printed)?["header"]["revision"]
+pub fn parse_revision(output: &str) -> Result<u64> {
+    parse_json(output)?["header"]["revision"]
         .as_u64()
-        .with_context(|| format!("there is no revision in {printed:?}"))
+        .with_context(|| format!("there is no revision in {output:?}"))
 }
 
 /// Whether a line of stderr is a log line of the client library.
-fn is_log(line: &str) -> bool {
+fn is_log_line(line: &str) -> bool {
     line.starts_with("{\"level\"")
 }
 
 /// Replaces every id by `<id>`, every address by `<address>` and every term by `<term>`.
-pub fn without_ids(text: &str) -> String {
-    let mut left = text;
-    let mut clean = String::new();
-    while let Some(first) = left.chars().next() {
-        let length = |rest: &str, is: fn(&char) -> bool| rest.chars().take_while(is).count();
-        let digits = length(left, char::is_ascii_hexdigit);
-        if let Some(port) = left.strip_prefix(HOST) {
-            clean.push_str("<address>");
-            left = &port[length(port, char::is_ascii_digit)..];
+pub fn normalize(text: &str) -> String {
+    let mut remaining = text;
+    let mut normalized = String::new();
+    while let Some(first) = remaining.chars().next() {
+        let prefix_len =
+            |rest: &str, predicate: fn(&char) -> bool| rest.chars().take_while(predicate).count();
+        let digits = prefix_len(remaining, char::is_ascii_hexdigit);
+        if let Some(port) = remaining.strip_prefix(ADDRESS_PREFIX) {
+            normalized.push_str("<address>");
+            remaining = &port[prefix_len(port, char::is_ascii_digit)..];
         } else if let Some((name, term)) = ["\"raft_term\":", "\"RaftTerm\" : "]
             .iter()
-            .find_map(|name| Some((name, left.strip_prefix(name)?)))
+            .find_map(|name| Some((name, remaining.strip_prefix(name)?)))
         {
-            clean.push_str(name);
-            clean.push_str("<term>");
-            left = &term[length(term, char::is_ascii_digit)..];
+            normalized.push_str(name);
+            normalized.push_str("<term>");
+            remaining = &term[prefix_len(term, char::is_ascii_digit)..];
         } else if digits > 0 {
-            if digits < ID_DIGITS {
-                clean.push_str(&left[..digits]);
+            if digits < MIN_ID_DIGITS {
+                normalized.push_str(&remaining[..digits]);
             } else {
                 // Short ids are padded with spaces.
-                while clean.ends_with("  ") {
-                    clean.pop();
+                while normalized.ends_with("  ") {
+                    normalized.pop();
                 }
-                clean.push_str("<id>");
+                normalized.push_str("<id>");
             }
-            left = &left[digits..];
+            remaining = &remaining[digits..];
         } else {
-            clean.push(first);
-            left = &left[first.len_utf8()..];
+            normalized.push(first);
+            remaining = &remaining[first.len_utf8()..];
         }
     }
-    clean
+    normalized
 }
 
 /// The commands in a help text.
-fn commands_in(help: &str) -> Vec<String> {
+fn parse_help_commands(help: &str) -> Vec<String> {
     help.lines()
         .skip_while(|line| *line != "COMMANDS:")
         .skip(1)
@@ -236,20 +254,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_addresses_and_terms_are_left_out() {
-        let printed = "lease  94d8f1c2a3b4c5d of http://127.0.0.1:2379, \"raft_term\":12, dead 7";
+    fn ids_addresses_and_terms_are_replaced_with_placeholders() {
+        let output = "lease  94d8f1c2a3b4c5d of http://127.0.0.1:2379, \"raft_term\":12, dead 7";
         assert_eq!(
-            without_ids(printed),
+            normalize(output),
             "lease <id> of http://<address>, \"raft_term\":<term>, dead 7"
         );
-        assert_eq!(id_in(printed).unwrap(), "94d8f1c2a3b4c5d");
-        assert!(id_in("nothing").is_err());
+        assert_eq!(parse_id(output).unwrap(), "94d8f1c2a3b4c5d");
+        assert!(parse_id("nothing").is_err());
     }
 
     #[test]
-    fn a_help_text_lists_commands() {
+    fn commands_are_parsed_from_the_help_text() {
         let help =
             "NAME:\n\tx\n\nCOMMANDS:\n\talarm list\t\tLists\n\tget\tGets\n\nOPTIONS:\n\t-h\n";
-        assert_eq!(commands_in(help), ["alarm list", "get"]);
+        assert_eq!(parse_help_commands(help), ["alarm list", "get"]);
     }
 }

@@ -20,67 +20,72 @@ use crate::{
 const KILLS: usize = 50;
 /// Concurrent clients.
 const WORKERS: usize = 16;
-/// Pause of a client between two operations.
+/// Delay between a client's operations.
 const THINK_TIME: Duration = Duration::from_millis(5);
 /// Limit for the median write gap with three members.
-const MEDIAN_MAX: Duration = Duration::from_millis(100);
+const MAX_MEDIAN_GAP: Duration = Duration::from_millis(100);
 /// Limit for the 90th percentile of the write gaps.
-const P90_MAX: Duration = Duration::from_millis(250);
-/// Longest time for one operation, retries included.
-const OPERATION_MAX: Duration = Duration::from_secs(10);
+const MAX_P90_GAP: Duration = Duration::from_millis(250);
+/// Maximum duration of one operation, including retries.
+const MAX_OPERATION_TIME: Duration = Duration::from_secs(10);
 /// Time from a kill to the restart, and from the recovery to the next kill.
-const PAUSE: Duration = Duration::from_millis(1500);
+const STEP_DELAY: Duration = Duration::from_millis(1500);
 
 /// Runs the workflow.
 pub fn failover() -> Result<()> {
     let server = workspace::build_server()?;
-    let clusters = [(3, false, MEDIAN_MAX), (5, true, P90_MAX)];
+    let clusters = [(3, false, MAX_MEDIAN_GAP), (5, true, MAX_P90_GAP)];
     let results = clusters
-        .map(|(members, has_tls, median_max)| measure(&server, members, has_tls, median_max));
+        .map(|(members, has_tls, max_median)| measure(&server, members, has_tls, max_median));
     results.into_iter().collect()
 }
 
-fn measure(server: &Path, members: usize, has_tls: bool, median_max: Duration) -> Result<()> {
+fn measure(server: &Path, members: usize, has_tls: bool, max_median: Duration) -> Result<()> {
     println!(
         "{members} members{}:",
         if has_tls { " with peer TLS" } else { "" }
     );
     let mut cluster = Cluster::new(&vec![server; members], &[])?;
-    let files = crate::tempdir()?;
+    let cert_dir = crate::tempdir()?;
     if has_tls {
-        let certificates = Certificates::new(files.path())?;
+        let certificates = Certificates::new(cert_dir.path())?;
         for member in &mut cluster.members {
-            certificates.give_to(member);
+            certificates.enable_peer_tls(member);
         }
     }
     cluster.run(|cluster| {
         let load = Load::start(&cluster.endpoints(), WORKERS, THINK_TIME, 1)?;
         let mut kills = Vec::new();
-        for done in 0..KILLS {
-            if done % 10 == 0 {
-                eprintln!("{done} of {KILLS} leaders killed");
+        for round in 0..KILLS {
+            if round % 10 == 0 {
+                eprintln!("{round} of {KILLS} leaders killed");
             }
-            sleep(PAUSE);
+            sleep(STEP_DELAY);
             let leader = cluster.leader()?;
             kills.push(Instant::now());
             cluster.members[leader].kill();
-            sleep(PAUSE);
+            sleep(STEP_DELAY);
             cluster.start(leader)?;
             cluster.wait_healthy()?;
         }
-        judge(
+        check_write_gaps(
             &block_on(load.finish())?,
             &kills,
             Instant::now(),
-            median_max,
+            max_median,
         )
     })
 }
 
-fn judge(report: &Report, kills: &[Instant], ended: Instant, median_max: Duration) -> Result<()> {
+fn check_write_gaps(
+    report: &Report,
+    kills: &[Instant],
+    end_time: Instant,
+    max_median: Duration,
+) -> Result<()> {
     // The last gap lasts until the end if writes never recover.
     let mut acknowledged = report.acknowledged_at.clone();
-    acknowledged.push(ended);
+    acknowledged.push(end_time);
     let gaps = kills.iter().map(|kill| gap_after(&acknowledged, *kill));
     let mut gaps: Vec<Duration> = gaps.collect();
     gaps.sort_unstable();
@@ -94,24 +99,24 @@ fn judge(report: &Report, kills: &[Instant], ended: Instant, median_max: Duratio
         gaps.iter().map(Duration::as_millis).collect::<Vec<_>>(),
         report.slowest.as_secs_f64(),
     );
-    if report.slowest > OPERATION_MAX {
+    if report.slowest > MAX_OPERATION_TIME {
         bail!(
-            "an operation took {:?}, more than {OPERATION_MAX:?}",
+            "an operation took {:?}, more than {MAX_OPERATION_TIME:?}",
             report.slowest
         );
     }
-    if median > median_max {
-        bail!("the median write gap is {median:?}, more than {median_max:?}");
+    if median > max_median {
+        bail!("the median write gap is {median:?}, more than {max_median:?}");
     }
-    if p90 > P90_MAX {
-        bail!("the 90th percentile of the write gaps is {p90:?}, more than {P90_MAX:?}");
+    if p90 > MAX_P90_GAP {
+        bail!("the 90th percentile of the write gaps is {p90:?}, more than {MAX_P90_GAP:?}");
     }
     Ok(())
 }
 
-/// The longest time without an acknowledgement that begins before the killed member is restarted.
+/// The longest interval without an acknowledgement that starts before the killed member is restarted.
 fn gap_after(acknowledged: &[Instant], kill: Instant) -> Duration {
-    let window = kill..kill + PAUSE;
+    let window = kill..kill + STEP_DELAY;
     acknowledged
         .windows(2)
         .filter(|pair| pair[1] >= window.start && pair[0] < window.end)
@@ -125,32 +130,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_that_never_come_back_are_a_gap() {
+    fn writes_that_never_resume_count_as_a_gap() {
         let start = Instant::now();
         let report = Report {
             acknowledged_at: vec![start, start + Duration::from_millis(900)],
             ..Report::default()
         };
         let kill = start + Duration::from_secs(1);
-        let ended = start + Duration::from_secs(6);
+        let end_time = start + Duration::from_secs(6);
         let error = format!(
             "{:#}",
-            judge(&report, &[kill], ended, MEDIAN_MAX).unwrap_err()
+            check_write_gaps(&report, &[kill], end_time, MAX_MEDIAN_GAP).unwrap_err()
         );
         assert!(error.contains("the median write gap is 5.1s"), "{error}");
     }
 
     #[test]
-    fn the_longest_pause_around_the_kill_counts() {
+    fn the_gap_is_the_longest_pause_around_the_kill() {
         let start = Instant::now();
-        let at = |ms| start + Duration::from_millis(ms);
-        let acknowledged = [at(0), at(900), at(1000), at(2200), at(2300), at(9000)];
+        let at_ms = |ms| start + Duration::from_millis(ms);
+        let acknowledged = [
+            at_ms(0),
+            at_ms(900),
+            at_ms(1000),
+            at_ms(2200),
+            at_ms(2300),
+            at_ms(9000),
+        ];
         assert_eq!(
-            gap_after(&acknowledged, at(1100)),
+            gap_after(&acknowledged, at_ms(1100)),
             Duration::from_millis(6700)
         );
         assert_eq!(
-            gap_after(&acknowledged[..5], at(1100)),
+            gap_after(&acknowledged[..5], at_ms(1100)),
             Duration::from_millis(1200)
         );
     }

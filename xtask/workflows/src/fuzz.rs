@@ -1,9 +1,10 @@
-//! `cargo xtask fuzz`: sends random input to our decoders and parsers, the rules for received messages and the peer port.
+//! `cargo xtask fuzz`: feeds random input to node-bin's decoders and parsers, its validation of received messages, and
+//! the peer port.
 //!
-//! The targets are in `xtask/fuzz`, a separate workspace that cargo-fuzz builds with a nightly compiler. A run starts
-//! from captures of real members and from the inputs of earlier runs (`target/fuzz/corpus`). Put an input that fails
-//! into `xtask/fuzz/regressions` when the bug is understood. The tests here run seeds and regressions with the stable
-//! compiler.
+//! The targets are in `xtask/fuzz`, a separate workspace that cargo-fuzz builds with a nightly compiler. A run is
+//! seeded with captures from real members and with the inputs of earlier runs (`target/fuzz/corpus`). Once a bug is
+//! understood, add the failing input to `xtask/fuzz/regressions`. The tests here run the seeds and regressions with the
+//! stable compiler.
 
 /// Files of the separate workspace.
 #[path = "../../fuzz/src"]
@@ -20,7 +21,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use self::package::seeds;
 use crate::workspace;
 
-/// The targets, with the names of `xtask/fuzz/src/targets/`.
+/// The targets, named as in `xtask/fuzz/src/targets/`.
 const TARGETS: &[&str] = &[
     "raftpb",
     "message_stream",
@@ -62,28 +63,29 @@ const TARGETS: &[&str] = &[
     "raft_rs_message",
     "wal_records",
 ];
-/// Longest input, in bytes.
+/// Maximum input size, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// Largest single allocation of a target, in MiB. Honest inputs need far less; a length field can ask for far more.
+/// Maximum size of a single allocation, in MiB. Valid inputs need far less, but a corrupt length field can request far
+/// more.
 const ALLOCATION_MIB_MAX: usize = 64;
 
-/// Runs the given targets, or all, for so many seconds each.
+/// Runs the named targets, or all of them, for `seconds` each.
 pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
-    let targets = select(names)?;
+    let targets = select_targets(names)?;
     let tool = cargo_fuzz()?;
     for target in targets {
         println!("== {target}: {seconds} s");
-        let corpus = workspace::folder(&format!("fuzz/corpus/{target}"))?;
+        let corpus = workspace::target_subdir(&format!("fuzz/corpus/{target}"))?;
         for (name, bytes) in inputs(target) {
             workspace::write(&corpus.join(name), bytes)?;
         }
-        let artifacts = workspace::folder(&format!("fuzz/artifacts/{target}"))?;
+        let artifacts = workspace::target_subdir(&format!("fuzz/artifacts/{target}"))?;
         // The crates forbid unsafe code; without a sanitizer inputs run several times faster.
         let limits = format!(
             "-max_total_time={seconds} -max_len={INPUT_BYTES_MAX} -malloc_limit_mb={ALLOCATION_MIB_MAX} -timeout=10"
         );
-        let run = workspace::run(
-            workspace::program(&tool)
+        let result = workspace::run(
+            workspace::new_command(&tool)
                 .current_dir(workspace::root())
                 .env("RUSTUP_TOOLCHAIN", "nightly")
                 .env("CARGO_TARGET_DIR", workspace::target().join("fuzz/build"))
@@ -95,7 +97,7 @@ pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
                 .arg(format!("-artifact_prefix={}/", artifacts.display()))
                 .args(["-print_final_stats=1", "-verbosity=0"]),
         );
-        run.map_err(|error| {
+        result.map_err(|error| {
             anyhow!(
                 "{target}: {error:#}\nthe input is in {}",
                 artifacts.display()
@@ -106,7 +108,7 @@ pub fn fuzz(names: &[String], seconds: u64) -> Result<()> {
 }
 
 /// The targets with these names, or all.
-fn select(names: &[String]) -> Result<Vec<&str>> {
+fn select_targets(names: &[String]) -> Result<Vec<&str>> {
     if names.is_empty() {
         return Ok(TARGETS.to_vec());
     }
@@ -122,10 +124,10 @@ fn select(names: &[String]) -> Result<Vec<&str>> {
 /// Seeds and regressions of a target.
 fn inputs(target: &str) -> Vec<(String, Vec<u8>)> {
     let root = workspace::root();
-    let mut found = seeds::seeds(&root, target);
+    let mut entries = seeds::seeds(&root, target);
     let regressions = root.join("xtask/fuzz/regressions").join(target);
-    found.extend(seeds::files(&regressions));
-    found
+    entries.extend(seeds::files(&regressions));
+    entries
 }
 
 /// Finds cargo-fuzz, or installs it in the target directory. It needs a nightly compiler.
@@ -138,12 +140,12 @@ fn cargo_fuzz() -> Result<PathBuf> {
         return Ok("cargo-fuzz".into());
     }
     let tools = workspace::target().join("tools");
-    let found = tools.join("bin/cargo-fuzz");
-    if !found.is_file() {
+    let binary = tools.join("bin/cargo-fuzz");
+    if !binary.is_file() {
         eprintln!("installing cargo-fuzz (about a minute, once)");
         workspace::run(workspace::cargo("install cargo-fuzz --locked --root").arg(&tools))?;
     }
-    Ok(found)
+    Ok(binary)
 }
 
 #[cfg(test)]
@@ -151,16 +153,16 @@ mod tests {
     use super::{package::targets, *};
 
     #[test]
-    fn every_target_survives_its_seeds_and_all_that_once_broke_it() {
+    fn every_target_passes_its_seeds_and_regressions() {
         let names: Vec<&str> = targets::TARGETS.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, TARGETS);
         for target in TARGETS {
             let inputs = inputs(target);
-            // Its input is a list of steps; there are no captures of that.
+            // The input of `admit` is a list of steps, for which there are no captures.
             assert!(!inputs.is_empty() || *target == "admit", "{target}");
             for (_, input) in inputs {
                 targets::run(target, &input);
-                // Half of an input, as after a broken connection or a failed disk.
+                // Truncated inputs, as after a broken connection or a disk failure.
                 for end in (0..input.len()).step_by(1 + input.len() / 40) {
                     targets::run(target, &input[..end]);
                 }
@@ -170,8 +172,8 @@ mod tests {
 
     #[test]
     fn targets_are_chosen_by_name() {
-        assert_eq!(select(&["admit".into()]).unwrap(), ["admit"]);
-        assert_eq!(select(&[]).unwrap(), TARGETS);
-        assert!(select(&["nothing".into()]).is_err());
+        assert_eq!(select_targets(&["admit".into()]).unwrap(), ["admit"]);
+        assert_eq!(select_targets(&[]).unwrap(), TARGETS);
+        assert!(select_targets(&["nothing".into()]).is_err());
     }
 }

@@ -38,11 +38,11 @@ const STAGES: [&[HelmStep]; 2] = [
 
 /// Runs the workflow.
 pub fn helm(options: cli::Helm) -> Result<()> {
-    require("helm", "kubernetes-helm")?;
+    require_tool("helm", "kubernetes-helm")?;
     let (Some(kubeconfig), Some(image)) = (&options.kubeconfig, &options.image) else {
         return lint::run();
     };
-    require("kubectl", "kubernetes-client")?;
+    require_tool("kubectl", "kubernetes-client")?;
     let chart = options.chart.clone().unwrap_or_else(chart::source);
     let artifacts = Artifacts {
         chart: fs::canonicalize(&chart)
@@ -75,7 +75,7 @@ fn run_concurrently(
         for &step in steps {
             threads.push(scope.spawn(move || {
                 let _entered = runtime.enter();
-                run(step, namespace, artifacts)
+                run_step(step, namespace, artifacts)
             }));
         }
         let joined = threads.into_iter().map(|thread| thread.join());
@@ -85,7 +85,7 @@ fn run_concurrently(
     })
 }
 
-fn run(step: HelmStep, namespace: &Namespace, artifacts: &Artifacts) -> Conclusion {
+fn run_step(step: HelmStep, namespace: &Namespace, artifacts: &Artifacts) -> Conclusion {
     let (name, outcome) = match step {
         HelmStep::Install => ("install", scenarios::install(namespace, artifacts)),
         HelmStep::Upgrade => ("upgrade", scenarios::upgrade(namespace, artifacts)),
@@ -105,10 +105,10 @@ fn run(step: HelmStep, namespace: &Namespace, artifacts: &Artifacts) -> Conclusi
     Conclusion::Failed
 }
 
-fn require(program: &str, package: &str) -> Result<()> {
+fn require_tool(tool: &str, package: &str) -> Result<()> {
     ensure!(
-        workspace::is_installed(program),
-        "{program} is not in PATH; install it, for example from the conda-forge package {package}"
+        workspace::is_installed(tool),
+        "{tool} is not in PATH; install it, for example from the conda-forge package {package}"
     );
     Ok(())
 }

@@ -1,9 +1,9 @@
-//! The requests of a load, and the check that the history of the store matches them.
+//! Records the requests of a workload, and checks that the store's history matches them.
 //!
-//! Every attempt writes unique values to keys that no other worker writes. If an attempt has no answer, its keys are
-//! never written again. The history of the store therefore shows whether an attempt took effect. An acknowledged
-//! attempt must be there, complete and at its revision. Any other attempt must be there completely or not at all.
-//! Together the attempts must explain every revision exactly once.
+//! Every attempt writes unique values to keys that no other worker writes. If an attempt gets no response, its keys are
+//! never written again. The store's history therefore shows whether an attempt took effect. An acknowledged attempt
+//! must appear in full, at its revision. Any other attempt must appear in full or not at all. Together the attempts
+//! must account for every revision exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use testkit::request;
 
 use crate::{
     client::Client,
-    watching::{Watching, is_delete},
+    watch_stream::{WatchStream, is_delete},
 };
 
-/// One change of one key.
+/// A change to a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Put this value.
@@ -31,38 +31,38 @@ pub enum Change {
 pub struct Attempt {
     /// Its changes: one for a put or delete, several for a transaction.
     pub changes: Vec<Change>,
-    /// The revision in the answer; `None` if there was an error or no answer.
+    /// The revision in the response, or `None` if the request failed or got no response.
     pub acknowledged: Option<i64>,
 }
 
 /// A key that is always put with the same value, is retried until acknowledged, and is never deleted.
 #[derive(Clone, Debug)]
-pub struct Repeated {
+pub struct RepeatedKey {
     /// The key.
     pub key: String,
     /// The value of every put.
     pub value: String,
     /// Number of attempts. Each may have taken effect.
-    pub tries: usize,
+    pub attempts: usize,
     /// The acknowledged revisions.
     pub acknowledged: Vec<i64>,
 }
 
-impl Repeated {
-    /// A key without attempts.
-    pub fn new(key: String, value: String) -> Repeated {
-        Repeated {
+impl RepeatedKey {
+    /// Creates a key with no attempts yet.
+    pub fn new(key: String, value: String) -> RepeatedKey {
+        RepeatedKey {
             key,
             value,
-            tries: 0,
+            attempts: 0,
             acknowledged: Vec::new(),
         }
     }
 }
 
-/// What the check has found.
+/// The counts from a successful history check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifySummary {
     /// Number of acknowledged attempts; all were found.
     pub acknowledged: usize,
     /// Number of unacknowledged attempts that took effect.
@@ -73,33 +73,35 @@ pub struct Verified {
     pub repeated: usize,
 }
 
-/// The client that made each revision.
+/// The client that wrote each revision.
 #[derive(Default)]
-struct Explained(BTreeMap<i64, String>);
+struct RevisionAuthors(BTreeMap<i64, String>);
 
-impl Explained {
-    /// Records that `who` made revision `at`. Two clients for one revision are an error.
-    fn by(&mut self, at: i64, who: &str) -> Result<()> {
-        match self.0.insert(at, who.into()) {
+impl RevisionAuthors {
+    /// Records that `author` wrote `revision`. Fails if the revision already has an author.
+    fn record(&mut self, revision: i64, author: &str) -> Result<()> {
+        match self.0.insert(revision, author.into()) {
             None => Ok(()),
-            Some(other) => bail!("both {other} and {who} made revision {at}"),
+            Some(other) => bail!("both {other} and {author} made revision {revision}"),
         }
     }
 
-    /// Checks that every revision from 2 to `last` has a client. Revision 1 is the empty store.
-    fn dense(&self, last: i64) -> Result<()> {
-        let gap = (2..=last).find(|at| !self.0.contains_key(at));
+    /// Checks that every revision from 2 to `last` has an author. Revision 1 is the empty store.
+    fn check_contiguous(&self, last: i64) -> Result<()> {
+        let gap = (2..=last).find(|revision| !self.0.contains_key(revision));
         match (gap, self.0.range(last + 1..).next()) {
             (Some(gap), _) => bail!("no client made revision {gap} of {last}"),
-            (None, Some((at, who))) => bail!("{who} made revision {at}, beyond {last}"),
+            (None, Some((revision, author))) => {
+                bail!("{author} made revision {revision}, beyond {last}")
+            }
             (None, None) => Ok(()),
         }
     }
 }
 
-/// The events of a member from revision `first` to `last`.
-pub async fn read(client: &Client, first: i64, last: i64) -> Result<Vec<Event>> {
-    let mut stream = Watching::open(client);
+/// Reads a member's events from revision `first` to `last`.
+pub async fn read_events(client: &Client, first: i64, last: i64) -> Result<Vec<Event>> {
+    let mut stream = WatchStream::open(client);
     stream.create(request::watch("", "\0", first)).await?;
     let mut events: Vec<Event> = Vec::new();
     while events.last().is_none_or(|event| revision(event) < last) {
@@ -113,10 +115,19 @@ pub fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Checks that a member returns for a past revision the keys that its history gives. `events` begin at revision `first`.
-pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) -> Result<()> {
-    let mut expected = state(client, first - 1).await?;
-    for event in events.iter().filter(|event| revision(event) <= at) {
+/// Checks that a read at a past revision returns the keys implied by the member's history. `events` start at revision
+/// `first`.
+pub async fn check_state_matches_history(
+    client: &Client,
+    events: &[Event],
+    first: i64,
+    target_revision: i64,
+) -> Result<()> {
+    let mut expected = read_state(client, first - 1).await?;
+    for event in events
+        .iter()
+        .filter(|event| revision(event) <= target_revision)
+    {
         let kv = event.kv.clone().unwrap_or_default();
         if is_delete(event) {
             expected.remove(&kv.key);
@@ -125,15 +136,15 @@ pub async fn same_state(client: &Client, events: &[Event], first: i64, at: i64) 
         }
     }
     ensure!(
-        state(client, at).await? == expected,
-        "{}: the keys at revision {at} are not those of its history",
+        read_state(client, target_revision).await? == expected,
+        "{}: the keys at revision {target_revision} are not those of its history",
         client.endpoint
     );
     Ok(())
 }
 
 /// All keys and values of a member at a revision.
-async fn state(client: &Client, revision: i64) -> Result<BTreeMap<Bytes, Bytes>> {
+async fn read_state(client: &Client, revision: i64) -> Result<BTreeMap<Bytes, Bytes>> {
     let request = RangeRequest {
         revision,
         serializable: true,
@@ -143,14 +154,14 @@ async fn state(client: &Client, revision: i64) -> Result<BTreeMap<Bytes, Bytes>>
     Ok(kvs.into_iter().map(|kv| (kv.key, kv.value)).collect())
 }
 
-/// Compares every attempt and every repeated key with the history. `others` are the revisions of other clients. The
-/// error is the first attempt or revision that does not fit.
+/// Checks every attempt and every repeated key against the history. `others` are the revisions written by other
+/// clients. The error names the first attempt or revision that does not match.
 pub fn verify(
     events: &[Event],
     attempts: &[Attempt],
-    repeated: &[Repeated],
+    repeated: &[RepeatedKey],
     others: &[i64],
-) -> Result<Verified> {
+) -> Result<VerifySummary> {
     // The values of each key by revision; `None` is a deletion.
     let mut keys: BTreeMap<&[u8], BTreeMap<i64, Option<&[u8]>>> = BTreeMap::new();
     for event in events {
@@ -161,63 +172,76 @@ pub fn verify(
                 .insert(kv.mod_revision, value);
         }
     }
-    let nothing = BTreeMap::new();
-    let of = |key: &[u8]| keys.get(key).unwrap_or(&nothing);
-    let effect = |change: &Change| match change {
-        Change::Put(key, put) => {
-            let mut values = of(key).iter();
+    let empty_history = BTreeMap::new();
+    let history_of = |key: &[u8]| keys.get(key).unwrap_or(&empty_history);
+    let effect_revision = |change: &Change| match change {
+        Change::Put(key, put_value) => {
+            let mut values = history_of(key).iter();
             values
-                .find(|(_, value)| **value == Some(&**put))
-                .map(|(at, _)| *at)
+                .find(|(_, value)| **value == Some(&**put_value))
+                .map(|(revision, _)| *revision)
         }
         // The key is not put again before the deletion is acknowledged.
-        Change::Delete(key, put_at) => of(key).range(put_at + 1..).next().map(|(at, _)| *at),
+        Change::Delete(key, put_revision) => history_of(key)
+            .range(put_revision + 1..)
+            .next()
+            .map(|(revision, _)| *revision),
     };
-    let mut found = Verified::default();
-    let mut explained = Explained::default();
+    let mut summary = VerifySummary::default();
+    let mut authors = RevisionAuthors::default();
     for attempt in attempts {
-        let effects: BTreeSet<Option<i64>> = attempt.changes.iter().map(effect).collect();
+        let effects: BTreeSet<Option<i64>> = attempt.changes.iter().map(effect_revision).collect();
         match (effects.first(), attempt.acknowledged) {
-            (Some(Some(at)), told) if effects.len() == 1 && told.is_none_or(|told| told == *at) => {
-                explained.by(*at, &format!("{:?}", attempt.changes[0]))?;
-                found.acknowledged += usize::from(told.is_some());
-                found.took_effect += usize::from(told.is_none());
+            (Some(Some(revision)), acknowledged)
+                if effects.len() == 1
+                    && acknowledged.is_none_or(|acknowledged| acknowledged == *revision) =>
+            {
+                authors.record(*revision, &format!("{:?}", attempt.changes[0]))?;
+                summary.acknowledged += usize::from(acknowledged.is_some());
+                summary.took_effect += usize::from(acknowledged.is_none());
             }
-            (Some(None), None) if effects.len() == 1 => found.absent += 1,
+            (Some(None), None) if effects.len() == 1 => summary.absent += 1,
             _ => bail!("{attempt:?} took effect at {effects:?}"),
         }
     }
-    for one in repeated {
-        let history = of(one.key.as_bytes());
-        expect_history(one, history)?;
-        for at in history.keys() {
-            explained.by(*at, &one.key)?;
+    for repeated_key in repeated {
+        let history = history_of(repeated_key.key.as_bytes());
+        check_repeated_key(repeated_key, history)?;
+        for revision in history.keys() {
+            authors.record(*revision, &repeated_key.key)?;
         }
-        found.repeated += history.len();
+        summary.repeated += history.len();
     }
-    for at in others {
-        explained.by(*at, "another client")?;
+    for other_revision in others {
+        authors.record(*other_revision, "another client")?;
     }
-    explained.dense(events.last().map_or(1, revision))?;
-    Ok(found)
+    authors.check_contiguous(events.last().map_or(1, revision))?;
+    Ok(summary)
 }
 
 /// Checks a repeated key: every revision has its value, there are no more revisions than attempts, and no acknowledged
 /// one is missing.
-fn expect_history(one: &Repeated, history: &BTreeMap<i64, Option<&[u8]>>) -> Result<()> {
-    let key = &one.key;
+fn check_repeated_key(
+    repeated_key: &RepeatedKey,
+    history: &BTreeMap<i64, Option<&[u8]>>,
+) -> Result<()> {
+    let key = &repeated_key.key;
     let puts = history.len();
-    let tries = one.tries;
-    if let Some((at, _)) = history
+    let attempts = repeated_key.attempts;
+    if let Some((revision, _)) = history
         .iter()
-        .find(|(_, value)| **value != Some(one.value.as_bytes()))
+        .find(|(_, value)| **value != Some(repeated_key.value.as_bytes()))
     {
-        bail!("{key} has another value at revision {at}");
+        bail!("{key} has another value at revision {revision}");
     }
-    if puts > tries {
-        bail!("{key} was put {puts} times, but tried {tries} times");
+    if puts > attempts {
+        bail!("{key} was put {puts} times, but tried {attempts} times");
     }
-    match one.acknowledged.iter().find(|at| !history.contains_key(at)) {
+    match repeated_key
+        .acknowledged
+        .iter()
+        .find(|revision| !history.contains_key(revision))
+    {
         Some(lost) => bail!("{key} was acknowledged at revision {lost}, which is not its own"),
         None => Ok(()),
     }
@@ -255,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_are_in_the_history_as_they_were_acknowledged() {
+    fn attempts_must_match_the_history_and_their_acknowledged_revisions() {
         let events = [
             event(2, "a", Some("1")),
             event(3, "a", None),
@@ -271,83 +295,86 @@ mod tests {
         };
         let first = [put("a", "1")];
         let last = [put("a", "3")];
-        let both = [Change::Delete("a".into(), 2), put("b", "2")];
-        let never = [put("c", "4")];
-        let found = check(&[
+        let txn = [Change::Delete("a".into(), 2), put("b", "2")];
+        let never_applied = [put("c", "4")];
+        let summary = check(&[
             (&first, Some(2)),
-            (&both, None),
+            (&txn, None),
             (&last, Some(4)),
-            (&never, None),
+            (&never_applied, None),
         ]);
-        let expected = Verified {
+        let expected = VerifySummary {
             acknowledged: 2,
             took_effect: 1,
             absent: 1,
             repeated: 0,
         };
-        assert_eq!(found.unwrap(), expected);
+        assert_eq!(summary.unwrap(), expected);
 
-        let half = [Change::Delete("a".into(), 2), put("b", "other")];
-        for (wrong, why) in [
+        let half_applied = [Change::Delete("a".into(), 2), put("b", "other")];
+        for (invalid_attempts, expected_error) in [
             (&[(&first[..], Some(3))][..], "took effect at"),
-            (&[(&never, Some(5))], "took effect at"),
-            (&[(&half, None)], "took effect at"),
+            (&[(&never_applied, Some(5))], "took effect at"),
+            (&[(&half_applied, None)], "took effect at"),
             (
                 &[(&first, Some(2)), (&last, Some(4))],
                 "no client made revision 3",
             ),
             (&[(&first, Some(2)), (&first, None)], "made revision 2"),
         ] {
-            let error = format!("{:#}", check(wrong).unwrap_err());
-            assert!(error.contains(why), "{error}");
+            let error = format!("{:#}", check(invalid_attempts).unwrap_err());
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 
     #[test]
-    fn a_revision_has_one_maker() {
-        let mut explained = Explained::default();
-        explained.by(2, "a").unwrap();
-        explained.by(3, "b").unwrap();
-        let error = format!("{:#}", explained.by(3, "c").unwrap_err());
+    fn two_authors_for_one_revision_are_rejected() {
+        let mut authors = RevisionAuthors::default();
+        authors.record(2, "a").unwrap();
+        authors.record(3, "b").unwrap();
+        let error = format!("{:#}", authors.record(3, "c").unwrap_err());
         assert_eq!(error, "both b and c made revision 3");
     }
 
     #[test]
-    fn no_revision_is_left_out_or_beyond_the_last() {
-        let mut explained = Explained::default();
-        explained.by(2, "a").unwrap();
-        explained.by(4, "b").unwrap();
+    fn missing_revisions_and_revisions_past_the_last_are_rejected() {
+        let mut authors = RevisionAuthors::default();
+        authors.record(2, "a").unwrap();
+        authors.record(4, "b").unwrap();
         assert_eq!(
-            explained.dense(2).unwrap_err().to_string(),
+            authors.check_contiguous(2).unwrap_err().to_string(),
             "b made revision 4, beyond 2"
         );
         assert_eq!(
-            explained.dense(4).unwrap_err().to_string(),
+            authors.check_contiguous(4).unwrap_err().to_string(),
             "no client made revision 3 of 4"
         );
-        explained.by(3, "c").unwrap();
-        explained.dense(4).unwrap();
+        authors.record(3, "c").unwrap();
+        authors.check_contiguous(4).unwrap();
     }
 
     #[test]
     fn a_repeated_key_has_its_value_at_every_revision() {
-        let mut one = Repeated::new("k".into(), "v".into());
-        one.tries = 2;
-        one.acknowledged = vec![7];
+        let mut repeated_key = RepeatedKey::new("k".into(), "v".into());
+        repeated_key.attempts = 2;
+        repeated_key.acknowledged = vec![7];
         let history = |puts: &[(i64, &'static str)]| {
             puts.iter()
-                .map(|(at, value)| (*at, Some(value.as_bytes())))
+                .map(|(revision, value)| (*revision, Some(value.as_bytes())))
                 .collect()
         };
-        expect_history(&one, &history(&[(7, "v")])).unwrap();
-        expect_history(&one, &history(&[(7, "v"), (4, "v")])).unwrap();
-        for (wrong, why) in [
+        check_repeated_key(&repeated_key, &history(&[(7, "v")])).unwrap();
+        check_repeated_key(&repeated_key, &history(&[(7, "v"), (4, "v")])).unwrap();
+        for (invalid_history, expected_error) in [
             (history(&[(7, "v"), (4, "w")]), "another value"),
             (history(&[(7, "v"), (4, "v"), (3, "v")]), "tried 2 times"),
             (history(&[(6, "v")]), "not its own"),
         ] {
-            let error = format!("{:#}", expect_history(&one, &wrong).unwrap_err());
-            assert!(error.contains(why), "{error}");
+            let error = format!(
+                "{:#}",
+                check_repeated_key(&repeated_key, &invalid_history).unwrap_err()
+            );
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A real API server of Kubernetes.
+//! Runs a real Kubernetes API server.
 
 mod connection;
 
@@ -22,23 +22,23 @@ use crate::{
     workspace,
 };
 
-/// Longest time of its start.
-const DEADLINE: Duration = Duration::from_secs(120);
+/// Timeout for the API server to start.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 const TOKEN: &str = "soak";
 
-/// The objects of a real API server: its own, and some deployments. They are more than a block of a snapshot holds, so they
-/// can be repeated without making its compression look better.
+/// The objects that a real API server stores: its built-in ones, and some deployments. They exceed one snapshot block,
+/// so they can be repeated without inflating the snapshot's compression ratio.
 pub fn objects(server: &Path) -> Result<Vec<Bytes>> {
     const DEPLOYMENTS: usize = 200;
-    let program = obtain()?;
-    let dir = workspace::folder("kubernetes/run")?;
+    let binary = obtain()?;
+    let dir = workspace::target_subdir("kubernetes/run")?;
     Cluster::new(&[server], &[])?.run(|cluster| {
         let url = &cluster.members[0].client_url;
         let flags = [
             format!("--etcd-servers={url}"),
             "--authorization-mode=RBAC".into(),
         ];
-        let api = ApiServer::start(&program, &dir, &flags)?;
+        let api = ApiServer::start(&binary, &dir, &flags)?;
         for number in 0..DEPLOYMENTS {
             let name = format!("app-{number}");
             let digest = rand::random::<u128>();
@@ -49,27 +49,27 @@ pub fn objects(server: &Path) -> Result<Vec<Bytes>> {
             let pod = json!({"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}});
             let spec = json!({"selector": {"matchLabels": {"app": name}}, "template": pod});
             let object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec});
-            api.call("POST", "/apis/apps/v1/namespaces/default/deployments", &object)?;
+            api.send_request("POST", "/apis/apps/v1/namespaces/default/deployments", &object)?;
         }
-        let all = request::range("/registry/", "/registry0");
-        let found = block_on(Client::lazy(url)?.call(all))?.kvs;
-        Ok(found.into_iter().map(|pair| pair.value).collect())
+        let range_request = request::range("/registry/", "/registry0");
+        let kvs = block_on(Client::lazy(url)?.call(range_request))?.kvs;
+        Ok(kvs.into_iter().map(|kv| kv.value).collect())
     })
 }
 
 /// `kube-apiserver` from conda-forge.
 pub fn obtain() -> Result<PathBuf> {
-    workspace::conda_program("kubernetes-server", "kube-apiserver").context("no kube-apiserver")
+    workspace::conda_binary("kubernetes-server", "kube-apiserver").context("no kube-apiserver")
 }
 
 pub struct ApiServer {
     _process: Process,
     url: String,
-    body: PathBuf,
+    body_file: PathBuf,
 }
 
 impl ApiServer {
-    pub fn start(program: &Path, dir: &Path, flags: &[String]) -> Result<ApiServer> {
+    pub fn start(binary: &Path, dir: &Path, flags: &[String]) -> Result<ApiServer> {
         let port = free_ports(1)?[0];
         let file = |name| dir.join(name).display().to_string();
         let key = KeyPair::generate()?;
@@ -80,7 +80,7 @@ impl ApiServer {
             format!("{TOKEN},admin,1,system:masters\n"),
         )?;
         let log = File::create(file("log")).context("no log")?;
-        let mut command = workspace::program(program);
+        let mut command = workspace::new_command(binary);
         command.args(flags).stderr(log).args([
             format!("--secure-port={port}"),
             format!("--cert-dir={}", file("certificates")),
@@ -101,9 +101,12 @@ impl ApiServer {
         let server = ApiServer {
             _process: Process::start(&mut command)?,
             url: format!("https://127.0.0.1:{port}"),
-            body: dir.join("body.json"),
+            body_file: dir.join("body.json"),
         };
-        eventually(DEADLINE, || server.send("POST", "", "first")).map_err(|error| {
+        eventually(START_TIMEOUT, || {
+            server.send_config_map("POST", "", "first")
+        })
+        .map_err(|error| {
             anyhow!(
                 "the API server does not start: {error:#}; see {}",
                 file("log")
@@ -112,8 +115,8 @@ impl ApiServer {
         Ok(server)
     }
 
-    /// Starts the controller manager that lies beside the API server's program.
-    pub fn start_controllers(&self, program: &Path, dir: &Path, flags: &[&str]) -> Result<Process> {
+    /// Starts the `kube-controller-manager` that is in the same directory as the API server's binary.
+    pub fn start_controllers(&self, binary: &Path, dir: &Path, flags: &[&str]) -> Result<Process> {
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "soak",
             "clusters": [{"name": "soak", "cluster": {"server": self.url, "insecure-skip-tls-verify": true}}],
@@ -123,9 +126,9 @@ impl ApiServer {
         let file = dir.join("kubeconfig");
         workspace::write(&file, config.to_string())?;
         let log = File::create(dir.join("controllers.log")).context("no log")?;
-        let mut command = workspace::program(program.with_file_name("kube-controller-manager"));
+        let mut command = workspace::new_command(binary.with_file_name("kube-controller-manager"));
         command.arg("--kubeconfig").arg(file).stderr(log);
-        // It creates this folder, by default in `/usr`.
+        // It creates this directory, by default under `/usr`.
         command
             .arg("--flex-volume-plugin-dir")
             .arg(dir.join("plugins"));
@@ -139,19 +142,19 @@ impl ApiServer {
         Connection::open(&self.url).await
     }
 
-    /// Replaces the value of the one object.
+    /// Replaces the value in the `soak` ConfigMap.
     pub fn update(&self, value: &str) -> Result<()> {
-        self.send("PUT", "/soak", value)
+        self.send_config_map("PUT", "/soak", value)
     }
 
-    fn send(&self, method: &str, path: &str, value: &str) -> Result<()> {
+    fn send_config_map(&self, method: &str, path: &str, value: &str) -> Result<()> {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "soak"}, "data": {"value": value}});
         let path = format!("/api/v1/namespaces/default/configmaps{path}");
-        self.call(method, &path, &object)
+        self.send_request(method, &path, &object)
     }
 
-    fn call(&self, method: &str, path: &str, object: &Value) -> Result<()> {
-        workspace::write(&self.body, object.to_string())?;
+    fn send_request(&self, method: &str, path: &str, object: &Value) -> Result<()> {
+        workspace::write(&self.body_file, object.to_string())?;
         let mut curl = workspace::command("curl -sSk -m 20 -H content-type:application/json -X");
         curl.args([
             method,
@@ -159,8 +162,8 @@ impl ApiServer {
             TOKEN,
             &format!("{}{path}", self.url),
         ]);
-        let answer = workspace::output_of(curl.arg(format!("-d@{}", self.body.display())))?;
-        ensure!(answer.contains("\"resourceVersion\""), answer);
+        let response = workspace::output_of(curl.arg(format!("-d@{}", self.body_file.display())))?;
+        ensure!(response.contains("\"resourceVersion\""), response);
         Ok(())
     }
 }

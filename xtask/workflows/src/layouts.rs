@@ -1,6 +1,6 @@
-//! Clusters as people deploy them. `monitoring layouts` and `clients faults` run in each.
+//! Cluster layouts as they are deployed in practice. `monitoring layouts` and `clients faults` run in each of them.
 //!
-//! Each member also listens at a plain URL that it does not advertise. Only the workflow itself uses that one.
+//! Each member also listens on a plaintext URL that it does not advertise. Only the workflow itself uses that URL.
 
 use std::{fmt, path::Path};
 
@@ -14,7 +14,7 @@ use crate::{
     cluster::{Cluster, free_ports},
     process::eventually,
     relay::{Cut, Relays},
-    steps::CHANGE_DEADLINE,
+    steps::CHANGE_TIMEOUT,
     workspace,
 };
 
@@ -32,7 +32,7 @@ pub enum Layout {
     Users,
     /// Five members with names of 45 characters.
     Names,
-    /// Tools reach one member through a forwarded port, and no advertised URL.
+    /// Tools reach one member through a forwarded port, and cannot reach any advertised URL.
     Forwarded,
 }
 
@@ -40,7 +40,7 @@ pub enum Layout {
 pub enum Servers {
     Ours,
     Go,
-    /// Ours and Go's take turns.
+    /// The members alternate between node-bin and etcd.
     Mixed,
 }
 
@@ -50,15 +50,15 @@ pub struct Setup {
     pub servers: Servers,
 }
 
-/// A running cluster, with what its operator needs.
+/// A running cluster, with the settings that an operator needs to reach it.
 pub struct Deployment<'a> {
     pub cluster: &'a mut Cluster,
     pub layout: Layout,
-    /// The endpoints of a tool.
+    /// The endpoints to pass to a tool.
     pub endpoints: Vec<String>,
-    /// Its other options.
+    /// The other flags to pass to a tool.
     pub options: Vec<String>,
-    /// It signs the members' certificates, and has those for their peers.
+    /// The CA that signs the members' certificates, and the members' peer certificates.
     pub authority: Option<(Authority, Vec<Certificates>)>,
     relays: Relays,
     /// The ports behind the relays.
@@ -66,38 +66,39 @@ pub struct Deployment<'a> {
 }
 
 impl Setup {
-    /// The setups whose names contain `text`. With a seed, it is one of them.
-    pub fn select(text: &str, seed: Option<u64>) -> Result<Vec<Setup>> {
+    /// The setups whose names contain `filter`. With a seed, picks one of them.
+    pub fn select(filter: &str, seed: Option<u64>) -> Result<Vec<Setup>> {
         use Layout::*;
         let mut all = Vec::new();
         for layout in [Plain, Kubeadm, K3s, Users, Names, Forwarded] {
             let servers = [Servers::Ours, Servers::Go, Servers::Mixed];
             all.extend(servers.map(|servers| Setup { layout, servers }));
         }
-        all.retain(|setup| setup.to_string().contains(text));
+        all.retain(|setup| setup.to_string().contains(filter));
         match seed {
-            _ if all.is_empty() => bail!("no layout contains `{text}`; one is `kubeadm mixed`"),
+            _ if all.is_empty() => bail!("no layout contains `{filter}`; one is `kubeadm mixed`"),
             Some(seed) => Ok(vec![all[(seed % all.len() as u64) as usize]]),
             None => Ok(all),
         }
     }
 
-    /// Starts a cluster of our server and Go's with these further flags, and runs a scenario. A forwarded port leads to the
-    /// member at `front`. The logs are in the folder `layouts`.
+    /// Starts a cluster of node-bin and etcd members with these extra flags, and runs a scenario. A forwarded port
+    /// leads to the member at `forwarded_index`. Logs go to the `layouts` directory.
     pub fn run<T>(
         self,
-        [ours, go]: [&Path; 2],
-        (flags, front): (&[&str], usize),
+        [node_bin, etcd]: [&Path; 2],
+        (flags, forwarded_index): (&[&str], usize),
         scenario: impl FnOnce(&mut Deployment<'_>) -> Result<T>,
     ) -> Result<T> {
         let Setup { layout, servers } = self;
-        let programs = (0..if layout == Layout::Names { 5 } else { 3 }).map(|at| match servers {
-            Servers::Ours => ours,
-            Servers::Mixed if at % 2 == 0 => ours,
-            _ => go,
-        });
-        let mut cluster = Cluster::new(&programs.collect::<Vec<_>>(), flags)?;
-        let dir = workspace::folder(&format!("layouts/{self}").replace(' ', "-"))?;
+        let binaries =
+            (0..if layout == Layout::Names { 5 } else { 3 }).map(|index| match servers {
+                Servers::Ours => node_bin,
+                Servers::Mixed if index % 2 == 0 => node_bin,
+                _ => etcd,
+            });
+        let mut cluster = Cluster::new(&binaries.collect::<Vec<_>>(), flags)?;
+        let dir = workspace::target_subdir(&format!("layouts/{self}").replace(' ', "-"))?;
         let has_tls = matches!(layout, Layout::Kubeadm | Layout::K3s);
         let authority = has_tls.then(|| Authority::new(&dir)).transpose()?;
         let mut relays = Relays::default();
@@ -106,52 +107,67 @@ impl Setup {
         let mut peer_files = Vec::new();
         let mut endpoints = Vec::new();
         let url = |scheme: &str, port: u16| format!("{scheme}://127.0.0.1:{port}");
-        for (at, member) in cluster.members.iter_mut().enumerate() {
-            let [client, other, through, peer, metrics, http] = ports()?;
+        for (index, member) in cluster.members.iter_mut().enumerate() {
+            let [
+                client_port,
+                advertised_port,
+                relay_port,
+                peer_port,
+                metrics_port,
+                http_port,
+            ] = ports()?;
             if layout == Layout::Names {
-                member.name = format!("ip-10-120-34-{at}.eu-central-1.compute.k8s.local");
+                member.name = format!("ip-10-120-34-{index}.eu-central-1.compute.k8s.local");
             }
-            member.log = dir.join(format!("n{at}.log"));
+            member.log = dir.join(format!("n{index}.log"));
             workspace::write(&member.log, "")?;
-            member.client_url = url("http", client);
-            member.peer_url = url("http", through);
-            relays.add(through, peer)?;
-            peer_ports.push(peer);
+            member.client_url = url("http", client_port);
+            member.peer_url = url("http", relay_port);
+            relays.add(relay_port, peer_port)?;
+            peer_ports.push(peer_port);
             let scheme = if has_tls { "https" } else { "http" };
             let mut flags = vec![
-                format!("--listen-peer-urls={}", url(scheme, peer)),
+                format!("--listen-peer-urls={}", url(scheme, peer_port)),
                 "--bcrypt-cost=4".into(),
             ];
-            let mut advertised = member.client_url.clone();
+            let mut advertised_url = member.client_url.clone();
             if let Some(authority) = &authority {
-                let own = authority.issue(&format!("n{at}"))?;
-                let of_peers = authority.issue(&format!("peer{at}"))?;
-                of_peers.give_to(member);
-                peer_files.push(of_peers);
-                advertised = member.secure_url.insert(url("https", other)).clone();
-                let metrics = member.http_url.insert(url("http", metrics));
+                let server_certificates = authority.issue(&format!("n{index}"))?;
+                let peer_certificates = authority.issue(&format!("peer{index}"))?;
+                peer_certificates.enable_peer_tls(member);
+                peer_files.push(peer_certificates);
+                advertised_url = member
+                    .secure_url
+                    .insert(url("https", advertised_port))
+                    .clone();
+                let metrics = member.http_url.insert(url("http", metrics_port));
                 flags.extend([
                     format!("--listen-metrics-urls={metrics}"),
                     "--client-cert-auth".into(),
                 ]);
-                flags.extend(own.as_flags(["cert-file", "key-file", "trusted-ca-file"]));
+                flags.extend(server_certificates.as_flags([
+                    "cert-file",
+                    "key-file",
+                    "trusted-ca-file",
+                ]));
             }
             match layout {
-                Layout::K3s => {
-                    flags.push(format!("--listen-client-http-urls={}", url("https", http)))
-                }
+                Layout::K3s => flags.push(format!(
+                    "--listen-client-http-urls={}",
+                    url("https", http_port)
+                )),
                 // Nothing listens there.
-                Layout::Forwarded => advertised = url("http", other),
+                Layout::Forwarded => advertised_url = url("http", advertised_port),
                 _ => {}
             }
             if layout != Layout::Forwarded {
-                endpoints.push(advertised.clone());
-            } else if at == front {
-                forwards.add(http, client)?;
-                endpoints.push(url("http", http));
+                endpoints.push(advertised_url.clone());
+            } else if index == forwarded_index {
+                forwards.add(http_port, client_port)?;
+                endpoints.push(url("http", http_port));
             }
-            flags.push(format!("--advertise-client-urls={advertised}"));
-            member.extra.extend(flags);
+            flags.push(format!("--advertise-client-urls={advertised_url}"));
+            member.extra_flags.extend(flags);
         }
         let options = match &authority {
             Some(authority) => authority
@@ -176,18 +192,18 @@ impl Setup {
 }
 
 impl fmt::Display for Setup {
-    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
-        out.write_str(&format!("{:?} {:?}", self.layout, self.servers).to_lowercase())
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        f.write_str(&format!("{:?} {:?}", self.layout, self.servers).to_lowercase())
     }
 }
 
 fn ports<const N: usize>() -> Result<[u16; N]> {
     let free = free_ports(N)?;
-    Ok(std::array::from_fn(|at| free[at]))
+    Ok(std::array::from_fn(|index| free[index]))
 }
 
 impl Deployment<'_> {
-    /// Turns authentication on, if the layout has it. Until then the steps of other workflows need no user.
+    /// Enables authentication if the layout uses it. Until then, the steps of other workflows need no user.
     pub fn add_users(&mut self) -> Result<()> {
         if self.layout != Layout::Users {
             return Ok(());
@@ -201,9 +217,9 @@ impl Deployment<'_> {
         Ok(())
     }
 
-    /// A client of one member, with all rights.
-    pub fn client(&self, at: usize) -> Result<Client> {
-        let client = Client::lazy(&self.cluster.members[at].client_url)?;
+    /// A client of one member, with root permissions.
+    pub fn client(&self, index: usize) -> Result<Client> {
+        let client = Client::lazy(&self.cluster.members[index].client_url)?;
         if !self
             .options
             .iter()
@@ -212,42 +228,40 @@ impl Deployment<'_> {
             return Ok(client);
         }
         let login = request::authenticate(ROOT, ROOT);
-        let answer = eventually(CHANGE_DEADLINE, || {
-            Ok(block_on(client.call(login.clone()))?)
-        })?;
-        Ok(client.by(str::from_utf8(&answer.token).ok()))
+        let response = eventually(CHANGE_TIMEOUT, || Ok(block_on(client.call(login.clone()))?))?;
+        Ok(client.with_auth_token(str::from_utf8(&response.token).ok()))
     }
 
     /// The URL that an operator uses on the machine of a member.
-    pub fn url_at(&self, at: usize) -> &str {
-        let member = &self.cluster.members[at];
+    pub fn local_url(&self, index: usize) -> &str {
+        let member = &self.cluster.members[index];
         member.secure_url.as_ref().unwrap_or(&member.client_url)
     }
 
-    /// From now on, members reach each other only within these groups. What they send across waits in silence.
+    /// Partitions the members into these groups. Traffic between groups stalls without an error.
     pub fn partition(&self, groups: &[Vec<usize>]) -> Result<()> {
         let cuts = groups.iter().map(|group| {
             let processes = group
                 .iter()
-                .map(|at| Ok(self.cluster.members[*at].process()?.child.id()));
+                .map(|index| Ok(self.cluster.members[*index].process()?.child.id()));
             Ok(Cut {
-                ports: group.iter().map(|at| self.peer_ports[*at]).collect(),
+                ports: group.iter().map(|index| self.peer_ports[*index]).collect(),
                 processes: processes.collect::<Result<_>>()?,
             })
         });
-        self.relays.cut_into(cuts.collect::<Result<_>>()?);
+        self.relays.partition(cuts.collect::<Result<_>>()?);
         Ok(())
     }
 
-    /// From now on, what is sent to the peer port of this member waits in silence.
-    pub fn close_peer_port(&self, at: usize) -> Result<()> {
+    /// Stalls all traffic to this member's peer port, without an error.
+    pub fn close_peer_port(&self, index: usize) -> Result<()> {
         let processes = self
             .cluster
             .members
             .iter()
             .map(|member| Ok(member.process()?.child.id()));
         let mut ports = self.peer_ports.clone();
-        ports.remove(at);
+        ports.remove(index);
         self.relays.cut(Cut {
             ports,
             processes: processes.collect::<Result<_>>()?,
@@ -255,7 +269,7 @@ impl Deployment<'_> {
         Ok(())
     }
 
-    /// Ends a partition.
+    /// Heals a partition.
     pub fn heal(&self) {
         self.relays.heal();
     }

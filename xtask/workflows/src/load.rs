@@ -1,7 +1,7 @@
-//! Concurrent clients that write, retry, and record the answers.
+//! Concurrent clients that write, retry, and record the responses.
 //!
-//! Each worker has its own keys (see [`crate::history`]). After a failed call it continues at the next endpoint, as
-//! etcd's clients do. [`Load::finish`] returns within [`FINISH_DEADLINE`].
+//! Each worker has its own keys (see [`crate::history`]). After a failed request it moves on to the next endpoint, as
+//! etcd's clients do. [`Load::finish`] returns within [`FINISH_TIMEOUT`].
 
 use std::{
     sync::{
@@ -19,20 +19,20 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::{
-    client::{CALL_DEADLINE, CallError, Client, clients},
+    client::{Client, RPC_TIMEOUT, RpcError, clients},
     history::{Attempt, Change},
     workers::Workers,
 };
 
-/// Largest number of existing keys of a worker.
+/// Maximum number of live keys per worker.
 const LIVE_KEYS_MAX: usize = 64;
-/// Pause of a worker after a failed call.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Delay before a worker retries a failed request.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Longest time for all workers to end. One call may still be running.
-const FINISH_DEADLINE: Duration = CALL_DEADLINE.saturating_add(Duration::from_secs(5));
+/// Timeout for all workers to stop. Each may still have one request in flight.
+const FINISH_TIMEOUT: Duration = RPC_TIMEOUT.saturating_add(Duration::from_secs(5));
 
-/// The record of a load.
+/// The results of a load.
 #[derive(Default)]
 pub struct Report {
     /// All attempts. Those of one worker are in order.
@@ -51,24 +51,25 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts `workers` workers on the current runtime. Each has its own connections and pauses between two operations.
-    pub fn start(endpoints: &[String], workers: usize, pause: Duration, seed: u64) -> Result<Load> {
+    /// Starts `workers` workers on the current runtime. Each has its own connections, and waits for `delay` between
+    /// operations.
+    pub fn start(endpoints: &[String], workers: usize, delay: Duration, seed: u64) -> Result<Load> {
         let mut load = Load::default();
         for id in 0..workers {
             let clients = clients(endpoints)?;
             let worker = Worker {
                 id,
-                at: id % clients.len(),
+                client_index: id % clients.len(),
                 clients,
                 rng: StdRng::seed_from_u64(
                     seed ^ (id as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15),
                 ),
-                live: Vec::new(),
-                fresh: 0,
+                live_keys: Vec::new(),
+                put_count: 0,
                 report: Report::default(),
             };
-            let running = worker.run(pause, load.workers.stop(), load.acknowledged.clone());
-            load.workers.spawn(running);
+            let task = worker.run(delay, load.workers.stop_token(), load.acknowledged.clone());
+            load.workers.spawn(task);
         }
         Ok(load)
     }
@@ -78,15 +79,15 @@ impl Load {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Stops the workers after their current call and returns the record. It is an error if a worker has given up or
-    /// does not end in time.
+    /// Stops the workers after their current request, and returns the report. Fails if a worker gave up or does not
+    /// stop in time.
     pub async fn finish(self) -> Result<Report> {
-        let ended = self.workers.finish_within(FINISH_DEADLINE, "the load");
+        let worker_reports = self.workers.finish_within(FINISH_TIMEOUT, "the load");
         let mut report = Report::default();
-        for one in ended.await? {
-            report.attempts.extend(one.attempts);
-            report.acknowledged_at.extend(one.acknowledged_at);
-            report.slowest = report.slowest.max(one.slowest);
+        for worker_report in worker_reports.await? {
+            report.attempts.extend(worker_report.attempts);
+            report.acknowledged_at.extend(worker_report.acknowledged_at);
+            report.slowest = report.slowest.max(worker_report.slowest);
         }
         report.acknowledged_at.sort_unstable();
         Ok(report)
@@ -97,44 +98,44 @@ impl Load {
 struct Worker {
     id: usize,
     clients: Vec<Client>,
-    at: usize,
+    client_index: usize,
     rng: StdRng,
-    /// Existing keys with the revision of their last put. Keys of an attempt without an answer are removed.
-    live: Vec<(Bytes, i64)>,
-    fresh: usize,
+    /// Live keys, with the revision of their last put. The keys of an attempt that got no response are removed.
+    live_keys: Vec<(Bytes, i64)>,
+    put_count: usize,
     report: Report,
 }
 
 impl Worker {
     async fn run(
         mut self,
-        pause: Duration,
+        delay: Duration,
         stop: CancellationToken,
         acknowledged: Arc<AtomicUsize>,
     ) -> Result<Report> {
         while !stop.is_cancelled() {
-            if self.operate(&stop).await? {
+            if self.run_operation(&stop).await? {
                 acknowledged.fetch_add(1, Ordering::Relaxed);
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
         Ok(self.report)
     }
 
     /// Repeats one operation until it is acknowledged or the load stops, each time with new keys and values. Returns
     /// whether it was acknowledged. An error that no retry can fix is returned.
-    async fn operate(&mut self, stop: &CancellationToken) -> Result<bool> {
+    async fn run_operation(&mut self, stop: &CancellationToken) -> Result<bool> {
         let started = Instant::now();
         let kind = self.rng.random_range(0..100);
         loop {
-            let changes = self.changes(kind);
-            let sent = send(&self.clients[self.at], &changes).await;
+            let changes = self.choose_changes(kind);
+            let result = send(&self.clients[self.client_index], &changes).await;
             self.report.slowest = self.report.slowest.max(started.elapsed());
-            let acknowledged = sent.as_ref().ok().copied();
+            let acknowledged = result.as_ref().ok().copied();
             if let Some(revision) = acknowledged {
                 for change in &changes {
                     if let Change::Put(key, _) = change {
-                        self.live.push((key.clone(), revision));
+                        self.live_keys.push((key.clone(), revision));
                     }
                 }
                 self.report.acknowledged_at.push(Instant::now());
@@ -143,25 +144,25 @@ impl Worker {
                 changes,
                 acknowledged,
             });
-            match sent {
+            match result {
                 Ok(_) => return Ok(true),
-                Err(error) if !may_pass(error.code(), error.status.message()) => {
+                Err(error) if !is_retryable(error.code(), error.status.message()) => {
                     bail!("refused permanently: {error}");
                 }
                 Err(_) if stop.is_cancelled() => return Ok(false),
                 Err(_) => {
-                    self.at = (self.at + 1) % self.clients.len();
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    self.client_index = (self.client_index + 1) % self.clients.len();
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// Chooses the changes of one request, and removes their keys from `live`.
-    fn changes(&mut self, kind: u32) -> Vec<Change> {
+    /// Chooses the changes of one request, and removes their keys from `live_keys`.
+    fn choose_changes(&mut self, kind: u32) -> Vec<Change> {
         match kind {
-            0..15 if !self.live.is_empty() => vec![self.delete()],
-            15..30 if self.live.len() > 1 => {
+            0..15 if !self.live_keys.is_empty() => vec![self.delete()],
+            15..30 if self.live_keys.len() > 1 => {
                 let deleted = self.delete();
                 vec![self.put(), self.put(), deleted]
             }
@@ -170,33 +171,33 @@ impl Worker {
     }
 
     fn put(&mut self) -> Change {
-        let reuse = !self.live.is_empty()
-            && (self.live.len() >= LIVE_KEYS_MAX || self.rng.random_bool(0.4));
-        self.fresh += 1;
+        let reuse = !self.live_keys.is_empty()
+            && (self.live_keys.len() >= LIVE_KEYS_MAX || self.rng.random_bool(0.4));
+        self.put_count += 1;
         let key = if reuse {
             self.take_key().0
         } else {
-            format!("load/{}/{}", self.id, self.fresh).into()
+            format!("load/{}/{}", self.id, self.put_count).into()
         };
-        let mut value = format!("{}-{}-", self.id, self.fresh).into_bytes();
+        let mut value = format!("{}-{}-", self.id, self.put_count).into_bytes();
         let size = self.rng.random_range(0..256);
         value.extend((0..size).map(|_| self.rng.random::<u8>()));
         Change::Put(key, value.into())
     }
 
     fn delete(&mut self) -> Change {
-        let (key, put_at) = self.take_key();
-        Change::Delete(key, put_at)
+        let (key, put_revision) = self.take_key();
+        Change::Delete(key, put_revision)
     }
 
     fn take_key(&mut self) -> (Bytes, i64) {
-        let at = self.rng.random_range(0..self.live.len());
-        self.live.swap_remove(at)
+        let index = self.rng.random_range(0..self.live_keys.len());
+        self.live_keys.swap_remove(index)
     }
 }
 
-/// Sends the changes as one put, delete or transaction, and returns the revision of the answer.
-async fn send(client: &Client, changes: &[Change]) -> Result<i64, CallError> {
+/// Sends the changes as one put, delete or transaction, and returns the revision in the response.
+async fn send(client: &Client, changes: &[Change]) -> Result<i64, RpcError> {
     let header = match changes {
         [Change::Put(key, value)] => client.call(put(key, value)).await?.header,
         [Change::Delete(key, _)] => client.call(request::delete(key, "")).await?.header,
@@ -211,8 +212,8 @@ async fn send(client: &Client, changes: &[Change]) -> Result<i64, CallError> {
     Ok(header.unwrap_or_default().revision)
 }
 
-/// Whether the same call may succeed later or at another member. A lost connection has one of several codes.
-fn may_pass(code: Code, message: &str) -> bool {
+/// Whether the same request may succeed later or on another member. A lost connection can have one of several codes.
+fn is_retryable(code: Code, message: &str) -> bool {
     match code {
         Code::InvalidArgument
         | Code::OutOfRange
@@ -232,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_may_pass_is_tried_again() {
+    fn only_transient_errors_are_retryable() {
         for (code, message, expected) in [
             (Code::Unavailable, "etcdserver: leader changed", true),
             (Code::Unknown, "transport error", true),
@@ -252,12 +253,12 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(may_pass(code, message), expected, "{message}");
+            assert_eq!(is_retryable(code, message), expected, "{message}");
         }
     }
 
     #[tokio::test]
-    async fn a_load_that_nobody_answers_ends_when_it_is_told_to() {
+    async fn a_load_without_a_server_stops_on_finish() {
         // A free port, so no server listens there.
         let port = crate::cluster::free_ports(1).unwrap()[0];
         let endpoint = format!("http://127.0.0.1:{port}");

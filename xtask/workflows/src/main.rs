@@ -1,7 +1,7 @@
-//! The workflows of `cargo xtask` that need gRPC clients, TLS or the crates of the workspace.
+//! The `cargo xtask` workflows that need gRPC clients, TLS or the workspace's crates.
 //!
-//! `cargo xtask` builds and runs this program for the verbs of [`Workflow`]. Each verb is a module.
-//! The exit status is that of a [`xtask::conclusion::Conclusion`].
+//! `cargo xtask` builds and runs this binary for the subcommands in [`Workflow`]. Each subcommand is a module. The exit
+//! status is that of a [`xtask::conclusion::Conclusion`].
 
 #![allow(unreachable_pub, reason = "a program exports nothing")]
 
@@ -30,7 +30,7 @@ mod soak;
 mod steps;
 mod suites;
 mod tutorial;
-mod watching;
+mod watch_stream;
 mod workers;
 
 use std::process::ExitCode;
@@ -38,13 +38,13 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use testkit::background;
 use xtask::{
-    cli::{self, Verb, Workflow},
+    cli::{self, Workflow, XtaskCommand},
     cluster, go_etcd, http_client, process, workspace,
 };
 
 fn main() -> ExitCode {
     cli::run(None, |verb| match verb {
-        Verb::Workflow(workflow) => run(workflow),
+        XtaskCommand::Workflow(workflow) => run(workflow),
         _ => bail!("only `cargo xtask` runs this verb"),
     })
 }
@@ -81,7 +81,7 @@ fn run(workflow: Workflow) -> Result<()> {
     }
 }
 
-/// A new folder for temporary files. Dropping it deletes it.
+/// Creates a temporary directory, which is deleted when dropped.
 fn tempdir() -> Result<tempfile::TempDir> {
     tempfile::tempdir().context("no temporary folder")
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask monitoring`: proves the alerts and the dashboard with a real Prometheus, `doctor` with real faults, and
+//! `cargo xtask monitoring`: tests the alerts and the dashboard with a real Prometheus, `doctor` with real faults, and
 //! the console with a real browser.
 //!
 //! | part | what |
@@ -31,48 +31,48 @@ use xtask::cli::{self, MonitoringPart as Part};
 
 use crate::workspace;
 
-/// Runs the cases of a part whose names contain a text.
+/// Runs the cases of a part whose names match a filter.
 pub fn monitoring(options: cli::Monitoring) -> Result<()> {
-    let server = || workspace::given_or_built_server(options.server);
+    let server = || workspace::resolve_server_binary(options.server);
     match options.part {
-        None => alerts::prove(&server()?, ""),
-        Some(Part::Alerts(filter)) => alerts::prove(&server()?, &filter.text),
-        Some(Part::Doctor(filter)) => doctor::prove(&server()?, &filter.text),
-        Some(Part::Layouts(filter)) => layouts::prove(&server()?, &filter.text, options.sample),
-        Some(Part::Console) => console::prove(&server()?),
+        None => alerts::run(&server()?, ""),
+        Some(Part::Alerts(filter)) => alerts::run(&server()?, &filter.text),
+        Some(Part::Doctor(filter)) => doctor::run(&server()?, &filter.text),
+        Some(Part::Layouts(filter)) => layouts::run(&server()?, &filter.text, options.sample),
+        Some(Part::Console) => console::run(&server()?),
         Some(Part::Idle) => console::idle(&server()?),
         Some(Part::Screenshot) => console::screenshot(&server()?),
         Some(Part::Lint) => browser::lint(),
     }
 }
 
-/// Runs the cases whose names contain `text`, some at a time, and prints the result of each.
+/// Runs the cases whose names contain `filter`, `concurrency` at a time, and prints the result of each.
 fn run_cases<C: Sync>(
     cases: &[(String, C)],
-    (text, at_once): (&str, usize),
+    (filter, concurrency): (&str, usize),
     run: impl Fn(&C) -> Result<String> + Sync,
 ) -> Result<()> {
     let cases: Vec<_> = cases
         .iter()
-        .filter(|(name, _)| name.contains(text))
+        .filter(|(name, _)| name.contains(filter))
         .collect();
     let next = AtomicUsize::new(0);
     let passed = AtomicUsize::new(0);
     let runtime = Handle::current();
-    let work = || {
+    let worker = || {
         let _entered = runtime.enter();
         while let Some((name, case)) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {
             let outcome = run(case);
             passed.fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
             println!(
                 "{name:<22} {}",
-                outcome.unwrap_or_else(|why| format!("FAILED: {why:#}"))
+                outcome.unwrap_or_else(|error| format!("FAILED: {error:#}"))
             );
         }
     };
-    thread::scope(|threads| (0..at_once).for_each(|_| drop(threads.spawn(work))));
+    thread::scope(|threads| (0..concurrency).for_each(|_| drop(threads.spawn(worker))));
     match cases.len() - passed.into_inner() {
-        _ if cases.is_empty() => bail!("no case contains `{text}`"),
+        _ if cases.is_empty() => bail!("no case contains `{filter}`"),
         0 => Ok(()),
         failed => bail!("{failed} of {} cases failed", cases.len()),
     }

@@ -1,7 +1,8 @@
-//! TCP relays in front of the peer ports, which can cut one member off from the others.
+//! TCP relays in front of the peer ports, which can partition one member from the others.
 //!
-//! A cut is silent: connections stay open, and their bytes wait until it is healed. It covers the connections to the
-//! member and those that the member opens. Not every request names its sender, so `/proc` tells who has dialed.
+//! A cut is silent: connections stay open, and their bytes are held until it is healed. It covers both connections to
+//! the member and those that the member opens. Not every request names its sender, so the dialer is looked up in
+//! `/proc`.
 
 use std::{fs, net::Ipv4Addr, sync::Arc};
 
@@ -12,8 +13,8 @@ use tokio::{
     task::spawn_blocking,
 };
 
-/// Tries to find a socket: `/proc/net/tcp` can skip a line while other sockets change.
-const LOOKUPS: usize = 3;
+/// Number of attempts to find a socket: `/proc/net/tcp` can skip a line while other sockets change.
+const LOOKUP_ATTEMPTS: usize = 3;
 
 /// The relays of a cluster. Dropping them closes their connections.
 #[derive(Default)]
@@ -22,7 +23,7 @@ pub struct Relays {
     relays: Vec<Relay>,
 }
 
-/// Who still has a network.
+/// The ports and processes that remain connected during a cut.
 #[derive(Clone)]
 pub struct Cut {
     /// The ports that can be reached through a relay.
@@ -31,47 +32,47 @@ pub struct Cut {
     pub processes: Vec<u32>,
 }
 
-/// A connection.
+/// A relayed connection.
 struct Link {
     /// The ports of the dialer, of the relay and of the member.
-    from: u16,
-    through: u16,
-    to: u16,
+    dialer_port: u16,
+    relay_port: u16,
+    target_port: u16,
     cut: watch::Receiver<Option<Arc<[Cut]>>>,
-    /// The last cut that left it open.
-    spared_by: Mutex<Option<Arc<[Cut]>>>,
+    /// The last cut that allowed this connection.
+    allowed_by: Mutex<Option<Arc<[Cut]>>>,
 }
 
 impl Relays {
-    /// Passes the connections at port `through` on to port `to`.
-    pub fn add(&mut self, through: u16, to: u16) -> Result<()> {
+    /// Forwards connections from `relay_port` to `target_port`.
+    pub fn add(&mut self, relay_port: u16, target_port: u16) -> Result<()> {
         let cut = self.cut.subscribe();
-        let gate = move |from| {
+        let gate = move |dialer_port| {
             let link = Link {
-                from,
-                through,
-                to,
+                dialer_port,
+                relay_port,
+                target_port,
                 cut: cut.clone(),
-                spared_by: Mutex::default(),
+                allowed_by: Mutex::default(),
             };
             async move |_: Step<'_>| {
                 link.wait_until_open().await;
                 true
             }
         };
-        let relay = Relay::start(through, to, gate);
+        let relay = Relay::start(relay_port, target_port, gate);
         self.relays
-            .push(relay.with_context(|| format!("cannot listen at {through}"))?);
+            .push(relay.with_context(|| format!("cannot listen at {relay_port}"))?);
         Ok(())
     }
 
     /// Holds all bytes that `cut` does not allow.
     pub fn cut(&self, cut: Cut) {
-        self.cut_into(vec![cut]);
+        self.partition(vec![cut]);
     }
 
-    /// Holds all bytes that none of these allows.
-    pub fn cut_into(&self, groups: Vec<Cut>) {
+    /// Holds all bytes that none of these groups allows.
+    pub fn partition(&self, groups: Vec<Cut>) {
         self.cut.send_replace(Some(groups.into()));
     }
 
@@ -85,25 +86,27 @@ impl Link {
         let Some(cut) = self.cut.borrow().clone() else {
             return;
         };
-        let mut spared_by = self.spared_by.lock().await;
-        if spared_by
+        let mut allowed_by = self.allowed_by.lock().await;
+        if allowed_by
             .as_ref()
-            .is_some_and(|known| Arc::ptr_eq(known, &cut))
+            .is_some_and(|previous| Arc::ptr_eq(previous, &cut))
         {
             return;
         }
-        let from = self.from;
-        let through = self.through;
-        let to = self.to;
+        let dialer_port = self.dialer_port;
+        let relay_port = self.relay_port;
+        let target_port = self.target_port;
         let groups = cut.clone();
-        let allows =
-            move |cut: &Cut| cut.ports.contains(&to) && has_dialed(&cut.processes, from, through);
-        // The lookup reads all sockets. Repeated, or on the runtime, it would delay the other connections.
+        let allows = move |cut: &Cut| {
+            cut.ports.contains(&target_port) && has_dialed(&cut.processes, dialer_port, relay_port)
+        };
+        // The lookup reads all sockets. If it were repeated, or ran on a runtime thread, it would delay the other
+        // connections.
         if spawn_blocking(move || groups.iter().any(allows))
             .await
             .unwrap_or(false)
         {
-            *spared_by = Some(cut);
+            *allowed_by = Some(cut);
         } else {
             // An error means that the relays are dropped.
             let _ = self.cut.clone().wait_for(Option::is_none).await;
@@ -111,18 +114,18 @@ impl Link {
     }
 }
 
-/// Whether one of these processes has the socket between two ports.
+/// Whether one of these processes owns the socket between two ports.
 fn has_dialed(processes: &[u32], local: u16, remote: u16) -> bool {
-    let Some(inode) = (0..LOOKUPS).find_map(|_| inode_of(local, remote)) else {
+    let Some(inode) = (0..LOOKUP_ATTEMPTS).find_map(|_| socket_inode(local, remote)) else {
         return false;
     };
     let socket = format!("socket:[{inode}]");
-    let folders = processes.iter().map(|id| format!("/proc/{id}/fd"));
-    let mut files = folders.flat_map(fs::read_dir).flatten().flatten();
-    files.any(|file| fs::read_link(file.path()).is_ok_and(|open| open.as_os_str() == &*socket))
+    let fd_dirs = processes.iter().map(|id| format!("/proc/{id}/fd"));
+    let mut files = fd_dirs.flat_map(fs::read_dir).flatten().flatten();
+    files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == &*socket))
 }
 
-fn inode_of(local: u16, remote: u16) -> Option<String> {
+fn socket_inode(local: u16, remote: u16) -> Option<String> {
     let host = u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets());
     let addresses = format!("{host:08X}:{local:04X} {host:08X}:{remote:04X}");
     let sockets = fs::read_to_string("/proc/net/tcp").ok()?;
@@ -145,21 +148,21 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_cut_holds_bytes_by_dialer_and_by_port_until_it_is_healed() {
-        for (spares_port, spares_dialer) in [(true, true), (true, false), (false, true)] {
+        for (allows_port, allows_dialer) in [(true, true), (true, false), (false, true)] {
             let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let to = member.local_addr().unwrap().port();
-            let through = free_ports(1).unwrap()[0];
+            let target_port = member.local_addr().unwrap().port();
+            let relay_port = free_ports(1).unwrap()[0];
             let mut relays = Relays::default();
-            relays.add(through, to).unwrap();
-            let mut dialer = TcpStream::connect(("127.0.0.1", through)).await.unwrap();
+            relays.add(relay_port, target_port).unwrap();
+            let mut dialer = TcpStream::connect(("127.0.0.1", relay_port)).await.unwrap();
             let (mut accepted, _) = member.accept().await.unwrap();
             relays.cut(Cut {
-                ports: Vec::from_iter(spares_port.then_some(to)),
-                processes: Vec::from_iter(spares_dialer.then(std::process::id)),
+                ports: Vec::from_iter(allows_port.then_some(target_port)),
+                processes: Vec::from_iter(allows_dialer.then(std::process::id)),
             });
             dialer.write_u8(1).await.unwrap();
             accepted.write_u8(2).await.unwrap();
-            if !(spares_port && spares_dialer) {
+            if !(allows_port && allows_dialer) {
                 let either = async {
                     tokio::select! { _ = accepted.read_u8() => (), _ = dialer.read_u8() => () }
                 };
@@ -167,8 +170,8 @@ mod tests {
                 relays.heal();
             }
             let both = async { tokio::try_join!(accepted.read_u8(), dialer.read_u8()) };
-            let arrived = timeout(Duration::from_secs(10), both).await;
-            assert_eq!(arrived.unwrap().unwrap(), (1, 2));
+            let received = timeout(Duration::from_secs(10), both).await;
+            assert_eq!(received.unwrap().unwrap(), (1, 2));
         }
     }
 }

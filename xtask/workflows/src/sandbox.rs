@@ -1,8 +1,8 @@
-//! Runs this program again with a network, mounts, process ids and a host name of its own.
+//! Reruns this binary in its own network, mount, PID and UTS namespaces.
 //!
-//! The program is process 1 there. When it ends, the kernel kills all members and tracers, also stopped ones, and
-//! frees their disks. So nothing is left after a failure or Ctrl-C. The data is in memory, so the real disk adds no
-//! noise.
+//! The binary is PID 1 there. When it exits, the kernel kills all members and tracers, including stopped ones, and
+//! frees their disks, so nothing is left behind after a failure or Ctrl-C. The data is in memory, so the real disk adds
+//! no noise.
 
 use std::{
     env, fs, io,
@@ -17,33 +17,33 @@ use anyhow::{Context, Result, bail};
 use crate::{process::Process, workspace};
 
 const UNSHARE: &str = "unshare --net --uts --pid --mount-proc --fork --kill-child --map-root-user";
-/// Set for the program inside.
-const INSIDE: &str = "COMPARE_FAULTS_INSIDE";
+/// Environment variable that is set inside the sandbox.
+const INSIDE_ENV_VAR: &str = "COMPARE_FAULTS_INSIDE";
 
-/// Says what is missing, if this system cannot make a sandbox.
+/// Checks that this system can create a sandbox. The error says what is missing.
 pub fn check() -> Result<()> {
-    let tried = workspace::output_of(&mut workspace::command(&format!(
+    let result = workspace::output_of(&mut workspace::command(&format!(
         "{UNSHARE} ip link set lo up"
     )));
-    tried
+    result
         .map(drop)
         .context("the sandbox needs Linux, `unshare`, `ip`, and root or user namespaces")
 }
 
-/// This program in a new sandbox, without arguments.
+/// A command that runs this binary in a new sandbox, without arguments.
 pub fn command() -> Result<Command> {
-    let this = env::current_exe().context("cannot find this program")?;
+    let current_exe = env::current_exe().context("cannot find this program")?;
     let mut command = workspace::command(UNSHARE);
-    command.arg(this).env(INSIDE, "1");
+    command.arg(current_exe).env(INSIDE_ENV_VAR, "1");
     Ok(command)
 }
 
-/// Runs a [`command`]. If it fails, it has printed why, and this process exits with its code.
+/// Runs a [`command`]. If it fails, it has already printed the reason, and this process exits with the same code.
 pub fn run(command: &mut Command) -> Result<()> {
-    let mut inside = Process::start(command.stdin(Stdio::piped()))?;
-    // Process 1 ignores Ctrl-C. It ends when this pipe closes, which `wait` would do.
-    let _pipe = inside.child.stdin.take();
-    let status = inside.child.wait();
+    let mut sandboxed = Process::start(command.stdin(Stdio::piped()))?;
+    // PID 1 ignores Ctrl-C. It exits when this pipe closes, which `wait` would do.
+    let _pipe = sandboxed.child.stdin.take();
+    let status = sandboxed.child.wait();
     let status = status.context("cannot wait for the sandbox")?;
     match status.code() {
         Some(0) => Ok(()),
@@ -52,12 +52,12 @@ pub fn run(command: &mut Command) -> Result<()> {
     }
 }
 
-/// Whether this process is the program in a sandbox.
+/// Whether this process is running inside a sandbox.
 pub fn is_inside() -> bool {
-    env::var_os(INSIDE).is_some() && process::id() == 1
+    env::var_os(INSIDE_ENV_VAR).is_some() && process::id() == 1
 }
 
-/// Makes the sandbox ready for clusters. Call it first inside.
+/// Prepares the sandbox for clusters. Call this first inside the sandbox.
 pub fn set_up() -> Result<()> {
     thread::spawn(|| {
         // An error also means that the process outside is gone.
@@ -65,29 +65,29 @@ pub fn set_up() -> Result<()> {
         process::exit(1);
     });
     workspace::run(&mut workspace::command("ip link set lo up"))?;
-    mount(&workspace::folder("clusters")?, "50%")
+    mount(&workspace::target_subdir("clusters")?, "50%")
 }
 
-/// Makes an empty file system in memory the root directory, so that programs can use paths such as `/var/lib/etcd`
-/// without touching the machine's. Call it after [`set_up`].
+/// Changes the root directory to an empty in-memory file system, so that binaries can use paths such as `/var/lib/etcd`
+/// without touching the host's. Call it after [`set_up`].
 ///
-/// The machine's programs and libraries stay visible read-only, except `/usr/local`. Each of `programs` is a file and the
-/// path at which it appears.
-pub fn enter_empty_root(programs: &[(&Path, &str)]) -> Result<()> {
-    let root = workspace::folder("clusters/root")?;
+/// The host's binaries and libraries stay visible read-only, except `/usr/local`. Each entry of `binaries` is a file
+/// and the path at which it appears.
+pub fn enter_empty_root(binaries: &[(&Path, &str)]) -> Result<()> {
+    let root = workspace::target_subdir("clusters/root")?;
     mount(&root, "50%")?;
-    let inside = |path: &str| root.join(path.trim_start_matches('/'));
+    let path_in_root = |path: &str| root.join(path.trim_start_matches('/'));
     let bind = |options: &str, source: &Path, path: &str| {
         let mut mount = workspace::command(&format!("mount {options}"));
-        workspace::run(mount.arg(source).arg(inside(path)))
+        workspace::run(mount.arg(source).arg(path_in_root(path)))
     };
     for path in [
         "/usr", "/bin", "/sbin", "/lib", "/lib64", "/sys", "/dev", "/proc",
     ] {
         if let Ok(target) = fs::read_link(path) {
-            symlink(target, inside(path))?;
+            symlink(target, path_in_root(path))?;
         } else if Path::new(path).is_dir() {
-            workspace::create_dir(&inside(path))?;
+            workspace::create_dir(&path_in_root(path))?;
             let is_writable = ["/dev", "/proc"].contains(&path);
             let options = if is_writable {
                 "--rbind"
@@ -97,10 +97,10 @@ pub fn enter_empty_root(programs: &[(&Path, &str)]) -> Result<()> {
             bind(options, Path::new(path), path)?;
         }
     }
-    mount(&inside("/usr/local"), "1m")?;
-    for (source, path) in programs {
-        workspace::create_dir(inside(path).parent().unwrap_or(&root))?;
-        workspace::create(&inside(path))?;
+    mount(&path_in_root("/usr/local"), "1m")?;
+    for (source, path) in binaries {
+        workspace::create_dir(path_in_root(path).parent().unwrap_or(&root))?;
+        workspace::create(&path_in_root(path))?;
         bind("--bind -o ro", source, path)?;
     }
     chroot(&root).context("cannot change the root directory")?;
@@ -113,9 +113,9 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Mounts one. The size is written as for tmpfs.
+    /// Mounts a volume. `size` uses the syntax of tmpfs.
     pub fn mount(name: &str, size: &str) -> Result<Volume> {
-        let path = workspace::folder(&format!("clusters/{name}"))?;
+        let path = workspace::target_subdir(&format!("clusters/{name}"))?;
         mount(&path, size)?;
         Ok(Volume { path })
     }
@@ -123,7 +123,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Otherwise it ends with the sandbox.
+        // If this fails, the volume is freed when the sandbox exits.
         let _ = workspace::run(workspace::command("umount --lazy").arg(&self.path));
     }
 }

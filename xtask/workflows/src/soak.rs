@@ -1,7 +1,8 @@
-//! `cargo xtask soak [PART] [--minutes N] [--seed N]`: clusters that get no command from anybody.
+//! `cargo xtask soak [PART] [--minutes N] [--seed N]`: runs clusters without any operator intervention.
 //!
-//! The long run has a small quota and steady clients, and one member is wiped, damaged or killed again and again. The
-//! workflow only starts that member again, as systemd would. It runs twice: with three of ours, and with one of Go.
+//! The long run has a small quota and steady clients, and one member is repeatedly wiped, corrupted or killed. The
+//! workflow only restarts that member, as systemd would. It runs twice: with three node-bin members, and with one of
+//! them replaced by etcd.
 //!
 //! | verb | what |
 //! |---|---|
@@ -9,12 +10,12 @@
 //! | `soak space` | a quota of 256 MiB: history of 20 times that size, live data that fills it, and files that shrink beside puts; also beside two of Go, with kills; no `--unsafe-*` flag |
 //! | `soak kubernetes` | `etcdctl undelete` restores a deleted, a stuck and a compacted namespace under real controllers and `du` finds a runaway custom resource, also in a snapshot of etcd (`--short` runs only these); a real API server fills the quota of Go's members, and ours free it; a cluster grows from one member as kubeadm's does, and each member is wiped in turn |
 //!
-//! `soak` and `soak healing` fail if an acknowledged put, an event or a renewed lease is lost, if a put is refused for
-//! 30 s, or if a member is not back within 30 s. The long run also fails if memory, open files or disk of an undamaged
-//! member peak 1.5 times as high in its second half as in its first. The first sixth does not count.
+//! `soak` and `soak healing` fail if an acknowledged put, an event or a renewed lease is lost, if a put is rejected for
+//! 30 s, or if a member has not recovered within 30 s. The long run also fails if the memory, open files or disk usage
+//! of a fault-free member peak 1.5 times as high in the second half as in the first. The first sixth is not measured.
 
-mod damage;
 mod du;
+mod fault;
 mod healing;
 mod kubernetes;
 mod load;
@@ -32,37 +33,38 @@ use anyhow::{Context, Result, bail};
 use rand::{SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use xtask::cli::{self, SoakPart};
 
-use self::{damage::Damage, load::Load};
+use self::{fault::Fault, load::Load};
 use crate::{
     bench::usage::resident_bytes,
     cluster::{Cluster, Member},
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
     workspace,
 };
 
 /// Flags of all members.
 const FLAGS: &[&str] = &["--quota-backend-bytes=33554432", "--snapshot-count=500"];
-/// Flags of ours. The load takes over a minute to fill the quota.
-const OURS: &[&str] = &[
+/// Flags of the node-bin members. The load takes over a minute to fill the quota.
+const NODE_BIN_FLAGS: &[&str] = &[
     "--auto-compaction-at-quota=15s",
     "--unsafe-wal-segment-bytes=4194304",
 ];
-/// Flags of a member that heals as often as it is damaged.
-const HEALING: &[&str] = &["--self-heal", "--unsafe-self-heal-interval=0"];
-const DAMAGES: [Damage; 5] = [
-    Damage::Kill,
-    Damage::Wipe,
-    Damage::ZeroPage,
-    Damage::CutLog,
-    Damage::DeleteDatabase,
+/// Flags that let a member self-heal every time it is corrupted.
+const SELF_HEAL_FLAGS: &[&str] = &["--self-heal", "--unsafe-self-heal-interval=0"];
+const FAULTS: [Fault; 5] = [
+    Fault::Kill,
+    Fault::Wipe,
+    Fault::ZeroPage,
+    Fault::CutLog,
+    Fault::DeleteDatabase,
 ];
-/// A run has this many parts, each with one damage. The first two are not measured: of 30 minutes, the first five.
-const PARTS: u32 = 12;
+/// Number of rounds in a run, each with one fault. The first two are not measured: the first five minutes of a
+/// 30-minute run.
+const ROUNDS: u32 = 12;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// The second half of the measured time may need this many times as much as the first.
+/// Maximum ratio of peak usage in the second half of the measured time to that in the first half.
 const GROWTH_MAX: f64 = 1.5;
-/// This member is never damaged, because a restart would hide a leak.
-const STEADY: usize = 1;
+/// Index of the member that never gets a fault, because a restart would hide a leak.
+const MEASURED_INDEX: usize = 1;
 
 /// Runs the workflow.
 pub fn soak(options: cli::Soak) -> Result<()> {
@@ -75,83 +77,95 @@ pub fn soak(options: cli::Soak) -> Result<()> {
             return space::space(&server, if short { 3 } else { 20 });
         }
         Some(SoakPart::Healing { short }) => {
-            return healing::beside_each_release(&server, short.then_some(seed));
+            return healing::run_with_each_release(&server, short.then_some(seed));
         }
         Some(SoakPart::Kubernetes { short }) => return kubernetes::kubernetes(&server, short),
     }
-    let time = Duration::from_secs(60) * options.minutes;
-    let go = match part {
+    let duration = Duration::from_secs(60) * options.minutes;
+    let etcd = match part {
         Some(SoakPart::Ours) => None,
-        _ => workspace::or_skip(GoEtcd::obtain(COMPARED))?,
+        _ => workspace::or_skip(GoEtcd::obtain(REFERENCE_RELEASE))?,
     };
-    let ours = Some(&server).filter(|_| part != Some(SoakPart::Mixed));
-    let thirds = [ours, go.as_ref().map(|go| &go.etcd)];
-    for third in thirds.into_iter().flatten() {
-        println!("== seed {seed}, beside {}", third.display());
-        let mut cluster = Cluster::new(&[&server, &server, third], FLAGS)?;
-        let ours = if *third == server { 3 } else { 2 };
-        for member in &mut cluster.members[..ours] {
-            add_flags(member, &[OURS, HEALING].concat());
+    let node_bin = Some(&server).filter(|_| part != Some(SoakPart::Mixed));
+    let third_binaries = [
+        node_bin,
+        etcd.as_ref().map(|etcd_release| &etcd_release.etcd),
+    ];
+    for third_binary in third_binaries.into_iter().flatten() {
+        println!("== seed {seed}, beside {}", third_binary.display());
+        let mut cluster = Cluster::new(&[&server, &server, third_binary], FLAGS)?;
+        let node_bin_count = if *third_binary == server { 3 } else { 2 };
+        for member in &mut cluster.members[..node_bin_count] {
+            add_flags(member, &[NODE_BIN_FLAGS, SELF_HEAL_FLAGS].concat());
         }
-        cluster.run(|cluster| run(cluster, ours, time, seed))?;
+        cluster.run(|cluster| run(cluster, node_bin_count, duration, seed))?;
     }
     Ok(())
 }
 
 fn add_flags(member: &mut Member, flags: &[&str]) {
-    member.extra.extend(flags.iter().map(ToString::to_string));
+    member
+        .extra_flags
+        .extend(flags.iter().map(ToString::to_string));
 }
 
-fn run(cluster: &mut Cluster, ours: usize, time: Duration, seed: u64) -> Result<()> {
+fn run(cluster: &mut Cluster, node_bin_count: usize, duration: Duration, seed: u64) -> Result<()> {
     let mut load = Load::start(&cluster.endpoints())?;
-    let begun = Instant::now();
-    let victims: Vec<usize> = (0..ours).filter(|at| *at != STEADY).collect();
-    let random = &mut StdRng::seed_from_u64(seed);
+    let started = Instant::now();
+    let victims: Vec<usize> = (0..node_bin_count)
+        .filter(|index| *index != MEASURED_INDEX)
+        .collect();
+    let rng = &mut StdRng::seed_from_u64(seed);
     let mut samples = Vec::new();
-    for part in 1..=PARTS {
-        while begun.elapsed() < time * part / PARTS {
+    for round in 1..=ROUNDS {
+        while started.elapsed() < duration * round / ROUNDS {
             sleep(SAMPLE_INTERVAL);
             load.check()?;
-            if part > 2 {
-                samples.push(usage(&cluster.members[STEADY])?);
+            if round > 2 {
+                samples.push(resource_usage(&cluster.members[MEASURED_INDEX])?);
             }
         }
-        let (Some(at), Some(damage)) = (victims.choose(random), DAMAGES.choose(random)) else {
+        let (Some(index), Some(fault)) = (victims.choose(rng), FAULTS.choose(rng)) else {
             continue;
         };
-        damage.inflict(cluster, *at)?;
+        fault.inject(cluster, *index)?;
     }
     load.finish()?;
-    let (first, second) = samples.split_at(samples.len() / 2);
-    for (place, name) in ["bytes of memory", "open files", "bytes on the disk"]
+    let (first_half, second_half) = samples.split_at(samples.len() / 2);
+    for (resource_index, name) in ["bytes of memory", "open files", "bytes on the disk"]
         .iter()
         .enumerate()
     {
-        let peak = |samples: &[[f64; 3]]| samples.iter().map(|all| all[place]).fold(0.0, f64::max);
-        let first = peak(first);
-        let second = peak(second);
-        println!("most {name}: {first} in the first half, {second} in the second");
-        if second > GROWTH_MAX * first {
+        let peak = |samples: &[[f64; 3]]| {
+            samples
+                .iter()
+                .map(|sample| sample[resource_index])
+                .fold(0.0, f64::max)
+        };
+        let first_peak = peak(first_half);
+        let second_peak = peak(second_half);
+        println!("most {name}: {first_peak} in the first half, {second_peak} in the second");
+        if second_peak > GROWTH_MAX * first_peak {
             bail!("the {name} of a member keep growing");
         }
     }
     Ok(())
 }
 
-/// Memory, open files and disk of a member.
-fn usage(member: &Member) -> Result<[f64; 3]> {
+/// A member's memory, open files and disk usage.
+fn resource_usage(member: &Member) -> Result<[f64; 3]> {
     let files = fs::read_dir(format!("/proc/{}/fd", member.process()?.child.id()));
     let files = files.with_context(|| format!("{} has ended", member.name))?;
-    let disk = bytes_below(&member.data_dir) as f64;
+    let disk = disk_usage(&member.data_dir) as f64;
     Ok([resident_bytes(member)?, files.count() as f64, disk])
 }
 
-/// Files that vanish meanwhile count as empty.
-fn bytes_below(path: &Path) -> u64 {
+/// The total size of the files under `path`. Files that are deleted during the walk count as empty.
+fn disk_usage(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries
             .flatten()
-            .map(|entry| bytes_below(&entry.path()))
+            .map(|entry| disk_usage(&entry.path()))
             .sum(),
         Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
     }

@@ -1,4 +1,4 @@
-//! What several scenarios do with a cluster.
+//! Cluster operations that several scenarios share.
 
 use std::{
     path::Path,
@@ -15,32 +15,32 @@ use crate::{
     client::{Client, HashKv, block_on, clients},
     cluster::Cluster,
     process::eventually,
-    workers::spread,
+    workers::distribute,
     workspace,
 };
 
 /// Number of concurrent puts.
 const WORKERS: usize = 32;
-/// Longest time until a change of the members or the leader is done. Members refuse a change until they have been
+/// Timeout for a membership change or a leadership transfer. Members reject a membership change until they have been
 /// connected to the others for five seconds.
-pub const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
-/// Longest time until all members have applied the same entries.
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for all members to apply the same entries.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Puts different keys at one member, several at a time.
+/// Writes distinct keys through one member, concurrently.
 pub fn put_many(endpoint: &str, prefix: &str, count: usize) -> Result<()> {
     let clients = vec![Client::lazy(endpoint)?; WORKERS];
     let prefix = prefix.to_string();
-    block_on(spread(clients, 0..count, move |client, at| {
-        let key = format!("{prefix}/{at}");
-        let value = format!("value {at}");
+    block_on(distribute(clients, 0..count, move |client, index| {
+        let key = format!("{prefix}/{index}");
+        let value = format!("value {index}");
         async move { client.put(key, value).await.map(drop) }
     }))
 }
 
 /// Waits until all members are at the same revision, and returns it.
-pub fn settled(clients: &[Client]) -> Result<i64> {
-    eventually(CATCH_UP_DEADLINE, || {
+pub fn wait_for_same_revision(clients: &[Client]) -> Result<i64> {
+    eventually(CATCH_UP_TIMEOUT, || {
         let revisions = clients.iter().map(|client| block_on(client.revision()));
         let revisions = revisions.collect::<Result<Vec<_>>>()?;
         match revisions.iter().all(|revision| *revision == revisions[0]) {
@@ -51,7 +51,7 @@ pub fn settled(clients: &[Client]) -> Result<i64> {
 }
 
 /// Checks that all members return the same `HashKV` at `revision`.
-pub fn equal_hashes(clients: &[Client], revision: i64) -> Result<()> {
+pub fn check_equal_hashes(clients: &[Client], revision: i64) -> Result<()> {
     let hashes = clients
         .iter()
         .map(|client| block_on(client.hash_kv(revision)));
@@ -66,23 +66,23 @@ pub fn equal_hashes(clients: &[Client], revision: i64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that all members reach the same revision, and have equal hashes of it and of an earlier one.
-pub fn same_everywhere(cluster: &Cluster) -> Result<()> {
+/// Checks that all members reach the same revision, and have equal hashes at that revision and at an earlier one.
+pub fn check_members_consistent(cluster: &Cluster) -> Result<()> {
     let clients = clients(&cluster.endpoints())?;
-    let revision = settled(&clients)?;
-    equal_hashes(&clients, revision / 2)?;
-    equal_hashes(&clients, revision)
+    let revision = wait_for_same_revision(&clients)?;
+    check_equal_hashes(&clients, revision / 2)?;
+    check_equal_hashes(&clients, revision)
 }
 
 /// The hash of the first member's keyspace.
-pub fn first_hash(cluster: &Cluster) -> Result<HashKv> {
+pub fn first_member_hash(cluster: &Cluster) -> Result<HashKv> {
     block_on(Client::lazy(&cluster.members[0].client_url)?.hash_kv(0))
 }
 
-/// A cluster of one member, not started, whose directory `tool` has restored from a snapshot file.
+/// Returns an unstarted single-member cluster whose data directory `tool` has restored from a snapshot file.
 pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Result<Cluster> {
     let cluster = Cluster::new(&[server], &[])?;
-    let mut tool = workspace::program(tool);
+    let mut tool = workspace::new_command(tool);
     let member = &cluster.members[0];
     tool.args(["snapshot", "restore"]).arg(file).args(flags);
     workspace::output_of(tool.args([
@@ -95,10 +95,10 @@ pub fn restore(server: &Path, tool: &Path, file: &Path, flags: &[&str]) -> Resul
     Ok(cluster)
 }
 
-/// Waits until the backup that the first member sends has all writes so far.
+/// Waits until the first member's continuous backup covers all writes so far.
 pub fn wait_backed_up(cluster: &Cluster) -> Result<()> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64();
-    eventually(CATCH_UP_DEADLINE, || {
+    eventually(CATCH_UP_TIMEOUT, || {
         let covered = cluster.members[0].metric("node_bin_backup_covered_timestamp_seconds");
         ensure!(covered > Some(now), "the backup covers only {covered:?}");
         Ok(())
@@ -115,7 +115,7 @@ pub fn member_id(client: &Client, peer_url: &str) -> Result<Option<u64>> {
 
 /// Makes a member the leader.
 pub fn move_leader(cluster: &mut Cluster, to: usize) -> Result<()> {
-    eventually(CHANGE_DEADLINE, || {
+    eventually(CHANGE_TIMEOUT, || {
         let leader = cluster.leader()?;
         if leader == to {
             return Ok(());
@@ -131,27 +131,27 @@ pub fn move_leader(cluster: &mut Cluster, to: usize) -> Result<()> {
 }
 
 /// Removes a stopped member from the cluster, deletes its data, and starts it as a new member. A learner is promoted.
-pub fn rejoin(cluster: &mut Cluster, at: usize, is_learner: bool) -> Result<()> {
-    let id = readd(cluster, at, is_learner)?;
+pub fn rejoin(cluster: &mut Cluster, index: usize, is_learner: bool) -> Result<()> {
+    let id = remove_and_add(cluster, index, is_learner)?;
     if is_learner {
-        let client = survivor(cluster, at)?;
-        eventually(CHANGE_DEADLINE, || {
+        let client = other_member_client(cluster, index)?;
+        eventually(CHANGE_TIMEOUT, || {
             Ok(block_on(client.call(MemberPromoteRequest { id }))?)
         })?;
     }
     Ok(())
 }
 
-/// A client of another member than this one.
-fn survivor(cluster: &Cluster, at: usize) -> Result<Client> {
-    Client::lazy(&cluster.members[(at + 1) % cluster.members.len()].client_url)
+/// A client of a member other than the one at `index`.
+fn other_member_client(cluster: &Cluster, index: usize) -> Result<Client> {
+    Client::lazy(&cluster.members[(index + 1) % cluster.members.len()].client_url)
 }
 
-/// As [`rejoin`], but a learner remains one. Returns the new id.
-pub fn readd(cluster: &mut Cluster, at: usize, is_learner: bool) -> Result<u64> {
-    let peer_url = cluster.members[at].peer_url.clone();
-    let client = survivor(cluster, at)?;
-    eventually(CHANGE_DEADLINE, || {
+/// Like [`rejoin`], but does not promote a learner. Returns the new member ID.
+pub fn remove_and_add(cluster: &mut Cluster, index: usize, is_learner: bool) -> Result<u64> {
+    let peer_url = cluster.members[index].peer_url.clone();
+    let client = other_member_client(cluster, index)?;
+    eventually(CHANGE_TIMEOUT, || {
         if let Some(id) = member_id(&client, &peer_url)? {
             block_on(client.call(MemberRemoveRequest { id }))?;
         }
@@ -161,10 +161,10 @@ pub fn readd(cluster: &mut Cluster, at: usize, is_learner: bool) -> Result<u64> 
         peer_urls: vec![peer_url],
         is_learner,
     };
-    let added = eventually(CHANGE_DEADLINE, || {
+    let response = eventually(CHANGE_TIMEOUT, || {
         Ok(block_on(client.call(request.clone()))?)
     })?;
-    cluster.wipe(at)?;
-    cluster.start(at)?;
-    Ok(added.member.unwrap_or_default().id)
+    cluster.wipe(index)?;
+    cluster.start(index)?;
+    Ok(response.member.unwrap_or_default().id)
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask suites`: runs etcd's own tests, or Kubernetes' storage tests, against our server.
+//! `cargo xtask suites`: runs etcd's own tests, or Kubernetes' storage tests, against node-bin.
 //!
-//! etcd's tests are in the Go module `go.etcd.io/etcd/tests/v3`. They start the programs of a folder: our server as `etcd`
-//! (with `--go`, Go's), Go's `etcdctl` and `etcdutl` (with `--tools`, ours), and the server of the release before. Each
-//! test has a network of its own, because all of them use the same ports.
+//! etcd's tests are in the Go module `go.etcd.io/etcd/tests/v3`. They start the binaries in one directory: node-bin as
+//! `etcd` (the real etcd with `--go`), etcd's `etcdctl` and `etcdutl` (node-bin's with `--tools`), and the server of
+//! the previous release. Each test has its own network namespace, because all of them use the same ports.
 
 mod binary;
 mod gofail;
@@ -26,15 +26,19 @@ pub fn suites(options: cli::Suites) -> Result<()> {
     if workspace::or_skip(binary::check_prerequisites())?.is_none() {
         return Ok(());
     }
-    let with_go = options.go;
-    let with_tools = options.tools;
+    let use_etcd = options.go;
+    let use_node_bin_tools = options.tools;
     let sample = options.sample;
-    let wanted = options.release;
+    let requested_release = options.release;
     let filter = options.test;
-    let given = options.server.as_deref();
+    let server_override = options.server.as_deref();
     let mut releases = SUITE_RELEASES.into_iter();
-    let (release, before) = releases
-        .find(|(release, _)| wanted.as_ref().is_none_or(|wanted| wanted == release))
+    let (release, previous_release) = releases
+        .find(|(release, _)| {
+            requested_release
+                .as_ref()
+                .is_none_or(|requested_release| requested_release == release)
+        })
         .with_context(|| {
             format!(
                 "--release takes one of {:?}",
@@ -49,39 +53,44 @@ pub fn suites(options: cli::Suites) -> Result<()> {
         Some(Suite::Proxy) => &["proxy"],
         Some(Suite::Kubernetes) => {
             ensure!(
-                !with_tools && wanted.is_none(),
+                !use_node_bin_tools && requested_release.is_none(),
                 "the suite `kubernetes` takes neither --tools nor --release"
             );
-            return kubernetes::kubernetes(&filter.unwrap_or_default(), sample, with_go, given);
+            return kubernetes::kubernetes(
+                &filter.unwrap_or_default(),
+                sample,
+                use_etcd,
+                server_override,
+            );
         }
         Some(Suite::Robustness { rounds }) => {
             ensure!(
-                !with_tools && sample.is_none(),
+                !use_node_bin_tools && sample.is_none(),
                 "the suite `robustness` takes neither --tools nor --sample"
             );
             ensure!(
-                given.is_none(),
+                server_override.is_none(),
                 "the suite `robustness` does not take --server, because it builds the server with failpoints"
             );
-            return robustness::robustness((release, before), filter, rounds, with_go);
+            return robustness::robustness((release, previous_release), filter, rounds, use_etcd);
         }
     };
-    let go = GoEtcd::obtain(release)?;
+    let etcd = GoEtcd::obtain(release)?;
     let tests = Release::new(release, release)?;
-    let node_bin = || workspace::given_or_built_server(given);
-    let server = match with_go {
-        true => go.etcd.clone(),
+    let node_bin = || workspace::resolve_server_binary(server_override);
+    let server = match use_etcd {
+        true => etcd.etcd.clone(),
         false => node_bin()?,
     };
     tests.link("etcd", &server)?;
-    let (etcdctl, etcdutl) = match with_tools {
-        // Our server is also these tools.
+    let (etcdctl, etcdutl) = match use_node_bin_tools {
+        // node-bin also acts as both tools.
         true => (node_bin()?, node_bin()?),
-        false => (go.etcdctl.clone(), go.etcdutl()?),
+        false => (etcd.etcdctl.clone(), etcd.etcdutl()?),
     };
     tests.link("etcdctl", &etcdctl)?;
     tests.link("etcdutl", &etcdutl)?;
-    tests.link("etcd-last-release", &GoEtcd::obtain(before)?.etcd)?;
+    tests.link("etcd-last-release", &GoEtcd::obtain(previous_release)?.etcd)?;
 
     let filter = filter.unwrap_or_default();
     let mut results = Vec::new();

@@ -1,21 +1,22 @@
-//! `cargo xtask tutorial`: types the commands of `tutorial.md` into one shell, and compares what they print.
+//! `cargo xtask tutorial`: runs the commands of `tutorial.md` in one shell, and checks their output.
 //!
-//! A block of `sh` is one command. In a block of `console`, each `$ ` begins one, and the other lines are its output. There
-//! `…` stands for any text. A reader is slower than this program, so a command is repeated until its output fits.
+//! An `sh` block is one command. In a `console` block, each `$ ` starts a command, and the other lines are its expected
+//! output, in which `…` matches any text. This workflow is faster than a reader, so each command is repeated until its
+//! output matches.
 //!
-//! The shell runs in a sandbox, because the page names fixed ports and leaves programs in the background.
+//! The shell runs in a sandbox, because the page uses fixed ports and leaves processes running in the background.
 
 use std::{env, os::unix::fs::symlink, path::Path, time::Duration};
 
 use anyhow::{Result, ensure};
 
-use crate::{background::Background, debian, process::eventually, sandbox, workspace};
+use crate::{background::BackgroundProcess, debian, process::eventually, sandbox, workspace};
 
 const PAGE: &str = "node-bin/docs/tutorial.md";
-/// Longest time for one command, with its repetitions.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// Timeout for one command, including its retries.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The shell prints this after each command, with the exit status.
-const ENDED: &str = "the command has ended with ";
+const EXIT_MARKER: &str = "the command has ended with ";
 
 #[derive(Debug, PartialEq)]
 struct Step {
@@ -25,60 +26,63 @@ struct Step {
 
 /// Runs the workflow.
 pub fn tutorial() -> Result<()> {
-    let links = workspace::folder("tutorial")?;
+    let bin_dir = workspace::target_subdir("tutorial")?;
     if sandbox::is_inside() {
         sandbox::set_up()?;
-        return type_all(&links);
+        return run_all_steps(&bin_dir);
     }
     if workspace::or_skip(sandbox::check().and_then(|()| debian::prometheus()))?.is_none() {
         return Ok(());
     }
     let server = workspace::build_server()?;
-    workspace::remove_dir(&links)?;
-    workspace::create_dir(&links)?;
+    workspace::remove_dir(&bin_dir)?;
+    workspace::create_dir(&bin_dir)?;
     for name in ["etcd", "etcdctl"] {
-        symlink(&server, links.join(name))?;
+        symlink(&server, bin_dir.join(name))?;
     }
     sandbox::run(sandbox::command()?.arg("tutorial"))
 }
 
-fn type_all(links: &Path) -> Result<()> {
+fn run_all_steps(bin_dir: &Path) -> Result<()> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let folders = [links.into(), debian::prometheus()?];
-    let path = env::join_paths(folders.into_iter().chain(env::split_paths(&path)))?;
-    let mut bash = workspace::program("bash");
+    let dirs = [bin_dir.into(), debian::prometheus()?];
+    let path = env::join_paths(dirs.into_iter().chain(env::split_paths(&path)))?;
+    let mut bash = workspace::new_command("bash");
     bash.env_clear().env("PATH", path);
-    let mut shell = Background::start(bash.current_dir(workspace::folder("clusters")?))?;
-    for Step { command, output } in steps(&workspace::read(&workspace::root().join(PAGE))?) {
+    let mut shell =
+        BackgroundProcess::start(bash.current_dir(workspace::target_subdir("clusters")?))?;
+    for Step { command, output } in parse_steps(&workspace::read(&workspace::root().join(PAGE))?) {
         println!("$ {command}");
-        let printed = eventually(DEADLINE, || {
-            let printed = run(&mut shell, &command)?;
+        let actual_output = eventually(COMMAND_TIMEOUT, || {
+            let actual_output = run(&mut shell, &command)?;
             ensure!(
-                fits(&printed, &output),
-                "it prints\n{printed}and the page has\n{output}"
+                matches_pattern(&actual_output, &output),
+                "it prints\n{actual_output}and the page has\n{output}"
             );
-            Ok(printed)
+            Ok(actual_output)
         })?;
-        print!("{printed}");
+        print!("{actual_output}");
     }
     Ok(())
 }
 
 /// Returns what a command prints. An exit status other than 0 is an error.
-fn run(shell: &mut Background, command: &str) -> Result<String> {
-    shell.say(&format!("{{ {command}\n}} </dev/null 2>&1; echo {ENDED}$?"))?;
-    let mut printed = String::new();
+fn run(shell: &mut BackgroundProcess, command: &str) -> Result<String> {
+    shell.write_line(&format!(
+        "{{ {command}\n}} </dev/null 2>&1; echo {EXIT_MARKER}$?"
+    ))?;
+    let mut actual_output = String::new();
     loop {
-        let line = shell.line_within(DEADLINE)?;
-        if let Some(status) = line.strip_prefix(ENDED) {
-            ensure!(status == "0", "it exits with {status}:\n{printed}");
-            return Ok(printed);
+        let line = shell.read_line_within(COMMAND_TIMEOUT)?;
+        if let Some(status) = line.strip_prefix(EXIT_MARKER) {
+            ensure!(status == "0", "it exits with {status}:\n{actual_output}");
+            return Ok(actual_output);
         }
-        printed += &format!("{}\n", line.trim_end());
+        actual_output += &format!("{}\n", line.trim_end());
     }
 }
 
-fn steps(page: &str) -> Vec<Step> {
+fn parse_steps(page: &str) -> Vec<Step> {
     let step = |command: &str| Step {
         command: command.trim_end().into(),
         output: String::new(),
@@ -100,14 +104,17 @@ fn steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// Whether a text is the pattern, with any text for each `…`.
-fn fits(text: &str, pattern: &str) -> bool {
-    let Some((begin, more)) = pattern.split_once('…') else {
+/// Whether a text matches the pattern, in which each `…` matches any text.
+fn matches_pattern(text: &str, pattern: &str) -> bool {
+    let Some((prefix, remaining_pattern)) = pattern.split_once('…') else {
         return text == pattern;
     };
-    text.strip_prefix(begin).is_some_and(|rest| {
-        let mut places = rest.char_indices().map(|(at, _)| at).chain([rest.len()]);
-        places.any(|at| fits(&rest[at..], more))
+    text.strip_prefix(prefix).is_some_and(|rest| {
+        let mut offsets = rest
+            .char_indices()
+            .map(|(offset, _)| offset)
+            .chain([rest.len()]);
+        offsets.any(|offset| matches_pattern(&rest[offset..], remaining_pattern))
     })
 }
 
@@ -116,15 +123,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_command_of_a_page_has_its_output() {
-        let steps = steps("text\n```sh\na\nb\n```\n$ text\n```console\n$ c\n1\n2\n$ d\n```\n");
-        let found = steps.iter().map(|step| (&*step.command, &*step.output));
-        assert!(found.eq([("a\nb", ""), ("c", "1\n2\n"), ("d", "")]));
+    fn commands_are_parsed_with_their_expected_output() {
+        let steps =
+            parse_steps("text\n```sh\na\nb\n```\n$ text\n```console\n$ c\n1\n2\n$ d\n```\n");
+        let actual = steps.iter().map(|step| (&*step.command, &*step.output));
+        assert!(actual.eq([("a\nb", ""), ("c", "1\n2\n"), ("d", "")]));
     }
 
     #[test]
-    fn only_the_dots_stand_for_other_text() {
-        assert!(fits("a 1 b 2 b\n", "a … b\n") && fits("ab", "a…b…") && fits("", ""));
-        assert!(!fits("a 1 b 2\n", "a … b\n") && !fits("x a", "a…") && !fits("a", ""));
+    fn only_an_ellipsis_matches_arbitrary_text() {
+        assert!(
+            matches_pattern("a 1 b 2 b\n", "a … b\n")
+                && matches_pattern("ab", "a…b…")
+                && matches_pattern("", "")
+        );
+        assert!(
+            !matches_pattern("a 1 b 2\n", "a … b\n")
+                && !matches_pattern("x a", "a…")
+                && !matches_pattern("a", "")
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The concurrent clients of a load: they run until they are told to stop, or until a list of work is done.
+//! The concurrent clients of a load. They run until they are stopped, or until a list of work items is done.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::Client;
 
-/// Tasks with one signal to stop. Dropping them aborts them.
+/// A set of tasks that share one stop signal. Dropping it aborts them.
 #[derive(Default)]
 pub struct Workers<T> {
     stop: CancellationToken,
@@ -19,8 +19,8 @@ pub struct Workers<T> {
 }
 
 impl<T: Send + 'static> Workers<T> {
-    /// The signal. A worker looks at it between two calls, so that no answer is lost.
-    pub fn stop(&self) -> CancellationToken {
+    /// The stop signal. A worker checks it between requests, so that no response is lost.
+    pub fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
     }
 
@@ -29,46 +29,46 @@ impl<T: Send + 'static> Workers<T> {
         self.tasks.spawn(worker);
     }
 
-    /// Returns the error of a worker that has ended before the stop.
+    /// Returns the error of a worker that exited before the stop signal.
     pub fn check(&mut self) -> Result<()> {
-        let ended = self.tasks.try_join_next();
-        ended.map_or(Ok(()), |ended| outcome(ended).map(drop))
+        let joined = self.tasks.try_join_next();
+        joined.map_or(Ok(()), |joined| flatten_join_result(joined).map(drop))
     }
 
     /// Stops the workers. Returns their results, or the first error.
     pub async fn finish(mut self) -> Result<Vec<T>> {
         self.stop.cancel();
         let mut results = Vec::new();
-        while let Some(ended) = self.tasks.join_next().await {
-            results.push(outcome(ended)?);
+        while let Some(joined) = self.tasks.join_next().await {
+            results.push(flatten_join_result(joined)?);
         }
         Ok(results)
     }
 
-    /// As [`Self::finish`], with a deadline. The error has the name.
+    /// Like [`Self::finish`], but with a timeout. The error includes `name`.
     pub async fn finish_within(self, deadline: Duration, name: &str) -> Result<Vec<T>> {
-        let ended = timeout(deadline, self.finish()).await;
-        ended.with_context(|| format!("{name} did not end within {deadline:?}"))?
+        let result = timeout(deadline, self.finish()).await;
+        result.with_context(|| format!("{name} did not end within {deadline:?}"))?
     }
 }
 
-fn outcome<T>(ended: Result<Result<T>, JoinError>) -> Result<T> {
-    ended.context("a client panicked")?
+fn flatten_join_result<T>(joined: Result<Result<T>, JoinError>) -> Result<T> {
+    joined.context("a client panicked")?
 }
 
-/// Deals the items to the clients, round robin. Each client works on one item at a time.
-pub async fn spread<I: Send, F: Future<Output = Result<()>> + Send>(
+/// Distributes the items among the clients, round-robin. Each client works on one item at a time.
+pub async fn distribute<I: Send, F: Future<Output = Result<()>> + Send>(
     clients: Vec<Client>,
     items: impl Iterator<Item = I> + Clone + Send + 'static,
     work: impl Fn(Client, I) -> F + Clone + Send + 'static,
 ) -> Result<()> {
     let count = clients.len();
     let mut workers = Workers::default();
-    for (first, client) in clients.into_iter().enumerate() {
-        let own = items.clone().skip(first).step_by(count);
+    for (index, client) in clients.into_iter().enumerate() {
+        let assigned_items = items.clone().skip(index).step_by(count);
         let work = work.clone();
         workers.spawn(async move {
-            for item in own {
+            for item in assigned_items {
                 work(client.clone(), item).await?;
             }
             Ok(())

@@ -18,76 +18,76 @@ use crate::{
 };
 
 /// Approximate number of pages repacked per commit.
-const STRETCH_PAGES: u64 = 512;
+const BATCH_PAGES: u64 = 512;
 /// Approximate number of pages surveyed per step.
 const SURVEY_PAGES: u64 = 4096;
 /// Maximum number of pages per read when reading adjacent leaves.
-const AHEAD_PAGES: u64 = 64;
-/// Leaves are repacked only if that frees at least `1 / GAIN_SHARE` of their pages.
-const GAIN_SHARE: u64 = 64;
+const READ_AHEAD_PAGES: u64 = 64;
+/// Leaves are repacked only if that frees at least `1 / MIN_GAIN_DIVISOR` of their pages.
+const MIN_GAIN_DIVISOR: u64 = 64;
 
 /// The leaves that are worth packing, and the progress of the search for them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Waste {
+pub(super) struct PackPlan {
     /// The survey's current position: the bucket index, and the key within that bucket.
     bucket: usize,
     from: Bytes,
-    stretches: VecDeque<Stretch>,
+    ranges: VecDeque<LeafRange>,
     /// Number of pages that would be freed by repacking all leaves found so far.
-    pub gain: u64,
+    pub reclaimable_pages: u64,
 }
 
 /// A range of adjacent leaves, identified by the first keys of its first and last leaf.
 #[derive(Clone, Debug)]
-struct Stretch {
+struct LeafRange {
     bucket: Bytes,
     first: Bytes,
     last: Bytes,
 }
 
-/// The part of a `Stretch` that is repacked in one commit. Its leaves are identified by their first keys.
-pub(super) struct Part {
+/// The part of a `LeafRange` that is repacked in one commit. Its leaves are identified by their first keys.
+pub(super) struct PackBatch {
     bucket: Bytes,
     pub keys: Vec<Bytes>,
-    /// The first key of the leaf that follows this part.
+    /// The first key of the leaf that follows this batch.
     next: Option<Bytes>,
 }
 
-impl Waste {
+impl PackPlan {
     /// Returns a completed survey that found nothing to repack.
-    pub(super) fn none() -> Waste {
-        Waste {
+    pub(super) fn none() -> PackPlan {
+        PackPlan {
             bucket: usize::MAX,
-            ..Waste::default()
+            ..PackPlan::default()
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.stretches.is_empty()
+        self.ranges.is_empty()
     }
 
     /// Surveys the next batch of leaves. Returns `true` when all buckets have been surveyed.
     pub(super) fn survey(&mut self, file: &PageFile, state: &State) -> Result<bool, BoltError> {
-        let mut read = 0;
-        while read < SURVEY_PAGES {
+        let mut pages_read = 0;
+        while pages_read < SURVEY_PAGES {
             let Some(bucket) = state.buckets.get(self.bucket) else {
                 return Ok(true);
             };
             let mut next = None;
             if let Some(branch) = LowestBranch::find(file, state, &bucket.root, &self.from)? {
-                let first = branch.page.child_of(&self.from);
+                let first = branch.page.child_index(&self.from);
                 let (leaves, pages, packed) = measure(file, state, &branch.page, first)?;
-                if pages.saturating_sub(packed) * GAIN_SHARE >= pages {
-                    let key = |place| Bytes::copy_from_slice(branch.page.key(place));
-                    self.stretches.push_back(Stretch {
+                if pages.saturating_sub(packed) * MIN_GAIN_DIVISOR >= pages {
+                    let key = |index| Bytes::copy_from_slice(branch.page.key(index));
+                    self.ranges.push_back(LeafRange {
                         bucket: bucket.name.clone(),
                         first: key(first),
                         last: key(first + leaves - 1),
                     });
-                    self.gain += pages - packed;
+                    self.reclaimable_pages += pages - packed;
                 }
                 next = branch.key_at(first + leaves);
-                read = read + pages;
+                pages_read = pages_read + pages;
             }
             self.bucket += usize::from(next.is_none());
             self.from = next.unwrap_or_default();
@@ -96,41 +96,41 @@ impl Waste {
     }
 
     /// Returns up to `leaves_max` leaves to repack next. The leaves may have been modified since they were surveyed.
-    pub(super) fn next_part(
+    pub(super) fn next_batch(
         &self,
         file: &PageFile,
         state: &State,
         leaves_max: usize,
-    ) -> Result<Option<Part>, BoltError> {
-        let Some(stretch) = self.stretches.front() else {
+    ) -> Result<Option<PackBatch>, BoltError> {
+        let Some(range) = self.ranges.front() else {
             return Ok(None);
         };
-        let mut part = Part {
-            bucket: stretch.bucket.clone(),
+        let mut batch = PackBatch {
+            bucket: range.bucket.clone(),
             keys: Vec::new(),
             next: None,
         };
-        if let Some(root) = state.root(&stretch.bucket)
-            && let Some(branch) = LowestBranch::find(file, state, root, &stretch.first)?
+        if let Some(root) = state.root(&range.bucket)
+            && let Some(branch) = LowestBranch::find(file, state, root, &range.first)?
         {
-            let first = branch.page.child_of(&stretch.first);
-            let places = (first..=branch.page.child_of(&stretch.last)).take(leaves_max);
-            part.keys = places.map(|place| branch.page.shared_key(place)).collect();
-            part.next = branch.key_at(first + part.keys.len());
+            let first = branch.page.child_index(&range.first);
+            let indexes = (first..=branch.page.child_index(&range.last)).take(leaves_max);
+            batch.keys = indexes.map(|index| branch.page.shared_key(index)).collect();
+            batch.next = branch.key_at(first + batch.keys.len());
         }
-        Ok(Some(part))
+        Ok(Some(batch))
     }
 
-    /// Advances past the leaves returned by [`Self::next_part`].
-    pub(super) fn pass(&mut self, part: Part) {
-        match (self.stretches.front_mut(), part.next) {
-            (Some(stretch), Some(next)) if next <= stretch.last => stretch.first = next,
-            _ => drop(self.stretches.pop_front()),
+    /// Advances past the leaves returned by [`Self::next_batch`].
+    pub(super) fn advance_past(&mut self, batch: PackBatch) {
+        match (self.ranges.front_mut(), batch.next) {
+            (Some(range), Some(next)) if next <= range.last => range.first = next,
+            _ => drop(self.ranges.pop_front()),
         }
     }
 }
 
-impl Part {
+impl PackBatch {
     /// Packs the leaves, and commits if that saves pages.
     pub(super) fn pack(
         &self,
@@ -156,13 +156,13 @@ fn measure(
 ) -> Result<(usize, u64, u64), BoltError> {
     let mut packer = Packer::new(file.page_size, true);
     let page_size = file.page_size;
-    let mut place = first;
+    let mut index = first;
     let mut pages = 0;
     let mut packed = 0;
-    while place < branch.len() && pages < STRETCH_PAGES {
-        let places = place..branch.len();
-        for leaf in file.load_children(branch, places, AHEAD_PAGES, state.high_water)? {
-            place = place + 1;
+    while index < branch.len() && pages < BATCH_PAGES {
+        let indexes = index..branch.len();
+        for leaf in file.load_children(branch, indexes, READ_AHEAD_PAGES, state.high_water)? {
+            index = index + 1;
             pages = pages + leaf.pages(page_size);
             let full = leaf
                 .elements()
@@ -172,7 +172,7 @@ fn measure(
     }
     let rest = packer.finish(false);
     packed += rest.map(|node| node.pages(page_size)).sum::<usize>();
-    Ok((place - first, pages, packed as u64))
+    Ok((index - first, pages, packed as u64))
 }
 
 /// A branch whose children are leaves.
@@ -196,23 +196,23 @@ impl LowestBranch {
         let mut page = file.page(*root, state.high_water)?;
         let mut next = None;
         while !page.is_leaf {
-            let place = page.child_of(key);
-            let child = file.page(page.child(place), state.high_water)?;
+            let index = page.child_index(key);
+            let child = file.page(page.child(index), state.high_water)?;
             if child.is_leaf {
                 return Ok(Some(LowestBranch { page, next }));
             }
-            if place + 1 < page.len() {
-                next = Some(page.shared_key(place + 1));
+            if index + 1 < page.len() {
+                next = Some(page.shared_key(index + 1));
             }
             page = child;
         }
         Ok(None)
     }
 
-    /// Returns the first key of the leaf at index `place`, or of the next branch if the index is past the end.
-    fn key_at(&self, place: usize) -> Option<Bytes> {
-        match place < self.page.len() {
-            true => Some(self.page.shared_key(place)),
+    /// Returns the first key of the leaf at index `index`, or of the next branch if the index is past the end.
+    fn key_at(&self, index: usize) -> Option<Bytes> {
+        match index < self.page.len() {
+            true => Some(self.page.shared_key(index)),
             false => self.next.clone(),
         }
     }

@@ -7,7 +7,8 @@ use std::{collections::HashMap, ops::Range};
 use bytes::Bytes;
 
 use crate::{
-    BoltError, commit::Transaction, damaged, database::commit_buckets, state::State, tree::Root,
+    BoltError, commit::Transaction, corrupt_page, database::commit_buckets, state::State,
+    tree::Root,
 };
 
 /// Approximate number of pages read per commit.
@@ -17,7 +18,7 @@ const MOVES_MAX: usize = 256;
 
 /// What to do with a leaf if there is no free space for it earlier in the file.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Blocked {
+pub(super) enum OnBlocked {
     Skip,
     /// Stop, and leave the leaf for the next commit.
     Stop,
@@ -41,13 +42,13 @@ pub(super) fn relocate(
     txn: &mut Transaction<'_>,
     before: &State,
     pages: &mut Range<u64>,
-    blocked: Blocked,
+    on_blocked: OnBlocked,
 ) -> Result<Option<State>, BoltError> {
     let mut moves = Moves::default();
-    let mut moves_list = false;
-    let mut read = 0;
-    while read < STEP_PAGES && moves.targets.len() < MOVES_MAX {
-        pages.start = txn.space().next_start(pages.start).unwrap_or(pages.end);
+    let mut moves_bucket_list = false;
+    let mut pages_read = 0;
+    while pages_read < STEP_PAGES && moves.targets.len() < MOVES_MAX {
+        pages.start = txn.freelist().next_start(pages.start).unwrap_or(pages.end);
         let number = pages.start;
         // Stop at a copy made by this transaction, because no branch points to it yet.
         if pages.is_empty() || moves.targets.values().any(|new| *new == Some(number)) {
@@ -55,22 +56,23 @@ pub(super) fn relocate(
         }
         let page = txn.read(number)?;
         let length = page.pages(txn.page_size());
-        let place = txn.space().place_for(length);
-        let is_of_list = txn.is_of_list(number);
-        let is_moved = match blocked {
-            _ if place < number => true,
-            Blocked::Skip => false,
-            Blocked::Evacuate(ceiling)
-                if read == 0 || place + length <= ceiling.max(txn.space().high_water()) =>
+        let destination = txn.freelist().find_free_run(length);
+        let is_bucket_list_page = txn.is_bucket_list_page(number);
+        let is_moved = match on_blocked {
+            _ if destination < number => true,
+            OnBlocked::Skip => false,
+            OnBlocked::Evacuate(ceiling)
+                if pages_read == 0
+                    || destination + length <= ceiling.max(txn.freelist().high_water()) =>
             {
                 true
             }
-            Blocked::Evacuate(_) | Blocked::Stop => break,
+            OnBlocked::Evacuate(_) | OnBlocked::Stop => break,
         };
         pages.start = number + length;
-        read = read + length;
-        if is_moved && is_of_list {
-            moves_list = true;
+        pages_read = pages_read + length;
+        if is_moved && is_bucket_list_page {
+            moves_bucket_list = true;
         } else if is_moved {
             let target = page.is_leaf.then(|| txn.copy(&page, &[])).transpose()?;
             moves.targets.insert(number, target);
@@ -78,7 +80,7 @@ pub(super) fn relocate(
             moves.keys.extend(first);
         }
     }
-    if moves.targets.is_empty() && !moves_list {
+    if moves.targets.is_empty() && !moves_bucket_list {
         return Ok(None);
     }
     moves.keys.sort_unstable();
@@ -88,8 +90,11 @@ pub(super) fn relocate(
             *root = relink(txn, *root, &moves.keys, &mut moves.targets)?;
         }
     }
-    if let Some(lost) = moves.targets.keys().min() {
-        return Err(damaged(*lost, "the page cannot be found by its first key"));
+    if let Some(unreachable_page) = moves.targets.keys().min() {
+        return Err(corrupt_page(
+            *unreachable_page,
+            "the page cannot be found by its first key",
+        ));
     }
     commit_buckets(txn, buckets).map(Some)
 }
@@ -111,12 +116,13 @@ fn relink(
     let page = txn.read(number)?;
     let mut children = Vec::new();
     while let Some(first) = keys.first().filter(|_| !page.is_leaf) {
-        let place = page.child_of(first);
-        let below;
-        (below, keys) = keys.split_at(keys.partition_point(|key| page.child_of(key) == place));
-        let child = relink(txn, page.child(place), below, targets)?;
-        if child != page.child(place) {
-            children.push((place, child));
+        let index = page.child_index(first);
+        let child_keys;
+        (child_keys, keys) =
+            keys.split_at(keys.partition_point(|key| page.child_index(key) == index));
+        let child = relink(txn, page.child(index), child_keys, targets)?;
+        if child != page.child(index) {
+            children.push((index, child));
         }
     }
     match is_moved || !children.is_empty() {

@@ -4,7 +4,7 @@ use std::{collections::HashMap, io, ops::Range, sync::Arc};
 
 use parking_lot::RwLock;
 
-use crate::{disk::Disk, file::PageFile, meta::meta, space::Space};
+use crate::{disk::Disk, file::PageFile, freelist::Freelist, meta::new_meta};
 
 /// The block size if there is no underlying file.
 const BLOCK_BYTES: usize = 4096;
@@ -12,7 +12,7 @@ const BLOCK_BYTES: usize = 4096;
 /// A temporary [`Disk`]. Nothing written to it is durable.
 pub struct Overlay {
     /// The underlying file and its free pages, which read as zeros.
-    source: Option<(Arc<PageFile>, Space)>,
+    source: Option<(Arc<PageFile>, Freelist)>,
     scratch: Box<dyn Disk>,
     block_bytes: usize,
     changes: RwLock<Changes>,
@@ -36,12 +36,12 @@ impl Overlay {
         }
     }
 
-    /// Creates an overlay that presents `file` as a database whose bucket list is at page `list`. `free` holds the
+    /// Creates an overlay that presents `file` as a database whose bucket list is at page `bucket_list`. `free` holds the
     /// pages that this database does not use, which read as zeros.
-    pub(super) fn over(
+    pub(super) fn with_source(
         file: Arc<PageFile>,
-        mut free: Space,
-        list: u64,
+        mut free: Freelist,
+        bucket_list: u64,
         scratch: Box<dyn Disk>,
     ) -> io::Result<Overlay> {
         let used = (0..free.high_water()).rfind(|page| !free.is_free(*page));
@@ -55,29 +55,36 @@ impl Overlay {
             ..Overlay::empty(scratch)
         };
         overlay.reserve(pages * block_bytes as u64)?;
-        overlay.write(0, &meta(block_bytes, list, pages, 2).render_both())?;
+        overlay.write(
+            0,
+            &new_meta(block_bytes, bucket_list, pages, 2).encode_both(),
+        )?;
         Ok(overlay)
     }
 
-    /// Splits `len` bytes at offset `at` on block boundaries. Yields the block, the offset within it, and the buffer
+    /// Splits `len` bytes at offset `file_offset` on block boundaries. Yields the block, the offset within it, and the buffer
     /// range.
-    fn pieces(&self, at: u64, len: usize) -> impl Iterator<Item = (u64, u64, Range<usize>)> {
+    fn split_into_blocks(
+        &self,
+        file_offset: u64,
+        len: usize,
+    ) -> impl Iterator<Item = (u64, u64, Range<usize>)> {
         let size = self.block_bytes as u64;
         let mut done = 0;
         std::iter::from_fn(move || {
-            let block = (at + done as u64) / size;
-            let within = (at + done as u64) % size;
-            let place = done..len.min(done + (size - within) as usize);
-            done = place.end;
-            (!place.is_empty()).then_some((block, within, place))
+            let block = (file_offset + done as u64) / size;
+            let block_offset = (file_offset + done as u64) % size;
+            let range = done..len.min(done + (size - block_offset) as usize);
+            done = range.end;
+            (!range.is_empty()).then_some((block, block_offset, range))
         })
     }
 
-    fn read_source(&self, block: u64, within: u64, buffer: &mut [u8]) -> io::Result<()> {
+    fn read_source(&self, block: u64, block_offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         match &self.source {
             Some((file, free)) if block < free.high_water() && !free.is_free(block) => {
-                let at = block * self.block_bytes as u64 + within;
-                file.disk.read(at, buffer)?;
+                let file_offset = block * self.block_bytes as u64 + block_offset;
+                file.disk.read(file_offset, buffer)?;
             }
             _ => buffer.fill(0),
         }
@@ -90,35 +97,39 @@ impl Disk for Overlay {
         Ok(self.changes.read().len)
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&self, file_offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let changes = self.changes.read();
-        if at.saturating_add(buffer.len() as u64) > changes.len {
+        if file_offset.saturating_add(buffer.len() as u64) > changes.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for (block, within, place) in self.pieces(at, buffer.len()) {
+        for (block, block_offset, range) in self.split_into_blocks(file_offset, buffer.len()) {
             match changes.blocks.get(&block) {
-                Some(offset) => self.scratch.read(offset + within, &mut buffer[place])?,
-                None => self.read_source(block, within, &mut buffer[place])?,
+                Some(offset) => self
+                    .scratch
+                    .read(offset + block_offset, &mut buffer[range])?,
+                None => self.read_source(block, block_offset, &mut buffer[range])?,
             }
         }
         Ok(())
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, file_offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut changes = self.changes.write();
-        for (block, within, place) in self.pieces(at, bytes.len()) {
+        for (block, block_offset, range) in self.split_into_blocks(file_offset, bytes.len()) {
             let next = (changes.blocks.len() * self.block_bytes) as u64;
             let offset = changes.blocks.get(&block).copied().unwrap_or(next);
-            if offset == next && place.len() < self.block_bytes {
+            if offset == next && range.len() < self.block_bytes {
                 let mut before = vec![0; self.block_bytes];
                 self.read_source(block, 0, &mut before)?;
-                self.scratch.write(offset, &before).map_err(final_error)?;
+                self.scratch
+                    .write(offset, &before)
+                    .map_err(non_retryable_error)?;
             }
-            let written = self.scratch.write(offset + within, &bytes[place]);
-            written.map_err(final_error)?;
+            let written = self.scratch.write(offset + block_offset, &bytes[range]);
+            written.map_err(non_retryable_error)?;
             changes.blocks.insert(block, offset);
         }
-        changes.len = changes.len.max(at + bytes.len() as u64);
+        changes.len = changes.len.max(file_offset + bytes.len() as u64);
         Ok(())
     }
 
@@ -141,6 +152,6 @@ impl Disk for Overlay {
 
 /// Wraps an error so that its kind is hidden. If the store recognized a full disk, it would wait for space, whereas a
 /// command-line tool must exit.
-fn final_error(error: io::Error) -> io::Error {
+fn non_retryable_error(error: io::Error) -> io::Error {
     io::Error::other(format!("cannot write the scratch file: {error}"))
 }

@@ -1,4 +1,5 @@
-//! The engine on a disk on which any call can fail. Afterwards the file holds the state before the batch or after it.
+//! Crash tests on a disk where any operation can fail. Afterwards, the file must hold the state from either before or
+//! after the batch.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +14,10 @@ use crate::{BoltError, BucketChanges, Change, Database, Edit, FileView, database
 const BUCKETS: [&[u8]; 3] = [b"key", b"meta", b"other"];
 
 type Rows = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
-/// A row of a bucket; without a value it is deleted.
+/// A change to a row of a bucket. A value of `None` deletes the row.
 type RandomChange = (usize, Vec<u8>, Option<Vec<u8>>);
 
-/// A batch like those of a store: new rows at the end, some deletes, and small rows that are overwritten.
+/// Generates a batch that resembles the store's: appended rows, some deletes, and overwrites of small rows.
 fn random_batch(random: &mut SmallRng, rows: &Rows, next: &mut u64) -> Vec<RandomChange> {
     let mut batch = Vec::new();
     for _ in 0..random.random_range(0..8) {
@@ -28,8 +29,10 @@ fn random_batch(random: &mut SmallRng, rows: &Rows, next: &mut u64) -> Vec<Rando
         };
         batch.push((0, next.to_be_bytes().to_vec(), Some(vec![*next as u8; len])));
     }
-    let share = random.random_range(0.0..0.4);
-    let deletes = rows.keys().filter(|_| random.random_bool(share));
+    let delete_probability = random.random_range(0.0..0.4);
+    let deletes = rows
+        .keys()
+        .filter(|_| random.random_bool(delete_probability));
     let mut deletes: Vec<RandomChange> = deletes
         .map(|(bucket, key)| (*bucket, key.clone(), None))
         .collect();
@@ -52,7 +55,7 @@ fn random_batch(random: &mut SmallRng, rows: &Rows, next: &mut u64) -> Vec<Rando
     batch
 }
 
-fn carry_out(rows: &mut Rows, batch: &[RandomChange]) {
+fn apply_to_model(rows: &mut Rows, batch: &[RandomChange]) {
     for (bucket, key, value) in batch {
         match value {
             Some(value) => rows.insert((*bucket, key.clone()), value.clone()),
@@ -71,25 +74,26 @@ fn commit(database: &Database, batch: &[RandomChange]) -> Result<(), BoltError> 
 }
 
 fn by_bucket(batch: &[RandomChange]) -> Vec<BucketChanges<'_>> {
-    // If a row changes twice, the later change counts.
+    // If a row changes twice, the later change wins.
     let last: BTreeMap<_, _> = batch
         .iter()
         .map(|(bucket, key, value)| ((*bucket, &key[..]), value.as_deref()))
         .collect();
     let changes = |wanted: usize| {
-        let mine = last.iter().filter(|((bucket, _), _)| *bucket == wanted);
-        mine.map(|(&(_, key), value)| Change {
-            key,
-            edit: value.map_or(Edit::Delete, Edit::Put),
-        })
-        .collect()
+        let bucket_changes = last.iter().filter(|((bucket, _), _)| *bucket == wanted);
+        bucket_changes
+            .map(|(&(_, key), value)| Change {
+                key,
+                edit: value.map_or(Edit::Delete, Edit::Put),
+            })
+            .collect()
     };
     (0..BUCKETS.len())
         .map(|bucket| (BUCKETS[bucket], changes(bucket)))
         .collect()
 }
 
-fn rows_of(view: &FileView) -> Rows {
+fn read_rows(view: &FileView) -> Rows {
     let mut rows = Rows::new();
     for (number, bucket) in BUCKETS.iter().enumerate() {
         let mut visit = |key: &[u8], value: &[u8]| {
@@ -102,74 +106,74 @@ fn rows_of(view: &FileView) -> Rows {
     rows
 }
 
-struct Outcome {
+struct FaultCounts {
     crashes: u32,
     errors: u32,
-    full: u32,
+    disk_full: u32,
 }
 
-/// Repeatedly commits random batches, injects faults and checks what is left.
-fn live_through(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Outcome, String> {
+/// Repeatedly commits random batches, injects faults and checks the data that survives.
+fn run_crash_cycles(seed: u64, page_size: usize, skips_syncs: bool) -> Result<FaultCounts, String> {
     let mut random = SmallRng::seed_from_u64(seed);
-    let mut outcome = Outcome {
+    let mut counts = FaultCounts {
         crashes: 0,
         errors: 0,
-        full: 0,
+        disk_full: 0,
     };
     let mut rows = Rows::new();
     let mut next = 0;
     let mut disk = SimulatedDisk::new(seed << 8, Vec::new());
     database::create(&disk, page_size).unwrap();
     // The state after a commit that failed; it may or may not be on the disk.
-    let mut open: Option<Rows> = None;
-    for life in 0..30 {
-        let database = Database::on(disk.clone(), 64 << 10)
-            .map_err(|error| format!("life {life}: {error}"))?;
+    let mut indeterminate: Option<Rows> = None;
+    for cycle in 0..30 {
+        let database = Database::with_disk(disk.clone(), 64 << 10)
+            .map_err(|error| format!("life {cycle}: {error}"))?;
         if skips_syncs {
             disk.skip_every_other_sync();
         }
-        let found = rows_of(&database.view());
-        if open.take().is_some_and(|after| after == found) {
+        let found = read_rows(&database.view());
+        if indeterminate.take().is_some_and(|after| after == found) {
             rows = found;
         } else if found != rows {
             return Err(format!(
-                "life {life}: {} rows, not {}",
+                "life {cycle}: {} rows, not {}",
                 found.len(),
                 rows.len()
             ));
         }
         let fault = match random.random_range(0..10) {
             0 => Fault::Error,
-            1 => Fault::Full,
+            1 => Fault::DiskFull,
             _ => Fault::PowerLoss,
         };
-        disk.plan(Some((random.random_range(1..25), fault)));
+        disk.schedule_fault(Some((random.random_range(1..25), fault)));
         let mut pinned: Vec<(FileView, Rows)> = Vec::new();
         for _ in 0..12 {
             let batch = random_batch(&mut random, &rows, &mut next);
             let mut after = rows.clone();
-            carry_out(&mut after, &batch);
+            apply_to_model(&mut after, &batch);
             match commit(&database, &batch) {
                 Ok(()) => rows = after,
                 Err(BoltError::Full) => {
-                    outcome.full += 1;
-                    assert_eq!(rows_of(&database.view()), rows);
-                    disk.plan(None);
+                    counts.disk_full += 1;
+                    assert_eq!(read_rows(&database.view()), rows);
+                    disk.schedule_fault(None);
                     commit(&database, &batch).map_err(|error| format!("again: {error}"))?;
                     rows = after;
                 }
                 Err(_) => {
                     assert!(matches!(commit(&database, &batch), Err(BoltError::Failed)));
-                    outcome.errors += 1;
-                    open = Some(after);
+                    counts.errors += 1;
+                    indeterminate = Some(after);
                     break;
                 }
             }
             if random.random_bool(0.2) {
-                // Opening a file checks all of it.
-                let copy = Database::on(SimulatedDisk::new(0, disk.content()), 0);
-                let copy = copy.map_err(|error| format!("life {life}, a copy: {error}"))?;
-                assert_eq!(rows_of(&copy.view()), rows);
+                // Opening a file validates all of it.
+                let copy = Database::with_disk(SimulatedDisk::new(0, disk.content()), 0);
+                let copy = copy.map_err(|error| format!("life {cycle}, a copy: {error}"))?;
+                assert_eq!(read_rows(&copy.view()), rows);
             }
             if random.random_bool(0.3) {
                 pinned.push((database.view(), rows.clone()));
@@ -178,47 +182,49 @@ fn live_through(seed: u64, page_size: usize, skips_syncs: bool) -> Result<Outcom
                 pinned.remove(0);
             }
             for (view, expected) in &pinned {
-                assert_eq!(&rows_of(view), expected, "a view has changed");
+                assert_eq!(&read_rows(view), expected, "a view has changed");
             }
         }
-        outcome.crashes += 1;
+        counts.crashes += 1;
         // The next process may rely on everything it can read, even if the power fails later.
         let killed = if random.random_bool(0.4) {
             disk.kill()
         } else {
             None
         };
-        disk = killed.unwrap_or_else(|| SimulatedDisk::new(seed << 8 | life, disk.survivor()));
+        disk = killed.unwrap_or_else(|| {
+            SimulatedDisk::new(seed << 8 | cycle, disk.content_after_power_loss())
+        });
     }
-    Ok(outcome)
+    Ok(counts)
 }
 
 #[test]
 fn a_crash_leaves_the_state_before_a_batch_or_after_it() {
-    let mut all = Outcome {
+    let mut total = FaultCounts {
         crashes: 0,
         errors: 0,
-        full: 0,
+        disk_full: 0,
     };
     for seed in 0..360 {
         let page_size = [1024, 4096, 4096, 16384][seed as usize % 4];
-        let outcome = live_through(seed, page_size, false);
-        let outcome = outcome.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        all.crashes += outcome.crashes;
-        all.errors += outcome.errors;
-        all.full += outcome.full;
+        let counts = run_crash_cycles(seed, page_size, false);
+        let counts = counts.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        total.crashes += counts.crashes;
+        total.errors += counts.errors;
+        total.disk_full += counts.disk_full;
     }
-    assert!(all.crashes >= 10_000, "{}", all.crashes);
+    assert!(total.crashes >= 10_000, "{}", total.crashes);
     assert!(
-        all.errors > 5000 && all.full > 100,
+        total.errors > 5000 && total.disk_full > 100,
         "{} {}",
-        all.errors,
-        all.full
+        total.errors,
+        total.disk_full
     );
 }
 
 #[test]
 fn the_first_sync_of_a_commit_is_necessary() {
-    let broken = (0..20).filter(|seed| live_through(*seed, 4096, true).is_err());
+    let broken = (0..20).filter(|seed| run_crash_cycles(*seed, 4096, true).is_err());
     assert!(broken.count() > 10);
 }

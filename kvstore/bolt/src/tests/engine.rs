@@ -1,4 +1,4 @@
-//! Free space is reused, views and images stay consistent, and files of Go are continued.
+//! Free space is reused, views and images stay consistent, and files written by etcd accept further commits.
 
 use std::{collections::BTreeMap, io::ErrorKind};
 
@@ -9,15 +9,15 @@ use super::{
         BoltError, Change, Database, Defragmentation, Edit, FileView,
         disk::{DatabaseFile, Disk},
     },
-    GO_3_4, GO_3_6, Rows, open, read_all, rows_of,
+    ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, Rows, open, read_all, read_rows,
     simulated::SimulatedDisk,
 };
 
 const CACHE_BYTES: usize = 1 << 20;
 
-pub(super) fn on(content: Vec<u8>) -> (SimulatedDisk, Database) {
+pub(super) fn open_simulated(content: Vec<u8>) -> (SimulatedDisk, Database) {
     let disk = SimulatedDisk::new(1, content);
-    let database = Database::on(disk.clone(), CACHE_BYTES).unwrap();
+    let database = Database::with_disk(disk.clone(), CACHE_BYTES).unwrap();
     (disk, database)
 }
 
@@ -43,51 +43,51 @@ pub(super) fn delete(database: &Database, keys: impl IntoIterator<Item = u32>) {
 }
 
 pub(super) fn rows(view: &FileView) -> Rows {
-    rows_of(view, b"key")
+    read_rows(view, b"key")
 }
 
-/// The rows of bucket `key` after the file was opened again, which checks all of it.
-fn reopened(content: &[u8]) -> Rows {
+/// Reopens the file, which validates all of it, and returns the rows of bucket `key`.
+fn rows_after_reopen(content: &[u8]) -> Rows {
     rows(&open(content).unwrap())
 }
 
 #[test]
 fn deletes_leave_full_pages_and_free_space() {
-    let (disk, database) = on(Vec::new());
+    let (disk, database) = open_simulated(Vec::new());
     for batch in 0..20 {
         put(
             &database,
             (batch * 1000..batch * 1000 + 1000).map(|key| (key, 200)),
         );
     }
-    let full = database.size_in_use();
-    assert!(full < 20_000 * 224 * 11 / 10, "{full}");
+    let size_before = database.size_in_use();
+    assert!(size_before < 20_000 * 224 * 11 / 10, "{size_before}");
     for batch in 0..20 {
         let keys = batch * 1000..batch * 1000 + 1000;
         delete(&database, keys.filter(|key| key % 5 != 0));
     }
-    let left = database.size_in_use();
-    assert!(left < full / 4, "{left} of {full}");
+    let remaining = database.size_in_use();
+    assert!(remaining < size_before / 4, "{remaining} of {size_before}");
     // Pages of deleted rows are reused before the file grows.
     let size = database.size();
     put(&database, (20_000..30_000).map(|key| (key, 200)));
     assert_eq!(database.size(), size);
-    assert_eq!(rows(&database.view()), reopened(&disk.content()));
+    assert_eq!(rows(&database.view()), rows_after_reopen(&disk.content()));
 }
 
 #[test]
-fn a_long_lived_view_keeps_only_its_own_pages() {
-    let (_, database) = on(Vec::new());
+fn a_long_lived_view_pins_only_its_own_pages() {
+    let (_, database) = open_simulated(Vec::new());
     put(&database, (0..2000).map(|key| (key, 200)));
     let view = database.view();
-    let seen = rows(&view);
+    let view_rows = rows(&view);
     let size = database.size();
     for round in 0..500 {
         put(&database, [(round % 50, 100), (5000 + round, 100)]);
     }
-    assert_eq!(rows(&view), seen);
-    let grown = database.size() - size;
-    assert!(grown < 600_000, "{grown}");
+    assert_eq!(rows(&view), view_rows);
+    let growth = database.size() - size;
+    assert!(growth < 600_000, "{growth}");
     drop(view);
     for _ in 0..4 {
         database.commit(&[]).unwrap();
@@ -96,8 +96,8 @@ fn a_long_lived_view_keeps_only_its_own_pages() {
 }
 
 #[test]
-fn a_defragmentation_changes_no_row_and_shortens_the_file_beside_writers_and_readers() {
-    let (disk, database) = on(Vec::new());
+fn defragmentation_preserves_rows_and_shrinks_the_file_during_reads_and_writes() {
+    let (disk, database) = open_simulated(Vec::new());
     put(
         &database,
         (0..30_000).map(|key| (key, 100 + key as usize % 200)),
@@ -106,7 +106,7 @@ fn a_defragmentation_changes_no_row_and_shortens_the_file_beside_writers_and_rea
     delete(&database, (0..30_000).filter(|key| key % 10 != 0));
     let before = (database.size(), disk.size().unwrap());
     let view = database.view();
-    let seen = rows(&view);
+    let view_rows = rows(&view);
     let mut progress = Defragmentation::default();
     let mut steps = 0;
     while !database.defragment(&mut progress).unwrap() {
@@ -114,7 +114,7 @@ fn a_defragmentation_changes_no_row_and_shortens_the_file_beside_writers_and_rea
         assert!(steps < 1000, "it has no end: {progress:?}");
         put(&database, [(40_000 + steps, 100)]);
     }
-    assert_eq!(rows(&view), seen);
+    assert_eq!(rows(&view), view_rows);
     drop(view);
     let mut progress = Defragmentation::default();
     while !database.defragment(&mut progress).unwrap() {}
@@ -123,16 +123,16 @@ fn a_defragmentation_changes_no_row_and_shortens_the_file_beside_writers_and_rea
     assert!(after.0 < before.0 / 4, "{after:?} of {before:?}");
     assert_eq!(after.0, after.1, "nothing is reserved behind the last page");
     assert!(after.0 < database.size_in_use() * 5 / 4);
-    let (known, new): (Rows, Rows) = rows(&database.view())
+    let (old_rows, new_rows): (Rows, Rows) = rows(&database.view())
         .into_iter()
         .partition(|(key, _)| key[..] < 40_000u32.to_be_bytes()[..]);
-    assert_eq!((known, new.len()), (seen, steps as usize));
-    assert_eq!(reopened(&disk.content()), rows(&database.view()));
+    assert_eq!((old_rows, new_rows.len()), (view_rows, steps as usize));
+    assert_eq!(rows_after_reopen(&disk.content()), rows(&database.view()));
 }
 
 #[test]
 fn a_defragmentation_frees_what_the_last_commit_has_deleted() {
-    let (_, database) = on(Vec::new());
+    let (_, database) = open_simulated(Vec::new());
     put(&database, (0..100).map(|key| (key, 100_000)));
     delete(&database, 0..100);
     let mut progress = Defragmentation::default();
@@ -141,8 +141,8 @@ fn a_defragmentation_frees_what_the_last_commit_has_deleted() {
 }
 
 #[test]
-fn an_image_is_the_file_as_it_was() {
-    let (disk, database) = on(Vec::new());
+fn an_image_is_unaffected_by_later_commits() {
+    let (disk, database) = open_simulated(Vec::new());
     put(&database, (0..3000).map(|key| (key, 300)));
     let view = database.view();
     let expected = rows(&view);
@@ -154,18 +154,18 @@ fn an_image_is_the_file_as_it_was() {
     while !database.defragment(&mut progress).unwrap() {}
     put(&database, (9000..9900).map(|key| (key, 1000)));
     view.read_image(5000, second).unwrap();
-    assert_eq!(reopened(&image), expected);
+    assert_eq!(rows_after_reopen(&image), expected);
     // The image can be opened and changed, although it ends with its last page.
-    let (_, copy) = on(image);
+    let (_, copy) = open_simulated(image);
     put(&copy, [(5000, 10)]);
     assert_eq!(rows(&copy.view()).len(), expected.len() + 1);
     drop(disk);
 }
 
 #[test]
-fn files_of_go_can_be_continued() {
-    for file in [GO_3_4, GO_3_6] {
-        let (disk, database) = on(file.to_vec());
+fn files_written_by_etcd_accept_further_commits() {
+    for file in [ETCD_3_4_DB, ETCD_3_6_SNAPSHOT] {
+        let (disk, database) = open_simulated(file.to_vec());
         let mut expected = read_all(file).unwrap();
         for _ in 0..5 {
             put(&database, [(1 << 31, 3000)]);
@@ -184,17 +184,17 @@ fn files_of_go_can_be_continued() {
 }
 
 #[test]
-fn invalid_rows_are_refused_and_change_nothing() {
-    let (_, database) = on(Vec::new());
+fn invalid_rows_are_rejected_and_change_nothing() {
+    let (_, database) = open_simulated(Vec::new());
     put(&database, [(1, 10)]);
     for key in [&[][..], &[7; 32_769]] {
         let edit = Edit::Put(b"value");
-        let refused = database.commit(&[(b"key", vec![Change { key, edit }])]);
-        assert!(matches!(refused, Err(BoltError::Row)));
+        let result = database.commit(&[(b"key", vec![Change { key, edit }])]);
+        assert!(matches!(result, Err(BoltError::Row)));
     }
-    let longest = vec![7; 32_768];
+    let max_len_key = vec![7; 32_768];
     let keys: Vec<_> = (0..20u8)
-        .map(|last| [&longest[..32_767], &[last]].concat())
+        .map(|last| [&max_len_key[..32_767], &[last]].concat())
         .collect();
     let changes = keys.iter().map(|key| Change {
         key,
@@ -205,22 +205,22 @@ fn invalid_rows_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn a_file_is_open_once_and_appears_whole() {
+fn a_file_is_locked_while_open_and_created_atomically() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
     let open = || Database::open(&path, CACHE_BYTES);
-    let held = open().unwrap();
-    put(&held, [(1, 10)]);
+    let database = open().unwrap();
+    put(&database, [(1, 10)]);
     assert!(matches!(open(), Err(BoltError::Locked)));
-    drop(held);
+    drop(database);
     assert_eq!(rows(&open().unwrap().view()).len(), 1);
-    let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
-    assert_eq!(left.len(), 1);
+    let entries: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
+    assert_eq!(entries.len(), 1);
 
     let garbage = dir.path().join("garbage");
     std::fs::write(&garbage, b"not a database at all".repeat(1000)).unwrap();
-    let refused = Database::open(&garbage, CACHE_BYTES);
-    assert!(matches!(refused, Err(BoltError::NoMeta)));
+    let result = Database::open(&garbage, CACHE_BYTES);
+    assert!(matches!(result, Err(BoltError::NoMeta)));
     let missing = DatabaseFile::open(&dir.path().join("missing"));
     let Err(BoltError::Io(error)) = missing else {
         panic!("there is no such file")
@@ -229,37 +229,37 @@ fn a_file_is_open_once_and_appears_whole() {
 }
 
 #[test]
-fn single_flipped_bits_are_found_or_harmless() {
-    let (disk, database) = on(Vec::new());
+fn single_bit_flips_are_detected_or_harmless() {
+    let (disk, database) = open_simulated(Vec::new());
     put(&database, (0..500).map(|key| (key, 100)));
     let content = disk.content();
     let expected = rows(&database.view());
-    let mut found = 0;
-    for at in (8192..database.size() as usize).step_by(97) {
+    let mut detected = 0;
+    for offset in (8192..database.size() as usize).step_by(97) {
         let mut flipped = content.clone();
-        flipped[at] ^= 1 << (at % 8);
-        match Database::on(SimulatedDisk::new(1, flipped), CACHE_BYTES) {
-            Ok(database) => assert_eq!(rows(&database.view()), expected, "byte {at}"),
-            Err(BoltError::Damaged { .. }) => found += 1,
-            Err(error) => panic!("byte {at}: {error}"),
+        flipped[offset] ^= 1 << (offset % 8);
+        match Database::with_disk(SimulatedDisk::new(1, flipped), CACHE_BYTES) {
+            Ok(database) => assert_eq!(rows(&database.view()), expected, "byte {offset}"),
+            Err(BoltError::Damaged { .. }) => detected += 1,
+            Err(error) => panic!("byte {offset}: {error}"),
         }
     }
-    assert!(found > 500, "{found}");
+    assert!(detected > 500, "{detected}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// A damaged file is refused, or it can be read and written. Both end in limited time.
+    /// A corrupt file is either rejected, or can be read and written. Neither case hangs.
     #[test]
-    fn any_change_of_a_real_file_opens_or_is_refused(
-        changes in proptest::collection::vec((8192usize..GO_3_4.len(), any::<u8>()), 1..6)
+    fn a_mutated_real_file_is_either_usable_or_rejected(
+        changes in proptest::collection::vec((8192usize..ETCD_3_4_DB.len(), any::<u8>()), 1..6)
     ) {
-        let mut file = GO_3_4.to_vec();
-        for (at, byte) in changes {
-            file[at] = byte;
+        let mut file = ETCD_3_4_DB.to_vec();
+        for (offset, byte) in changes {
+            file[offset] = byte;
         }
-        if let Ok(database) = Database::on(SimulatedDisk::new(1, file), CACHE_BYTES) {
+        if let Ok(database) = Database::with_disk(SimulatedDisk::new(1, file), CACHE_BYTES) {
             rows(&database.view());
             put(&database, [(7, 100)]);
         }
@@ -267,12 +267,12 @@ proptest! {
 
     /// Trees of many shapes, with long keys, long values and many deletes.
     #[test]
-    fn trees_hold_what_is_put_into_them(
+    fn trees_match_a_btree_map_model(
         batches in proptest::collection::vec(
             proptest::collection::vec((any::<u16>(), 0usize..3, proptest::option::of(0usize..5000)), 1..120), 1..8
         )
     ) {
-        let (disk, database) = on(Vec::new());
+        let (disk, database) = open_simulated(Vec::new());
         let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
         for batch in batches {
             let mut changes: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
@@ -295,7 +295,7 @@ proptest! {
             database.commit(&[(b"key", changes.collect())]).unwrap();
             let expected: Rows = model.clone().into_iter().collect();
             prop_assert_eq!(&rows(&database.view()), &expected);
-            prop_assert_eq!(&reopened(&disk.content()), &expected);
+            prop_assert_eq!(&rows_after_reopen(&disk.content()), &expected);
         }
     }
 }

@@ -1,13 +1,13 @@
-//! A checksum cannot get lost, and an image has only checked pages of its own state.
+//! A missing checksum is detected, and an image contains only validated pages of its own state.
 
 use super::{simulated::SimulatedDisk, *};
 use crate::disk::Disk;
 
 /// A database with short and long leaves, and with free pages that hold the byte 0xEE.
-fn used_database() -> (SimulatedDisk, Database) {
+fn database_with_stale_pages() -> (SimulatedDisk, Database) {
     let disk = SimulatedDisk::new(1, Vec::new());
-    let database = Database::on(disk.clone(), 1 << 20).unwrap();
-    let rows = many(150, |row| if row % 50 == 7 { 20_000 } else { 200 });
+    let database = Database::with_disk(disk.clone(), 1 << 20).unwrap();
+    let rows = numbered_rows(150, |row| if row % 50 == 7 { 20_000 } else { 200 });
     let old = rows.iter().map(|(key, _)| (key.clone(), vec![0xEE; 500]));
     for rows in [old.collect(), rows] {
         let changes = rows.iter().map(put).collect();
@@ -16,42 +16,45 @@ fn used_database() -> (SimulatedDisk, Database) {
     (disk, database)
 }
 
-fn read_in_pieces(view: &FileView, bytes: usize) -> Result<Vec<u8>, BoltError> {
+fn read_in_chunks(view: &FileView, chunk_size: usize) -> Result<Vec<u8>, BoltError> {
     let mut image = vec![1; view.image_len() as usize];
-    for (piece, buffer) in image.chunks_mut(bytes).enumerate() {
-        view.read_image((piece * bytes) as u64, buffer)?;
+    for (index, buffer) in image.chunks_mut(chunk_size).enumerate() {
+        view.read_image((index * chunk_size) as u64, buffer)?;
     }
     Ok(image)
 }
 
 #[test]
-fn no_lost_sector_or_page_passes_an_opening_or_an_image() {
-    let (disk, database) = used_database();
-    let image = image_of(&database.view());
-    let mut found = 0;
+fn a_lost_sector_or_page_is_detected_on_open_and_in_an_image() {
+    let (disk, database) = database_with_stale_pages();
+    let image = read_image(&database.view());
+    let mut detected = 0;
     for len in [512, 4096] {
-        for at in (2 * 4096..image.len()).step_by(len) {
-            let sound = &image[at..at + len];
+        for offset in (2 * 4096..image.len()).step_by(len) {
+            let original = &image[offset..offset + len];
             let zeros = vec![0; len];
-            if sound == zeros {
+            if original == zeros {
                 continue;
             }
-            disk.write(at as u64, &zeros).unwrap();
-            let opened = open(&disk.content()).map(drop);
-            let sent = read_in_pieces(&database.view(), 10_000).map(drop);
-            for outcome in [opened, sent] {
-                assert!(matches!(outcome, Err(BoltError::Damaged { .. })), "{at}");
+            disk.write(offset as u64, &zeros).unwrap();
+            let open_result = open(&disk.content()).map(drop);
+            let image_result = read_in_chunks(&database.view(), 10_000).map(drop);
+            for outcome in [open_result, image_result] {
+                assert!(
+                    matches!(outcome, Err(BoltError::Damaged { .. })),
+                    "{offset}"
+                );
             }
-            disk.write(at as u64, sound).unwrap();
-            found += 1;
+            disk.write(offset as u64, original).unwrap();
+            detected += 1;
         }
     }
-    assert!(found > 150, "{found}");
+    assert!(detected > 150, "{detected}");
 }
 
 #[test]
 fn an_older_page_with_a_valid_checksum_is_not_sent() {
-    let (disk, database) = used_database();
+    let (disk, database) = database_with_stale_pages();
     let view = database.view();
     let tree::Root::Tree(root) = view.state().buckets[0].root else {
         panic!("the bucket is too large to be inline");
@@ -64,20 +67,20 @@ fn an_older_page_with_a_valid_checksum_is_not_sent() {
         value: b"row",
         kind: node::Kind::Row,
     });
-    node.render_pages(number, 4096, &mut page);
+    node.encode_pages(number, 4096, &mut page);
     disk.write(number * 4096, &page).unwrap();
-    let sent = read_in_pieces(&view, 1 << 20);
-    assert!(matches!(sent, Err(BoltError::Damaged { page, .. }) if page == number));
+    let image_result = read_in_chunks(&view, 1 << 20);
+    assert!(matches!(image_result, Err(BoltError::Damaged { page, .. }) if page == number));
 }
 
 #[test]
 fn pages_with_a_checksum_and_without_a_gap_are_read_and_checked() {
-    let mut file = image_of(&used_database().1.view());
+    let mut file = read_image(&database_with_stale_pages().1.view());
     let expected = read_all(&file).unwrap();
-    each_page(&mut file, |page| {
+    for_each_page(&mut file, |page| {
         close_gap(page);
-        let (content, sum) = page.split_last_chunk_mut().unwrap();
-        *sum = crc32c::crc32c(content).to_le_bytes();
+        let (content, checksum) = page.split_last_chunk_mut().unwrap();
+        *checksum = crc32c::crc32c(content).to_le_bytes();
     });
     assert_eq!(read_all(&file).unwrap(), expected);
     let value = file.windows(100).position(|bytes| bytes == [7; 100]);
@@ -86,22 +89,25 @@ fn pages_with_a_checksum_and_without_a_gap_are_read_and_checked() {
 }
 
 #[test]
-fn an_image_has_no_row_of_another_state_however_it_is_read() {
-    let (disk, database) = used_database();
+fn an_image_has_no_stale_rows_for_any_chunk_size() {
+    let (disk, database) = database_with_stale_pages();
     let has_old_rows = |file: &[u8]| file.windows(8).any(|bytes| bytes == [0xEE; 8]);
     let view = database.view();
-    let image = image_of(&view);
+    let image = read_image(&view);
     assert!(has_old_rows(&disk.content()) && !has_old_rows(&image));
-    assert_eq!(read_all(&image).unwrap()[0].1, rows_of(&view, b"key"));
-    for bytes in [7, 1000, 4096, 4100, 3 * 4096, 50_000] {
-        assert!(read_in_pieces(&view, bytes).unwrap() == image, "{bytes}");
+    assert_eq!(read_all(&image).unwrap()[0].1, read_rows(&view, b"key"));
+    for chunk_size in [7, 1000, 4096, 4100, 3 * 4096, 50_000] {
+        assert!(
+            read_in_chunks(&view, chunk_size).unwrap() == image,
+            "{chunk_size}"
+        );
     }
 }
 
 #[test]
-fn images_of_go_files_have_all_their_rows() {
-    for file in [GO_3_4, GO_3_6, BULK] {
-        let image = read_in_pieces(&open(file).unwrap(), 5000).unwrap();
+fn images_of_etcd_files_have_all_their_rows() {
+    for file in [ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, BULK_REWRITTEN_DB] {
+        let image = read_in_chunks(&open(file).unwrap(), 5000).unwrap();
         assert_eq!(read_all(&image).unwrap(), read_all(file).unwrap());
     }
 }

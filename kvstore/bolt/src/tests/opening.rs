@@ -1,4 +1,4 @@
-//! Opening a file reads it once, prefetches what it reads, and passes on the rows of a bucket.
+//! Opening a file reads it once, prefetches what it reads, and passes the rows of a bucket to a visitor.
 
 use std::{collections::BTreeSet, io, ops::Range, sync::Arc};
 
@@ -6,26 +6,26 @@ use parking_lot::Mutex;
 use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use super::{
-    BULK, GO_3_4, GO_3_6, Rows,
+    BULK_REWRITTEN_DB, ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, Rows,
     engine::{delete, put, rows},
-    image_of, read_all,
+    read_all, read_image,
 };
 use crate::{
     BoltError, Database, UncheckedDatabase,
     disk::{Disk, MemoryDisk},
 };
 
-const PAGE: u64 = 4096;
+const PAGE_SIZE: u64 = 4096;
 
 /// A file without a page cache: a prefetched page is only kept until it is read.
 struct ColdDisk {
     file: MemoryDisk,
-    unreadable: Option<u64>,
-    traffic: Arc<Mutex<Traffic>>,
+    unreadable_page: Option<u64>,
+    stats: Arc<Mutex<IoStats>>,
 }
 
 #[derive(Default)]
-struct Traffic {
+struct IoStats {
     prefetched: BTreeSet<u64>,
     prefetched_max: usize,
     /// Bytes that came from the disk.
@@ -34,8 +34,8 @@ struct Traffic {
     waits: u64,
 }
 
-fn pages(at: u64, len: u64) -> Range<u64> {
-    at / PAGE..(at + len).div_ceil(PAGE)
+fn pages(offset: u64, len: u64) -> Range<u64> {
+    offset / PAGE_SIZE..(offset + len).div_ceil(PAGE_SIZE)
 }
 
 impl Disk for ColdDisk {
@@ -43,29 +43,30 @@ impl Disk for ColdDisk {
         self.file.size()
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let mut traffic = self.traffic.lock();
-        let pages = pages(at, buffer.len() as u64);
-        if self.unreadable.is_some_and(|page| pages.contains(&page)) {
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let mut stats = self.stats.lock();
+        let pages = pages(offset, buffer.len() as u64);
+        if self
+            .unreadable_page
+            .is_some_and(|page| pages.contains(&page))
+        {
             return Err(io::Error::other("bad sector"));
         }
-        let missed = pages
-            .filter(|page| !traffic.prefetched.remove(page))
-            .count();
-        traffic.bytes += missed as u64 * PAGE;
-        traffic.waits += u64::from(missed > 0);
-        self.file.read(at, buffer)
+        let missed = pages.filter(|page| !stats.prefetched.remove(page)).count();
+        stats.bytes += missed as u64 * PAGE_SIZE;
+        stats.waits += u64::from(missed > 0);
+        self.file.read(offset, buffer)
     }
 
-    fn prefetch(&self, at: u64, len: u64) {
-        let mut traffic = self.traffic.lock();
-        traffic.bytes += len;
-        traffic.prefetched.extend(pages(at, len));
-        traffic.prefetched_max = traffic.prefetched_max.max(traffic.prefetched.len());
+    fn prefetch(&self, offset: u64, len: u64) {
+        let mut stats = self.stats.lock();
+        stats.bytes += len;
+        stats.prefetched.extend(pages(offset, len));
+        stats.prefetched_max = stats.prefetched_max.max(stats.prefetched.len());
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.write(at, bytes)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file.write(offset, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -84,27 +85,27 @@ impl Disk for ColdDisk {
 fn open_cold(
     content: &[u8],
     bucket: &[u8],
-    unreadable: Option<u64>,
-) -> Result<(Rows, Traffic), BoltError> {
-    let traffic = Arc::<Mutex<Traffic>>::default();
+    unreadable_page: Option<u64>,
+) -> Result<(Rows, IoStats), BoltError> {
+    let stats = Arc::<Mutex<IoStats>>::default();
     let mut rows = Vec::new();
     let disk = ColdDisk {
         file: MemoryDisk::new(content.to_vec()),
-        unreadable,
-        traffic: traffic.clone(),
+        unreadable_page,
+        stats: stats.clone(),
     };
     let mut visit = |key: &[u8], value: &[u8]| rows.push((key.to_vec(), value.to_vec()));
-    UncheckedDatabase::on(disk, 0)?.check_with(bucket, &mut visit)?;
-    Ok((rows, std::mem::take(&mut *traffic.lock())))
+    UncheckedDatabase::with_disk(disk, 0)?.check_with(bucket, &mut visit)?;
+    Ok((rows, std::mem::take(&mut *stats.lock())))
 }
 
-fn empty() -> Database {
-    Database::on(MemoryDisk::default(), 1 << 20).unwrap()
+fn empty_database() -> Database {
+    Database::with_disk(MemoryDisk::default(), 1 << 20).unwrap()
 }
 
 #[test]
 fn every_row_of_the_chosen_bucket_is_visited_in_order() {
-    for file in [GO_3_4, GO_3_6, BULK] {
+    for file in [ETCD_3_4_DB, ETCD_3_6_SNAPSHOT, BULK_REWRITTEN_DB] {
         for (bucket, expected) in read_all(file).unwrap() {
             assert!(open_cold(file, &bucket, None).unwrap().0 == expected);
         }
@@ -113,9 +114,9 @@ fn every_row_of_the_chosen_bucket_is_visited_in_order() {
 }
 
 #[test]
-fn an_aged_file_is_read_once_and_ahead_of_time() {
+fn an_aged_file_is_prefetched_and_read_once() {
     for (lengths, count) in [(1200..1201, 12_000), (0..30_000, 1000)] {
-        let database = empty();
+        let database = empty_database();
         let mut random = SmallRng::seed_from_u64(1);
         let mut live = Vec::new();
         let mut next = 0;
@@ -129,33 +130,33 @@ fn an_aged_file_is_read_once_and_ahead_of_time() {
             );
             delete(&database, live.extract_if(.., |_| random.random_bool(0.04)));
         }
-        let (visited, traffic) = open_cold(&image_of(&database.view()), b"key", None).unwrap();
+        let (visited, stats) = open_cold(&read_image(&database.view()), b"key", None).unwrap();
         assert!(visited == rows(&database.view()));
-        let read = traffic.bytes;
+        let bytes_read = stats.bytes;
         let size = database.size();
-        assert!(read <= size * 102 / 100, "{read} of {size}");
-        assert!(traffic.waits <= 16, "{}", traffic.waits);
-        assert!(traffic.prefetched_max as u64 * PAGE <= 11 << 20);
+        assert!(bytes_read <= size * 102 / 100, "{bytes_read} of {size}");
+        assert!(stats.waits <= 16, "{}", stats.waits);
+        assert!(stats.prefetched_max as u64 * PAGE_SIZE <= 11 << 20);
     }
 }
 
 #[test]
 fn most_of_a_sparse_file_is_not_read() {
-    let database = empty();
+    let database = empty_database();
     put(&database, (0..8000).map(|key| (key, 4000)));
     delete(&database, (0..8000).filter(|key| key % 40 != 0));
-    let (visited, traffic) = open_cold(&image_of(&database.view()), b"key", None).unwrap();
+    let (visited, stats) = open_cold(&read_image(&database.view()), b"key", None).unwrap();
     assert_eq!(visited.len(), 200);
-    assert!(traffic.bytes < database.size() / 3, "{}", traffic.bytes);
+    assert!(stats.bytes < database.size() / 3, "{}", stats.bytes);
 }
 
 #[test]
 fn a_bad_sector_only_matters_in_a_page_that_is_in_use() {
-    let database = empty();
+    let database = empty_database();
     put(&database, (1..40).map(|key| (key, 4000)));
     delete(&database, 10..20);
-    let image = image_of(&database.view());
-    for (content, page) in image.chunks(PAGE as usize).zip(0..).skip(2) {
+    let image = read_image(&database.view());
+    for (content, page) in image.chunks(PAGE_SIZE as usize).zip(0..).skip(2) {
         let is_free = content.iter().all(|byte| *byte == 0);
         match open_cold(&image, b"key", Some(page)) {
             Ok((visited, _)) => assert!(is_free && visited.len() == 29, "page {page}"),
@@ -166,8 +167,9 @@ fn a_bad_sector_only_matters_in_a_page_that_is_in_use() {
 
 #[test]
 fn opening_leaves_the_cache_empty() {
-    let database = empty();
+    let database = empty_database();
     put(&database, (0..1000).map(|key| (key, 4000)));
-    let opened = Database::on(MemoryDisk::new(image_of(&database.view())), 64 << 20).unwrap();
-    assert!((0..opened.size() / PAGE).all(|page| opened.file.cache.get(page).is_none()));
+    let opened =
+        Database::with_disk(MemoryDisk::new(read_image(&database.view())), 64 << 20).unwrap();
+    assert!((0..opened.size() / PAGE_SIZE).all(|page| opened.file.cache.get(page).is_none()));
 }

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     engine::{delete, put, rows},
-    image_of, without_checksums,
+    read_image, without_checksums,
 };
 use crate::{
     BoltError, Database, Defragmentation, FileView,
@@ -21,9 +21,9 @@ use crate::{
     tree::Root,
 };
 
-const PAGE: usize = 4096;
+const PAGE_SIZE: usize = 4096;
 const CACHE_BYTES: usize = 16 << 20;
-const SMALL: usize = 100;
+const SMALL_VALUE_BYTES: usize = 100;
 
 /// An in-memory file that counts its reads. Clones share the file and the counters.
 #[derive(Clone, Default)]
@@ -46,7 +46,10 @@ impl CountingDisk {
             Arc::new((MemoryDisk::new(content), 0.into(), 0.into())),
             Arc::default(),
         );
-        (disk.clone(), Database::on(disk, CACHE_BYTES).unwrap())
+        (
+            disk.clone(),
+            Database::with_disk(disk, CACHE_BYTES).unwrap(),
+        )
     }
 
     fn cost(&self, work: impl FnOnce()) -> Cost {
@@ -65,21 +68,21 @@ impl Disk for CountingDisk {
         self.0.0.size()
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let (file, reads, bytes) = &*self.0;
-        if !self.1.lock().contains(&at) {
+        if !self.1.lock().contains(&offset) {
             reads.fetch_add(1, Relaxed);
             bytes.fetch_add(buffer.len(), Relaxed);
         }
-        file.read(at, buffer)
+        file.read(offset, buffer)
     }
 
-    fn prefetch(&self, at: u64, _len: u64) {
-        self.1.lock().push(at);
+    fn prefetch(&self, offset: u64, _len: u64) {
+        self.1.lock().push(offset);
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.0.write(at, bytes)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.0.write(offset, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -96,7 +99,7 @@ impl Disk for CountingDisk {
 }
 
 /// The value that [`put`] writes.
-fn value_of((key, length): (u32, usize)) -> Vec<u8> {
+fn expected_value((key, length): (u32, usize)) -> Vec<u8> {
     vec![key as u8; length]
 }
 
@@ -106,7 +109,7 @@ fn list(view: &FileView, wanted: &[(u32, usize)]) -> Result<(), BoltError> {
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let mut next = 0;
     view.get_each(b"key", &keys, &mut |index, value| {
-        assert!(index == next && value == value_of(wanted[index]));
+        assert!(index == next && value == expected_value(wanted[index]));
         next += 1;
         ControlFlow::Continue(())
     })?;
@@ -124,58 +127,59 @@ fn scan_one(view: &FileView, row: (u32, usize)) -> Result<(), BoltError> {
         found.push((key.to_vec(), value.to_vec()));
         ControlFlow::Continue(())
     })?;
-    assert!(found == [(from.to_vec(), value_of(row))]);
+    assert!(found == [(from.to_vec(), expected_value(row))]);
     Ok(())
 }
 
 fn get(view: &FileView, row: (u32, usize)) -> Result<(), BoltError> {
     let value = view.get(b"key", &row.0.to_be_bytes())?;
-    assert!(value.unwrap() == value_of(row));
+    assert!(value.unwrap() == expected_value(row));
     Ok(())
 }
 
-/// Bounds the bytes read by point reads, short scans, lists and a full scan. `all` holds every key and value length.
+/// Asserts upper bounds on the bytes read by point reads, short scans, lists and a full scan. `all_rows` holds every
+/// key and value length.
 pub(super) fn assert_reads_are_proportional(
     (disk, database): (&CountingDisk, &Database),
-    all: &[(u32, usize)],
-    what: &str,
+    all_rows: &[(u32, usize)],
+    case: &str,
 ) {
     let view = &database.view();
-    let leaf_max = |length: usize| (8 * length).max(4 * PAGE);
+    let leaf_max = |length: usize| (8 * length).max(4 * PAGE_SIZE);
     // Branches may not be cached yet.
-    let branches = 3 * PAGE;
+    let branches = 3 * PAGE_SIZE;
     // An odd step samples both sizes if they alternate.
-    for &row in all.iter().step_by((all.len() / 16) | 1) {
+    for &row in all_rows.iter().step_by((all_rows.len() / 16) | 1) {
         for read in [get, scan_one] {
             let cost = disk.cost(|| read(view, row).unwrap());
             let limit = leaf_max(row.1) + branches;
-            assert!(cost.bytes <= limit, "{what}: {row:?}, {cost:?}");
+            assert!(cost.bytes <= limit, "{case}: {row:?}, {cost:?}");
         }
     }
-    let mut smaller = all.to_vec();
+    let mut smaller = all_rows.to_vec();
     smaller.sort_by_key(|row| row.1);
-    smaller.truncate(all.len() / 2);
+    smaller.truncate(all_rows.len() / 2);
     smaller.sort_unstable();
     let cost = disk.cost(|| list(view, &smaller).unwrap());
-    let limit: usize = smaller.iter().map(|row| leaf_max(row.1) + PAGE).sum();
-    assert!(cost.bytes <= limit + branches, "{what}: {cost:?}, {limit}");
+    let limit: usize = smaller.iter().map(|row| leaf_max(row.1) + PAGE_SIZE).sum();
+    assert!(cost.bytes <= limit + branches, "{case}: {cost:?}, {limit}");
 
-    let cost = disk.cost(|| assert_eq!(rows(view).len(), all.len()));
+    let cost = disk.cost(|| assert_eq!(rows(view).len(), all_rows.len()));
     let in_use = database.size_in_use() as usize;
-    assert!(cost.bytes <= 2 * in_use, "{what}: {cost:?} of {in_use}");
+    assert!(cost.bytes <= 2 * in_use, "{case}: {cost:?} of {in_use}");
 }
 
 /// Builds a file in which every leaf has `leaf_rows` rows and no checksum. bbolt keeps two to four rows in a leaf,
 /// however large they are.
-fn file_of_bbolt(all: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
+fn bbolt_style_file(all_rows: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
     let (_, database) = CountingDisk::open(Vec::new());
     let committed = database.transact(|txn, before| {
         let mut branch = Node::default();
-        for rows in all.chunks(leaf_rows) {
+        for rows in all_rows.chunks(leaf_rows) {
             let mut leaf = Node::default();
             for row in rows {
                 let key = &row.0.to_be_bytes();
-                let value = &value_of(*row);
+                let value = &expected_value(*row);
                 let kind = Kind::Row;
                 leaf.push(Element { key, value, kind });
             }
@@ -190,7 +194,7 @@ fn file_of_bbolt(all: &[(u32, usize)], leaf_rows: usize) -> Vec<u8> {
         commit_buckets(txn, buckets).map(Some)
     });
     committed.unwrap();
-    without_checksums(image_of(&database.view()))
+    without_checksums(read_image(&database.view()))
 }
 
 fn alternating(lengths: [usize; 2], pairs: u32) -> Vec<(u32, usize)> {
@@ -200,27 +204,35 @@ fn alternating(lengths: [usize; 2], pairs: u32) -> Vec<(u32, usize)> {
 #[test]
 fn small_rows_are_read_without_their_large_neighbours() {
     for (large, pairs) in [(5000, 60), (20_000, 40), (150_000, 12), (1_400_000, 4)] {
-        for lengths in [[SMALL, large], [large, SMALL]] {
-            let all = alternating(lengths, pairs);
+        for lengths in [[SMALL_VALUE_BYTES, large], [large, SMALL_VALUE_BYTES]] {
+            let all_rows = alternating(lengths, pairs);
             let (disk, database) = CountingDisk::open(Vec::new());
-            all.chunks(6).for_each(|rows| put(&database, rows.to_vec()));
-            let reopened = CountingDisk::open(image_of(&database.view()));
+            all_rows
+                .chunks(6)
+                .for_each(|rows| put(&database, rows.to_vec()));
+            let reopened = CountingDisk::open(read_image(&database.view()));
             let files = [
                 ("written", (disk, database)),
                 ("reopened", reopened),
-                ("bbolt, 2 rows", CountingDisk::open(file_of_bbolt(&all, 2))),
-                ("bbolt, 4 rows", CountingDisk::open(file_of_bbolt(&all, 4))),
+                (
+                    "bbolt, 2 rows",
+                    CountingDisk::open(bbolt_style_file(&all_rows, 2)),
+                ),
+                (
+                    "bbolt, 4 rows",
+                    CountingDisk::open(bbolt_style_file(&all_rows, 4)),
+                ),
             ];
             for (name, (disk, database)) in &files {
-                let what = format!("{lengths:?}, {name}");
-                assert_reads_are_proportional((disk, database), &all, &what);
+                let case = format!("{lengths:?}, {name}");
+                assert_reads_are_proportional((disk, database), &all_rows, &case);
 
-                let (gone, left) = all.split_at(all.len() / 4 * 2);
-                delete(database, gone.iter().map(|row| row.0));
+                let (deleted, remaining) = all_rows.split_at(all_rows.len() / 4 * 2);
+                delete(database, deleted.iter().map(|row| row.0));
                 let mut progress = Defragmentation::default();
                 while !database.defragment(&mut progress).unwrap() {}
-                let what = format!("{what}, defragmented");
-                assert_reads_are_proportional((disk, database), left, &what);
+                let case = format!("{case}, defragmented");
+                assert_reads_are_proportional((disk, database), remaining, &case);
             }
         }
     }
@@ -228,36 +240,42 @@ fn small_rows_are_read_without_their_large_neighbours() {
 
 #[test]
 fn a_small_row_in_a_long_leaf_takes_one_read_of_its_own_length() {
-    let all = alternating([SMALL, 150_000], 4);
-    let (disk, database) = CountingDisk::open(file_of_bbolt(&all, 4));
+    let all_rows = alternating([SMALL_VALUE_BYTES, 150_000], 4);
+    let (disk, database) = CountingDisk::open(bbolt_style_file(&all_rows, 4));
     let view = &database.view();
-    get(view, all[0]).unwrap();
-    let cost = disk.cost(|| list(view, &[all[0], all[2], all[6]]).unwrap());
-    assert_eq!((cost.reads, cost.bytes), (3, 3 * SMALL));
+    get(view, all_rows[0]).unwrap();
+    let cost = disk.cost(|| list(view, &[all_rows[0], all_rows[2], all_rows[6]]).unwrap());
+    assert_eq!((cost.reads, cost.bytes), (3, 3 * SMALL_VALUE_BYTES));
 }
 
 #[test]
 fn a_list_takes_no_more_reads_than_a_scan_of_the_same_rows() {
     let uniform = |length, pairs| alternating([length; 2], pairs);
-    let mixed = alternating([SMALL, 150_000], 8);
-    for all in [
-        uniform(SMALL, 5000),
+    let mixed = alternating([SMALL_VALUE_BYTES, 150_000], 8);
+    for all_rows in [
+        uniform(SMALL_VALUE_BYTES, 5000),
         uniform(1000, 500),
         uniform(30_000, 20),
         mixed,
     ] {
         let (disk, database) = CountingDisk::open(Vec::new());
-        put(&database, all.iter().copied());
+        put(&database, all_rows.iter().copied());
         let view = &database.view();
-        let scanned = disk.cost(|| drop(rows(view)));
-        let listed = disk.cost(|| list(view, &all).unwrap());
-        assert!(listed.reads <= scanned.reads, "{listed:?} {scanned:?}");
-        assert!(listed.bytes <= scanned.bytes, "{listed:?} {scanned:?}");
+        let scan_cost = disk.cost(|| drop(rows(view)));
+        let list_cost = disk.cost(|| list(view, &all_rows).unwrap());
+        assert!(
+            list_cost.reads <= scan_cost.reads,
+            "{list_cost:?} {scan_cost:?}"
+        );
+        assert!(
+            list_cost.bytes <= scan_cost.bytes,
+            "{list_cost:?} {scan_cost:?}"
+        );
     }
 }
 
 #[test]
-fn a_lookup_skips_missing_keys_repeats_duplicates_and_stops_when_told() {
+fn a_lookup_skips_missing_keys_repeats_duplicates_and_stops_on_break() {
     for length in [10, 3000, 50_000] {
         let (_, database) = CountingDisk::open(Vec::new());
         put(
@@ -284,14 +302,16 @@ fn a_lookup_skips_missing_keys_repeats_duplicates_and_stops_when_told() {
 
 #[test]
 fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
-    let all = [(1, SMALL), (2, 150_000)];
-    for row in all {
+    let all_rows = [(1, SMALL_VALUE_BYTES), (2, 150_000)];
+    for row in all_rows {
         let (disk, database) = CountingDisk::open(Vec::new());
-        put(&database, all);
+        put(&database, all_rows);
         let view = &database.view();
-        let value = value_of((row.0, SMALL));
-        let at = image_of(view).windows(SMALL).position(|at| at == value);
-        disk.write(at.unwrap() as u64 + 50, &[0xff]).unwrap();
+        let value = expected_value((row.0, SMALL_VALUE_BYTES));
+        let offset = read_image(view)
+            .windows(SMALL_VALUE_BYTES)
+            .position(|offset| offset == value);
+        disk.write(offset.unwrap() as u64 + 50, &[0xff]).unwrap();
         for outcome in [get(view, row), scan_one(view, row), list(view, &[row])] {
             assert!(matches!(outcome, Err(BoltError::Damaged { .. })), "{row:?}");
         }
@@ -301,12 +321,16 @@ fn a_corrupt_value_in_a_long_leaf_is_never_returned() {
 #[test]
 fn an_outline_does_not_outlive_its_leaf() {
     let (_, database) = CountingDisk::open(Vec::new());
-    // Leaves with and without an outline take turns on the same pages.
+    // Leaves with and without an outline alternately occupy the same pages.
     for round in 0..40 {
-        let first = if round % 3 == 0 { 20_000 } else { SMALL };
-        let all = [(1, first + round), (2, 40_000 - first)];
-        put(&database, all);
-        for row in all {
+        let first = if round % 3 == 0 {
+            20_000
+        } else {
+            SMALL_VALUE_BYTES
+        };
+        let all_rows = [(1, first + round), (2, 40_000 - first)];
+        put(&database, all_rows);
+        for row in all_rows {
             get(&database.view(), row).unwrap();
         }
     }
@@ -315,14 +339,14 @@ fn an_outline_does_not_outlive_its_leaf() {
 #[test]
 fn a_prefetch_covers_the_leaves_of_its_keys_without_waiting_for_them() {
     let (disk, database) = CountingDisk::open(Vec::new());
-    put(&database, (0..20_000).map(|key| (key, SMALL)));
+    put(&database, (0..20_000).map(|key| (key, SMALL_VALUE_BYTES)));
     let view = database.view();
     let wanted = (0..20_000).step_by(200);
     let keys: Vec<_> = wanted.clone().map(u32::to_be_bytes).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     let cost = disk.cost(|| view.prefetch(b"key", &keys).unwrap());
     assert!(cost.reads < 10, "{cost:?}");
-    let cost = disk.cost(|| wanted.for_each(|key| get(&view, (key, SMALL)).unwrap()));
+    let cost = disk.cost(|| wanted.for_each(|key| get(&view, (key, SMALL_VALUE_BYTES)).unwrap()));
     assert_eq!(cost.reads, 0);
 }
 
@@ -343,8 +367,8 @@ fn scattered_deletes_rewrite_few_of_their_neighbours() {
         let read = disk.cost(|| delete(&database, (0..3000).step_by(50))).bytes;
         // The file has no free pages, so it grows by what is written.
         let written = database.size() as usize - size;
-        let branches = size / 100 + 3 * PAGE;
-        let limit = 60 * leaf_pages * PAGE + branches;
+        let branches = size / 100 + 3 * PAGE_SIZE;
+        let limit = 60 * leaf_pages * PAGE_SIZE + branches;
         assert!(read.max(written) <= limit, "{length}: {read}, {written}");
         assert!(read <= size * 3 / 10, "{length}: {read} of {size}");
     }

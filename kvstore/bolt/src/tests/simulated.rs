@@ -1,7 +1,7 @@
-//! A disk in memory with simulated crashes and errors, reproducible by a seed.
+//! An in-memory disk with simulated crashes and errors, reproducible from a seed.
 //!
-//! Writes are visible at once, but durable only after a sync. After a power loss, each 512-byte sector has any of the
-//! versions written since, and the file any of its lengths.
+//! Writes are visible immediately, but durable only after a sync. After a power loss, each 512-byte sector may hold any
+//! version that it has had since the last sync, and the file may have any of its lengths since then.
 
 use std::{
     collections::BTreeMap,
@@ -13,18 +13,18 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 
 use crate::disk::Disk;
 
-const SECTOR: usize = 512;
+const SECTOR_SIZE: usize = 512;
 
-/// What goes wrong.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Fault {
-    /// The power fails during the call.
+    /// The power fails during the operation.
     PowerLoss,
-    /// The call fails, perhaps half done. Later calls work. Data that a failed sync did not write is silently lost, as
-    /// on Linux.
+    /// The operation fails, possibly after taking partial effect. Later operations succeed. Data that a failed sync did
+    /// not write is silently lost, as on Linux.
     Error,
-    /// The disk is full until the plan changes.
-    Full,
+    /// The disk is full until the fault is cleared or replaced.
+    DiskFull,
 }
 
 /// The simulated disk. Clones share it.
@@ -35,12 +35,12 @@ struct State {
     content: Vec<u8>,
     durable: Vec<u8>,
     /// The versions of each sector since the last sync, oldest first.
-    versions: BTreeMap<usize, Vec<[u8; SECTOR]>>,
+    versions: BTreeMap<usize, Vec<[u8; SECTOR_SIZE]>>,
     lengths: Vec<usize>,
     random: SmallRng,
-    calls: u64,
-    plan: Option<(u64, Fault)>,
-    has_stopped: bool,
+    operations: u64,
+    scheduled_fault: Option<(u64, Fault)>,
+    has_lost_power: bool,
     /// Whether every other sync does nothing, which affects the first one of each commit.
     skips_syncs: bool,
     syncs: u64,
@@ -54,9 +54,9 @@ impl SimulatedDisk {
             versions: BTreeMap::new(),
             lengths: Vec::new(),
             random: SmallRng::seed_from_u64(seed),
-            calls: 0,
-            plan: None,
-            has_stopped: false,
+            operations: 0,
+            scheduled_fault: None,
+            has_lost_power: false,
             skips_syncs: false,
             syncs: 0,
         })))
@@ -66,21 +66,22 @@ impl SimulatedDisk {
         self.0.lock().unwrap()
     }
 
-    /// Plans a fault for the `calls`-th call from now, or none.
-    pub(super) fn plan(&self, fault: Option<(u64, Fault)>) {
+    /// Schedules a fault for the n-th operation from now. `None` clears the scheduled fault.
+    pub(super) fn schedule_fault(&self, fault: Option<(u64, Fault)>) {
         let mut state = self.lock();
-        state.plan = fault.map(|(calls, fault)| (state.calls + calls, fault));
+        state.scheduled_fault =
+            fault.map(|(operations, fault)| (state.operations + operations, fault));
     }
 
-    /// From now on, every other sync does nothing, beginning with the next.
+    /// Makes every other sync a no-op, starting with the next one.
     pub(super) fn skip_every_other_sync(&self) {
         let mut state = self.lock();
         state.skips_syncs = true;
         state.syncs = 0;
     }
 
-    /// Simulates the kill of the process: the next process sees all writes, but a power loss may still undo those that
-    /// were not synced. `None` if the power has failed already.
+    /// Simulates killing the process: the next process sees all writes, but a power loss may still undo those that were
+    /// not synced. Returns `None` if the power has already failed.
     pub(super) fn kill(&self) -> Option<SimulatedDisk> {
         let mut state = self.lock();
         let next = State {
@@ -89,13 +90,13 @@ impl SimulatedDisk {
             versions: state.versions.clone(),
             lengths: state.lengths.clone(),
             random: SmallRng::from_rng(&mut state.random),
-            calls: 0,
-            plan: None,
-            has_stopped: false,
+            operations: 0,
+            scheduled_fault: None,
+            has_lost_power: false,
             skips_syncs: false,
             syncs: 0,
         };
-        (!state.has_stopped).then(|| SimulatedDisk(Arc::new(Mutex::new(next))))
+        (!state.has_lost_power).then(|| SimulatedDisk(Arc::new(Mutex::new(next))))
     }
 
     /// The current content of the file.
@@ -104,57 +105,60 @@ impl SimulatedDisk {
     }
 
     /// The content after a power loss.
-    pub(super) fn survivor(&self) -> Vec<u8> {
+    pub(super) fn content_after_power_loss(&self) -> Vec<u8> {
         let state = &mut *self.lock();
-        let mut survivor = state.durable.clone();
+        let mut content = state.durable.clone();
         if !state.lengths.is_empty() {
             let len = state.random.random_range(0..=state.lengths.len());
-            let len = state.lengths.get(len).copied().unwrap_or(survivor.len());
-            survivor.resize(len, 0);
+            let len = state.lengths.get(len).copied().unwrap_or(content.len());
+            content.resize(len, 0);
         }
         for (sector, versions) in &state.versions {
             let version = state.random.random_range(0..=versions.len());
             if let Some(version) = versions.get(version)
-                && let Some(place) = survivor.get_mut(sector * SECTOR..(sector + 1) * SECTOR)
+                && let Some(target) =
+                    content.get_mut(sector * SECTOR_SIZE..(sector + 1) * SECTOR_SIZE)
             {
-                place.copy_from_slice(version);
+                target.copy_from_slice(version);
             }
         }
-        survivor
+        content
     }
 }
 
-/// The outcome of a call according to the plan.
-enum Fate {
-    Fine,
-    Half(io::Error),
+/// The outcome of an operation, given the scheduled fault.
+enum IoOutcome {
+    Success,
+    PartialFailure(io::Error),
 }
 
 impl State {
-    fn begin(&mut self, grows: bool) -> io::Result<Fate> {
-        if self.has_stopped {
+    fn start_operation(&mut self, grows_file: bool) -> io::Result<IoOutcome> {
+        if self.has_lost_power {
             return Err(io::Error::other("the power is gone"));
         }
-        self.calls += 1;
-        match self.plan {
-            Some((at, Fault::PowerLoss)) if self.calls == at => {
-                self.has_stopped = true;
-                Ok(Fate::Half(io::Error::other("the power is gone")))
+        self.operations += 1;
+        match self.scheduled_fault {
+            Some((fault_at, Fault::PowerLoss)) if self.operations == fault_at => {
+                self.has_lost_power = true;
+                Ok(IoOutcome::PartialFailure(io::Error::other(
+                    "the power is gone",
+                )))
             }
-            Some((at, Fault::Error)) if self.calls == at => {
-                Ok(Fate::Half(io::Error::other("injected")))
+            Some((fault_at, Fault::Error)) if self.operations == fault_at => {
+                Ok(IoOutcome::PartialFailure(io::Error::other("injected")))
             }
-            Some((at, Fault::Full)) if self.calls >= at && grows => {
+            Some((fault_at, Fault::DiskFull)) if self.operations >= fault_at && grows_file => {
                 Err(io::ErrorKind::StorageFull.into())
             }
-            _ => Ok(Fate::Fine),
+            _ => Ok(IoOutcome::Success),
         }
     }
 
-    fn write(&mut self, at: usize, bytes: &[u8]) {
-        self.content[at..at + bytes.len()].copy_from_slice(bytes);
-        for sector in at / SECTOR..(at + bytes.len()).div_ceil(SECTOR) {
-            let version = &self.content[sector * SECTOR..(sector + 1) * SECTOR];
+    fn write(&mut self, offset: usize, bytes: &[u8]) {
+        self.content[offset..offset + bytes.len()].copy_from_slice(bytes);
+        for sector in offset / SECTOR_SIZE..(offset + bytes.len()).div_ceil(SECTOR_SIZE) {
+            let version = &self.content[sector * SECTOR_SIZE..(sector + 1) * SECTOR_SIZE];
             let version = version.try_into().unwrap();
             self.versions.entry(sector).or_default().push(version);
         }
@@ -164,7 +168,7 @@ impl State {
         self.content.resize(len, 0);
         self.lengths.push(len);
         self.versions
-            .retain(|sector, _| (sector + 1) * SECTOR <= len);
+            .retain(|sector, _| (sector + 1) * SECTOR_SIZE <= len);
     }
 }
 
@@ -173,75 +177,75 @@ impl Disk for SimulatedDisk {
         Ok(self.lock().content.len() as u64)
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let state = self.lock();
-        let bytes = state.content.get(at as usize..);
+        let bytes = state.content.get(offset as usize..);
         let bytes = bytes.and_then(|bytes| bytes.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let state = &mut *self.lock();
-        let fate = state.begin(false)?;
-        let written = match &fate {
-            Fate::Fine => bytes.len(),
-            Fate::Half(_) => state.random.random_range(0..=bytes.len()),
+        let outcome = state.start_operation(false)?;
+        let written = match &outcome {
+            IoOutcome::Success => bytes.len(),
+            IoOutcome::PartialFailure(_) => state.random.random_range(0..=bytes.len()),
         };
-        let at = at as usize;
-        if state.content.len() < (at + written).next_multiple_of(SECTOR) {
-            state.resize((at + written).next_multiple_of(SECTOR));
+        let offset = offset as usize;
+        if state.content.len() < (offset + written).next_multiple_of(SECTOR_SIZE) {
+            state.resize((offset + written).next_multiple_of(SECTOR_SIZE));
         }
-        state.write(at, &bytes[..written]);
-        fate.end()
+        state.write(offset, &bytes[..written]);
+        outcome.into_result()
     }
 
     fn sync(&self) -> io::Result<()> {
         let state = &mut *self.lock();
-        let fate = state.begin(false)?;
+        let outcome = state.start_operation(false)?;
         state.syncs += 1;
-        match fate {
-            Fate::Fine if state.skips_syncs && state.syncs % 2 == 1 => {}
+        match outcome {
+            IoOutcome::Success if state.skips_syncs && state.syncs % 2 == 1 => {}
             // A failed sync writes some sectors. The others count as clean and are never written.
-            _ if !state.has_stopped => {
-                let all = matches!(fate, Fate::Fine);
+            _ if !state.has_lost_power => {
+                let writes_all_sectors = matches!(outcome, IoOutcome::Success);
                 state.durable.resize(state.content.len(), 0);
                 state.lengths.clear();
                 for (sector, versions) in std::mem::take(&mut state.versions) {
-                    if all || state.random.random() {
+                    if writes_all_sectors || state.random.random() {
                         let version = versions[versions.len() - 1];
-                        state.durable[sector * SECTOR..(sector + 1) * SECTOR]
+                        state.durable[sector * SECTOR_SIZE..(sector + 1) * SECTOR_SIZE]
                             .copy_from_slice(&version);
                     }
                 }
             }
             _ => {}
         }
-        fate.end()
+        outcome.into_result()
     }
 
     fn reserve(&self, len: u64) -> io::Result<()> {
         let state = &mut *self.lock();
-        let fate = state.begin(true)?;
+        let outcome = state.start_operation(true)?;
         if state.content.len() < len as usize {
             state.resize(len as usize);
         }
-        fate.end()
+        outcome.into_result()
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         let state = &mut *self.lock();
-        let fate = state.begin(false)?;
+        let outcome = state.start_operation(false)?;
         state.resize(len as usize);
-        fate.end()
+        outcome.into_result()
     }
 }
 
-impl Fate {
-    fn end(self) -> io::Result<()> {
+impl IoOutcome {
+    fn into_result(self) -> io::Result<()> {
         match self {
-            Fate::Fine => Ok(()),
-            Fate::Half(error) => Err(error),
+            IoOutcome::Success => Ok(()),
+            IoOutcome::PartialFailure(error) => Err(error),
         }
     }
 }

@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use super::{
     Rows,
     engine::{delete, put, rows},
-    image_of, open,
+    open, read_image,
 };
 use crate::{Database, Defragmentation, FileView, disk::MemoryDisk};
 
@@ -18,7 +18,7 @@ const VALUE_BYTES: [usize; 6] = [100, 700, 3000, 5000, 9000, 14_000];
 /// Maximum number of views that are open at the same time.
 const VIEWS_MAX: usize = 3;
 
-fn any_row(random: &mut SmallRng, key: u32) -> (u32, usize) {
+fn random_row(random: &mut SmallRng, key: u32) -> (u32, usize) {
     (key, VALUE_BYTES[random.random_range(0..VALUE_BYTES.len())])
 }
 
@@ -32,47 +32,53 @@ fn assert_reads(view: &FileView, expected: &Rows, random: &mut SmallRng) {
     let (to, _) = &expected[last];
     let mut found = Rows::new();
     let range = (Bound::Included(&from[..]), Bound::Included(&to[..]));
-    let scanned = view.scan(b"key", range, &mut |key, value| {
+    let scan_result = view.scan(b"key", range, &mut |key, value| {
         found.push((key.to_vec(), value.to_vec()));
         ControlFlow::Continue(())
     });
-    scanned.unwrap();
+    scan_result.unwrap();
     assert!(found == expected[first..=last]);
     assert!(view.get(b"key", from).unwrap().unwrap() == *value);
 
     let wanted: Vec<_> = expected[first..].iter().step_by(2).collect();
     let keys: Vec<&[u8]> = wanted.iter().map(|(key, _)| &key[..]).collect();
     let mut matched = 0;
-    let listed = view.get_each(b"key", &keys, &mut |index, value| {
+    let lookup_result = view.get_each(b"key", &keys, &mut |index, value| {
         matched += usize::from(wanted[index].1 == value);
         ControlFlow::Continue(())
     });
-    listed.unwrap();
+    lookup_result.unwrap();
     assert_eq!(matched, wanted.len());
 
     if random.random_ratio(1, 8) {
-        assert!(rows(&open(&image_of(view)).unwrap()) == *expected);
+        assert!(rows(&open(&read_image(view)).unwrap()) == *expected);
     }
 }
 
 /// Defragments three times, opens views at random steps, and reads all of them after every step.
-fn defragment_under_views(seed: u64, is_patient: bool, has_cache: bool, write_share: f64) {
+fn defragment_under_views(
+    seed: u64,
+    waits_for_readers: bool,
+    has_cache: bool,
+    write_probability: f64,
+) {
     let random = &mut SmallRng::seed_from_u64(seed);
-    let database = Database::on(MemoryDisk::default(), usize::from(has_cache) << 20).unwrap();
+    let database =
+        Database::with_disk(MemoryDisk::default(), usize::from(has_cache) << 20).unwrap();
     let mut views: Vec<(FileView, Rows)> = Vec::new();
     for _ in 0..3 {
-        put(&database, (0..KEYS).map(|key| any_row(random, key)));
+        put(&database, (0..KEYS).map(|key| random_row(random, key)));
         // Key 0 always stays, so that no view is empty.
         delete(&database, (1..KEYS).filter(|_| random.random_bool(0.6)));
-        let mut progress = match is_patient {
-            true => Defragmentation::patient(),
+        let mut progress = match waits_for_readers {
+            true => Defragmentation::waiting_for_readers(),
             false => Defragmentation::default(),
         };
         let mut is_complete = false;
         while !is_complete {
-            if random.random_bool(write_share) {
+            if random.random_bool(write_probability) {
                 let key = random.random_range(0..KEYS);
-                put(&database, [any_row(random, key)]);
+                put(&database, [random_row(random, key)]);
             }
             if progress.waits_for_readers() || views.len() == VIEWS_MAX {
                 views.remove(0);
@@ -101,10 +107,10 @@ proptest! {
     #[test]
     fn old_views_are_readable_after_every_step_of_a_defragmentation(
         seed: u64,
-        is_patient: bool,
+        waits_for_readers: bool,
         has_cache: bool,
-        write_share in prop_oneof![Just(0.0), Just(0.3)],
+        write_probability in prop_oneof![Just(0.0), Just(0.3)],
     ) {
-        defragment_under_views(seed, is_patient, has_cache, write_share);
+        defragment_under_views(seed, waits_for_readers, has_cache, write_probability);
     }
 }

@@ -1,4 +1,4 @@
-//! The permission checks, as tables.
+//! Table-driven tests of the permission checks.
 
 use testkit::request::{self, op, range};
 
@@ -23,8 +23,8 @@ fn delete(key: &'static str, end: &'static str, prev_kv: bool) -> DeleteRangeReq
 #[test]
 fn key_permissions_table() {
     use request_op::Request::*;
-    let bench = Bench::enabled();
-    let revision = bench.auth.revision();
+    let fixture = Fixture::with_auth_enabled();
+    let revision = fixture.auth.revision();
     let txn = |compare: &[&'static str], success: Vec<RequestOp>, failure: Vec<RequestOp>| {
         let compare = compare.iter().map(|key| Compare {
             key: Bytes::from(*key),
@@ -100,7 +100,7 @@ fn key_permissions_table() {
             false,
         ),
         (txn(&[], vec![RequestOp { request: None }], vec![]), true),
-        // Not checked when it is applied.
+        // These requests are not checked at apply time.
         (
             request(|r| r.compaction = Some(CompactionRequest::default())),
             true,
@@ -117,21 +117,21 @@ fn key_permissions_table() {
         (authenticate("u"), true),
     ];
     for (request, permitted) in cases {
-        let outcome = bench.check("u", revision, request.clone());
+        let outcome = fixture.check("u", revision, request.clone());
         let expected = if permitted {
             Ok(())
         } else {
             Err(PermissionDenied)
         };
         assert_eq!(outcome, expected, "{request:?}");
-        assert_eq!(bench.check("root", revision, request), Ok(()));
+        assert_eq!(fixture.check("root", revision, request), Ok(()));
     }
 }
 
 #[test]
-fn callers_table() {
-    let mut bench = Bench::enabled();
-    let revision = bench.auth.revision();
+fn user_identities_table() {
+    let mut fixture = Fixture::with_auth_enabled();
+    let revision = fixture.auth.revision();
     let write = || request(|r| r.put = Some(put("a", 0, false)));
     let list = || request(|r| r.auth_user_list = Some(AuthUserListRequest {}));
     let user = |name: &str| {
@@ -167,7 +167,7 @@ fn callers_table() {
     ];
     for (name, revision, request, outcome) in cases {
         assert_eq!(
-            bench.check(name, revision, request.clone()),
+            fixture.check(name, revision, request.clone()),
             outcome,
             "{name} {request:?}"
         );
@@ -190,53 +190,54 @@ fn callers_table() {
     ];
     for request in &admin_only {
         assert_eq!(
-            bench.check("u", revision, request.clone()),
+            fixture.check("u", revision, request.clone()),
             Err(PermissionDenied),
             "{request:?}"
         );
-        assert_eq!(bench.check("root", revision, request.clone()), Ok(()));
+        assert_eq!(fixture.check("root", revision, request.clone()), Ok(()));
     }
-    let user = |name, revision| bench.auth.check_user(&identity(name, revision));
+    let user = |name, revision| fixture.auth.check_user(&identity(name, revision));
     assert_eq!(user("", 0), Err(UserEmpty));
     // A certificate with an empty common name counts as a user.
     assert_eq!((user("", revision), user("u", 0)), (Ok(()), Ok(())));
-    bench.ok(disable());
+    fixture.apply_ok(disable());
     for request in admin_only {
-        assert_eq!(bench.check("", 0, request), Ok(()));
+        assert_eq!(fixture.check("", 0, request), Ok(()));
     }
 }
 
 #[test]
-fn permissions_follow_every_change_and_a_clone_does_not() {
-    let mut bench = Bench::enabled();
-    let before = bench.auth.clone();
-    let may = |auth: &AuthStore| {
+fn permissions_reflect_every_change_but_an_earlier_clone_does_not() {
+    let mut fixture = Fixture::with_auth_enabled();
+    let before = fixture.auth.clone();
+    let can_read = |auth: &AuthStore| {
         let b = Bytes::from_static(b"b");
-        let one = Bytes::new();
+        let no_range_end = Bytes::new();
         let user = identity("u", auth.revision());
-        auth.check_range(&user, Access::Read, &b, &one).is_ok()
+        auth.check_range(&user, Access::Read, &b, &no_range_end)
+            .is_ok()
     };
-    assert!(may(&bench.auth));
-    bench.ok(revoke("r", "b", ""));
-    assert!(!may(&bench.auth) && may(&before));
-    bench.ok(grant("r", "b", "", Type::Read));
-    assert!(may(&bench.auth) && may(&bench.reloaded()));
-    bench.ok(revoke_role("u", "r"));
-    assert!(!may(&bench.auth));
-    bench.ok(grant_role("u", "r"));
-    bench.ok(role_delete("r"));
-    assert!(!may(&bench.auth));
-    bench.ok(user_delete("u"));
-    assert!(!may(&bench.auth) && may(&before));
+    assert!(can_read(&fixture.auth));
+    fixture.apply_ok(revoke("r", "b", ""));
+    assert!(!can_read(&fixture.auth) && can_read(&before));
+    fixture.apply_ok(grant("r", "b", "", Type::Read));
+    assert!(can_read(&fixture.auth) && can_read(&fixture.reloaded()));
+    fixture.apply_ok(revoke_role("u", "r"));
+    assert!(!can_read(&fixture.auth));
+    fixture.apply_ok(grant_role("u", "r"));
+    fixture.apply_ok(role_delete("r"));
+    assert!(!can_read(&fixture.auth));
+    fixture.apply_ok(user_delete("u"));
+    assert!(!can_read(&fixture.auth) && can_read(&before));
 }
 
 #[test]
-fn leases_are_open_to_those_who_may_use_all_their_keys() {
-    let bench = Bench::enabled();
-    let revision = bench.auth.revision();
+fn lease_access_requires_permission_on_all_attached_keys() {
+    let fixture = Fixture::with_auth_enabled();
+    let revision = fixture.auth.revision();
     let check = |user: &Identity, access, keys: &[&'static str]| {
         let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::from(*key)).collect();
-        bench.auth.check_keys(user, access, keys.iter())
+        fixture.auth.check_keys(user, access, keys.iter())
     };
     let u = identity("u", revision);
     for (access, keys, outcome) in [

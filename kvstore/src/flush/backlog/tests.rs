@@ -1,22 +1,22 @@
-//! Who requests a commit, and what the flush thread does between commits.
+//! Tests for which operations request a commit, and for what the flush thread does between commits.
 
 use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Returns a backlog with one pending change, which only a request can make due within the test.
-fn with_a_change() -> Backlog {
+fn backlog_with_pending_change() -> Backlog {
     let backlog = Backlog::new(&StoreConfig {
         flush_interval: 10 * HOUR,
         ..StoreConfig::new("unused")
     });
-    hand_over(&backlog, Position::default(), Vec::new());
+    enqueue(&backlog, Position::default(), Vec::new());
     assert!(matches!(action(&backlog), Action::Wait(Some(_))));
     backlog
 }
 
-fn hand_over(backlog: &Backlog, position: Position, mut jobs: Vec<Job>) {
-    backlog.hand_over(
+fn enqueue(backlog: &Backlog, position: Position, mut jobs: Vec<CompactionJob>) {
+    backlog.enqueue(
         &mut Batch::default(),
         &mut Vec::new(),
         (position, 1),
@@ -30,9 +30,9 @@ fn action(backlog: &Backlog) -> Action {
 }
 
 #[test]
-fn whoever_needs_the_file_requests_a_commit() {
+fn operations_that_need_the_backend_file_request_a_commit() {
     let requests: [fn(&Backlog); 5] = [
-        |backlog| assert_eq!(backlog.begin_flush(), 1),
+        |backlog| assert_eq!(backlog.start_flush(), 1),
         |backlog| backlog.defragment(Box::new(|_| {})),
         |backlog| backlog.close(false),
         |backlog| {
@@ -40,19 +40,19 @@ fn whoever_needs_the_file_requests_a_commit() {
                 conf_state: Some(Arc::default()),
                 ..Position::default()
             };
-            hand_over(backlog, position, Vec::new());
+            enqueue(backlog, position, Vec::new());
         },
         |backlog| {
-            let job = Job {
-                at: 1,
+            let job = CompactionJob {
+                revision: 1,
                 previous: 0,
                 hash: false,
             };
-            hand_over(backlog, Position::default(), vec![job]);
+            enqueue(backlog, Position::default(), vec![job]);
         },
     ];
     for (number, request) in requests.into_iter().enumerate() {
-        let backlog = with_a_change();
+        let backlog = backlog_with_pending_change();
         request(&backlog);
         assert_eq!(action(&backlog), Action::Commit, "{number}");
     }
@@ -60,28 +60,28 @@ fn whoever_needs_the_file_requests_a_commit() {
 
 #[test]
 fn the_thread_stops_once_nothing_is_pending() {
-    let backlog = with_a_change();
+    let backlog = backlog_with_pending_change();
     backlog.close(false);
-    let next = || backlog.next(Instant::now());
+    let next = || backlog.next_work(Instant::now());
     assert!(matches!(next(), Some(Work::Commit(_))));
     assert!(next().is_none());
 
-    let discarded = with_a_change();
+    let discarded = backlog_with_pending_change();
     discarded.close(true);
     assert_eq!(action(&discarded), Action::Stop);
 }
 
 #[test]
 fn a_defragmentation_runs_while_no_commit_is_due() {
-    let backlog = with_a_change();
+    let backlog = backlog_with_pending_change();
     let now = Instant::now();
     let mut state = backlog.state.lock();
-    state.defragmenting.push(Box::new(|_| {}));
+    state.defrag_callbacks.push(Box::new(|_| {}));
     assert_eq!(state.decide(now, now, false), Action::Defragment);
-    let rest = Duration::from_millis(5);
+    let step_delay = Duration::from_millis(5);
     assert_eq!(
-        state.decide(now, now + rest, false),
-        Action::Wait(Some(rest))
+        state.decide(now, now + step_delay, false),
+        Action::Wait(Some(step_delay))
     );
     assert_eq!(state.decide(now + HOUR, now, false), Action::Commit);
 }

@@ -4,30 +4,30 @@ use proptest::prelude::*;
 
 use super::*;
 
-const ELECTION: Duration = Duration::from_secs(1);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A lessor and the current time.
-struct Clocked {
+struct TestLessor {
     lessor: Lessor,
-    begun: Instant,
+    started_at: Instant,
     now: Instant,
 }
 
-impl Clocked {
-    fn new(checkpoints: bool) -> Clocked {
-        let begun = Instant::now();
-        Clocked {
-            lessor: Lessor::new(ELECTION, checkpoints),
-            begun,
-            now: begun,
+impl TestLessor {
+    fn new(checkpoints: bool) -> TestLessor {
+        let started_at = Instant::now();
+        TestLessor {
+            lessor: Lessor::new(ELECTION_TIMEOUT, checkpoints),
+            started_at,
+            now: started_at,
         }
     }
 
     /// A leader of term 2 with these leases, as (id, granted TTL, checkpointed TTL).
-    fn leading(checkpoints: bool, leases: &[(i64, i64, i64)]) -> Clocked {
-        let mut clocked = Clocked::new(checkpoints);
-        clocked.promote(leases.iter().copied());
-        clocked
+    fn leader(checkpoints: bool, leases: &[(i64, i64, i64)]) -> TestLessor {
+        let mut fixture = TestLessor::new(checkpoints);
+        fixture.promote(leases.iter().copied());
+        fixture
     }
 
     fn promote(&mut self, leases: impl IntoIterator<Item = (i64, i64, i64)>) {
@@ -42,8 +42,8 @@ impl Clocked {
     }
 
     /// Sets the time, in milliseconds since the start.
-    fn at(&mut self, ms: u64) -> &mut Clocked {
-        self.now = self.begun + Duration::from_millis(ms);
+    fn at_ms(&mut self, ms: u64) -> &mut TestLessor {
+        self.now = self.started_at + Duration::from_millis(ms);
         self
     }
 
@@ -72,55 +72,55 @@ impl Clocked {
 
 #[test]
 fn an_expired_lease_is_returned_until_its_revocation_is_applied() {
-    let mut leader = Clocked::leading(false, &[]);
+    let mut leader = TestLessor::leader(false, &[]);
     leader.grant(7, 2);
-    assert!(leader.at(1_999).expired().is_empty());
-    assert_eq!(leader.at(2_000).expired(), [7]);
-    assert!(leader.at(4_999).expired().is_empty());
-    assert_eq!(leader.at(5_000).expired(), [7]);
+    assert!(leader.at_ms(1_999).expired().is_empty());
+    assert_eq!(leader.at_ms(2_000).expired(), [7]);
+    assert!(leader.at_ms(4_999).expired().is_empty());
+    assert_eq!(leader.at_ms(5_000).expired(), [7]);
     leader.lessor.revoked(7);
-    assert!(leader.at(60_000).expired().is_empty());
+    assert!(leader.at_ms(60_000).expired().is_empty());
     assert_eq!(leader.renew(7), Renewal::Unknown);
 }
 
 #[test]
 fn a_renewed_lease_has_its_full_ttl() {
-    let mut leader = Clocked::leading(false, &[]);
+    let mut leader = TestLessor::leader(false, &[]);
     leader.grant(7, 10);
-    assert_eq!(leader.at(9_000).renew(7), Renewal::Renewed { ttl_s: 10 });
-    assert_eq!(leader.at(12_500).remaining_ms(7), Some(6_500));
-    assert!(leader.at(18_999).expired().is_empty());
-    assert_eq!(leader.at(19_000).expired(), [7]);
+    assert_eq!(leader.at_ms(9_000).renew(7), Renewal::Renewed { ttl_s: 10 });
+    assert_eq!(leader.at_ms(12_500).remaining_ms(7), Some(6_500));
+    assert!(leader.at_ms(18_999).expired().is_empty());
+    assert_eq!(leader.at_ms(19_000).expired(), [7]);
 }
 
 #[test]
 fn an_expired_lease_cannot_be_renewed() {
-    let mut leader = Clocked::leading(false, &[]);
+    let mut leader = TestLessor::leader(false, &[]);
     leader.grant(7, 2);
-    assert_eq!(leader.at(2_000).renew(7), Renewal::Ended);
+    assert_eq!(leader.at_ms(2_000).renew(7), Renewal::Ended);
     assert_eq!(leader.remaining_ms(7), Some(0));
     leader.expired();
-    assert_eq!(leader.at(2_100).renew(7), Renewal::Ended);
+    assert_eq!(leader.at_ms(2_100).renew(7), Renewal::Ended);
 }
 
 #[test]
 fn a_follower_neither_revokes_nor_renews_leases() {
-    let mut follower = Clocked::new(true);
+    let mut follower = TestLessor::new(true);
     follower.grant(7, 2);
     assert_eq!(follower.renew(7), Renewal::NotPrimary);
-    assert!(follower.at(3_600_000).expired().is_empty());
+    assert!(follower.at_ms(3_600_000).expired().is_empty());
     assert!(follower.checkpoints().is_empty());
-    let mut deposed = Clocked::leading(true, &[(7, 400, 0)]);
+    let mut deposed = TestLessor::leader(true, &[(7, 400, 0)]);
     deposed.lessor.demote();
     assert_eq!(deposed.renew(7), Renewal::NotPrimary);
-    assert!(deposed.at(3_600_000).expired().is_empty());
+    assert!(deposed.at_ms(3_600_000).expired().is_empty());
     assert!(deposed.checkpoints().is_empty());
     assert_eq!(deposed.remaining_ms(7), None);
 }
 
 #[test]
 fn a_new_leader_adds_an_election_timeout_to_each_remaining_ttl() {
-    let leader = Clocked::leading(false, &[(1, 5, 0), (2, 900, 600)]);
+    let leader = TestLessor::leader(false, &[(1, 5, 0), (2, 900, 600)]);
     assert_eq!(leader.remaining_ms(1), Some(6_000));
     assert_eq!(leader.remaining_ms(2), Some(601_000));
     assert_eq!(leader.lessor.term(), Some(2));
@@ -128,14 +128,14 @@ fn a_new_leader_adds_an_election_timeout_to_each_remaining_ttl() {
 
 #[test]
 fn an_early_leader_adds_two_election_timeouts_that_a_renewal_does_not_remove() {
-    let mut leader = Clocked::new(false);
+    let mut leader = TestLessor::new(false);
     let times = LeaseTimes {
         granted_s: 5,
         checkpointed_s: 0,
     };
     leader.lessor.promote_early(leader.now, 2, [(1, times)]);
     for (at_ms, remaining_ms) in [(0, 7_000), (1_500, 5_500), (3_000, 5_000)] {
-        assert_eq!(leader.at(at_ms).renew(1), Renewal::Renewed { ttl_s: 5 });
+        assert_eq!(leader.at_ms(at_ms).renew(1), Renewal::Renewed { ttl_s: 5 });
         assert_eq!(leader.remaining_ms(1), Some(remaining_ms));
     }
     leader.promote([(1, 5, 0)]);
@@ -146,7 +146,7 @@ fn an_early_leader_adds_two_election_timeouts_that_a_renewal_does_not_remove() {
 #[test]
 fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
     const LEASES: i64 = 15_000;
-    let mut leader = Clocked::new(false);
+    let mut leader = TestLessor::new(false);
     let times = LeaseTimes {
         granted_s: 30,
         checkpointed_s: 0,
@@ -160,7 +160,10 @@ fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
         (LEASES - 1, 1_500, 30_500),
         (LEASES - 2, 3_000, 30_000),
     ] {
-        assert_eq!(leader.at(at_ms).renew(id), Renewal::Renewed { ttl_s: 30 });
+        assert_eq!(
+            leader.at_ms(at_ms).renew(id),
+            Renewal::Renewed { ttl_s: 30 }
+        );
         assert_eq!(leader.remaining_ms(id), Some(remaining_ms));
     }
     let unrenewed = leader.remaining_ms(LEASES - 3);
@@ -169,22 +172,22 @@ fn a_renewal_after_an_early_election_discards_the_spreading_delay() {
 
 #[test]
 fn a_lease_granted_after_an_early_election_is_not_extended() {
-    let mut leader = Clocked::new(false);
+    let mut leader = TestLessor::new(false);
     leader.lessor.promote_early(leader.now, 2, []);
     leader.grant(1, 5);
-    assert_eq!(leader.at(500).renew(1), Renewal::Renewed { ttl_s: 5 });
+    assert_eq!(leader.at_ms(500).renew(1), Renewal::Renewed { ttl_s: 5 });
     assert_eq!(leader.remaining_ms(1), Some(5_000));
 }
 
 #[test]
 fn leases_that_expire_together_are_revoked_at_the_maximum_rate() {
-    let mut leader = Clocked::leading(false, &[]);
+    let mut leader = TestLessor::leader(false, &[]);
     for id in 1..=2_500 {
         leader.grant(id, 2);
     }
     let mut revoked = 0;
     for scan in 0..25 {
-        let expired = leader.at(2_000 + 100 * scan).expired();
+        let expired = leader.at_ms(2_000 + 100 * scan).expired();
         assert_eq!(expired.len(), 100, "scan {scan}");
         revoked += expired.len();
         for id in expired {
@@ -192,99 +195,113 @@ fn leases_that_expire_together_are_revoked_at_the_maximum_rate() {
         }
     }
     assert_eq!(revoked, 2_500);
-    assert!(leader.at(10_000).expired().is_empty());
+    assert!(leader.at_ms(10_000).expired().is_empty());
 }
 
 #[test]
-fn many_leases_of_a_new_leader_end_at_750_a_second_and_none_too_early() {
-    let mut leader = Clocked::new(false);
+fn a_new_leader_spreads_expiries_to_750_per_second_and_expires_none_early() {
+    let mut leader = TestLessor::new(false);
     leader.promote((1..=3_000).map(|id| (id, 20, 0)));
-    let ends_before = |ms: u64| {
-        let at = leader.begun + Duration::from_millis(ms);
+    let expiring_before = |ms: u64| {
+        let cutoff = leader.started_at + Duration::from_millis(ms);
         let expiries = leader.lessor.expiries();
-        expiries.iter().filter(|(expiry, _)| *expiry < at).count()
+        expiries
+            .iter()
+            .filter(|(expiry, _)| *expiry < cutoff)
+            .count()
     };
-    assert_eq!(ends_before(21_000), 0);
-    assert_eq!(ends_before(22_000), 751);
-    assert_eq!(ends_before(25_000), 3_000);
+    assert_eq!(expiring_before(21_000), 0);
+    assert_eq!(expiring_before(22_000), 751);
+    assert_eq!(expiring_before(25_000), 3_000);
     // A small number of leases is not delayed.
-    let mut leader = Clocked::new(false);
+    let mut leader = TestLessor::new(false);
     leader.promote((1..=999).map(|id| (id, 20, 0)));
-    let end = leader.begun + Duration::from_secs(21);
+    let expected_expiry = leader.started_at + Duration::from_secs(21);
     let expiries = leader.lessor.expiries();
-    assert!(expiries.iter().all(|(expiry, _)| *expiry == end));
+    assert!(
+        expiries
+            .iter()
+            .all(|(expiry, _)| *expiry == expected_expiry)
+    );
 }
 
 #[test]
 fn long_leases_are_checkpointed() {
-    let mut leader = Clocked::leading(true, &[]);
+    let mut leader = TestLessor::leader(true, &[]);
     leader.grant(1, 900);
     leader.grant(2, 300);
-    assert!(leader.at(299_999).checkpoints().is_empty());
-    assert_eq!(leader.at(300_500).checkpoints(), [(1, 600)]);
+    assert!(leader.at_ms(299_999).checkpoints().is_empty());
+    assert_eq!(leader.at_ms(300_500).checkpoints(), [(1, 600)]);
     leader.lessor.checkpointed(leader.now, 1, 600);
-    assert!(leader.at(600_000).checkpoints().is_empty());
-    assert_eq!(leader.at(600_500).checkpoints(), [(1, 300)]);
+    assert!(leader.at_ms(600_000).checkpoints().is_empty());
+    assert_eq!(leader.at_ms(600_500).checkpoints(), [(1, 300)]);
     leader.lessor.checkpointed(leader.now, 1, 300);
-    assert!(leader.at(899_999).checkpoints().is_empty());
-    assert_eq!(leader.at(900_000).expired(), [2, 1]);
+    assert!(leader.at_ms(899_999).checkpoints().is_empty());
+    assert_eq!(leader.at_ms(900_000).expired(), [2, 1]);
 }
 
 #[test]
 fn lost_checkpoints_are_repeated_and_renewed_leases_need_none() {
-    let mut leader = Clocked::leading(true, &[]);
+    let mut leader = TestLessor::leader(true, &[]);
     leader.grant(1, 900);
     leader.grant(2, 900);
-    assert_eq!(leader.at(200_000).renew(2), Renewal::Renewed { ttl_s: 900 });
-    assert_eq!(leader.at(300_000).checkpoints(), [(1, 600)]);
-    assert_eq!(leader.at(400_000).renew(2), Renewal::Renewed { ttl_s: 900 });
-    assert_eq!(leader.at(600_000).checkpoints(), [(1, 300)]);
+    assert_eq!(
+        leader.at_ms(200_000).renew(2),
+        Renewal::Renewed { ttl_s: 900 }
+    );
+    assert_eq!(leader.at_ms(300_000).checkpoints(), [(1, 600)]);
+    assert_eq!(
+        leader.at_ms(400_000).renew(2),
+        Renewal::Renewed { ttl_s: 900 }
+    );
+    assert_eq!(leader.at_ms(600_000).checkpoints(), [(1, 300)]);
 }
 
 #[test]
 fn a_checkpoint_is_reset_before_the_lease_is_renewed() {
     // Needed even if checkpoints are disabled, because another leader may have enabled them.
-    let mut leader = Clocked::leading(false, &[(1, 900, 600)]);
+    let mut leader = TestLessor::leader(false, &[(1, 900, 600)]);
     assert_eq!(leader.renew(1), Renewal::Checkpointed);
     assert_eq!(leader.remaining_ms(1), Some(601_000));
     leader.lessor.checkpointed(leader.now, 1, 0);
     assert_eq!(leader.renew(1), Renewal::Renewed { ttl_s: 900 });
     assert_eq!(leader.remaining_ms(1), Some(900_000));
     // A proposed checkpoint counts, too: the reset must come after it in the log.
-    let mut leader = Clocked::leading(true, &[]);
+    let mut leader = TestLessor::leader(true, &[]);
     leader.grant(1, 900);
-    assert_eq!(leader.at(300_000).checkpoints(), [(1, 600)]);
+    assert_eq!(leader.at_ms(300_000).checkpoints(), [(1, 600)]);
     assert_eq!(leader.renew(1), Renewal::Checkpointed);
 }
 
 #[test]
-fn the_longest_lease_does_not_overflow() {
-    let mut leader = Clocked::leading(true, &[(1, crate::lease::TTL_MAX_S, 0)]);
+fn the_maximum_ttl_does_not_overflow() {
+    let mut leader = TestLessor::leader(true, &[(1, crate::lease::TTL_MAX_S, 0)]);
     leader.grant(2, i64::MAX);
-    leader.at(86_400_000 * 365);
+    leader.at_ms(86_400_000 * 365);
     assert!(leader.expired().is_empty());
     assert_eq!(leader.checkpoints().len(), 2);
 }
 
 proptest! {
-    /// After any steps, each lease has exactly one place in each of its queues, and expires.
+    /// After any sequence of operations, each lease has exactly one entry in each of its queues, and eventually
+    /// expires.
     #[test]
     fn every_lease_has_one_timer(
         steps in proptest::collection::vec((0u8..8, 1i64..6, 0u64..400_000), 0..80)
     ) {
-        let mut leader = Clocked::leading(true, &[(1, 900, 0), (2, 900, 400)]);
+        let mut leader = TestLessor::leader(true, &[(1, 900, 0), (2, 900, 400)]);
         let mut ms = 0;
-        for (step, id, pause_ms) in steps {
-            ms += pause_ms;
-            leader.at(ms);
+        for (step, id, delay_ms) in steps {
+            ms += delay_ms;
+            leader.at_ms(ms);
             match step {
                 0 => if leader.lessor.remaining(leader.now, id).is_none() { leader.grant(id, 700) },
                 1 => leader.lessor.revoked(id),
                 2 | 3 => drop(leader.renew(id)),
                 4 => drop(leader.expired()),
                 5 => drop(leader.checkpoints()),
-                6 => leader.lessor.checkpointed(leader.now, id, (pause_ms % 3) as i64),
-                _ => if pause_ms % 5 == 0 { leader.promote([(1, 900, 0), (3, 5, 0)]) },
+                6 => leader.lessor.checkpointed(leader.now, id, (delay_ms % 3) as i64),
+                _ => if delay_ms % 5 == 0 { leader.promote([(1, 900, 0), (3, 5, 0)]) },
             }
             let lessor = &leader.lessor;
             let queued: BTreeSet<_> =
@@ -293,7 +310,7 @@ proptest! {
             let queued = lessor.timers.iter().filter_map(|(id, timer)| Some((timer.checkpoint?, *id)));
             prop_assert_eq!(&queued.collect::<BTreeSet<_>>(), &lessor.due_checkpoints);
         }
-        leader.at(ms + 2_000_000);
+        leader.at_ms(ms + 2_000_000);
         prop_assert_eq!(leader.expired().len(), leader.lessor.timers.len());
     }
 }

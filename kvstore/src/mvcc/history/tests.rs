@@ -17,7 +17,7 @@ fn sample() -> History {
 }
 
 #[test]
-fn small() {
+fn history_fits_in_32_bytes() {
     assert!(size_of::<History>() <= 32);
 }
 
@@ -51,8 +51,8 @@ fn generations_count_versions_from_one() {
 }
 
 #[test]
-fn at_each_revision() {
-    let expect = [
+fn lookup_finds_the_current_put_at_each_revision() {
+    let expected = [
         (1, None),
         (2, Some(2)),
         (3, Some(2)),
@@ -65,14 +65,14 @@ fn at_each_revision() {
         (10, None),
         (99, None),
     ];
-    for (at, main) in expect {
-        assert_eq!(sample().at(at), main.map(rev), "at {at}");
+    for (revision, main) in expected {
+        assert_eq!(sample().at_rev(revision), main.map(rev), "at {revision}");
     }
 }
 
 #[test]
 fn compaction_keeps_what_is_readable_and_a_tombstone_at_its_own_revision() {
-    // (compacted at, dropped, gone)
+    // (compaction revision, dropped revisions, whether the history ends up empty)
     let cases: &[(i64, &[i64], bool)] = &[
         (1, &[], false),
         (2, &[], false),
@@ -84,60 +84,65 @@ fn compaction_keeps_what_is_readable_and_a_tombstone_at_its_own_revision() {
         (10, &[2, 4, 6, 8], false),
         (11, &[2, 4, 6, 8, 10], true),
     ];
-    for (at, dropped, gone) in cases {
+    for (compact_revision, dropped, emptied) in cases {
         let mut history = sample();
-        let mut seen = Vec::new();
+        let mut observed = Vec::new();
         assert_eq!(
-            history.compact(*at, usize::MAX, |revision, _| seen.push(revision.main)),
-            *gone
+            history.compact(*compact_revision, usize::MAX, |revision, _| observed
+                .push(revision.main)),
+            *emptied
         );
-        assert_eq!(&seen, dropped, "at {at}");
-        if !gone {
-            for read in *at..12 {
-                assert_eq!(history.at(read), sample().at(read), "{at} {read}");
+        assert_eq!(&observed, dropped, "at {compact_revision}");
+        if !emptied {
+            for read_revision in *compact_revision..12 {
+                assert_eq!(
+                    history.at_rev(read_revision),
+                    sample().at_rev(read_revision),
+                    "{compact_revision} {read_revision}"
+                );
             }
-            assert!(!history.is_compactable(*at));
+            assert!(!history.is_compactable(*compact_revision));
         }
     }
 }
 
 #[test]
-fn compaction_in_steps_ends_where_one_step_ends() {
+fn incremental_compaction_matches_a_single_pass() {
     let mut history = sample();
     let mut steps = 0;
     while history.is_compactable(9) {
         assert!(!history.compact(9, 1, |_, _| steps += 1));
-        assert_eq!(history.at(9), Some(rev(8)));
+        assert_eq!(history.at_rev(9), Some(rev(8)));
     }
     assert_eq!(steps, 3);
 }
 
 #[test]
-fn several_changes_of_one_transaction() {
+fn changes_in_one_transaction_are_ordered_by_sub_revision() {
     let mut history = History::created(Revision::new(5, 0), RowShape::default());
     history.delete(Revision::new(7, 0));
     history.put(Revision::new(7, 1), any_row);
-    assert_eq!(history.at(7), Some(Revision::new(7, 1)));
-    assert_eq!(history.at(6), Some(Revision::new(5, 0)));
+    assert_eq!(history.at_rev(7), Some(Revision::new(7, 1)));
+    assert_eq!(history.at_rev(6), Some(Revision::new(5, 0)));
     let exists = [0, 1, 2].map(|sub| history.exists_before(Revision::new(7, sub)));
     assert_eq!(exists, [true, false, true]);
 }
 
 #[test]
-fn a_final_tombstone_needs_no_list_and_reads_like_any_other() {
+fn a_final_tombstone_is_stored_inline_and_reads_like_any_other() {
     for sub in [0, 1, MAX_SUB] {
-        let at = Revision::new(7, sub);
+        let deleted_at = Revision::new(7, sub);
         let mut inline = History::created(rev(2), RowShape::default());
-        inline.delete(at);
+        inline.delete(deleted_at);
         assert!(matches!(inline.marks, Marks::One(_)));
         let mut listed = inline.clone();
-        listed.list_final_tombstone();
+        listed.materialize_final_tombstone();
         for history in [inline, listed] {
             assert!(!history.is_alive() && history.as_created().is_none());
-            assert!(history.exists_before(at) && history.ends_at(7));
-            assert_eq!(history.head_before(at).unwrap().generation, None);
+            assert!(history.exists_before(deleted_at) && history.is_deleted_at(7));
+            assert_eq!(history.head_before(deleted_at).unwrap().generation, None);
             let rows: Vec<_> = history.row_lengths(rev(0), 9).collect();
-            assert_eq!(rows, [(rev(2), Some(0)), (at, None)]);
+            assert_eq!(rows, [(rev(2), Some(0)), (deleted_at, None)]);
         }
     }
 }

@@ -25,8 +25,8 @@ impl<T> Branch<T> {
         &self.children
     }
 
-    pub(super) fn child_mut(&mut self, place: usize) -> &mut T {
-        &mut self.children[place]
+    pub(super) fn child_mut(&mut self, index: usize) -> &mut T {
+        &mut self.children[index]
     }
 
     pub(super) fn len(&self) -> usize {
@@ -34,33 +34,33 @@ impl<T> Branch<T> {
     }
 
     /// Returns the index of the child that covers `key`.
-    pub(super) fn place_of(&self, key: &[u8]) -> usize {
+    pub(super) fn child_index(&self, key: &[u8]) -> usize {
         match self.separators.search(key) {
-            Ok(place) => place + 1,
-            Err(place) => place,
+            Ok(index) => index + 1,
+            Err(index) => index,
         }
     }
 
     /// Returns the separator before a child.
-    pub(super) fn separator(&self, place: usize) -> Option<Vec<u8>> {
-        let before = place.checked_sub(1)?;
-        Some(self.separators.get(before).to_vec())
+    pub(super) fn separator(&self, index: usize) -> Option<Vec<u8>> {
+        let previous = index.checked_sub(1)?;
+        Some(self.separators.get(previous).to_vec())
     }
 
     /// Inserts a child that starts at `separator`, taking over that part of its predecessor's key range.
     pub(super) fn insert(&mut self, separator: &[u8], child: T) {
-        let place = self.place_of(separator);
-        self.separators.insert(place, separator);
-        self.children.insert(place + 1, child);
+        let index = self.child_index(separator);
+        self.separators.insert(index, separator);
+        self.children.insert(index + 1, child);
     }
 
     /// Removes a child, which must not be the only one. A sibling takes over its key range.
-    pub(super) fn remove(&mut self, place: usize) -> T {
+    pub(super) fn remove(&mut self, index: usize) -> T {
         debug_assert!(self.len() > 1);
-        let separator = place.saturating_sub(1);
+        let separator = index.saturating_sub(1);
         let others = (0..self.separators.len()).filter(|other| *other != separator);
-        self.separators = self.separators.pick(others);
-        self.children.remove(place)
+        self.separators = self.separators.select(others);
+        self.children.remove(index)
     }
 
     /// Splits off the second half of the children. Returns it with the separator before it.
@@ -68,10 +68,10 @@ impl<T> Branch<T> {
         let middle = self.len() / 2;
         let separator = self.separators.get(middle - 1).to_vec();
         let right = Branch {
-            separators: self.separators.pick(middle..self.separators.len()),
+            separators: self.separators.select(middle..self.separators.len()),
             children: self.children.split_off(middle),
         };
-        self.separators = self.separators.pick(0..middle - 1);
+        self.separators = self.separators.select(0..middle - 1);
         (separator, right)
     }
 }

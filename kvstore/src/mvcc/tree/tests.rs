@@ -1,8 +1,8 @@
-//! Compares the index with a list of all changes, from which every answer can be derived.
+//! Compares the index with a model that lists all changes, from which every expected result can be derived.
 
-mod counts;
 #[cfg(target_os = "linux")]
-mod figures;
+mod benchmark;
+mod counts;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,12 +24,12 @@ use crate::{
     },
 };
 
-/// What a row says about its put; `None` for a tombstone.
+/// The metadata that a row records for its put, or `None` for a tombstone.
 type Put = Option<(Generation, bool)>;
 
 /// The shape of a row. Its length differs from that of its neighbours in the history and in the block.
-fn shape(at: Revision, generation: Generation, has_lease: bool) -> RowShape {
-    let bytes = (at.main * 1000 + generation.version) as u32 + 7 * at.sub;
+fn shape(at_rev: Revision, generation: Generation, has_lease: bool) -> RowShape {
+    let bytes = (at_rev.main * 1000 + generation.version) as u32 + 7 * at_rev.sub;
     RowShape { bytes, has_lease }
 }
 
@@ -44,26 +44,31 @@ struct Model {
 }
 
 impl Model {
-    fn alive(&self, key: &[u8], at: i64) -> Option<(Revision, Generation, bool)> {
-        let end = Revision::new(at.saturating_add(1), 0);
+    fn live_put(&self, key: &[u8], at_rev: i64) -> Option<(Revision, Generation, bool)> {
+        let end = Revision::new(at_rev.saturating_add(1), 0);
         let (revision, put) = self.keys.get(key)?.range(..end).next_back()?;
         put.map(|(generation, has_lease)| (*revision, generation, has_lease))
     }
 
-    fn put(&mut self, key: &[u8], at: Revision, has_lease: bool) -> (Generation, Option<Revision>) {
-        let replaced = self.alive(key, i64::MAX - 1);
+    fn put(
+        &mut self,
+        key: &[u8],
+        at_rev: Revision,
+        has_lease: bool,
+    ) -> (Generation, Option<Revision>) {
+        let replaced = self.live_put(key, i64::MAX - 1);
         let generation = match replaced {
             Some((_, old, _)) => Generation {
                 create: old.create,
                 version: old.version + 1,
             },
             None => Generation {
-                create: at.main,
+                create: at_rev.main,
                 version: 1,
             },
         };
         let rows = self.keys.entry(key.to_vec()).or_default();
-        rows.insert(at, Some((generation, has_lease)));
+        rows.insert(at_rev, Some((generation, has_lease)));
         (generation, replaced.map(|(revision, ..)| revision))
     }
 
@@ -74,38 +79,41 @@ impl Model {
         main: i64,
     ) -> Vec<(Vec<u8>, Revision, Revision)> {
         let keys = self.keys.keys().filter(|key| interval.contains(key));
-        let keys = keys.filter_map(|key| Some((key, self.alive(key, i64::MAX - 1)?.0)));
+        let keys = keys.filter_map(|key| Some((key, self.live_put(key, i64::MAX - 1)?.0)));
         let deletion =
             |((key, put), sub): ((&Vec<u8>, _), _)| (key.clone(), Revision::new(main, sub), put);
         let keys: Vec<_> = keys.zip(0..).map(deletion).collect();
-        for (key, at, _) in &keys {
-            self.keys.entry(key.clone()).or_default().insert(*at, None);
+        for (key, at_rev, _) in &keys {
+            self.keys
+                .entry(key.clone())
+                .or_default()
+                .insert(*at_rev, None);
         }
         keys
     }
 
-    /// Marks the rows that a compaction at `at` removes and returns the new ones.
-    fn compact(&mut self, at: i64) -> BTreeSet<RowKey> {
-        let mut taken = BTreeSet::new();
+    /// Marks the rows that a compaction at `at_rev` removes and returns the new ones.
+    fn compact(&mut self, at_rev: i64) -> BTreeSet<RowKey> {
+        let mut removed = BTreeSet::new();
         for rows in self.keys.values() {
-            let old: Vec<_> = rows.iter().filter(|(row, _)| row.main <= at).collect();
-            for (place, (revision, put)) in old.iter().enumerate() {
+            let old: Vec<_> = rows.iter().filter(|(row, _)| row.main <= at_rev).collect();
+            for (position, (revision, put)) in old.iter().enumerate() {
                 let row = RowKey {
                     revision: **revision,
                     tombstone: put.is_none(),
                 };
-                let is_last = place + 1 == old.len();
-                let stays = is_last && (put.is_some() || revision.main == at);
-                if !stays && self.dropped.insert(row) {
-                    taken.insert(row);
+                let is_last = position + 1 == old.len();
+                let is_retained = is_last && (put.is_some() || revision.main == at_rev);
+                if !is_retained && self.dropped.insert(row) {
+                    removed.insert(row);
                 }
             }
         }
-        self.floor = self.floor.max(at);
-        taken
+        self.floor = self.floor.max(at_rev);
+        removed
     }
 
-    /// The rows that a backend holds, ascending.
+    /// Returns the rows that a backend would contain, in ascending order.
     fn rows(&self) -> BTreeMap<RowKey, (&[u8], Put)> {
         let rows = self.keys.iter().flat_map(|(key, rows)| {
             rows.iter().map(move |(revision, put)| {
@@ -124,12 +132,12 @@ impl Model {
 #[derive(Clone, Debug)]
 enum Step {
     Put(Vec<u8>, bool),
-    /// A number of keys with one prefix, at a distance from each other.
+    /// Puts a number of keys that share a prefix, with the given stride between them.
     PutMany(Vec<u8>, u32, u32),
     Delete(Vec<u8>, Vec<u8>),
-    /// Compact at this many revisions below the current one, removing at most so many rows per step.
+    /// Compacts at this many revisions below the current one, removing at most the given number of rows per step.
     Compact(i64, usize),
-    /// Rebuild the index from the rows, with so many rows per run.
+    /// Rebuilds the index from the rows, with the given number of rows per run.
     Restore(usize),
 }
 
@@ -152,7 +160,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-fn end() -> impl Strategy<Value = Vec<u8>> {
+fn range_end() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![2 => Just(vec![]), 1 => Just(vec![0]), 5 => key()]
 }
 
@@ -160,29 +168,29 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (key(), any::<bool>()).prop_map(|(key, has_lease)| Step::Put(key, has_lease)),
         4 => (prefix(), 0u32..300, 1u32..4)
-            .prop_map(|(prefix, count, apart)| Step::PutMany(prefix, count, apart)),
-        2 => (key(), end()).prop_map(|(key, end)| Step::Delete(key, end)),
+            .prop_map(|(prefix, count, stride)| Step::PutMany(prefix, count, stride)),
+        2 => (key(), range_end()).prop_map(|(key, end)| Step::Delete(key, end)),
         1 => Just(Step::Delete(vec![], vec![0])),
-        2 => (0i64..40, 1usize..300).prop_map(|(back, limit)| Step::Compact(back, limit)),
+        2 => (0i64..40, 1usize..300).prop_map(|(revisions_back, limit)| Step::Compact(revisions_back, limit)),
         1 => (1usize..500).prop_map(Step::Restore),
     ]
 }
 
-fn restored(model: &Model, rows_at_once: usize) -> Index {
+fn restore_index(model: &Model, rows_per_run: usize) -> Index {
     let mut tree = Tree::default();
     let rows: Vec<_> = model.rows().into_iter().collect();
-    for rows in rows.chunks(rows_at_once) {
+    for rows in rows.chunks(rows_per_run) {
         let mut run = Run::default();
-        for (at, (key, put)) in rows {
+        for (row_key, (key, put)) in rows {
             let (generation, has_lease) = put.unwrap_or_default();
             let row = RowHead {
                 key,
                 create: generation.create,
                 version: generation.version,
                 lease: i64::from(has_lease),
-                bytes: shape(at.revision, generation, has_lease).bytes,
+                bytes: shape(row_key.revision, generation, has_lease).bytes,
             };
-            run.push(*at, &row);
+            run.push(*row_key, &row);
         }
         run.restore(&mut tree, &mut Leases::default());
     }
@@ -191,78 +199,80 @@ fn restored(model: &Model, rows_at_once: usize) -> Index {
     index
 }
 
-fn run(index: &mut Index, model: &mut Model, step: &Step) {
+fn apply_step(index: &mut Index, model: &mut Model, step: &Step) {
     let main = model.current + 1;
     match step {
         Step::Put(key, has_lease) => {
-            let at = Revision::new(main, 0);
+            let at_rev = Revision::new(main, 0);
             assert_eq!(
-                index.put(key, at, |generation| shape(at, generation, *has_lease)),
-                model.put(key, at, *has_lease)
+                index.put(key, at_rev, |generation| shape(
+                    at_rev, generation, *has_lease
+                )),
+                model.put(key, at_rev, *has_lease)
             );
             model.current = main;
         }
-        Step::PutMany(prefix, count, apart) => {
+        Step::PutMany(prefix, count, stride) => {
             for sub in 0..*count {
-                let key = name(prefix, sub * apart);
-                let at = Revision::new(main, sub);
-                let put = index.put(&key, at, |generation| shape(at, generation, false));
-                assert_eq!(put, model.put(&key, at, false));
+                let key = name(prefix, sub * stride);
+                let at_rev = Revision::new(main, sub);
+                let put = index.put(&key, at_rev, |generation| shape(at_rev, generation, false));
+                assert_eq!(put, model.put(&key, at_rev, false));
             }
             model.current = main;
         }
         Step::Delete(key, end) => {
             let interval = KeyInterval::new(key, end);
-            let mut seen = Vec::new();
-            index.delete(interval, Revision::new(main, 0), |key, at, put| {
-                seen.push((key.to_vec(), at, put))
+            let mut actual = Vec::new();
+            index.delete(interval, Revision::new(main, 0), |key, at_rev, put| {
+                actual.push((key.to_vec(), at_rev, put))
             });
-            assert_eq!(seen, model.delete(interval, main));
+            assert_eq!(actual, model.delete(interval, main));
             model.current = main;
         }
-        Step::Compact(back, limit) => {
-            let at = model.current - back;
-            if at <= model.floor {
+        Step::Compact(revisions_back, limit) => {
+            let at_rev = model.current - revisions_back;
+            if at_rev <= model.floor {
                 return;
             }
-            assert!(index.raise_floor(at));
+            assert!(index.raise_floor(at_rev));
             let mut dropped = Vec::new();
-            let mut resume = None;
+            let mut resume_key = None;
             loop {
                 let before = dropped.len();
-                resume = index.compact(at, resume, *limit, &mut dropped);
+                resume_key = index.compact(at_rev, resume_key, *limit, &mut dropped);
                 assert!(dropped.len() - before <= *limit);
-                if resume.is_none() {
+                if resume_key.is_none() {
                     break;
                 }
             }
-            let taken = dropped.len();
+            let dropped_count = dropped.len();
             let dropped: BTreeSet<RowKey> = dropped.into_iter().collect();
-            assert_eq!(dropped.len(), taken, "a row was taken twice");
-            assert_eq!(dropped, model.compact(at));
+            assert_eq!(dropped.len(), dropped_count, "a row was taken twice");
+            assert_eq!(dropped, model.compact(at_rev));
         }
-        Step::Restore(rows_at_once) => *index = restored(model, *rows_at_once),
+        Step::Restore(rows_per_run) => *index = restore_index(model, *rows_per_run),
     }
 }
 
-fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at: i64) {
+fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at_rev: i64) {
     let keys = model.keys.keys().filter(|key| interval.contains(key));
     let expected: Vec<_> = keys
-        .filter_map(|key| model.alive(key, at).map(|put| (key.clone(), put)))
+        .filter_map(|key| model.live_put(key, at_rev).map(|put| (key.clone(), put)))
         .collect();
-    let mut seen = Vec::new();
-    let scanned = index.scan(interval, at, |key, revision| {
-        seen.push((key.to_vec(), revision));
+    let mut actual = Vec::new();
+    let scanned = index.scan(interval, at_rev, |key, revision| {
+        actual.push((key.to_vec(), revision));
         ControlFlow::Continue(())
     });
     assert_eq!(scanned, Ok(()));
     let revisions = expected.iter().map(|(key, put)| (key.clone(), put.0));
-    assert_eq!(seen, revisions.collect::<Vec<_>>());
-    let (counted, _) = counts::count(index, interval, Revision::after(at));
+    assert_eq!(actual, revisions.collect::<Vec<_>>());
+    let (counted, _) = counts::count(index, interval, Revision::after(at_rev));
     assert_eq!(counted, expected.len());
-    let mut place = 0;
-    let scanned = index.scan_heads(interval, Revision::after(at), |key, head| {
-        let (name, (revision, generation, has_lease)) = &expected[place];
+    let mut position = 0;
+    let scanned = index.scan_heads(interval, Revision::after(at_rev), |key, head| {
+        let (name, (revision, generation, has_lease)) = &expected[position];
         assert_eq!(key.to_vec(), *name);
         let expected = PutHead {
             revision: *revision,
@@ -272,18 +282,18 @@ fn check(index: &Index, model: &Model, interval: KeyInterval<'_>, at: i64) {
         };
         assert_eq!(head, expected);
         // The current generation is always known.
-        assert!(head.generation.is_some() || at < model.current);
-        place += 1;
+        assert!(head.generation.is_some() || at_rev < model.current);
+        position += 1;
         ControlFlow::Continue(())
     });
-    assert_eq!((scanned, place), (Ok(()), expected.len()));
+    assert_eq!((scanned, position), (Ok(()), expected.len()));
     for (key, (revision, ..)) in expected.iter().step_by(37) {
-        assert_eq!(index.lookup(key, at), Ok(Some(*revision)));
+        assert_eq!(index.lookup(key, at_rev), Ok(Some(*revision)));
     }
 }
 
 #[test]
-fn keys_that_are_gone_leave_nothing() {
+fn deleted_and_compacted_keys_leave_no_blocks_behind() {
     let count = (2 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX) as u32;
     let mut tree = Tree::default();
     for key in 0..count {
@@ -291,16 +301,16 @@ fn keys_that_are_gone_leave_nothing() {
     }
     assert!(tree.shelves.len() > 1);
     let mut deleted = Vec::new();
-    let mut resume = Some(Box::default());
-    while let Some(key) = resume {
+    let mut resume_key = Some(Box::default());
+    while let Some(key) = resume_key {
         let bounds = (Bound::Included(&*key), Bound::Unbounded);
-        resume = tree.delete(bounds, Revision::new(3, 0), &mut deleted);
+        resume_key = tree.delete(bounds, Revision::new(3, 0), &mut deleted);
     }
-    assert_eq!((deleted.len(), tree.alive()), (count as usize, 0));
+    assert_eq!((deleted.len(), tree.live_keys()), (count as usize, 0));
     let mut dropped = Vec::new();
-    let mut resume = Some(Box::default());
-    while resume.is_some() {
-        resume = tree.compact(4, resume, usize::MAX, &mut dropped);
+    let mut resume_key = Some(Box::default());
+    while resume_key.is_some() {
+        resume_key = tree.compact(4, resume_key, usize::MAX, &mut dropped);
     }
     assert_eq!(dropped.len(), 2 * count as usize);
     let blocks = tree
@@ -315,18 +325,18 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(32) })]
 
     #[test]
-    fn the_index_answers_as_the_list_of_changes(
-        steps in proptest::collection::vec((step(), key(), end(), 0i64..40), 1..60)
+    fn the_index_matches_the_model(
+        steps in proptest::collection::vec((step(), key(), range_end(), 0i64..40), 1..60)
     ) {
         let mut index = Index::new(Tree::default());
         let mut model = Model { current: 1, ..Model::default() };
-        for (step, key, end, back) in &steps {
-            run(&mut index, &mut model, step);
-            let at = (model.current - back).max(model.floor);
-            check(&index, &model, KeyInterval::new(key, end), at);
+        for (step, key, end, revisions_back) in &steps {
+            apply_step(&mut index, &mut model, step);
+            let at_rev = (model.current - revisions_back).max(model.floor);
+            check(&index, &model, KeyInterval::new(key, end), at_rev);
         }
-        let alive = model.keys.keys().filter(|key| model.alive(key, i64::MAX - 1).is_some());
-        assert_eq!(index.alive(), alive.count());
+        let alive = model.keys.keys().filter(|key| model.live_put(key, i64::MAX - 1).is_some());
+        assert_eq!(index.live_keys(), alive.count());
         check(&index, &model, KeyInterval::From(b""), model.floor);
         check(&index, &model, KeyInterval::From(b""), model.current);
     }

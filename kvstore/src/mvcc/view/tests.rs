@@ -9,12 +9,12 @@ use crate::{
 };
 
 #[test]
-fn a_view_knows_of_every_compaction_that_has_begun_before_it_is_pinned() {
+fn a_view_observes_every_compaction_that_started_before_it_was_pinned() {
     let restored = Restored {
         tree: Tree::default(),
         current: FIRST_REVISION,
         compacted: NEVER_COMPACTED,
-        finished: NEVER_COMPACTED,
+        finished_compaction: NEVER_COMPACTED,
     };
     let backend = MemoryBackend::default();
     let keyspace = Keyspace::new(restored, backend.view().unwrap(), 0);
@@ -23,15 +23,15 @@ fn a_view_knows_of_every_compaction_that_has_begun_before_it_is_pinned() {
     }
     keyspace.publish(20, 5);
     assert!(keyspace.index.raise_floor(5));
-    let mut looks = 0;
-    let view = keyspace.view_above(0, || {
-        looks += 1;
-        let seen = keyspace.compacted();
-        if looks == 1 {
+    let mut reads = 0;
+    let view = keyspace.view_with_compacted(0, || {
+        reads += 1;
+        let observed = keyspace.compacted();
+        if reads == 1 {
             keyspace.publish(20, 10);
             assert!(keyspace.index.raise_floor(10));
         }
-        seen
+        observed
     });
-    assert_eq!((view.compacted, looks), (10, 2));
+    assert_eq!((view.compacted, reads), (10, 2));
 }

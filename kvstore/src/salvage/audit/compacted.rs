@@ -5,8 +5,9 @@
 //! revision, unless its lease was revoked.
 
 use super::{
-    History, is_row_of,
-    steps::{Change, Gate, Step, changes_of, flatten},
+    History,
+    decoded_log::{Change, DecodedEntry, Verdict, collect_changes, flatten},
+    row_matches_put,
 };
 use crate::{
     error::ApplyError,
@@ -19,7 +20,7 @@ use crate::{
 const DELETED_KEYS_MAX: usize = 16;
 
 /// Tracks the audit of the entries whose revisions have been compacted. They are processed from last to first.
-pub(super) struct Compacted<'h> {
+pub(super) struct CompactedAudit<'h> {
     history: &'h History<'h>,
     /// The keys that may have been written by entries after the one being audited.
     written: KeySet<'h>,
@@ -27,9 +28,9 @@ pub(super) struct Compacted<'h> {
     oldest: i64,
 }
 
-impl<'h> Compacted<'h> {
+impl<'h> CompactedAudit<'h> {
     pub(super) fn new(history: &'h History<'h>) -> Self {
-        Compacted {
+        CompactedAudit {
             history,
             written: KeySet::default(),
             oldest: i64::MAX,
@@ -39,63 +40,71 @@ impl<'h> Compacted<'h> {
     /// Returns whether the keys at the compaction revision are consistent with an entry. They are if they reflect the
     /// entry's changes, or if the entry may have changed nothing. `is_compacted` is true if the entry cannot have
     /// written a revision after the compaction revision.
-    pub(super) fn step(&mut self, step: &'h Step, is_compacted: bool) -> Result<bool, ApplyError> {
+    pub(super) fn audit_entry(
+        &mut self,
+        entry: &'h DecodedEntry,
+        is_compacted: bool,
+    ) -> Result<bool, ApplyError> {
         let is_txn = |operation: &_| matches!(operation, &&request_op::Request::RequestTxn(_));
-        let is_nested = step.operations().iter().any(is_txn);
-        let branches = match &step.request {
+        let is_nested = entry.operations().iter().any(is_txn);
+        let branches = match &entry.request {
             Request::Txn(txn) if !is_nested => {
                 vec![
-                    changes_of(flatten(&txn.success)),
-                    changes_of(flatten(&txn.failure)),
+                    collect_changes(flatten(&txn.success)),
+                    collect_changes(flatten(&txn.failure)),
                 ]
             }
-            _ => vec![step.changes()],
+            _ => vec![entry.changes()],
         };
-        let mut shown = Vec::new();
+        let mut reflected = Vec::new();
         for branch in &branches {
-            if is_nested || self.shows(step, branch)? {
-                shown.extend(branch);
+            if is_nested || self.reflects(entry, branch)? {
+                reflected.extend(branch);
             }
         }
-        let fits = !shown.is_empty() || self.may_be_idle(step)?;
-        if let Request::Put(put) = &step.request
+        let is_consistent = !reflected.is_empty() || self.may_be_noop(entry)?;
+        if let Request::Put(put) = &entry.request
             && is_compacted
             && !self.written.contains(&put.key)
-            && !self.may_be_idle(step)?
+            && !self.may_be_noop(entry)?
         {
             let History { floor, .. } = *self.history;
-            let row = self.history.live(KeyInterval::One(&put.key), floor, 1)?;
+            let row = self
+                .history
+                .live_revisions(KeyInterval::One(&put.key), floor, 1)?;
             self.oldest = row.first().map_or(self.oldest, |row| row.main);
         }
-        for change in shown {
+        for change in reflected {
             self.written.add(Change::keys(change));
         }
-        Ok(fits)
+        Ok(is_consistent)
     }
 
     /// Returns whether the row for `key` at `revision` is unexplained: its revision is in the range that the audited
     /// entries cover, but none of them could have written the key.
-    pub(super) fn lacks_writer(&self, key: &[u8], revision: i64) -> bool {
+    pub(super) fn is_unexplained(&self, key: &[u8], revision: i64) -> bool {
         (self.oldest..=self.history.floor).contains(&revision) && !self.written.contains(key)
     }
 
     /// Returns whether the keys are consistent with all changes in `branch` having been applied.
-    fn shows(&self, step: &Step, branch: &[Change<'_>]) -> Result<bool, ApplyError> {
-        let History { floor, steps, .. } = *self.history;
-        let view = self.history.at(floor);
+    fn reflects(&self, entry: &DecodedEntry, branch: &[Change<'_>]) -> Result<bool, ApplyError> {
+        let History {
+            floor, log: steps, ..
+        } = *self.history;
+        let view = self.history.view_at(floor);
         for change in branch {
-            let is_shown = match *change {
+            let is_reflected = match *change {
                 Change::Put(put) if self.written.contains(&put.key) => true,
                 Change::Put(put) => match view.get(&put.key, floor)? {
-                    Some(row) => is_row_of(put, &row),
+                    Some(row) => row_matches_put(put, &row),
                     None => {
                         put.ignore_lease
-                            || steps.is_revoked_after(put.lease, step.index)
+                            || steps.is_revoked_after(put.lease, entry.index)
                             || branch.iter().any(|other| other.deletes(&put.key))
                     }
                 },
                 Change::Delete(keys) => {
-                    let live = self.history.live(keys, floor, DELETED_KEYS_MAX)?;
+                    let live = self.history.live_revisions(keys, floor, DELETED_KEYS_MAX)?;
                     view.fetch_all(&live)?.iter().all(|row| {
                         let puts =
                             |other: &_| matches!(other, &Change::Put(put) if put.key == row.key);
@@ -103,37 +112,41 @@ impl<'h> Compacted<'h> {
                     })
                 }
             };
-            if !is_shown {
+            if !is_reflected {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn may_be_idle(&self, step: &Step) -> Result<bool, ApplyError> {
-        let History { floor, steps, .. } = *self.history;
-        if step.changes().into_iter().any(Change::needs_key) {
+    fn may_be_noop(&self, entry: &DecodedEntry) -> Result<bool, ApplyError> {
+        let History {
+            floor, log: steps, ..
+        } = *self.history;
+        if entry.changes().into_iter().any(Change::needs_key) {
             return Ok(true);
         }
-        let compares = match &step.request {
+        let compares = match &entry.request {
             Request::Txn(txn) => &txn.compare[..],
             _ => &[],
         };
         for compare in compares {
             let key = &compare.key;
-            let one = KeyInterval::One(&compare.key);
+            let interval = KeyInterval::One(&compare.key);
             let has_changed = !compare.range_end.is_empty()
                 || self.written.contains(key)
-                || (steps.may_expire_after(key, step.index)
-                    && self.history.live(one, floor, 1)?.is_empty());
+                || (steps.may_expire_after(key, entry.index)
+                    && self.history.live_revisions(interval, floor, 1)?.is_empty());
             if has_changed {
                 return Ok(true);
             }
         }
         // A delete may have had no effect if all keys now in its range were written by later entries.
-        let chosen = self.history.chosen(step, floor)?;
-        let only_deletes = chosen.iter().all(|one| matches!(one, Change::Delete(_)));
-        Ok((only_deletes && self.shows(step, &chosen)?)
-            || self.history.is_idle(step, floor, Gate::Unknown)?)
+        let chosen = self.history.chosen_changes(entry, floor)?;
+        let only_deletes = chosen
+            .iter()
+            .all(|change| matches!(change, Change::Delete(_)));
+        Ok((only_deletes && self.reflects(entry, &chosen)?)
+            || self.history.is_noop(entry, floor, Verdict::Unknown)?)
     }
 }

@@ -12,7 +12,7 @@ use crate::{fields::field_len, mvcc::Event};
 pub struct MessageCursor<'a> {
     /// The bytes that have yet to be written for the message's leading fields or for the current event. Rows are shared
     /// with the event batch rather than copied.
-    begun: VecDeque<Bytes>,
+    pending: VecDeque<Bytes>,
     events: &'a [Event],
     prev_kv: bool,
 }
@@ -28,35 +28,35 @@ impl<'a> MessageCursor<'a> {
         };
         without_events.encode(&mut head);
         MessageCursor {
-            begun: [head.freeze()].into(),
+            pending: [head.freeze()].into(),
             events: message.events,
             prev_kv: message.prev_kv(),
         }
     }
 
     /// Appends the next `bytes` bytes of the message, or the remainder if it is shorter.
-    pub fn read(&mut self, bytes: usize, to: &mut BytesMut) {
-        let end = to.len() + bytes;
-        while let room @ 1.. = end - to.len() {
-            if let Some(part) = self.begun.front_mut() {
-                to.put(part.take(room));
-                self.begun.pop_front_if(|part| part.is_empty());
+    pub fn read(&mut self, bytes: usize, buf: &mut BytesMut) {
+        let end = buf.len() + bytes;
+        while let remaining @ 1.. = end - buf.len() {
+            if let Some(part) = self.pending.front_mut() {
+                buf.put(part.take(remaining));
+                self.pending.pop_front_if(|part| part.is_empty());
                 continue;
             }
             let Some(next @ [event]) = self.events.split_off(..1) else {
                 return;
             };
             let length = event.encoded_len(self.prev_kv);
-            if field_len(length) <= room {
-                encode_events(next, self.prev_kv, to);
+            if field_len(length) <= remaining {
+                encode_events(next, self.prev_kv, buf);
                 continue;
             }
-            let mut between = BytesMut::from(&[EVENTS][..]);
-            encode_varint(length as u64, &mut between);
-            event.encode_with(self.prev_kv, &mut between, |between, row| {
-                self.begun.extend([between.split().freeze(), row.clone()]);
+            let mut framing = BytesMut::from(&[EVENTS][..]);
+            encode_varint(length as u64, &mut framing);
+            event.encode_with(self.prev_kv, &mut framing, |framing, row| {
+                self.pending.extend([framing.split().freeze(), row.clone()]);
             });
-            self.begun.push_back(between.freeze());
+            self.pending.push_back(framing.freeze());
         }
     }
 }
@@ -69,20 +69,20 @@ mod tests {
     };
 
     #[test]
-    fn pieces_of_any_size_add_up_to_the_message() {
+    fn chunks_of_any_size_concatenate_to_the_full_message() {
         let notification = events(&[0, 300, 5, 70_000, 1], false);
         let messages = notification.messages(&HEADER, usize::MAX);
         let message = messages.iter().next().unwrap();
-        let mut whole = BytesMut::new();
-        message.encode(&mut whole);
+        let mut expected = BytesMut::new();
+        message.encode(&mut expected);
         for bytes in [1, 7, 333, 1 << 16, 1 << 20] {
             let mut cursor = MessageCursor::new(&message);
-            let mut read = BytesMut::new();
-            for pieces in 1..=whole.len() / bytes + 2 {
-                cursor.read(bytes, &mut read);
-                assert_eq!(read.len(), whole.len().min(pieces * bytes));
+            let mut actual = BytesMut::new();
+            for chunks in 1..=expected.len() / bytes + 2 {
+                cursor.read(bytes, &mut actual);
+                assert_eq!(actual.len(), expected.len().min(chunks * bytes));
             }
-            assert!(read == whole, "in pieces of {bytes}");
+            assert!(actual == expected, "in pieces of {bytes}");
         }
     }
 }

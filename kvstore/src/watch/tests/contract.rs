@@ -1,5 +1,5 @@
-//! The contract of watches, tested with random steps: every watcher sees every event of its keys once, in order, and in
-//! whole revisions, until it is canceled.
+//! Property test of the watch guarantees: until it is canceled, each watcher receives every event for its keys exactly
+//! once, in order, and in complete revisions.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +9,23 @@ use testkit::{raftpb, request};
 use super::*;
 use crate::{
     mvcc::Event,
-    watch::{NO_WATCHER, piece::PieceLimits},
+    watch::{NO_WATCHER, chunk::ChunkLimits},
 };
 
 const KEYS: u8 = 6;
 
-/// Limits that a few small events reach.
+/// Limits that are low enough for a few small events to reach them.
 const TIGHT: Limits = Limits {
     queue_bytes: 900,
     total_bytes: usize::MAX,
     ordinary_bytes: usize::MAX,
-    step: PieceLimits {
+    step: ChunkLimits {
         rows: 3,
         bytes: 600,
         revision_bytes: usize::MAX,
     },
     step_notifications: 3,
-    round: PieceLimits {
+    round: ChunkLimits {
         rows: 5,
         bytes: 500,
         revision_bytes: usize::MAX,
@@ -48,7 +48,7 @@ enum Step {
     Publish,
     Flush,
     Compact(Index),
-    /// Replaces the store by a snapshot with this many additional entries.
+    /// Replaces the store with a snapshot that has this many additional entries.
     Install(u8),
     Create {
         stream: usize,
@@ -61,7 +61,7 @@ enum Step {
     Deliver,
     CatchUp,
     Read(usize, usize),
-    AskProgress(usize),
+    RequestProgress(usize),
     ReportProgress(usize),
 }
 
@@ -79,11 +79,11 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (stream(), key(), key(), any::<Option<Index>>(), any::<bool>()).prop_map(
             |(stream, first, last, start, prev_kv)| Step::Create { stream, first, last, start, prev_kv }
         ),
-        1 => (stream(), any::<Index>()).prop_map(|(stream, which)| Step::Cancel(stream, which)),
+        1 => (stream(), any::<Index>()).prop_map(|(stream, choice)| Step::Cancel(stream, choice)),
         6 => Just(Step::Deliver),
         6 => Just(Step::CatchUp),
         6 => (stream(), 0..4_usize).prop_map(|(stream, count)| Step::Read(stream, count)),
-        1 => stream().prop_map(Step::AskProgress),
+        1 => stream().prop_map(Step::RequestProgress),
         1 => stream().prop_map(Step::ReportProgress),
     ]
 }
@@ -91,13 +91,13 @@ fn step() -> impl Strategy<Value = Step> {
 /// One change: revision, key, and the value if it was put.
 type Change = (i64, u8, Option<String>);
 
-/// What a watcher should see, and what it has seen.
+/// The events that a watcher should receive, and those that it has received.
 #[derive(Debug)]
 struct Expected {
     keys: (u8, u8),
     next: i64,
     prev_kv: bool,
-    seen: Vec<Change>,
+    received: Vec<Change>,
 }
 
 impl Expected {
@@ -109,16 +109,16 @@ impl Expected {
 #[derive(Default)]
 struct Client {
     /// Create requests without a response, in order.
-    created: Vec<(WatchCreateRequest, Expected)>,
+    pending_creates: Vec<(WatchCreateRequest, Expected)>,
     watchers: BTreeMap<i64, Expected>,
 }
 
-struct Run {
-    watched: Watched,
+struct Simulation {
+    fixture: Fixture,
     /// All entries, and the changes of each.
     entries: Vec<InternalRaftRequest>,
     history: Vec<Change>,
-    alive: BTreeMap<u8, String>,
+    live_keys: BTreeMap<u8, String>,
     revision: i64,
     compacted: i64,
     limits_revisions: bool,
@@ -126,26 +126,26 @@ struct Run {
     clients: Vec<Client>,
 }
 
-fn name(key: u8) -> String {
+fn key_name(key: u8) -> String {
     char::from(b'a' + key).into()
 }
 
-impl Run {
-    fn new(limits_revisions: bool) -> Run {
-        let watched = Watched::new();
-        watched.limit(TIGHT);
+impl Simulation {
+    fn new(limits_revisions: bool) -> Simulation {
+        let fixture = Fixture::new();
+        fixture.set_limits(TIGHT);
         if limits_revisions {
-            watched.hub.limit_revisions(REVISION_BYTES);
+            fixture.hub.limit_revisions(REVISION_BYTES);
             // Revisions with two events are large, so watchers also have to wait for each other.
-            watched.hub.inner.registry.lock().limits.ordinary_bytes = REVISION_BYTES / 3;
+            fixture.hub.inner.registry.lock().limits.ordinary_bytes = REVISION_BYTES / 3;
         }
-        Run {
-            streams: (0..3).map(|_| watched.hub.open()).collect(),
+        Simulation {
+            streams: (0..3).map(|_| fixture.hub.open()).collect(),
             clients: (0..3).map(|_| Client::default()).collect(),
-            watched,
+            fixture,
             entries: Vec::new(),
             history: Vec::new(),
-            alive: BTreeMap::new(),
+            live_keys: BTreeMap::new(),
             revision: 1,
             compacted: -1,
             limits_revisions,
@@ -156,11 +156,11 @@ impl Run {
     fn log(&mut self, entry: InternalRaftRequest, changes: Vec<(u8, bool)>) {
         self.entries.push(entry);
         self.revision += i64::from(!changes.is_empty());
-        for (key, put) in changes {
-            let value = put.then(|| self.revision.to_string());
+        for (key, is_put) in changes {
+            let value = is_put.then(|| self.revision.to_string());
             match &value {
-                Some(value) => drop(self.alive.insert(key, value.clone())),
-                None => drop(self.alive.remove(&key)),
+                Some(value) => drop(self.live_keys.insert(key, value.clone())),
+                None => drop(self.live_keys.remove(&key)),
             }
             self.history.push((self.revision, key, value));
         }
@@ -168,47 +168,47 @@ impl Run {
 
     fn log_put(&mut self, key: u8) {
         let value = (self.revision + 1).to_string();
-        self.log(put(&name(key), &value), vec![(key, true)]);
+        self.log(put(&key_name(key), &value), vec![(key, true)]);
     }
 
     fn apply_log(&mut self) {
-        while let Some(entry) = self.entries.get(self.watched.index as usize) {
-            self.watched.apply(&entry.clone());
+        while let Some(entry) = self.entries.get(self.fixture.index as usize) {
+            self.fixture.apply(&entry.clone());
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn run_step(&mut self, step: Step) {
         match step {
             Step::Put(key) => self.log_put(key),
             Step::Delete(first, last) => {
-                let gone = self
-                    .alive
+                let deleted = self
+                    .live_keys
                     .range(first..last.max(first))
                     .map(|(key, _)| (*key, false));
-                let gone = gone.collect();
-                self.log(delete(&name(first), &name(last)), gone);
+                let deleted = deleted.collect();
+                self.log(delete(&key_name(first), &key_name(last)), deleted);
             }
-            Step::Txn(set) => {
-                let keys: Vec<u8> = (0..KEYS).filter(|key| set >> key & 1 == 1).collect();
+            Step::Txn(key_mask) => {
+                let keys: Vec<u8> = (0..KEYS).filter(|key| key_mask >> key & 1 == 1).collect();
                 let value = (self.revision + 1).to_string();
                 let puts = keys
                     .iter()
                     .rev()
-                    .map(|key| Request::RequestPut(request::put(name(*key), &value)));
+                    .map(|key| Request::RequestPut(request::put(key_name(*key), &value)));
                 let changes = keys.iter().rev().map(|key| (*key, true)).collect();
                 self.log(txn(puts.collect()), changes);
             }
-            Step::Publish => self.watched.store.publish().unwrap(),
-            Step::Flush => self.watched.store.flush().unwrap(),
-            Step::Compact(at) => {
-                let at = 1 + at.index(self.revision as usize) as i64;
-                if at > self.compacted {
-                    self.compacted = at;
-                    self.log(compaction(at), Vec::new());
+            Step::Publish => self.fixture.store.publish().unwrap(),
+            Step::Flush => self.fixture.store.flush().unwrap(),
+            Step::Compact(choice) => {
+                let revision = 1 + choice.index(self.revision as usize) as i64;
+                if revision > self.compacted {
+                    self.compacted = revision;
+                    self.log(compaction(revision), Vec::new());
                 }
             }
-            Step::Install(more) => {
-                (0..more).for_each(|key| self.log_put(key));
+            Step::Install(extra_entries) => {
+                (0..extra_entries).for_each(|key| self.log_put(key));
                 self.install();
             }
             Step::Create {
@@ -218,61 +218,63 @@ impl Run {
                 start,
                 prev_kv,
             } => {
-                let start = start.map_or(0, |at| 1 + at.index(self.revision as usize + 3) as i64);
+                let start = start.map_or(0, |choice| {
+                    1 + choice.index(self.revision as usize + 3) as i64
+                });
                 let request = WatchCreateRequest {
                     prev_kv,
-                    ..watch(name(first), name(last.max(first) + 1), start)
+                    ..watch(key_name(first), key_name(last.max(first) + 1), start)
                 };
                 let expected = Expected {
                     keys: (first, last.max(first)),
                     next: start,
                     prev_kv,
-                    seen: Vec::new(),
+                    received: Vec::new(),
                 };
                 self.clients[stream]
-                    .created
+                    .pending_creates
                     .push((request.clone(), expected));
                 self.streams[stream].create(request, |_, _| Ok(()));
             }
-            Step::Cancel(stream, which) => {
+            Step::Cancel(stream, choice) => {
                 let ids: Vec<i64> = self.clients[stream].watchers.keys().copied().collect();
                 if !ids.is_empty() {
-                    self.streams[stream].cancel(*which.get(&ids));
+                    self.streams[stream].cancel(*choice.get(&ids));
                 }
             }
-            Step::Deliver => drop(self.watched.hub.deliver().unwrap()),
-            Step::CatchUp => drop(self.watched.hub.catch_up().unwrap()),
+            Step::Deliver => drop(self.fixture.hub.deliver().unwrap()),
+            Step::CatchUp => drop(self.fixture.hub.catch_up().unwrap()),
             Step::Read(stream, count) => {
                 for _ in 0..count {
                     let Some(notification) = self.streams[stream].try_next() else {
                         return;
                     };
-                    for notification in each(notification) {
+                    for notification in split_by_watcher(notification) {
                         self.receive(stream, &notification);
                     }
                 }
             }
-            Step::AskProgress(stream) => self.streams[stream].request_progress(),
+            Step::RequestProgress(stream) => self.streams[stream].request_progress(),
             Step::ReportProgress(stream) => self.streams[stream].report_progress(),
         }
         self.apply_log();
     }
 
     fn install(&mut self) {
-        let mut leader = Watched::new();
+        let mut leader = Fixture::new();
         for entry in &self.entries {
             leader.apply(entry);
         }
         // Two stores must not write to one backend.
         leader.store.close().unwrap();
-        if leader.index > self.watched.index {
+        if leader.index > self.fixture.index {
             let metadata = raftpb::metadata(leader.index, 1, None);
             let installed = self
-                .watched
+                .fixture
                 .store
                 .install_on(leader.backend.clone(), &metadata);
             installed.unwrap();
-            self.watched.index = leader.index;
+            self.fixture.index = leader.index;
         }
     }
 
@@ -282,7 +284,7 @@ impl Run {
         let revision = notification.revision;
         match &notification.content {
             Content::Created => {
-                let (request, mut expected) = client.created.remove(0);
+                let (request, mut expected) = client.pending_creates.remove(0);
                 if request.start_revision == 0 {
                     expected.next = revision + 1;
                 }
@@ -290,32 +292,38 @@ impl Run {
             }
             Content::Refused(reason) => panic!("{reason}"),
             Content::Canceled => drop(client.watchers.remove(&id)),
-            Content::Compacted(at) => {
+            Content::Compacted(compact_revision) => {
                 assert_eq!(revision, 0);
                 let expected = client.watchers.remove(&id).unwrap();
-                let changes = self.history.iter().filter(|change| change.0 == at - 1);
+                let changes = self
+                    .history
+                    .iter()
+                    .filter(|change| change.0 == compact_revision - 1);
                 let was_oversized = self.limits_revisions
                     && changes.count() > 3
                     && self
                         .history
                         .iter()
                         .find(|change| expected.wants(change))
-                        .is_some_and(|due| due.0 == at - 1);
-                assert!(expected.next < *at && (*at <= self.compacted || was_oversized));
+                        .is_some_and(|pending| pending.0 == compact_revision - 1);
+                assert!(
+                    expected.next < *compact_revision
+                        && (*compact_revision <= self.compacted || was_oversized)
+                );
             }
             Content::Progress => {
-                let all = id == NO_WATCHER;
-                let informed = client
+                let is_for_all = id == NO_WATCHER;
+                let notified = client
                     .watchers
                     .iter()
-                    .filter(|(other, _)| all || **other == id);
-                for (id, expected) in informed {
-                    let due = self
+                    .filter(|(other, _)| is_for_all || **other == id);
+                for (id, expected) in notified {
+                    let pending = self
                         .history
                         .iter()
                         .filter(|change| change.0 <= revision && expected.wants(change));
                     assert_eq!(
-                        due.count(),
+                        pending.count(),
                         0,
                         "{id} was told {revision} too early: {expected:?}"
                     );
@@ -328,14 +336,14 @@ impl Run {
         }
     }
 
-    /// Lets all watchers read everything and checks that nothing is missing.
+    /// Lets all watchers receive their remaining events, and checks that none is missing.
     fn finish(mut self) {
-        self.watched.store.publish().unwrap();
+        self.fixture.store.publish().unwrap();
         loop {
-            self.watched.settle();
+            self.fixture.deliver_all();
             let mut idle = true;
             for stream in 0..self.streams.len() {
-                for notification in taken(&self.streams[stream]) {
+                for notification in drain(&self.streams[stream]) {
                     self.receive(stream, &notification);
                     idle = false;
                 }
@@ -352,13 +360,13 @@ impl Run {
             let missing = self.history.iter().filter(|change| expected.wants(change));
             assert_eq!(missing.count(), 0, "{expected:?} of {:?}", self.history);
         }
-        let registry = self.watched.hub.inner.registry.lock();
+        let registry = self.fixture.hub.inner.registry.lock();
         assert_eq!(registry.unsynced, 0);
         assert!(self.streams.iter().all(|stream| stream.queue.bytes() == 0));
     }
 }
 
-/// Checks that the events are the next ones for the watcher and end with a whole revision.
+/// Checks that the events are the next ones for the watcher and end on a revision boundary.
 fn receive_events(
     history: &[Change],
     compacted: i64,
@@ -377,17 +385,17 @@ fn receive_events(
         .unwrap()
         .mod_revision;
     assert_eq!(notification.revision, last);
-    let due = history
+    let pending = history
         .iter()
         .filter(|change| change.0 <= last && expected.wants(change));
-    let due: Vec<Change> = due.cloned().collect();
-    let mut got = Vec::new();
+    let pending: Vec<Change> = pending.cloned().collect();
+    let mut actual = Vec::new();
     for event in &response.events {
         let kv = event.kv.as_ref().unwrap();
-        let put = event.r#type == EventType::Put as i32;
-        let value = put.then(|| String::from_utf8(kv.value.to_vec()).unwrap());
+        let is_put = event.r#type == EventType::Put as i32;
+        let value = is_put.then(|| String::from_utf8(kv.value.to_vec()).unwrap());
         let key = kv.key[0] - b'a';
-        got.push((kv.mod_revision, key, value));
+        actual.push((kv.mod_revision, key, value));
         let before = history
             .iter()
             .rfind(|change| change.0 < kv.mod_revision && change.1 == key);
@@ -401,9 +409,9 @@ fn receive_events(
         }
         assert!(expected.prev_kv || previous.is_none());
     }
-    assert_eq!(got, due, "{expected:?}");
+    assert_eq!(actual, pending, "{expected:?}");
     expected.next = last + 1;
-    expected.seen.extend(got);
+    expected.received.extend(actual);
 }
 
 proptest! {
@@ -414,10 +422,10 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..150),
         limits_revisions in proptest::bool::weighted(0.3),
     ) {
-        let mut run = Run::new(limits_revisions);
+        let mut simulation = Simulation::new(limits_revisions);
         for step in steps {
-            run.take(step);
+            simulation.run_step(step);
         }
-        run.finish();
+        simulation.finish();
     }
 }

@@ -1,4 +1,4 @@
-//! Watchers that have no part in an oversized revision, or that wait for memory that other streams hold.
+//! Tests of watchers that have no events in an oversized revision, or that wait for memory held by other streams.
 
 use std::{
     pin::pin,
@@ -17,40 +17,40 @@ const LIMIT_KEYS: usize = 10;
 const LIMIT: usize = LIMIT_KEYS * VALUE_BYTES + VALUE_BYTES / 2;
 
 /// Returns a store that has this many keys under each prefix.
-fn filled(prefixes: &[(impl AsRef<str>, usize)]) -> Watched {
-    let mut watched = Watched::new();
+fn fixture_with_keys(prefixes: &[(impl AsRef<str>, usize)]) -> Fixture {
+    let mut fixture = Fixture::new();
     let mut limits = Limits::default();
     limits.limit_revisions(LIMIT);
     limits.ordinary_bytes = ORDINARY_KEYS * VALUE_BYTES + VALUE_BYTES / 2;
     // Chunks end after one revision, so that the limit applies to all of their events.
     limits.step.rows = 1;
     limits.round.rows = 1;
-    watched.limit(limits);
+    fixture.set_limits(limits);
     let value = "v".repeat(VALUE_BYTES);
     for (prefix, count) in prefixes {
-        for at in 0..*count {
-            watched.put(&format!("{}/{at}", prefix.as_ref()), &value);
+        for index in 0..*count {
+            fixture.put(&format!("{}/{index}", prefix.as_ref()), &value);
         }
     }
-    watched
+    fixture
 }
 
-fn with_values(prefix: &str) -> WatchCreateRequest {
+fn watch_with_prev_kv(prefix: &str) -> WatchCreateRequest {
     WatchCreateRequest {
         prev_kv: true,
         ..watch(format!("{prefix}/"), format!("{prefix}0"), 0)
     }
 }
 
-fn without_deletes(prefix: &str) -> WatchCreateRequest {
+fn watch_without_deletes(prefix: &str) -> WatchCreateRequest {
     WatchCreateRequest {
         filters: vec![FilterType::Nodelete as i32],
-        ..with_values(prefix)
+        ..watch_with_prev_kv(prefix)
     }
 }
 
-fn open(watched: &Watched, request: WatchCreateRequest) -> WatchStream {
-    let stream = watched.watch(request);
+fn open_stream(fixture: &Fixture, request: WatchCreateRequest) -> WatchStream {
+    let stream = fixture.watch(request);
     assert!(matches!(
         stream.try_next().unwrap().content,
         Content::Created
@@ -58,8 +58,8 @@ fn open(watched: &Watched, request: WatchCreateRequest) -> WatchStream {
     stream
 }
 
-fn delete_prefix(watched: &mut Watched, prefix: &str) -> i64 {
-    watched.delete(&format!("{prefix}/"), &format!("{prefix}0"))
+fn delete_prefix(fixture: &mut Fixture, prefix: &str) -> i64 {
+    fixture.delete(&format!("{prefix}/"), &format!("{prefix}0"))
 }
 
 fn sync_state(stream: &WatchStream) -> Option<SyncState> {
@@ -68,144 +68,152 @@ fn sync_state(stream: &WatchStream) -> Option<SyncState> {
     Some(registry.watchers[key as usize].sync_state)
 }
 
-fn event_count(watched: &Watched, stream: &WatchStream) -> usize {
-    watched.settle();
-    taken(stream).iter().map(Notification::event_count).sum()
+fn event_count(fixture: &Fixture, stream: &WatchStream) -> usize {
+    fixture.deliver_all();
+    drain(stream).iter().map(Notification::event_count).sum()
 }
 
 /// Returns whether the catch-up task has been signaled, and resets the signal.
-fn is_signaled(watched: &Watched) -> bool {
+fn take_catch_up_signal(fixture: &Fixture) -> bool {
     let mut context = Context::from_waker(Waker::noop());
-    pin!(watched.hub.behind()).poll(&mut context).is_ready()
+    pin!(fixture.hub.wait_unsynced())
+        .poll(&mut context)
+        .is_ready()
 }
 
 #[test]
-fn a_compaction_right_after_an_oversized_delete_spares_watchers_without_events_in_it() {
-    let mut watched = filled(&[("a", 11)]);
-    let own = open(&watched, with_values("a"));
-    let spared = [with_values("b"), without_deletes("a")].map(|request| open(&watched, request));
-    delete_prefix(&mut watched, "a");
-    watched.put("a/new", "v");
-    let revision = watched.put("b/new", "v");
-    watched.compact(revision);
+fn compaction_after_an_oversized_delete_does_not_cancel_unaffected_watchers() {
+    let mut fixture = fixture_with_keys(&[("a", 11)]);
+    let affected = open_stream(&fixture, watch_with_prev_kv("a"));
+    let unaffected = [watch_with_prev_kv("b"), watch_without_deletes("a")]
+        .map(|request| open_stream(&fixture, request));
+    delete_prefix(&mut fixture, "a");
+    fixture.put("a/new", "v");
+    let revision = fixture.put("b/new", "v");
+    fixture.compact(revision);
 
-    assert_eq!(watched.sent(&own), [format!("0@0 compacted {revision}")]);
-    for stream in &spared {
-        assert_eq!(event_count(&watched, stream), 1);
+    assert_eq!(
+        fixture.receive_all(&affected),
+        [format!("0@0 compacted {revision}")]
+    );
+    for stream in &unaffected {
+        assert_eq!(event_count(&fixture, stream), 1);
     }
 }
 
 #[test]
 fn a_watcher_that_filters_out_an_oversized_delete_catches_up_past_it() {
-    let mut watched = filled(&[("a", 0)]);
+    let mut fixture = fixture_with_keys(&[("a", 0)]);
     // These exceed the limit even without their previous values.
-    let puts = (0..2000).map(|at| Request::RequestPut(request::put(format!("a/{at}"), "v")));
-    watched.run(txn(puts.collect()));
-    let start_revision = delete_prefix(&mut watched, "a");
-    watched.put("a/new", "v");
-    let [all, puts] = [with_values("a"), without_deletes("a")].map(|request| {
+    let puts = (0..2000).map(|index| Request::RequestPut(request::put(format!("a/{index}"), "v")));
+    fixture.run(txn(puts.collect()));
+    let start_revision = delete_prefix(&mut fixture, "a");
+    fixture.put("a/new", "v");
+    let [all, puts] = [watch_with_prev_kv("a"), watch_without_deletes("a")].map(|request| {
         let request = WatchCreateRequest {
             start_revision,
             ..request
         };
-        open(&watched, request)
+        open_stream(&fixture, request)
     });
-    assert_eq!(event_count(&watched, &puts), 1);
+    assert_eq!(event_count(&fixture, &puts), 1);
     assert_eq!(sync_state(&all), None);
 }
 
 #[test]
-fn a_healthy_watcher_gets_its_events_once_the_frozen_stream_is_ended() {
-    let mut watched = filled(&[("a", 8), ("b", 3), ("c", 2)]);
-    let [frozen, healthy, ordinary] =
-        ["a", "b", "c"].map(|prefix| open(&watched, with_values(prefix)));
-    delete_prefix(&mut watched, "a");
-    watched.settle();
-    let being_sent = frozen.try_next();
-    assert!(!frozen.blocks_others());
+fn a_deferred_watcher_gets_its_events_once_the_stalled_stream_is_dropped() {
+    let mut fixture = fixture_with_keys(&[("a", 8), ("b", 3), ("c", 2)]);
+    let [stalled, healthy, ordinary] =
+        ["a", "b", "c"].map(|prefix| open_stream(&fixture, watch_with_prev_kv(prefix)));
+    delete_prefix(&mut fixture, "a");
+    fixture.deliver_all();
+    let in_flight = stalled.try_next();
+    assert!(!stalled.blocks_others());
 
-    delete_prefix(&mut watched, "b");
-    delete_prefix(&mut watched, "c");
-    watched.settle();
-    assert!(frozen.blocks_others() && !ordinary.blocks_others());
-    assert_eq!(event_count(&watched, &ordinary), 2);
-    assert_eq!(event_count(&watched, &healthy), 0);
+    delete_prefix(&mut fixture, "b");
+    delete_prefix(&mut fixture, "c");
+    fixture.deliver_all();
+    assert!(stalled.blocks_others() && !ordinary.blocks_others());
+    assert_eq!(event_count(&fixture, &ordinary), 2);
+    assert_eq!(event_count(&fixture, &healthy), 0);
 
-    drop(frozen);
-    is_signaled(&watched);
-    drop(being_sent);
-    assert!(is_signaled(&watched));
-    assert_eq!(event_count(&watched, &healthy), 3);
+    drop(stalled);
+    take_catch_up_signal(&fixture);
+    drop(in_flight);
+    assert!(take_catch_up_signal(&fixture));
+    assert_eq!(event_count(&fixture, &healthy), 3);
 }
 
-/// Makes a watcher wait for a slow client, and lets another client receive three keys this many times.
-fn overtaken(times: usize) -> (Watched, [WatchStream; 3]) {
+/// Makes a watcher wait for a slow client, then lets another client receive a three-key delete `times` times.
+fn overtake_waiting_watcher(times: usize) -> (Fixture, [WatchStream; 3]) {
     let mut prefixes = vec![("slow".to_owned(), 3), ("waiting".to_owned(), 9)];
     prefixes.extend((0..=times).map(|number| (format!("busy/{number}"), 3)));
-    let mut watched = filled(&prefixes);
-    let streams = ["slow", "waiting", "busy"].map(|prefix| open(&watched, with_values(prefix)));
+    let mut fixture = fixture_with_keys(&prefixes);
+    let streams =
+        ["slow", "waiting", "busy"].map(|prefix| open_stream(&fixture, watch_with_prev_kv(prefix)));
     for prefix in ["slow", "waiting"] {
-        delete_prefix(&mut watched, prefix);
-        watched.settle();
+        delete_prefix(&mut fixture, prefix);
+        fixture.deliver_all();
     }
     for number in 0..times {
-        delete_prefix(&mut watched, &format!("busy/{number}"));
-        assert_eq!(event_count(&watched, &streams[2]), 3);
+        delete_prefix(&mut fixture, &format!("busy/{number}"));
+        assert_eq!(event_count(&fixture, &streams[2]), 3);
     }
-    (watched, streams)
+    (fixture, streams)
 }
 
 #[test]
 fn revisions_that_fit_overtake_a_waiting_watcher_up_to_the_size_of_the_limit() {
-    let (mut watched, [slow, waiting, busy]) = overtaken(4);
-    delete_prefix(&mut watched, "busy/4");
-    assert_eq!(event_count(&watched, &busy), 0);
+    let (mut fixture, [slow, waiting, busy]) = overtake_waiting_watcher(4);
+    delete_prefix(&mut fixture, "busy/4");
+    assert_eq!(event_count(&fixture, &busy), 0);
 
-    assert_eq!(event_count(&watched, &slow), 3);
-    assert_eq!(event_count(&watched, &waiting), 9);
-    assert_eq!(event_count(&watched, &busy), 3);
+    assert_eq!(event_count(&fixture, &slow), 3);
+    assert_eq!(event_count(&fixture, &waiting), 9);
+    assert_eq!(event_count(&fixture, &busy), 3);
 }
 
 #[test]
-fn a_watcher_stops_waiting_when_the_one_before_it_is_closed() {
-    let (mut watched, [_slow, waiting, busy]) = overtaken(4);
-    delete_prefix(&mut watched, "busy/4");
-    assert_eq!(event_count(&watched, &busy), 0);
+fn a_deferred_watcher_resumes_when_the_one_ahead_of_it_is_closed() {
+    let (mut fixture, [_slow, waiting, busy]) = overtake_waiting_watcher(4);
+    delete_prefix(&mut fixture, "busy/4");
+    assert_eq!(event_count(&fixture, &busy), 0);
 
-    is_signaled(&watched);
+    take_catch_up_signal(&fixture);
     drop(waiting);
-    assert!(is_signaled(&watched));
-    assert_eq!(event_count(&watched, &busy), 3);
+    assert!(take_catch_up_signal(&fixture));
+    assert_eq!(event_count(&fixture, &busy), 3);
 }
 
 #[test]
 fn small_shares_of_a_large_revision_count_against_the_limit() {
     let shares: Vec<_> = (0..8).map(|number| (format!("a/{number}"), 1)).collect();
-    let mut watched = filled(&[&shares[..], &[("b".to_owned(), 3)]].concat());
-    let frozen: Vec<_> = shares
+    let mut fixture = fixture_with_keys(&[&shares[..], &[("b".to_owned(), 3)]].concat());
+    let stalled: Vec<_> = shares
         .iter()
-        .map(|(prefix, _)| open(&watched, with_values(prefix)))
+        .map(|(prefix, _)| open_stream(&fixture, watch_with_prev_kv(prefix)))
         .collect();
-    let waiting = open(&watched, with_values("b"));
-    delete_prefix(&mut watched, "a");
-    watched.settle();
-    delete_prefix(&mut watched, "b");
-    assert_eq!(event_count(&watched, &waiting), 0);
-    assert!(frozen.iter().all(WatchStream::blocks_others));
+    let waiting = open_stream(&fixture, watch_with_prev_kv("b"));
+    delete_prefix(&mut fixture, "a");
+    fixture.deliver_all();
+    delete_prefix(&mut fixture, "b");
+    assert_eq!(event_count(&fixture, &waiting), 0);
+    assert!(stalled.iter().all(WatchStream::blocks_others));
 }
 
 #[test]
-fn a_compaction_ends_the_wait() {
-    let mut watched = filled(&[("a", 8), ("b", 3)]);
-    let [slow, waiting] = ["a", "b"].map(|prefix| open(&watched, with_values(prefix)));
-    delete_prefix(&mut watched, "a");
-    delete_prefix(&mut watched, "b");
-    watched.settle();
+fn a_compaction_cancels_a_deferred_watcher() {
+    let mut fixture = fixture_with_keys(&[("a", 8), ("b", 3)]);
+    let [slow, waiting] =
+        ["a", "b"].map(|prefix| open_stream(&fixture, watch_with_prev_kv(prefix)));
+    delete_prefix(&mut fixture, "a");
+    delete_prefix(&mut fixture, "b");
+    fixture.deliver_all();
     assert!(slow.blocks_others());
-    let revision = watched.put("other", "v");
-    watched.compact(revision);
+    let revision = fixture.put("other", "v");
+    fixture.compact(revision);
     assert_eq!(
-        watched.sent(&waiting),
+        fixture.receive_all(&waiting),
         [format!("0@0 compacted {revision}")]
     );
     assert!(!slow.blocks_others());
@@ -213,13 +221,14 @@ fn a_compaction_ends_the_wait() {
 
 #[test]
 fn a_large_revision_does_not_shorten_the_queues_of_other_streams() {
-    let mut watched = filled(&[("a", 8)]);
-    watched.hub.limit_queues(7 * VALUE_BYTES);
-    let [_frozen, healthy] = ["a", "b"].map(|prefix| open(&watched, with_values(prefix)));
-    delete_prefix(&mut watched, "a");
-    for at in 0..5 {
-        watched.put(&format!("b/{at}"), &"v".repeat(VALUE_BYTES));
-        watched.settle();
+    let mut fixture = fixture_with_keys(&[("a", 8)]);
+    fixture.hub.limit_queues(7 * VALUE_BYTES);
+    let [_stalled, healthy] =
+        ["a", "b"].map(|prefix| open_stream(&fixture, watch_with_prev_kv(prefix)));
+    delete_prefix(&mut fixture, "a");
+    for index in 0..5 {
+        fixture.put(&format!("b/{index}"), &"v".repeat(VALUE_BYTES));
+        fixture.deliver_all();
     }
     assert_eq!(sync_state(&healthy), Some(SyncState::Synced));
 }
@@ -251,9 +260,9 @@ fn step() -> impl Strategy<Value = Step> {
 
 struct Client {
     stream: WatchStream,
-    being_sent: Option<Notification>,
+    in_flight: Option<Notification>,
     /// The revision and size of each delete that the client has yet to receive.
-    due: Vec<(i64, usize)>,
+    pending: Vec<(i64, usize)>,
     was_synced: bool,
     is_canceled: bool,
 }
@@ -261,8 +270,12 @@ struct Client {
 impl Client {
     /// Returns whether there was a notification.
     fn read(&mut self, compactions: &[i64]) -> bool {
-        self.being_sent = self.stream.try_next();
-        match self.being_sent.as_ref().map(|sent| &sent.content) {
+        self.in_flight = self.stream.try_next();
+        match self
+            .in_flight
+            .as_ref()
+            .map(|notification| &notification.content)
+        {
             None => return false,
             Some(Content::Events { batch, .. }) => {
                 for events in batch
@@ -271,19 +284,18 @@ impl Client {
                 {
                     assert_eq!(
                         (events[0].revision().main, events.len()),
-                        self.due.remove(0)
+                        self.pending.remove(0)
                     );
                 }
             }
-            Some(Content::Compacted(at)) => {
-                let is_oversized = self
-                    .due
-                    .first()
-                    .is_some_and(|&(revision, keys)| revision + 1 == *at && keys > LIMIT_KEYS);
+            Some(Content::Compacted(compact_revision)) => {
+                let is_oversized = self.pending.first().is_some_and(|&(revision, keys)| {
+                    revision + 1 == *compact_revision && keys > LIMIT_KEYS
+                });
                 assert!(
-                    is_oversized || compactions.contains(at),
-                    "{at}: {:?}",
-                    self.due
+                    is_oversized || compactions.contains(compact_revision),
+                    "{compact_revision}: {:?}",
+                    self.pending
                 );
                 self.is_canceled = true;
             }
@@ -293,7 +305,7 @@ impl Client {
     }
 }
 
-fn explore(steps: &[Step]) {
+fn run_steps(steps: &[Step]) {
     let name = |prefix: usize, number: usize| format!("{prefix}/{number}");
     let deletes = steps
         .iter()
@@ -302,17 +314,17 @@ fn explore(steps: &[Step]) {
             Step::Delete(prefix, keys) => Some((name(*prefix, number), *keys)),
             _ => None,
         });
-    let mut watched = filled(&deletes.collect::<Vec<_>>());
-    let client = |at: usize| {
-        let request = if at < 2 * PREFIXES {
-            with_values
+    let mut fixture = fixture_with_keys(&deletes.collect::<Vec<_>>());
+    let client = |index: usize| {
+        let request = if index < 2 * PREFIXES {
+            watch_with_prev_kv
         } else {
-            without_deletes
+            watch_without_deletes
         };
         Client {
-            stream: open(&watched, request(&(at % PREFIXES).to_string())),
-            being_sent: None,
-            due: Vec::new(),
+            stream: open_stream(&fixture, request(&(index % PREFIXES).to_string())),
+            in_flight: None,
+            pending: Vec::new(),
             was_synced: true,
             is_canceled: false,
         }
@@ -322,23 +334,23 @@ fn explore(steps: &[Step]) {
     for (number, step) in steps.iter().enumerate() {
         match *step {
             Step::Delete(prefix, keys) => {
-                let revision = delete_prefix(&mut watched, &name(prefix, number));
-                clients[prefix].due.push((revision, keys));
-                clients[prefix + PREFIXES].due.push((revision, keys));
+                let revision = delete_prefix(&mut fixture, &name(prefix, number));
+                clients[prefix].pending.push((revision, keys));
+                clients[prefix + PREFIXES].pending.push((revision, keys));
             }
-            Step::Deliver => drop(watched.hub.deliver().unwrap()),
-            Step::CatchUp => drop(watched.hub.catch_up().unwrap()),
-            Step::Read(at) => drop(clients[at].read(&compactions)),
+            Step::Deliver => drop(fixture.hub.deliver().unwrap()),
+            Step::CatchUp => drop(fixture.hub.catch_up().unwrap()),
+            Step::Read(index) => drop(clients[index].read(&compactions)),
             Step::Compact => {
-                let revision = watched.put("other", "v");
-                watched.compact(revision);
+                let revision = fixture.put("other", "v");
+                fixture.compact(revision);
                 compactions.push(revision);
             }
         }
         for client in &mut clients {
             // Only a revision with events for a watcher can make it fall behind.
             let is_synced = sync_state(&client.stream) == Some(SyncState::Synced);
-            assert!(is_synced || !client.was_synced || !client.due.is_empty());
+            assert!(is_synced || !client.was_synced || !client.pending.is_empty());
             client.was_synced = is_synced;
         }
         let is_deferred = |client: &Client| sync_state(&client.stream) == Some(SyncState::Deferred);
@@ -346,15 +358,15 @@ fn explore(steps: &[Step]) {
             let is_held = clients
                 .iter()
                 .any(|client| client.stream.queue.holds_large_revision());
-            assert!(is_held || watched.hub.catch_up().unwrap());
+            assert!(is_held || fixture.hub.catch_up().unwrap());
         }
-        assert!(watched.hub.inner.registry.lock().batched_large.get() <= LIMIT);
+        assert!(fixture.hub.inner.registry.lock().large_batched_bytes.get() <= LIMIT);
     }
     loop {
-        watched.settle();
+        fixture.deliver_all();
         let mut is_idle = true;
         for client in &mut clients {
-            is_idle &= client.being_sent.is_none();
+            is_idle &= client.in_flight.is_none();
             is_idle &= !client.read(&compactions);
         }
         if is_idle {
@@ -364,7 +376,7 @@ fn explore(steps: &[Step]) {
     assert!(
         clients
             .iter()
-            .all(|client| client.is_canceled || client.due.is_empty())
+            .all(|client| client.is_canceled || client.pending.is_empty())
     );
 }
 
@@ -373,6 +385,6 @@ proptest! {
     fn only_its_own_oversized_revision_or_a_compaction_cancels_a_watcher(
         steps in proptest::collection::vec(step(), 1..80),
     ) {
-        explore(&steps);
+        run_steps(&steps);
     }
 }

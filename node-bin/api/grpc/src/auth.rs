@@ -23,7 +23,7 @@ use super::{
     error::{Result, ServerError},
     login::log_in,
     outcome::completed,
-    services::Call,
+    services::Rpc,
 };
 
 /// First version that accepts hashed passwords.
@@ -31,7 +31,7 @@ const HASHES_SINCE: Version = Version::new(3, 5, 0);
 /// The cluster version from which anyone may query whether auth is enabled.
 const OPEN_STATUS_SINCE: Version = Version::new(3, 7, 0);
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Reads users, roles or the auth status.
     pub async fn read_auth(&self, request: Request) -> Result<Response> {
         self.backend.try_linearizable().await?;
@@ -61,10 +61,10 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Adds a user.
     pub async fn user_add(&self, request: AuthUserAddRequest) -> Result<AuthUserAddResponse> {
-        let user = self.administrator().await?;
+        let user = self.require_administrator().await?;
         let has_password = !request.options.unwrap_or_default().no_password;
         let (password, hashed_password) = if has_password {
-            self.to_log(request.password).await?
+            self.passwords_for_raft_log(request.password).await?
         } else {
             Default::default()
         };
@@ -82,9 +82,10 @@ impl<B: ServerBackend> Call<'_, B> {
         &self,
         mut request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse> {
-        let user = self.administrator().await?;
+        let user = self.require_administrator().await?;
         if !request.password.is_empty() {
-            (request.password, request.hashed_password) = self.to_log(request.password).await?;
+            (request.password, request.hashed_password) =
+                self.passwords_for_raft_log(request.password).await?;
         }
         let proposal = Request::AuthUserChangePassword(request);
         let response = self.try_propose_as(user, proposal).await?;
@@ -93,24 +94,24 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Returns the client's identity, or fails if the client is not an administrator. Call this before hashing a
     /// password, so that unauthorized clients cannot trigger expensive hash computations.
-    async fn administrator(&self) -> Result<Identity> {
+    async fn require_administrator(&self) -> Result<Identity> {
         self.authorize(Operation::Administration).await
     }
 
     /// Returns the plaintext and hashed password to write to the Raft log. The plaintext is empty unless there are 3.4
     /// members, which ignore the hash and would otherwise store an empty password.
-    async fn to_log(&self, password: Bytes) -> Result<(Bytes, Bytes)> {
+    async fn passwords_for_raft_log(&self, password: Bytes) -> Result<(Bytes, Bytes)> {
         let offload = self.backend.offload();
         let passwords = &self.backend.authentication().passwords;
         let hashed = passwords.hash(offload, password.clone()).await?;
         let version = self.backend.reader().cluster_version();
         // A new cluster has version 3.0 until its leader knows the versions of all members.
-        let of_3_4 = |version| version > MIN_CLUSTER_VERSION && version < HASHES_SINCE;
-        let plain = if version.is_some_and(of_3_4) {
+        let is_3_4 = |version| version > MIN_CLUSTER_VERSION && version < HASHES_SINCE;
+        let plaintext = if version.is_some_and(is_3_4) {
             password
         } else {
             Bytes::new()
         };
-        Ok((plain, hashed))
+        Ok((plaintext, hashed))
     }
 }

@@ -60,18 +60,22 @@ pub const NESTING_MAX: usize = 48;
 
 /// Validates a transaction and everything in it. `ops_max` is the value of `--max-txn-ops`.
 pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), ApplyError> {
-    shape(request, ops_max, NESTING_MAX)?;
-    for outcome in [&request.success, &request.failure] {
-        duplicate_keys::check(outcome)?;
-        kept_keys(outcome, None)?;
+    check_structure(request, ops_max, NESTING_MAX)?;
+    for branch in [&request.success, &request.failure] {
+        duplicate_keys::check(branch)?;
+        check_puts_after_open_deletes(branch, None)?;
     }
     Ok(())
 }
 
 /// Validates the number of operations and each individual operation. The operations at each level count against the
 /// limit for the transactions nested in it.
-fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), ApplyError> {
-    let Some(deeper) = depth_max.checked_sub(1) else {
+fn check_structure(
+    request: &TxnRequest,
+    ops_max: usize,
+    depth_max: usize,
+) -> Result<(), ApplyError> {
+    let Some(remaining_depth) = depth_max.checked_sub(1) else {
         return Err(ApplyError::TooManyOps);
     };
     let ops = request
@@ -79,7 +83,7 @@ fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), A
         .len()
         .max(request.success.len())
         .max(request.failure.len());
-    let Some(left) = ops_max.checked_sub(ops) else {
+    let Some(remaining_ops) = ops_max.checked_sub(ops) else {
         return Err(ApplyError::TooManyOps);
     };
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -90,7 +94,9 @@ fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), A
             Some(Request::RequestRange(request)) => range(request)?,
             Some(Request::RequestPut(request)) => put(request)?,
             Some(Request::RequestDeleteRange(request)) => delete_range(request)?,
-            Some(Request::RequestTxn(request)) => shape(request, left, deeper)?,
+            Some(Request::RequestTxn(request)) => {
+                check_structure(request, remaining_ops, remaining_depth)?
+            }
             None => return Err(ApplyError::KeyNotFound),
         }
     }
@@ -103,34 +109,37 @@ fn shape(request: &TxnRequest, ops_max: usize, depth_max: usize) -> Result<(), A
 ///
 /// `deleted_from` is the lowest start key of any open-ended range deleted before `ops`. Returns the lowest such key
 /// after `ops`.
-fn kept_keys<'a>(
+fn check_puts_after_open_deletes<'a>(
     ops: &'a [RequestOp],
     deleted_from: Option<&'a [u8]>,
 ) -> Result<Option<&'a [u8]>, ApplyError> {
     let lower = |a: Option<&'a [u8]>, b: Option<&'a [u8]>| a.into_iter().chain(b).min();
-    let mut from = deleted_from;
+    let mut lowest_deleted = deleted_from;
     for op in ops {
         match &op.request {
             Some(Request::RequestDeleteRange(request)) => {
                 let deleted = KeyInterval::new(&request.key, &request.range_end);
                 if let KeyInterval::From(key) = deleted {
-                    from = lower(from, Some(key));
+                    lowest_deleted = lower(lowest_deleted, Some(key));
                 }
             }
             Some(Request::RequestPut(put)) => {
-                let keeps = put.ignore_value || put.ignore_lease;
-                if keeps && from.is_some_and(|from| from <= &put.key[..]) {
+                let needs_existing_key = put.ignore_value || put.ignore_lease;
+                if needs_existing_key && lowest_deleted.is_some_and(|start| start <= &put.key[..]) {
                     return Err(ApplyError::DuplicateKey);
                 }
             }
             Some(Request::RequestTxn(inner)) => {
-                let success = kept_keys(&inner.success, from)?;
-                from = lower(success, kept_keys(&inner.failure, from)?);
+                let success = check_puts_after_open_deletes(&inner.success, lowest_deleted)?;
+                lowest_deleted = lower(
+                    success,
+                    check_puts_after_open_deletes(&inner.failure, lowest_deleted)?,
+                );
             }
             Some(Request::RequestRange(_)) | None => {}
         }
     }
-    Ok(from)
+    Ok(lowest_deleted)
 }
 
 #[cfg(test)]
@@ -171,7 +180,7 @@ mod tests {
         }
     }
 
-    fn checked(success: Vec<RequestOp>) -> Result<(), ApplyError> {
+    fn check_ops(success: Vec<RequestOp>) -> Result<(), ApplyError> {
         txn(
             &TxnRequest {
                 success,
@@ -182,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn single_requests() {
+    fn invalid_range_put_and_delete_requests_are_rejected() {
         assert_eq!(range(&RangeRequest::default()), Err(ApplyError::EmptyKey));
         let sort = RangeRequest {
             key: "k".into(),
@@ -223,7 +232,7 @@ mod tests {
             (vec![put_op("b"), delete_op("a", b"c")], duplicate.clone()),
             (vec![put_op("c"), delete_op("a", b"c")], Ok(())),
             (vec![put_op("b"), delete_op("c", b"a")], Ok(())),
-            // etcd misses this one, too.
+            // etcd does not detect this overlap either.
             (vec![put_op("b"), delete_op("a", b"\0")], Ok(())),
             (vec![txn_op(vec![put_op("a")], vec![put_op("a")])], Ok(())),
             (
@@ -261,57 +270,79 @@ mod tests {
             ),
         ];
         for (ops, result) in cases {
-            assert_eq!(checked(ops.clone()), result, "{ops:?}");
+            assert_eq!(check_ops(ops.clone()), result, "{ops:?}");
         }
-        let other = TxnRequest {
+        let in_failure_branch = TxnRequest {
             failure: vec![put_op("a"), put_op("a")],
             ..Default::default()
         };
-        assert_eq!(txn(&other, 128), Err(ApplyError::DuplicateKey));
+        assert_eq!(txn(&in_failure_branch, 128), Err(ApplyError::DuplicateKey));
     }
 
     #[test]
     fn a_key_cannot_be_deleted_and_written() {
-        let keep = |key: &'static str, value: bool| {
+        let ignoring_put = |key: &'static str, ignore_value: bool| {
             let request = PutRequest {
                 key: key.into(),
-                ignore_value: value,
-                ignore_lease: !value,
+                ignore_value,
+                ignore_lease: !ignore_value,
                 ..Default::default()
             };
             RequestOp {
                 request: Some(Request::RequestPut(request)),
             }
         };
-        let all = || delete_op("b", b"\0");
-        let refused = Err(ApplyError::DuplicateKey);
+        let delete_from_b = || delete_op("b", b"\0");
+        let rejected = Err(ApplyError::DuplicateKey);
         let cases = [
-            (vec![all(), keep("b", true)], refused.clone()),
-            (vec![all(), keep("c", false)], refused.clone()),
-            (vec![all(), keep("a", true)], Ok(())),
-            (vec![all(), put_op("c")], Ok(())),
-            (vec![keep("c", true), all()], Ok(())),
             (
-                vec![all(), delete_op("x", b"\0"), keep("c", true)],
-                refused.clone(),
+                vec![delete_from_b(), ignoring_put("b", true)],
+                rejected.clone(),
             ),
             (
-                vec![txn_op(vec![], vec![all()]), keep("c", true)],
-                refused.clone(),
+                vec![delete_from_b(), ignoring_put("c", false)],
+                rejected.clone(),
+            ),
+            (vec![delete_from_b(), ignoring_put("a", true)], Ok(())),
+            (vec![delete_from_b(), put_op("c")], Ok(())),
+            (vec![ignoring_put("c", true), delete_from_b()], Ok(())),
+            (
+                vec![
+                    delete_from_b(),
+                    delete_op("x", b"\0"),
+                    ignoring_put("c", true),
+                ],
+                rejected.clone(),
             ),
             (
                 vec![
-                    all(),
-                    txn_op(vec![txn_op(vec![], vec![keep("c", true)])], vec![]),
+                    txn_op(vec![], vec![delete_from_b()]),
+                    ignoring_put("c", true),
                 ],
-                refused.clone(),
+                rejected.clone(),
+            ),
+            (
+                vec![
+                    delete_from_b(),
+                    txn_op(vec![txn_op(vec![], vec![ignoring_put("c", true)])], vec![]),
+                ],
+                rejected.clone(),
             ),
             // Only one of the two lists is executed.
-            (vec![txn_op(vec![all()], vec![keep("c", true)])], Ok(())),
-            (vec![txn_op(vec![all(), keep("c", true)], vec![])], refused),
+            (
+                vec![txn_op(vec![delete_from_b()], vec![ignoring_put("c", true)])],
+                Ok(()),
+            ),
+            (
+                vec![txn_op(
+                    vec![delete_from_b(), ignoring_put("c", true)],
+                    vec![],
+                )],
+                rejected,
+            ),
         ];
         for (ops, result) in cases {
-            assert_eq!(checked(ops.clone()), result, "{ops:?}");
+            assert_eq!(check_ops(ops.clone()), result, "{ops:?}");
         }
     }
 
@@ -319,9 +350,9 @@ mod tests {
     fn the_depth_of_nested_transactions_is_limited() {
         let nested =
             |depth: usize| (1..depth).fold(vec![put_op("a")], |ops, _| vec![txn_op(ops, vec![])]);
-        assert_eq!(checked(nested(NESTING_MAX)), Ok(()));
+        assert_eq!(check_ops(nested(NESTING_MAX)), Ok(()));
         assert_eq!(
-            checked(nested(NESTING_MAX + 1)),
+            check_ops(nested(NESTING_MAX + 1)),
             Err(ApplyError::TooManyOps)
         );
         let deepest = kvstore::pb::etcdserverpb::InternalRaftRequest {
@@ -332,16 +363,16 @@ mod tests {
             ..Default::default()
         };
         let data = prost::Message::encode_to_vec(&deepest);
-        let read: Result<kvstore::pb::etcdserverpb::InternalRaftRequest, _> =
+        let decoded: Result<kvstore::pb::etcdserverpb::InternalRaftRequest, _> =
             prost::Message::decode(&data[..]);
-        assert_eq!(read, Ok(deepest));
+        assert_eq!(decoded, Ok(deepest));
     }
 
     #[test]
     fn nested_transactions_share_the_limit_of_operations() {
         let nested = |ops: usize| vec![txn_op(vec![put_op("a"); ops], vec![])];
-        let with = |success, max| {
-            shape(
+        let check_with_limit = |success, max| {
+            check_structure(
                 &TxnRequest {
                     success,
                     ..Default::default()
@@ -350,8 +381,8 @@ mod tests {
                 NESTING_MAX,
             )
         };
-        assert_eq!(with(nested(2), 3), Ok(()));
-        assert_eq!(with(nested(3), 3), Err(ApplyError::TooManyOps));
+        assert_eq!(check_with_limit(nested(2), 3), Ok(()));
+        assert_eq!(check_with_limit(nested(3), 3), Err(ApplyError::TooManyOps));
         let compare = vec![
             Compare {
                 key: "k".into(),
@@ -380,9 +411,9 @@ mod tests {
             Err(ApplyError::EmptyKey)
         );
         assert_eq!(
-            checked(vec![RequestOp::default()]),
+            check_ops(vec![RequestOp::default()]),
             Err(ApplyError::KeyNotFound)
         );
-        assert_eq!(checked(vec![]), Ok(()));
+        assert_eq!(check_ops(vec![]), Ok(()));
     }
 }

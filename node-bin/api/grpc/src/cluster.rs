@@ -16,12 +16,12 @@ use node_config::Url;
 use node_member_core::backend::ServerBackend;
 use transport_core::MemberId;
 
-use super::{error::Result, services::Call};
+use super::{error::Result, services::Rpc};
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Adds a member.
     pub async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse> {
-        let mut urls = peer_urls(&request.peer_urls)?;
+        let mut urls = parse_peer_urls(&request.peer_urls)?;
         urls.sort();
         self.admin().await?;
         let (member, members) = self
@@ -30,8 +30,8 @@ impl<B: ServerBackend> Call<'_, B> {
             .await?;
         Ok(MemberAddResponse {
             header: Some(self.backend.header()),
-            member: Some(message(&member)),
-            members: messages(&members),
+            member: Some(member_to_pb(&member)),
+            members: members_to_pb(&members),
         })
     }
 
@@ -44,7 +44,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let members = self.backend.try_member_remove(MemberId(request.id)).await?;
         Ok(MemberRemoveResponse {
             header: Some(self.backend.header()),
-            members: messages(&members),
+            members: members_to_pb(&members),
         })
     }
 
@@ -54,13 +54,13 @@ impl<B: ServerBackend> Call<'_, B> {
         &self,
         request: MemberUpdateRequest,
     ) -> Result<MemberUpdateResponse> {
-        let urls = peer_urls(&request.peer_urls)?;
+        let urls = parse_peer_urls(&request.peer_urls)?;
         self.admin().await?;
         let id = MemberId(request.id);
         let members = self.backend.try_member_update(id, urls).await?;
         Ok(MemberUpdateResponse {
             header: Some(self.backend.header()),
-            members: messages(&members),
+            members: members_to_pb(&members),
         })
     }
 
@@ -72,7 +72,7 @@ impl<B: ServerBackend> Call<'_, B> {
         self.user().await?;
         Ok(MemberListResponse {
             header: Some(self.backend.header()),
-            members: messages(&self.backend.reader().members()),
+            members: members_to_pb(&self.backend.reader().members()),
         })
     }
 
@@ -89,14 +89,14 @@ impl<B: ServerBackend> Call<'_, B> {
             .await?;
         Ok(MemberPromoteResponse {
             header: Some(self.backend.header()),
-            members: messages(&members),
+            members: members_to_pb(&members),
         })
     }
 }
 
 /// Parses peer URLs with the rules of etcd's `types.NewURLs`: there must be at least one, and each must have a host and
 /// port but no path.
-fn peer_urls(texts: &[String]) -> Result<Vec<Url>> {
+fn parse_peer_urls(texts: &[String]) -> Result<Vec<Url>> {
     let urls: Result<Vec<Url>, _> = texts.iter().map(|text| text.parse()).collect();
     match urls {
         Ok(urls) if !urls.is_empty() => Ok(urls),
@@ -104,11 +104,11 @@ fn peer_urls(texts: &[String]) -> Result<Vec<Url>> {
     }
 }
 
-fn messages(members: &[Member]) -> Vec<MemberMessage> {
-    members.iter().map(message).collect()
+fn members_to_pb(members: &[Member]) -> Vec<MemberMessage> {
+    members.iter().map(member_to_pb).collect()
 }
 
-fn message(member: &Member) -> MemberMessage {
+fn member_to_pb(member: &Member) -> MemberMessage {
     MemberMessage {
         id: member.id.0,
         name: member.name.clone(),
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn peer_urls_need_host_and_port() {
-        for wrong in [
+        for invalid in [
             &[][..],
             &["localhost:2380"],
             &["http://a:1", "http://b"],
@@ -132,15 +132,15 @@ mod tests {
             &["ftp://a:1"],
             &[""],
         ] {
-            let texts: Vec<String> = wrong.iter().map(|text| text.to_string()).collect();
+            let texts: Vec<String> = invalid.iter().map(|text| text.to_string()).collect();
             assert_eq!(
-                peer_urls(&texts),
+                parse_peer_urls(&texts),
                 Err(ApplyError::MemberBadUrls.into()),
-                "{wrong:?}"
+                "{invalid:?}"
             );
         }
-        let good = ["http://b:1".to_string(), " https://[::1]:2380".to_string()];
-        let urls = peer_urls(&good).unwrap();
+        let valid = ["http://b:1".to_string(), " https://[::1]:2380".to_string()];
+        let urls = parse_peer_urls(&valid).unwrap();
         assert_eq!(urls[1].to_string(), "https://[::1]:2380");
     }
 }

@@ -1,11 +1,28 @@
 //! Shims that keep the API of earlier releases working.
 
+use crate::metrics::MethodMetrics;
+use crate::record::Record;
+use crate::record::SlowThresholds;
 use kvstore::{Request, Response, auth::Identity};
 use node_member_core::{backend::ServerBackend, error::MemberError};
+use std::net::SocketAddr;
+use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::client_context as caller;
+#[doc(hidden)]
+pub use crate::client_context::ClientContext as Caller;
+#[doc(hidden)]
+pub use crate::metrics::RpcType as Flow;
+#[doc(hidden)]
+pub use crate::record::SlowThresholds as SlowAfter;
+#[doc(hidden)]
+pub use crate::rpc as call;
+#[doc(hidden)]
+pub use crate::services::Rpc as Call;
 use crate::{
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
 };
 
 /// Recovers the type of a fault that a released function returned as text. The server's own faults never take this path,
@@ -17,7 +34,7 @@ impl From<MemberError> for ServerError {
     }
 }
 
-impl<'a, B: ServerBackend> Call<'a, B> {
+impl<'a, B: ServerBackend> Rpc<'a, B> {
     /// Waits for a proposal permit, then calls [`ServerBackend::propose_as`]. If the RPC is being traced, span events
     /// are recorded before and after the proposal.
     pub async fn propose_as(
@@ -26,5 +43,17 @@ impl<'a, B: ServerBackend> Call<'a, B> {
         request: Request,
     ) -> Result<Response, MemberError> {
         Ok(self.try_propose_as(user, request).await?)
+    }
+}
+
+impl Record {
+    #[doc(hidden)]
+    pub fn begin(method: &Arc<MethodMetrics>, remote: SocketAddr, slow: SlowThresholds) -> Record {
+        Self::start(method, remote, slow)
+    }
+
+    #[doc(hidden)]
+    pub fn ended(&mut self, outcome: &Result<()>) {
+        self.record_stream_end(outcome)
     }
 }

@@ -1,4 +1,4 @@
-//! Operations shared by the Lock and Election services. See [`contest`] for the protocol.
+//! Operations shared by the Lock and Election services. See [`concurrency`] for the protocol.
 //!
 //! Each operation goes through the KV service with the client's permissions.
 //!
@@ -16,20 +16,20 @@ use kvstore::{
     },
     watch::{Content, EventBatch, WatchStream},
 };
-use node_client::contest::{self, Entry, Place};
+use node_client::concurrency::{self, Entry, QueuePosition};
 use node_member_core::backend::ServerBackend;
 use tokio::runtime::Handle;
 
 use super::{
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
 };
 
 /// TTL in seconds of a lease granted on the client's behalf (etcd: client/v3/concurrency/session.go,
 /// `defaultSessionTTL`).
-const LEASE_S: i64 = 60;
+const LEASE_TTL_S: i64 = 60;
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Joins the queue for a lock or election, or finds the key that was created earlier for this lease. If `lease` is
     /// 0, a new lease is granted. The client must keep the lease alive.
     pub async fn enter_contest(&self, name: Bytes, lease: i64, value: Bytes) -> Result<Entry> {
@@ -37,7 +37,7 @@ impl<B: ServerBackend> Call<'_, B> {
             0 => {
                 let request = LeaseGrantRequest {
                     id: 0,
-                    ttl: LEASE_S,
+                    ttl: LEASE_TTL_S,
                 };
                 self.lease_grant(request).await?.id
             }
@@ -49,8 +49,10 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 
     /// Waits until the client wins an election. Fails if the client's candidate key has been deleted.
-    pub async fn win_contest(&self, own: &LeaderKey) -> Result<()> {
-        self.wait_for_turn(own, "election").await.map(drop)
+    pub async fn win_contest(&self, leader_key: &LeaderKey) -> Result<()> {
+        self.wait_until_first(leader_key, "election")
+            .await
+            .map(drop)
     }
 
     /// Waits until the keys of all older contenders have been deleted, and returns the header of the read that
@@ -58,33 +60,42 @@ impl<B: ServerBackend> Call<'_, B> {
     ///
     /// If the client stops waiting or an error occurs, its key is deleted. If this member shuts down, the key is kept
     /// so that the client can continue waiting on another member.
-    pub(super) async fn wait_for_turn(
+    pub(super) async fn wait_until_first(
         &self,
-        own: &LeaderKey,
+        leader_key: &LeaderKey,
         service: &str,
     ) -> Result<Option<ResponseHeader>> {
         let mut guard = WaitGuard {
-            call: self,
-            own: Some(own),
+            rpc: self,
+            leader_key: Some(leader_key),
         };
-        let outlasting = self.outlast(own, service);
-        let outcome = self.services.stop.run_until_cancelled(outlasting).await;
+        let waiting = self.wait_for_predecessors(leader_key, service);
+        let outcome = self.services.stop.run_until_cancelled(waiting).await;
         let outcome = outcome.unwrap_or(Err(ServerError::Stopped));
         if matches!(outcome, Ok(_) | Err(ServerError::Stopped)) {
-            guard.own = None;
+            guard.leader_key = None;
         }
         outcome
     }
 
-    async fn outlast(&self, own: &LeaderKey, service: &str) -> Result<Option<ResponseHeader>> {
+    async fn wait_for_predecessors(
+        &self,
+        leader_key: &LeaderKey,
+        service: &str,
+    ) -> Result<Option<ResponseHeader>> {
         loop {
-            let found = self.txn(Place::request(own)).await?.into_message()?;
-            let mut changes = match Place::read(found) {
-                Place::First(header) => return Ok(header),
-                Place::Behind(older) => {
-                    self.changes(older.key, older.range_end, older.start_revision - 1)
-                }
-                Place::Lost => {
+            let response = self
+                .txn(QueuePosition::request(leader_key))
+                .await?
+                .into_message()?;
+            let mut changes = match QueuePosition::read(response) {
+                QueuePosition::First(header) => return Ok(header),
+                QueuePosition::Behind(predecessor) => self.changes(
+                    predecessor.key,
+                    predecessor.range_end,
+                    predecessor.start_revision - 1,
+                ),
+                QueuePosition::Lost => {
                     return Err(ServerError::Other(format!("{service}: session is expired")));
                 }
             };
@@ -98,15 +109,15 @@ impl<B: ServerBackend> Call<'_, B> {
     }
 
     /// Deletes a contender's key if it still exists.
-    pub async fn withdraw(&self, own: LeaderKey) -> Result<Option<ResponseHeader>> {
-        let request = contest::withdrawal(&own);
+    pub async fn withdraw(&self, leader_key: LeaderKey) -> Result<Option<ResponseHeader>> {
+        let request = concurrency::resign_request(&leader_key);
         Ok(self.txn(request).await?.into_message()?.header)
     }
 
     /// Reads the key of the current lock holder or election leader.
     pub async fn owner(&self, name: &[u8]) -> Result<(Option<ResponseHeader>, Option<KeyValue>)> {
-        let found = self.range(contest::owner(name)).await?.into_message()?;
-        Ok((found.header, found.kvs.into_iter().next()))
+        let response = self.range(concurrency::owner(name)).await?.into_message()?;
+        Ok((response.header, response.kvs.into_iter().next()))
     }
 
     /// Watches keys for changes after `revision`. This does not check permissions, so the client must already have been
@@ -146,30 +157,30 @@ impl Changes {
     }
 }
 
-/// Deletes the contender's key on drop, unless `own` has been cleared.
+/// Deletes the contender's key on drop, unless `leader_key` has been cleared.
 struct WaitGuard<'a, B: ServerBackend> {
-    call: &'a Call<'a, B>,
-    own: Option<&'a LeaderKey>,
+    rpc: &'a Rpc<'a, B>,
+    leader_key: Option<&'a LeaderKey>,
 }
 
 impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
     fn drop(&mut self) {
         // Without a runtime the member has already shut down, and the key will be deleted when its lease expires.
-        let (Some(own), Ok(runtime)) = (self.own, Handle::try_current()) else {
+        let (Some(leader_key), Ok(runtime)) = (self.leader_key, Handle::try_current()) else {
             return;
         };
-        let services = self.call.services.clone();
-        let caller = self.call.caller.clone();
-        let own = own.clone();
+        let services = self.rpc.services.clone();
+        let client = self.rpc.caller.clone();
+        let leader_key = leader_key.clone();
         let withdrawal = async move {
-            let call = Call::new(&services, &caller);
-            let withdrawn = call.withdraw(own);
-            if let Some(Err(error)) = services.stop.run_until_cancelled(withdrawn).await {
+            let rpc = Rpc::new(&services, &client);
+            let withdrawing = rpc.withdraw(leader_key);
+            if let Some(Err(error)) = services.stop.run_until_cancelled(withdrawing).await {
                 tracing::debug!(%error, "failed to delete the key of a cancelled lock or campaign request; the key \
                     will expire with its lease");
             }
         };
-        let mut withdrawals = self.call.services.withdrawals.lock();
+        let mut withdrawals = self.rpc.services.cleanup_tasks.lock();
         while withdrawals.try_join_next().is_some() {}
         withdrawals.spawn_on(withdrawal, &runtime);
     }
@@ -177,7 +188,7 @@ impl<B: ServerBackend> Drop for WaitGuard<'_, B> {
 
 /// Strips the gRPC status code from an error, as etcd's Lock and Election services do. `Stopped` keeps its code so that
 /// clients fail over to another member.
-pub(crate) fn uncoded(error: ServerError) -> ServerError {
+pub(crate) fn strip_status_code(error: ServerError) -> ServerError {
     match error {
         ServerError::Stopped => error,
         other => ServerError::Other(other.to_string()),

@@ -28,7 +28,7 @@ use super::{
     error::{Result, ServerError},
     metrics::MethodMetrics,
     reading::MESSAGE_BYTES_MAX,
-    services::{Call, Services},
+    services::{Rpc, Services},
 };
 use crate::load::source::Source;
 
@@ -38,17 +38,17 @@ pub(super) const REQUEST_WEIGHT: u64 = 1024;
 /// A request that is counted when this guard is dropped. It counts as failed unless it is marked as successful, which
 /// covers cancellation.
 pub(super) struct CountedRequest<'a, B> {
-    call: &'a Call<'a, B>,
+    rpc: &'a Rpc<'a, B>,
     source: Source,
     counts: Counts,
 }
 
-impl<B> Call<'_, B> {
+impl<B> Rpc<'_, B> {
     /// Starts counting a request of `length` bytes.
     #[inline]
     pub(super) fn count(&self, method: &MethodMetrics, length: usize) -> CountedRequest<'_, B> {
         CountedRequest {
-            call: self,
+            rpc: self,
             source: Source::new(self.caller.remote().ip(), method.index),
             counts: failed_request(length as u64),
         }
@@ -65,12 +65,15 @@ impl<B> Call<'_, B> {
             .map(|event| event.key_and_size(*prev_kv));
         let mut events = events.map(|(key, bytes)| (group(key), bytes)).peekable();
         while let Some((prefix, mut bytes)) = events.next() {
-            while let Some((_, more)) = events.next_if(|(next, _)| *next == prefix) {
-                bytes += more;
+            while let Some((_, next_bytes)) = events.next_if(|(next, _)| *next == prefix) {
+                bytes += next_bytes;
             }
             let mut source = Source::new(self.caller.remote().ip(), method.index);
             source.prefix.fill(prefix);
-            self.add_load(&mut source, sent(bytes * (1 + notification.others.len())));
+            self.add_load(
+                &mut source,
+                sent_counts(bytes * (1 + notification.others.len())),
+            );
         }
     }
 
@@ -91,8 +94,8 @@ impl<B> CountedRequest<'_, B> {
     pub(super) fn decoded<Q: Any>(&mut self, request: &Q) {
         if let Some(key) = first_key(request) {
             self.source.prefix.fill(group(key));
-            if let Some(metrics) = self.call.services.prefix_metrics.get() {
-                metrics.requested(key);
+            if let Some(metrics) = self.rpc.services.prefix_metrics.get() {
+                metrics.count_request(key);
             }
         }
     }
@@ -100,7 +103,7 @@ impl<B> CountedRequest<'_, B> {
     #[inline]
     pub(super) fn succeeded(&mut self, response_bytes: usize) {
         self.counts.failed = 0;
-        self.counts += sent(response_bytes);
+        self.counts += sent_counts(response_bytes);
     }
 
     /// Records the success of a unary request. Those of `top` are left out, or it would rank first on a quiet cluster.
@@ -132,7 +135,7 @@ impl<B> CountedRequest<'_, B> {
             let polled = handler.as_mut().poll(context);
             if let bytes @ 1.. = take_sent() {
                 self.succeeded(bytes);
-                self.call
+                self.rpc
                     .add_load(&mut self.source, std::mem::take(&mut self.counts));
             }
             polled
@@ -145,7 +148,7 @@ impl<B> Drop for CountedRequest<'_, B> {
     #[inline]
     fn drop(&mut self) {
         if self.counts.weight > 0 {
-            self.call.add_load(&mut self.source, self.counts);
+            self.rpc.add_load(&mut self.source, self.counts);
         }
     }
 }
@@ -173,7 +176,7 @@ fn failed_request(bytes: u64) -> Counts {
 }
 
 #[inline]
-fn sent(bytes: usize) -> Counts {
+fn sent_counts(bytes: usize) -> Counts {
     Counts {
         sent_bytes: bytes as u64,
         weight: bytes as u64,

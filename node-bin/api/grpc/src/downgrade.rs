@@ -17,10 +17,10 @@ use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
 };
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Validates, starts or cancels a downgrade. The response contains the cluster version from before the request.
     pub async fn downgrade(&self, request: DowngradeRequest) -> Result<DowngradeResponse> {
         let admin = self.admin().await?;
@@ -41,7 +41,8 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Checks whether a downgrade to `version` may start. Returns the current cluster version and the target.
     async fn check_downgrade(&self, version: &str) -> Result<(Version, Version)> {
-        let target = target(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
+        let target =
+            parse_target_version(version).ok_or(ApplyError::WrongDowngradeVersionFormat)?;
         self.cluster_version()?;
         self.backend.try_linearizable().await?;
         let current = self.cluster_version()?;
@@ -56,11 +57,11 @@ impl<B: ServerBackend> Call<'_, B> {
 
     async fn enable_downgrade(&self, admin: Identity, version: &str) -> Result<Version> {
         let (current, target) = self.check_downgrade(version).await?;
-        let begin = DowngradeInfoSetRequest {
+        let enable = DowngradeInfoSetRequest {
             enabled: true,
             ver: target.to_string(),
         };
-        let proposal = Request::DowngradeInfoSet(begin);
+        let proposal = Request::DowngradeInfoSet(enable);
         self.try_propose_as(admin, proposal).await?;
         Ok(current)
     }
@@ -69,8 +70,8 @@ impl<B: ServerBackend> Call<'_, B> {
     async fn cancel_downgrade(&self, admin: Identity) -> Result<Version> {
         self.backend.try_linearizable().await?;
         if self.backend.reader().membership().downgrade().is_some() {
-            let end = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
-            self.try_propose_as(admin, end).await?;
+            let disable = Request::DowngradeInfoSet(DowngradeInfoSetRequest::default());
+            self.try_propose_as(admin, disable).await?;
         } else {
             tracing::warn!(error = %ApplyError::NoInflightDowngrade, "failed to cancel downgrade");
         }
@@ -84,7 +85,7 @@ impl<B: ServerBackend> Call<'_, B> {
 }
 
 /// Parses the target version of a downgrade. The patch number is optional and ignored.
-fn target(text: &str) -> Option<Version> {
+fn parse_target_version(text: &str) -> Option<Version> {
     let version = text.parse().or_else(|_| format!("{text}.0").parse());
     version.ok().map(Version::to_minor)
 }
@@ -94,12 +95,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_may_lack_the_patch_number() {
+    fn the_patch_number_of_a_target_version_is_optional() {
         for text in ["3.5", "3.5.0", "3.5.7", "3.5.0-rc.1"] {
-            assert_eq!(target(text), Some(Version::new(3, 5, 0)), "{text}");
+            assert_eq!(
+                parse_target_version(text),
+                Some(Version::new(3, 5, 0)),
+                "{text}"
+            );
         }
         for text in ["", "x", "3", "v3.5.0", "3.5.0.0"] {
-            assert_eq!(target(text), None, "{text}");
+            assert_eq!(parse_target_version(text), None, "{text}");
         }
     }
 }

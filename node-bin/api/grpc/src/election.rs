@@ -14,17 +14,17 @@ use kvstore::pb::{
         ProclaimRequest, ProclaimResponse, ResignRequest, ResignResponse,
     },
 };
-use node_client::contest;
+use node_client::concurrency;
 use node_member_core::backend::ServerBackend;
 
 use super::{
     concurrency::Changes,
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
     stream::Responses,
 };
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Waits until the client becomes the leader. As in etcd, the response has the header of the transaction that
     /// created the client's key.
     pub async fn campaign(
@@ -32,7 +32,7 @@ impl<B: ServerBackend> Call<'_, B> {
         CampaignRequest { name, lease, value }: CampaignRequest,
     ) -> Result<CampaignResponse> {
         let entry = self.enter_contest(name, lease, value.clone()).await?;
-        if entry.found.is_some_and(|found| found != value) {
+        if entry.found.is_some_and(|existing| existing != value) {
             self.write_proclamation(&entry.own, value).await?;
         }
         if !entry.is_owner {
@@ -46,28 +46,28 @@ impl<B: ServerBackend> Call<'_, B> {
 
     async fn write_proclamation(
         &self,
-        own: &LeaderKey,
+        leader_key: &LeaderKey,
         value: Bytes,
     ) -> Result<Option<ResponseHeader>> {
-        let request = contest::proclamation(own, value);
-        let written = self.txn(request).await?.into_message()?;
-        if !written.succeeded {
+        let request = concurrency::proclaim_request(leader_key, value);
+        let response = self.txn(request).await?.into_message()?;
+        if !response.succeeded {
             return Err(ServerError::Other("election: not leader".into()));
         }
-        Ok(written.header)
+        Ok(response.header)
     }
 
     /// Updates the leader's value.
     pub async fn proclaim(&self, request: ProclaimRequest) -> Result<ProclaimResponse> {
-        let own = request.leader.ok_or_else(no_leader_key)?;
-        let header = self.write_proclamation(&own, request.value).await?;
+        let leader_key = request.leader.ok_or_else(missing_leader_key_error)?;
+        let header = self.write_proclamation(&leader_key, request.value).await?;
         Ok(ProclaimResponse { header })
     }
 
     /// Resigns leadership. Succeeds even if leadership has already been lost.
     pub async fn resign(&self, request: ResignRequest) -> Result<ResignResponse> {
-        let own = request.leader.ok_or_else(no_leader_key)?;
-        let header = self.withdraw(own).await?;
+        let leader_key = request.leader.ok_or_else(missing_leader_key_error)?;
+        let header = self.withdraw(leader_key).await?;
         Ok(ResignResponse { header })
     }
 
@@ -88,7 +88,7 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         let name = request.name;
         while let Ok((header, kv)) = self.owner(&name).await {
-            let keys = contest::observation(&name, kv.as_ref(), header);
+            let keys = concurrency::observe_request(&name, kv.as_ref(), header);
             let mut changes = self.changes(keys.key, keys.range_end, keys.start_revision - 1);
             let Some(leader) = kv else {
                 changes.next().await;
@@ -99,14 +99,14 @@ impl<B: ServerBackend> Call<'_, B> {
                 kv: Some(leader),
             };
             responses.send(&response).await?;
-            follow(changes, header, &responses).await?;
+            follow_leader_key(changes, header, &responses).await?;
         }
         Ok(())
     }
 }
 
 /// Sends the changes of one leader's key until the key is deleted.
-async fn follow(
+async fn follow_leader_key(
     mut changes: Changes,
     header: Option<ResponseHeader>,
     responses: &Responses<LeaderResponse>,
@@ -128,6 +128,6 @@ async fn follow(
     Ok(())
 }
 
-fn no_leader_key() -> ServerError {
+fn missing_leader_key_error() -> ServerError {
     ServerError::Other("\"leader\" field must be provided".into())
 }

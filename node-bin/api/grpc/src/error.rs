@@ -5,8 +5,8 @@
 //! Invariant: the messages are identical to etcd's, because clients use them to tell errors apart.
 
 use kvstore::{ApplyError, pb::method_table::Traffic};
-use node_member_core::error::{CallError, MemberError};
-use raft_node::Trouble;
+use node_member_core::error::{MemberError, RequestError};
+use raft_node::Fault;
 use tonic::{Code, Status};
 
 /// The result of an RPC or one of its steps.
@@ -143,10 +143,10 @@ impl ServerError {
     }
 }
 
-impl From<CallError> for ServerError {
-    fn from(error: CallError) -> ServerError {
+impl From<RequestError> for ServerError {
+    fn from(error: RequestError) -> ServerError {
         let error = match error {
-            CallError::Unwell(trouble) if trouble != Trouble::DiskFull => {
+            RequestError::Unhealthy(fault) if fault != Fault::DiskFull => {
                 return ServerError::Grpc(Code::Unavailable, error.to_string());
             }
             other => MemberError::from(other),
@@ -169,7 +169,7 @@ impl From<CallError> for ServerError {
             MemberError::TimeoutLeaderTransfer => ServerError::TimeoutLeaderTransfer,
             MemberError::Unhealthy => ServerError::Unhealthy,
             MemberError::BadLeaderTransferee => ServerError::BadLeaderTransferee,
-            MemberError::Other(text) => ServerError::Other(text),
+            MemberError::Other(message) => ServerError::Other(message),
         }
     }
 }
@@ -185,7 +185,7 @@ mod tests {
     use super::{ServerError::*, *};
 
     #[test]
-    fn texts_and_codes_are_etcd_s() {
+    fn messages_and_codes_match_etcd() {
         let table = [
             (
                 Apply(ApplyError::EmptyKey),
@@ -329,9 +329,9 @@ mod tests {
             ),
             (Other("lost".into()), Code::Unknown, "lost"),
         ];
-        for (error, code, text) in table {
+        for (error, code, message) in table {
             let status = Status::from(error);
-            assert_eq!((status.code(), status.message()), (code, text));
+            assert_eq!((status.code(), status.message()), (code, message));
         }
     }
 }

@@ -19,9 +19,9 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{
+    body_buffer::{IncomingBody, RequestPermit},
     error::{Result, ServerError},
     gzip,
-    intake::{Received, RequestPermit},
     request::RequestBody,
 };
 
@@ -29,13 +29,13 @@ use super::{
 pub const PREFIX_BYTES: usize = 5;
 
 /// How long a client may pause in the middle of a message, or before sending the request of a unary RPC.
-const FRAME_DEADLINE: Duration = Duration::from_secs(60);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a message that is reassembled without a memory permit of its own. The fixed amount that is charged
 /// for every RPC covers a message of this size.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 
-const CUT_SHORT: &str = "the request ended within a message";
+const TRUNCATED_MESSAGE: &str = "the request ended within a message";
 
 /// Appends the prefix for `length` bytes, then the message that `encode` writes.
 pub fn append(length: usize, encode: impl FnOnce(&mut BytesMut), frames: &mut BytesMut) {
@@ -90,11 +90,11 @@ pub fn decode<Q: Message + Default>(message: Bytes) -> Result<Q> {
 pub struct FrameReader<B> {
     body: Source<B>,
     /// Maximum message size, in bytes.
-    message_max: usize,
+    max_message_bytes: usize,
     /// The unread part of the most recent body chunk.
-    piece: Bytes,
-    /// The reassembly buffer for a message that spans chunks. When it is not empty, it is read instead of `piece`.
-    joined: BytesMut,
+    chunk: Bytes,
+    /// The reassembly buffer for a message that spans chunks. When it is not empty, it is read instead of `chunk`.
+    reassembly_buf: BytesMut,
     /// The memory permit for a large message, held from the arrival of the message's prefix until the next message is
     /// requested.
     permit: Option<Box<RequestPermit>>,
@@ -109,7 +109,7 @@ enum Source<B> {
     Body(B, Option<Account>),
     /// A body from the client port. If it is compressed, decompressed messages are charged to the memory budget
     /// account.
-    Port(Received, Option<Account>),
+    ClientPort(IncomingBody, Option<Account>),
 }
 
 // `FrameReader` is unwind safe in published versions of this crate, and must remain so for compatibility. These impls
@@ -123,66 +123,66 @@ impl<B: Body<Data = Bytes> + Unpin> Source<B> {
     fn is_end_stream(&self) -> bool {
         match self {
             Source::Body(body, _) => body.is_end_stream(),
-            Source::Port(body, _) => body.is_end_stream(),
+            Source::ClientPort(body, _) => body.is_end_stream(),
         }
     }
 
     /// The account to which large messages are charged.
     fn account(&self) -> Option<Account> {
         match self {
-            Source::Port(Received::Open(intake), _) => Some(intake.account()),
-            Source::Body(_, account) | Source::Port(_, account) => account.clone(),
+            Source::ClientPort(IncomingBody::Streaming(intake), _) => Some(intake.account()),
+            Source::Body(_, account) | Source::ClientPort(_, account) => account.clone(),
         }
     }
 
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>> {
         let frame = match self {
             Source::Body(body, _) => body.frame().await.transpose().ok(),
-            Source::Port(body, _) => body.frame().await.transpose().ok(),
+            Source::ClientPort(body, _) => body.frame().await.transpose().ok(),
         };
         frame.ok_or(ServerError::Canceled)
     }
 }
 
 impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
-    /// Creates a reader for messages of up to `message_max` bytes.
-    pub fn new(body: B, message_max: usize) -> FrameReader<B> {
-        FrameReader::of(Source::Body(body, None), message_max)
+    /// Creates a reader for messages of up to `max_message_bytes` bytes.
+    pub fn new(body: B, max_message_bytes: usize) -> FrameReader<B> {
+        FrameReader::from_source(Source::Body(body, None), max_message_bytes)
     }
 
     /// Like [`new`](Self::new), but waits for a memory permit before reading a large message.
-    pub(super) fn counted(
-        (headers, body): (&HeaderMap, Received),
-        message_max: usize,
+    pub(super) fn with_account(
+        (headers, body): (&HeaderMap, IncomingBody),
+        max_message_bytes: usize,
         account: &Account,
     ) -> FrameReader<B> {
-        let is_gzip = gzip::is_announced(headers);
-        let source = Source::Port(body, is_gzip.then(|| account.clone()));
+        let is_gzip = gzip::is_request_encoding(headers);
+        let source = Source::ClientPort(body, is_gzip.then(|| account.clone()));
         FrameReader {
             is_gzip,
-            ..FrameReader::of(source, message_max)
+            ..FrameReader::from_source(source, max_message_bytes)
         }
     }
 
     /// Creates a reader for a request that the client port has passed to a router. It supports gzip, and waits for a
     /// memory permit before reading a large message.
-    pub fn of_request(head: &Parts, body: B, message_max: usize) -> FrameReader<B> {
+    pub fn of_request(head: &Parts, body: B, max_message_bytes: usize) -> FrameReader<B> {
         let source = Source::Body(body, head.extensions.get().cloned());
-        FrameReader::of(source, message_max).with_encoding(&head.headers)
+        FrameReader::from_source(source, max_message_bytes).with_encoding(&head.headers)
     }
 
     /// Enables gzip decompression if the request headers declare that encoding.
     pub(super) fn with_encoding(mut self, headers: &HeaderMap) -> FrameReader<B> {
-        self.is_gzip = gzip::is_announced(headers);
+        self.is_gzip = gzip::is_request_encoding(headers);
         self
     }
 
-    fn of(body: Source<B>, message_max: usize) -> FrameReader<B> {
+    fn from_source(body: Source<B>, max_message_bytes: usize) -> FrameReader<B> {
         FrameReader {
             body,
-            message_max,
-            piece: Bytes::new(),
-            joined: BytesMut::new(),
+            max_message_bytes,
+            chunk: Bytes::new(),
+            reassembly_buf: BytesMut::new(),
             permit: None,
             is_permit_used: false,
             is_gzip: false,
@@ -197,9 +197,9 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         if std::mem::take(&mut self.is_permit_used) {
             self.permit = None;
             // Copy the remaining bytes, which would otherwise keep the large message's buffer alive.
-            self.joined = BytesMut::from(&self.joined[..]);
+            self.reassembly_buf = BytesMut::from(&self.reassembly_buf[..]);
         }
-        self.message(false).await
+        self.next_message(false).await
     }
 
     /// Returns the message of an RPC that takes a single request.
@@ -208,36 +208,36 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// Same as [`next`](Self::next). Also fails if there is no message or more than one.
     pub async fn only(&mut self) -> Result<Bytes> {
         let message = self
-            .message(true)
+            .next_message(true)
             .await?
-            .ok_or_else(|| malformed(CUT_SHORT))?;
-        match self.message(true).await? {
+            .ok_or_else(|| malformed(TRUNCATED_MESSAGE))?;
+        match self.next_message(true).await? {
             None => Ok(message),
             Some(_) => Err(malformed("more than one message in a unary request")),
         }
     }
 
-    async fn message(&mut self, soon: bool) -> Result<Option<Bytes>> {
+    async fn next_message(&mut self, use_timeout: bool) -> Result<Option<Bytes>> {
         loop {
-            if let Some((length, is_packed)) = self.complete()? {
-                let message = match is_packed {
+            if let Some((length, is_compressed)) = self.peek_complete_message()? {
+                let message = match is_compressed {
                     // Boxed so that it does not inflate the future of every RPC.
-                    true => Box::pin(self.unpack(length)).await?,
+                    true => Box::pin(self.decompress(length)).await?,
                     false => self.take(length),
                 };
                 self.is_permit_used = self.permit.is_some();
-                if let (true, Source::Port(Received::Open(intake), _)) =
+                if let (true, Source::ClientPort(IncomingBody::Streaming(intake), _)) =
                     (self.is_permit_used, &self.body)
                 {
-                    intake.settle();
+                    intake.uncharge_last_chunk();
                 }
                 return Ok(Some(message));
             }
             self.acquire_permit().await?;
-            let within = !self.received().is_empty();
-            if !self.read(soon || within).await? {
-                return if within {
-                    Err(malformed(CUT_SHORT))
+            let is_mid_message = !self.received().is_empty();
+            if !self.read(use_timeout || is_mid_message).await? {
+                return if is_mid_message {
+                    Err(malformed(TRUNCATED_MESSAGE))
                 } else {
                     Ok(None)
                 };
@@ -253,31 +253,34 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
             && let Some(account) = self.body.account()
         {
             // The decompressed size is stored at the end of the message, so assume the maximum for now.
-            let unpacked = if self.is_gzip {
-                self.message_max
+            let decompressed_len = if self.is_gzip {
+                self.max_message_bytes
             } else {
                 length
             };
-            let permit = || Box::new(RequestPermit::new(&account, unpacked));
+            let permit = || Box::new(RequestPermit::new(&account, decompressed_len));
             self.permit.get_or_insert_with(permit).granted().await?;
             let missing = PREFIX_BYTES + length - self.received().len();
-            self.joined.reserve(self.piece.len() + missing);
+            self.reassembly_buf.reserve(self.chunk.len() + missing);
         }
         Ok(())
     }
 
     fn received(&self) -> &[u8] {
-        if self.joined.is_empty() {
-            &self.piece
+        if self.reassembly_buf.is_empty() {
+            &self.chunk
         } else {
-            &self.joined
+            &self.reassembly_buf
         }
     }
 
-    /// Waits for a memory permit, then takes and decompresses the first message, whose compressed length is `packed`.
+    /// Waits for a memory permit, then takes and decompresses the first message, whose compressed length is `compressed_len`.
     /// This method is cancel-safe.
-    async fn unpack(&mut self, packed: usize) -> Result<Bytes> {
-        let length = gzip::length(&self.received()[PREFIX_BYTES..][..packed], self.message_max)?;
+    async fn decompress(&mut self, compressed_len: usize) -> Result<Bytes> {
+        let length = gzip::decompressed_len(
+            &self.received()[PREFIX_BYTES..][..compressed_len],
+            self.max_message_bytes,
+        )?;
         if length > UNCOUNTED_BYTES_MAX
             && let Some(account) = self.body.account()
         {
@@ -289,12 +292,12 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         self.permit
             .iter_mut()
             .for_each(|permit| permit.resize(length));
-        gzip::unpack(&self.take(packed), length)
+        gzip::decompress(&self.take(compressed_len), length)
     }
 
     /// If the first message is complete, returns its length and whether it is compressed. The prefix is validated as
     /// soon as it arrives.
-    fn complete(&self) -> Result<Option<(usize, bool)>> {
+    fn peek_complete_message(&self) -> Result<Option<(usize, bool)>> {
         let received = self.received();
         let Some((prefix, rest)) = received.split_at_checked(PREFIX_BYTES) else {
             return Ok(None);
@@ -306,8 +309,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
                 "grpc: Decompressor is not installed for the encoding of the request".into(),
             ));
         }
-        if length > self.message_max {
-            return Err(too_large(length, self.message_max));
+        if length > self.max_message_bytes {
+            return Err(too_large(length, self.max_message_bytes));
         }
         Ok((rest.len() >= length).then_some((length, prefix[0] == 1)))
     }
@@ -315,24 +318,24 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
     /// Takes the first message, which must be `length` bytes long.
     fn take(&mut self, length: usize) -> Bytes {
         let end = PREFIX_BYTES + length;
-        let mut message = if self.joined.is_empty() {
-            self.piece.split_to(end)
+        let mut message = if self.reassembly_buf.is_empty() {
+            self.chunk.split_to(end)
         } else {
-            self.joined.split_to(end).freeze()
+            self.reassembly_buf.split_to(end).freeze()
         };
         message.advance(PREFIX_BYTES);
         message
     }
 
     /// Reads the next chunk of the body, returning false at the end. A timer is started only if the read has to wait.
-    async fn read(&mut self, soon: bool) -> Result<bool> {
+    async fn read(&mut self, use_timeout: bool) -> Result<bool> {
         if self.body.is_end_stream() {
             return Ok(false);
         }
         let next = match self.body.frame().now_or_never() {
             Some(next) => next,
             // Boxed so that it does not inflate the future of every RPC.
-            None if soon => Box::pin(self.frame_in_time()).await,
+            None if use_timeout => Box::pin(self.frame_with_timeout()).await,
             None => self.body.frame().await,
         };
         let Some(frame) = next? else {
@@ -344,27 +347,27 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
         Ok(true)
     }
 
-    async fn frame_in_time(&mut self) -> Result<Option<Frame<Bytes>>> {
+    async fn frame_with_timeout(&mut self) -> Result<Option<Frame<Bytes>>> {
         let received = self.received().len();
         let stalled =
             OptionFuture::from(self.permit.as_mut().map(|permit| permit.stalled(received)));
         tokio::select! {
             biased;
-            frame = timeout(FRAME_DEADLINE, self.body.frame()) => frame.map_err(|_| late())?,
-            Some(()) = stalled => Err(late()),
+            frame = timeout(FRAME_TIMEOUT, self.body.frame()) => frame.map_err(|_| timeout_error())?,
+            Some(()) = stalled => Err(timeout_error()),
         }
     }
 
     fn push(&mut self, data: Bytes) {
         if self.received().is_empty() {
-            self.piece = data;
+            self.chunk = data;
             return;
         }
-        if self.joined.is_empty() {
-            self.joined.extend_from_slice(&self.piece);
-            self.piece = Bytes::new();
+        if self.reassembly_buf.is_empty() {
+            self.reassembly_buf.extend_from_slice(&self.chunk);
+            self.chunk = Bytes::new();
         }
-        self.joined.extend_from_slice(&data);
+        self.reassembly_buf.extend_from_slice(&data);
     }
 }
 
@@ -407,17 +410,17 @@ impl RequestMessages {
     }
 }
 
-fn malformed(text: &str) -> ServerError {
-    ServerError::Grpc(Code::Internal, format!("grpc: {text}"))
+fn malformed(message: &str) -> ServerError {
+    ServerError::Grpc(Code::Internal, format!("grpc: {message}"))
 }
 
-/// The error for a message that is larger than `bytes_max`.
-pub fn too_large(length: usize, bytes_max: usize) -> ServerError {
-    let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
-    ServerError::Grpc(Code::ResourceExhausted, text)
+/// The error for a message that is larger than `max_bytes`.
+pub fn too_large(length: usize, max_bytes: usize) -> ServerError {
+    let message = format!("grpc: received message larger than max ({length} vs. {max_bytes})");
+    ServerError::Grpc(Code::ResourceExhausted, message)
 }
 
-fn late() -> ServerError {
+fn timeout_error() -> ServerError {
     ServerError::Grpc(
         Code::DeadlineExceeded,
         "grpc: the request did not arrive in time".into(),

@@ -11,12 +11,12 @@ use tonic::Code;
 
 use super::{
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
     stream::Responses,
 };
 
 /// Service name for the server as a whole.
-const WHOLE: &str = "";
+const OVERALL_SERVICE: &str = "";
 
 /// Request for the status of one service.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -68,7 +68,7 @@ impl From<ServingStatus> for HealthCheckResponse {
     }
 }
 
-fn whole(is_serving: bool) -> HealthCheckResponse {
+fn overall_status(is_serving: bool) -> HealthCheckResponse {
     let status = if is_serving {
         ServingStatus::Serving
     } else {
@@ -77,22 +77,22 @@ fn whole(is_serving: bool) -> HealthCheckResponse {
     status.into()
 }
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// The current status of a service.
     pub async fn health_check(&self, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
-        if request.service == WHOLE {
-            Ok(whole(*self.services.is_serving.borrow()))
+        if request.service == OVERALL_SERVICE {
+            Ok(overall_status(*self.services.is_serving.borrow()))
         } else {
-            let text = "unknown service".into();
-            Err(ServerError::Grpc(Code::NotFound, text))
+            let message = "unknown service".into();
+            Err(ServerError::Grpc(Code::NotFound, message))
         }
     }
 
     /// The current status of all services.
     pub async fn health_list(&self, _: HealthListRequest) -> Result<HealthListResponse> {
-        let status = whole(*self.services.is_serving.borrow());
+        let status = overall_status(*self.services.is_serving.borrow());
         Ok(HealthListResponse {
-            statuses: HashMap::from([(WHOLE.into(), status)]),
+            statuses: HashMap::from([(OVERALL_SERVICE.into(), status)]),
         })
     }
 
@@ -102,7 +102,7 @@ impl<B: ServerBackend> Call<'_, B> {
         request: HealthCheckRequest,
         responses: Responses<HealthCheckResponse>,
     ) -> Result<()> {
-        if request.service != WHOLE {
+        if request.service != OVERALL_SERVICE {
             responses
                 .send(&ServingStatus::ServiceUnknown.into())
                 .await?;
@@ -111,7 +111,7 @@ impl<B: ServerBackend> Call<'_, B> {
         }
         let mut changes = self.services.is_serving.subscribe();
         loop {
-            let status = whole(*changes.borrow_and_update());
+            let status = overall_status(*changes.borrow_and_update());
             responses.send(&status).await?;
             changes.changed().await.map_err(|_| ServerError::Stopped)?;
         }

@@ -23,39 +23,39 @@ use prost::Message;
 
 use super::{
     check,
+    chunked::MaybeChunked,
     error::{Result, ServerError},
     long_work::MaybeEncoded,
     outcome::completed,
-    pieces::Answered,
-    reading::Records,
-    services::Call,
-    storage::SPACE_TIMEOUT,
+    reading::KvResponse,
+    services::Rpc,
+    storage::DISK_FULL_TIMEOUT,
 };
 
 /// Maximum number of ranges and comparisons in a read-only transaction that is served directly on a network I/O thread.
-const READS_AT_ONCE: usize = 4;
+const MAX_INLINE_READS: usize = 4;
 /// Maximum time that a client waits for a physical compaction to finish, per GiB of the database.
-const COMPACTION_DEADLINE: Duration = Duration::from_secs(30 * 60);
+const COMPACTION_TIMEOUT_PER_GIB: Duration = Duration::from_secs(30 * 60);
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Reads keys.
     pub async fn range(&self, request: RangeRequest) -> Result<MaybeEncoded<RangeResponse>> {
-        self.answer_range(request).await?.whole().await
+        self.range_chunked(request).await?.into_complete().await
     }
 
     /// Like [`range`](Self::range), but returns a large response in chunks.
-    pub(super) async fn answer_range(
+    pub(super) async fn range_chunked(
         &self,
         request: RangeRequest,
-    ) -> Result<Records<RangeResponse>> {
+    ) -> Result<KvResponse<RangeResponse>> {
         check::range(&request)?;
-        let _step = self.step(&request);
+        let _step = self.start_step_span(&request);
         if !request.serializable {
             self.backend.try_linearizable().await?;
         }
         let operation = Operation::Range(&request);
         let user = self.authorize_read(operation).await?;
-        let mut answered = None;
+        let mut in_memory_response = None;
         if !sorts_by_value(&request)
             && let Some(mut response) = self
                 .backend
@@ -64,13 +64,13 @@ impl<B: ServerBackend> Call<'_, B> {
                 .transpose()?
         {
             self.backend.fill(&mut response.header);
-            answered = self.answer_from_memory(response).await?;
+            in_memory_response = self.respond_from_memory(response).await?;
         }
-        let response = match answered {
+        let response = match in_memory_response {
             Some(response) => response,
             // Boxed so that it does not inflate the future of every RPC.
             None => {
-                Box::pin(self.answer_deferred(move |reader| reader.defer_range(&request))).await?
+                Box::pin(self.respond_deferred(move |reader| reader.defer_range(&request))).await?
             }
         };
         self.confirm_read(&user)?;
@@ -107,46 +107,46 @@ impl<B: ServerBackend> Call<'_, B> {
         self.reserve(cost_of_put(&request)).await?;
         check::put(&request)?;
         self.admit(Operation::Put(&request)).await?;
-        let _step = self.step(&request);
+        let _step = self.start_step_span(&request);
         let response = self.propose(Request::Put(request)).await?;
         completed!(self.backend, response, Put)
     }
 
     /// Deletes keys.
     pub async fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-        let response = self.answer_delete_range(request).await?;
-        response.whole().await?.into_message()
+        let response = self.delete_range_chunked(request).await?;
+        response.into_complete().await?.into_message()
     }
 
     /// Like [`delete_range`](Self::delete_range), but returns a large response in chunks.
-    pub(super) async fn answer_delete_range(
+    pub(super) async fn delete_range_chunked(
         &self,
         request: DeleteRangeRequest,
-    ) -> Result<Records<DeleteRangeResponse>> {
+    ) -> Result<KvResponse<DeleteRangeResponse>> {
         check::delete_range(&request)?;
-        let _step = self.step(&request);
+        let _step = self.start_step_span(&request);
         match self.propose(Request::DeleteRange(request)).await? {
-            Response::Deferred(deferred) => self.answer_applied(deferred).await,
-            response => completed!(self.backend, response, DeleteRange).map(whole),
+            Response::Deferred(deferred) => self.respond_applied(deferred).await,
+            response => completed!(self.backend, response, DeleteRange).map(unchunked),
         }
     }
 
     /// Runs a transaction. A read-only transaction is not proposed.
     pub async fn txn(&self, request: TxnRequest) -> Result<MaybeEncoded<TxnResponse>> {
-        self.answer_txn(request).await?.whole().await
+        self.txn_chunked(request).await?.into_complete().await
     }
 
     /// Like [`txn`](Self::txn), but returns a large response in chunks.
-    pub(super) async fn answer_txn(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
-        let only_reads = is_read_only(&request);
+    pub(super) async fn txn_chunked(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
+        let read_only = is_read_only(&request);
         // Check the size first, because the cost of the following steps grows with it.
-        if !only_reads && request.encoded_len() as u64 > self.services.options.request_bytes_max {
+        if !read_only && request.encoded_len() as u64 > self.services.options.request_bytes_max {
             return Err(ServerError::RequestTooLarge);
         }
         self.reserve(cost_of_txn(&request)).await?;
         check::txn(&request, self.services.options.txn_ops_max)?;
-        let _step = self.step(&request);
-        if only_reads {
+        let _step = self.start_step_span(&request);
+        if read_only {
             return Box::pin(self.txn_read_only(request)).await;
         }
         let operation = Operation::Txn(&request);
@@ -158,8 +158,8 @@ impl<B: ServerBackend> Call<'_, B> {
             request
         };
         match self.try_propose_as(user, Request::Txn(request)).await? {
-            Response::Deferred(deferred) => Box::pin(self.answer_applied(deferred)).await,
-            response => completed!(self.backend, response, Txn).map(whole),
+            Response::Deferred(deferred) => Box::pin(self.respond_applied(deferred)).await,
+            response => completed!(self.backend, response, Txn).map(unchunked),
         }
     }
 
@@ -168,33 +168,34 @@ impl<B: ServerBackend> Call<'_, B> {
     async fn check_history(&self, request: TxnRequest) -> Result<TxnRequest> {
         self.backend.try_linearizable().await?;
         let reader = self.backend.reader().clone();
-        let checked = move || reader.check_txn(&request).map(|()| request);
-        Ok(self.backend.offload().disk().try_run(checked).await??)
+        let check_txn = move || reader.check_txn(&request).map(|()| request);
+        Ok(self.backend.offload().disk().try_run(check_txn).await??)
     }
 
-    async fn txn_read_only(&self, request: TxnRequest) -> Result<Records<TxnResponse>> {
+    async fn txn_read_only(&self, request: TxnRequest) -> Result<KvResponse<TxnResponse>> {
         let ranges = || request.success.iter().chain(&request.failure);
-        let all = |holds: fn(&RangeRequest) -> bool| {
-            ranges().all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if holds(range)))
+        let all_ranges = |predicate: fn(&RangeRequest) -> bool| {
+            ranges()
+                .all(|op| matches!(&op.request, Some(Op::RequestRange(range)) if predicate(range)))
         };
-        if !all(|range| range.serializable) {
+        if !all_ranges(|range| range.serializable) {
             self.backend.try_linearizable().await?;
         }
         let operation = Operation::Txn(&request);
         let user = self.authorize_read(operation).await?;
         let reads = ranges().count() + request.compare.len();
-        let mut answered = None;
-        if reads <= READS_AT_ONCE
-            && all(|range| !sorts_by_value(range))
+        let mut in_memory_response = None;
+        if reads <= MAX_INLINE_READS
+            && all_ranges(|range| !sorts_by_value(range))
             && let Some(mut response) = self.backend.reader().txn_in_memory(&request).transpose()?
         {
             self.backend.fill(&mut response.header);
-            answered = self.answer_from_memory(response).await?;
+            in_memory_response = self.respond_from_memory(response).await?;
         }
-        let response = match answered {
+        let response = match in_memory_response {
             Some(response) => response,
             None => {
-                self.answer_deferred(move |reader| reader.defer_txn(&request))
+                self.respond_deferred(move |reader| reader.defer_txn(&request))
                     .await?
             }
         };
@@ -207,16 +208,16 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Compacts history. With `physical`, waits until the old revisions are deleted.
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
-        let _step = self.step(&request);
+        let _step = self.start_step_span(&request);
         let user = self.admin().await?;
         let proposal = Request::Compaction(request);
         let response = self.try_propose_as(user, proposal).await?;
         let response = completed!(self.backend, response, Compaction)?;
         if request.physical {
             let is_done = || Ok(self.backend.reader().finished_compaction() >= request.revision);
-            let done = self.until_stored(SPACE_TIMEOUT, is_done);
+            let done = self.wait_for_storage(DISK_FULL_TIMEOUT, is_done);
             let gibibytes = 1 + (self.backend.reader().size() >> 30) as u32;
-            tokio::time::timeout(COMPACTION_DEADLINE * gibibytes, done)
+            tokio::time::timeout(COMPACTION_TIMEOUT_PER_GIB * gibibytes, done)
                 .await
                 .map_err(|_| ServerError::Timeout)??;
         }
@@ -236,6 +237,6 @@ fn sorts_by_value(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Value as i32 && !request.range_end.is_empty()
 }
 
-fn whole<A>(response: A) -> Records<A> {
-    Answered::Whole(MaybeEncoded::Message(response))
+fn unchunked<A>(response: A) -> KvResponse<A> {
+    MaybeChunked::Complete(MaybeEncoded::Message(response))
 }

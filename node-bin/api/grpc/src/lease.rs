@@ -21,21 +21,21 @@ use prost::Message;
 use super::{
     error::{Result, ServerError},
     outcome::completed,
-    services::Call,
+    services::Rpc,
     stream::{Requests, Responses},
 };
 
 /// The TTL reported for an unknown lease.
-const NO_LEASE: i64 = -1;
+const UNKNOWN_LEASE_TTL: i64 = -1;
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Grants a lease, generating an ID if the client did not specify one.
     pub async fn lease_grant(&self, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         self.reserve(LEASE_COST).await?;
         if request.id == 0 {
             request.id = self.backend.next_lease_id();
         }
-        let _step = self.step(&request);
+        let _step = self.start_step_span(&request);
         let user = self.user().await?;
         let proposal = Request::LeaseGrant(request);
         let response = self.try_propose_as(user, proposal).await?;
@@ -44,7 +44,7 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Revokes a lease and deletes its keys.
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        let _step = self.step(&request);
+        let _step = self.start_step_span(&request);
         // Require an authenticated user. Any user may revoke a lease that has no keys, but an anonymous client may not.
         self.user().await?;
         let response = self.propose(Request::LeaseRevoke(request)).await?;
@@ -65,25 +65,25 @@ impl<B: ServerBackend> Call<'_, B> {
             let next = tokio::select! {
                 biased;
                 () = stop.cancelled(), if has_renewed => return Err(ServerError::Stopped),
-                next = requests.next() => self.on_stream("receive", "lease-keepalive", next)?,
+                next = requests.next() => self.count_stream_failure("receive", "lease-keepalive", next)?,
             };
             let Some(request @ LeaseKeepAliveRequest { id }) = next else {
                 return Ok(());
             };
             has_renewed = true;
-            let mut counted = self.count(responses.method(), request.encoded_len());
+            let mut usage = self.count(responses.method(), request.encoded_len());
             self.check_renewal(id).await?;
             // Read the revision before renewing, so that a successful renewal is never reported with a revision at
             // which the lease had already expired.
             let header = self.current_header();
-            let step = self.step(&request);
+            let step = self.start_step_span(&request);
             let ttl = match self.backend.renew_lease(id).await {
                 Err(MemberError::Apply(ApplyError::LeaseNotFound)) => 0,
-                renewed => renewed?,
+                result => result?,
             };
             drop(step);
             let response = LeaseKeepAliveResponse { header, id, ttl };
-            counted.succeeded(response.encoded_len());
+            usage.succeeded(response.encoded_len());
             responses.send(&response).await?;
         }
     }
@@ -109,10 +109,10 @@ impl<B: ServerBackend> Call<'_, B> {
         let mut response = match self.backend.lease_time_to_live(request).await {
             Err(MemberError::Apply(ApplyError::LeaseNotFound)) => LeaseTimeToLiveResponse {
                 id: request.id,
-                ttl: NO_LEASE,
+                ttl: UNKNOWN_LEASE_TTL,
                 ..Default::default()
             },
-            times => times?,
+            result => result?,
         };
         let auth = self.backend.reader().auth();
         auth.check_keys(&user, Access::Read, response.keys.iter())?;

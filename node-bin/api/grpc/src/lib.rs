@@ -1,6 +1,6 @@
 //! etcd's gRPC services, which turn a request's messages into operations on a member.
 //!
-//! The `methods` module dispatches RPCs and explains how to add one. The `call` module takes each RPC from request to
+//! The `methods` module dispatches RPCs and explains how to add one. The `rpc` module takes each RPC from request to
 //! response. The handlers are in modules named after etcd's services, and they access the running member through
 //! [`member::backend`](node_member_core::backend).
 //!
@@ -11,9 +11,10 @@
 #![forbid(unsafe_code)]
 
 pub mod auth;
-pub mod call;
-pub mod caller;
+pub mod body_buffer;
 pub mod check;
+pub mod chunked;
+pub mod client_context;
 pub mod cluster;
 mod compat;
 mod concurrency;
@@ -24,7 +25,6 @@ pub mod error;
 pub mod frames;
 mod gzip;
 pub mod health;
-pub mod intake;
 mod interruption;
 pub mod kv;
 pub mod lease;
@@ -37,13 +37,13 @@ pub mod methods;
 pub mod metrics;
 mod outcome;
 mod permission;
-pub mod pieces;
 mod proposal;
 mod range_stream;
 mod reading;
 pub mod record;
 pub mod request;
 pub mod response;
+pub mod rpc;
 pub mod services;
 mod snapshot;
 mod space;
@@ -51,3 +51,5 @@ mod storage;
 pub mod stream;
 mod usage;
 pub mod watch;
+#[doc(hidden)]
+pub use crate::compat::{call, caller};

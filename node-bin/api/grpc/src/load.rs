@@ -1,6 +1,6 @@
 //! Keeps the last 15 minutes of client load, for `etcdctl top`.
 //!
-//! Each thread sums its requests exactly in a small table. When that table is full, and every [`SLOT`], it is flushed
+//! Each thread sums its requests exactly in a small table. When that table is full, and every [`SLOT_DURATION`], it is flushed
 //! into the [sketches](sketch) of the current time slot. A report merges the slots of its window.
 //!
 //! Invariants:
@@ -29,9 +29,9 @@ use self::{
 };
 
 /// The length of a time slot. Windows start at a slot boundary.
-pub(crate) const SLOT: Duration = Duration::from_secs(10);
+pub(crate) const SLOT_DURATION: Duration = Duration::from_secs(10);
 /// Number of finished slots that are kept.
-const SLOTS: usize = 90;
+const MAX_SLOTS: usize = 90;
 /// Maximum number of sources in the tables of all threads together. A hash table grows when it is 7/8 full.
 const PENDING_MAX: usize = 8192 / 8 * 7;
 /// Maximum number of sources in one thread's table, which bounds the duration of a flush.
@@ -94,21 +94,21 @@ impl LoadMeter {
         }
     }
 
-    /// Starts a new slot. Call this every [`SLOT`], so that requests need not read the clock.
+    /// Starts a new slot. Call this every [`SLOT_DURATION`], so that requests need not read the clock.
     pub(crate) fn rotate(&self, now: Instant) {
         self.flush_all();
         let mut slots = self.slots.lock();
-        let ended = std::mem::replace(&mut slots.current, Summary::new(now));
-        if slots.finished.len() == SLOTS {
+        let summary = std::mem::replace(&mut slots.current, Summary::new(now));
+        if slots.finished.len() == MAX_SLOTS {
             slots.finished.pop_front();
         }
         slots.finished.push_back(Arc::new(Slot {
-            start: ended.start,
-            total: ended.total,
-            sources: ended.sources.seal(),
-            clients: ended.clients.seal(),
-            prefixes: ended.prefixes.seal(),
-            directories: ended.directories.seal(),
+            start: summary.start,
+            total: summary.total,
+            sources: summary.sources.seal(),
+            clients: summary.clients.seal(),
+            prefixes: summary.prefixes.seal(),
+            directories: summary.directories.seal(),
         }));
     }
 

@@ -11,15 +11,15 @@ use kvstore::pb::{
 };
 use node_member_core::backend::ServerBackend;
 
-use super::{error::Result, services::Call};
+use super::{error::Result, services::Rpc};
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Waits until the client holds the lock. Returns immediately if the same lease already holds it.
     pub async fn lock(&self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
         let entry = self.enter_contest(name, lease, Bytes::new()).await?;
         let header = match entry.is_owner {
             true => entry.header,
-            false => self.wait_for_turn(&entry.own, "mutex").await?,
+            false => self.wait_until_first(&entry.own, "mutex").await?,
         };
         Ok(LockResponse {
             header,

@@ -18,7 +18,7 @@ use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},
-    outcome::unexpected,
+    outcome::unexpected_response_error,
 };
 
 /// Checks a password and issues a token.
@@ -36,8 +36,8 @@ pub(crate) async fn log_in(
         if !auth.enabled() {
             return Err(ApplyError::AuthNotEnabled.into());
         }
-        let checked = check_password(backend, auth.user(&request.name), &request.password).await;
-        checked.inspect_err(|error| {
+        let result = check_password(backend, auth.user(&request.name), &request.password).await;
+        result.inspect_err(|error| {
             let user = String::from_utf8_lossy(&request.name);
             tracing::warn!(%user, %error, "invalid authentication was requested");
         })?;
@@ -63,8 +63,8 @@ async fn check_password(
         return Err(ApplyError::NoPasswordUser.into());
     }
     let passwords = &backend.authentication().passwords;
-    let stored = user.password.clone();
-    let matches = passwords.matches(backend.offload(), stored, password.clone());
+    let stored_hash = user.password.clone();
+    let matches = passwords.matches(backend.offload(), stored_hash, password.clone());
     if matches.await? {
         Ok(())
     } else {
@@ -74,12 +74,12 @@ async fn check_password(
 
 /// Proposes the authentication to Raft. JWT tokens do not need a proposal, but etcd makes one for them too.
 async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<AuthenticateResponse> {
-    let refused = |text: &str| Err(ServerError::Other(text.into()));
+    let reject = |message: &str| Err(ServerError::Other(message.into()));
     let simple_token = match &*backend.authentication().tokens {
         Tokens::Simple(_) => SimpleTokens::prefix(),
         Tokens::Jwt(tokens) if tokens.can_sign() => Bytes::new(),
-        Tokens::Jwt(_) => return refused("auth: token signing attempted with verify-only key"),
-        Tokens::None => return refused("auth: invalid auth options"),
+        Tokens::Jwt(_) => return reject("auth: token signing attempted with verify-only key"),
+        Tokens::None => return reject("auth: invalid auth options"),
     };
     let login = InternalAuthenticateRequest {
         name,
@@ -92,7 +92,7 @@ async fn propose(backend: &impl ServerBackend, name: Bytes) -> Result<Authentica
         .await?
     {
         Response::Authenticate(response) => Ok(response),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_response_error(&other)),
     }
 }
 
@@ -103,10 +103,10 @@ async fn sign(backend: &impl ServerBackend, name: &Bytes, revision: u64) -> Resu
         revision,
     };
     let tokens = backend.authentication().tokens.clone();
-    let signed = backend.offload().compute(move || match &*tokens {
+    let signing = backend.offload().compute(move || match &*tokens {
         Tokens::Jwt(tokens) => tokens.sign(&claims, SystemTime::now()),
         Tokens::Simple(_) | Tokens::None => None,
     });
-    let token = signed.await?.map(Bytes::from);
+    let token = signing.await?.map(Bytes::from);
     token.ok_or_else(|| ServerError::Other("auth: signing a token failed".into()))
 }

@@ -23,9 +23,9 @@ use super::{
 };
 
 /// The size at which a response counts as large. Encoding a smaller one takes at most about 0.1 ms.
-const LARGE_BYTES: usize = 256 << 10;
+const LARGE_RESPONSE_BYTES: usize = 256 << 10;
 /// Overhead per key-value pair, in bytes.
-const RECORD_BYTES: usize = 64;
+const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// The response to a unary RPC.
 pub trait UnaryResponse: Send + 'static {
@@ -135,40 +135,42 @@ impl<A: Message + 'static> UnaryResponse for MaybeEncoded<A> {
 }
 
 /// Maximum size of a Put, Range or Txn request that is handled on a network I/O thread, in bytes.
-const REQUEST_BYTES: usize = 64 << 10;
+const MAX_INLINE_KV_REQUEST_BYTES: usize = 64 << 10;
 /// Maximum size of any other request that is handled on a network I/O thread, in bytes. This limit is lower because
 /// those requests can contain lists.
-const RARE_REQUEST_BYTES: usize = 4 << 10;
+const MAX_INLINE_OTHER_REQUEST_BYTES: usize = 4 << 10;
 /// Maximum number of operations and comparisons in a transaction that is handled on a network I/O thread.
-const TXN_PARTS: usize = 128;
+const MAX_INLINE_TXN_OPS: usize = 128;
 
 /// Whether a request should be handled on an offload thread.
 #[inline]
 pub fn is_large_request(path: &str, message: &[u8]) -> bool {
     match path {
-        "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/Range" => message.len() > REQUEST_BYTES,
-        "/etcdserverpb.KV/Txn" => message.len() > REQUEST_BYTES || !is_flat(message),
-        _ => message.len() > RARE_REQUEST_BYTES,
+        "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/Range" => {
+            message.len() > MAX_INLINE_KV_REQUEST_BYTES
+        }
+        "/etcdserverpb.KV/Txn" => message.len() > MAX_INLINE_KV_REQUEST_BYTES || !is_flat(message),
+        _ => message.len() > MAX_INLINE_OTHER_REQUEST_BYTES,
     }
 }
 
 /// Whether a transaction is short and has no nested transactions. Returns false for any encoding that differs from what
 /// etcd's clients produce.
 fn is_flat(mut txn: &[u8]) -> bool {
-    const COMPARE: usize = 1 << 3 | 2;
-    const NESTED: usize = 4 << 3 | 2;
-    for _ in 0..=TXN_PARTS {
+    const COMPARE_FIELD_KEY: usize = 1 << 3 | 2;
+    const NESTED_TXN_FIELD_KEY: usize = 4 << 3 | 2;
+    for _ in 0..=MAX_INLINE_TXN_OPS {
         if txn.is_empty() {
             return true;
         }
         let Some((key, mut part)) = take_field(&mut txn) else {
             return false;
         };
-        if key == COMPARE {
+        if key == COMPARE_FIELD_KEY {
             continue;
         }
         let operation = take_field(&mut part);
-        if operation.is_none_or(|(key, _)| key == NESTED) || !part.is_empty() {
+        if operation.is_none_or(|(key, _)| key == NESTED_TXN_FIELD_KEY) || !part.is_empty() {
             return false;
         }
     }
@@ -189,37 +191,37 @@ fn take_field<'a>(message: &mut &'a [u8]) -> Option<(usize, &'a [u8])> {
 
 /// Whether a response should be encoded and dropped on an offload thread. Stops measuring once the limit is reached.
 fn is_large<A: Message + 'static>(response: &A) -> bool {
-    let mut room = BytesLeft(LARGE_BYTES);
+    let mut budget = ByteBudget(LARGE_RESPONSE_BYTES);
     let any: &dyn Any = response;
     let fits = if let Some(range) = any.downcast_ref::<RangeResponse>() {
-        room.take_all(&range.kvs)
+        budget.take_all(&range.kvs)
     } else if let Some(put) = any.downcast_ref::<PutResponse>() {
-        room.take_all(&put.prev_kv)
+        budget.take_all(&put.prev_kv)
     } else if let Some(deletion) = any.downcast_ref::<DeleteRangeResponse>() {
-        room.take_all(&deletion.prev_kvs)
+        budget.take_all(&deletion.prev_kvs)
     } else if let Some(txn) = any.downcast_ref::<TxnResponse>() {
-        room.take_results(txn)
+        budget.take_results(txn)
     } else {
-        room.take(response.encoded_len())
+        budget.take(response.encoded_len())
     };
     !fits
 }
 
 /// Number of bytes left until a response counts as large.
-struct BytesLeft(usize);
+struct ByteBudget(usize);
 
-impl BytesLeft {
+impl ByteBudget {
     #[inline]
     fn take(&mut self, bytes: usize) -> bool {
-        let left = self.0.checked_sub(bytes);
-        self.0 = left.unwrap_or_default();
-        left.is_some()
+        let remaining = self.0.checked_sub(bytes);
+        self.0 = remaining.unwrap_or_default();
+        remaining.is_some()
     }
 
     fn take_all<'a>(&mut self, records: impl IntoIterator<Item = &'a KeyValue>) -> bool {
         records
             .into_iter()
-            .all(|record| self.take(RECORD_BYTES + record.key.len() + record.value.len()))
+            .all(|record| self.take(RECORD_OVERHEAD_BYTES + record.key.len() + record.value.len()))
     }
 
     fn take_results(&mut self, txn: &TxnResponse) -> bool {
@@ -268,14 +270,14 @@ mod tests {
     }
 
     #[test]
-    fn records_and_bytes_count_for_the_size_of_a_response() {
+    fn response_size_includes_record_overhead_and_value_bytes() {
         assert!(!is_large(&range(0, 0)) && !is_large(&range(1000, 100)));
-        assert!(is_large(&range(10_000, 0)) && is_large(&range(1, LARGE_BYTES)));
-        let deleted = |count| DeleteRangeResponse {
+        assert!(is_large(&range(10_000, 0)) && is_large(&range(1, LARGE_RESPONSE_BYTES)));
+        let delete_response = |count| DeleteRangeResponse {
             prev_kvs: records(count, 100),
             ..Default::default()
         };
-        assert!(!is_large(&deleted(1)) && is_large(&deleted(10_000)));
+        assert!(!is_large(&delete_response(1)) && is_large(&delete_response(10_000)));
         let put = |value_bytes| PutResponse {
             prev_kv: records(1, value_bytes).pop(),
             ..Default::default()
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_without_records_are_measured_as_they_are() {
+    fn responses_without_records_are_measured_by_encoded_length() {
         let leases = |count| LeaseLeasesResponse {
             leases: vec![LeaseStatus { id: i64::MAX }; count],
             ..Default::default()
@@ -293,8 +295,8 @@ mod tests {
     }
 
     #[test]
-    fn the_results_of_a_transaction_count_together() {
-        let half = || R::ResponseRange(range(1, LARGE_BYTES / 2));
+    fn the_size_of_a_txn_response_is_the_sum_of_its_results() {
+        let half = || R::ResponseRange(range(1, LARGE_RESPONSE_BYTES / 2));
         assert!(!is_large(&txn(vec![half()])));
         assert!(is_large(&txn(vec![half(), half()])));
         let nested = R::ResponseTxn(txn(vec![half()]));
@@ -315,20 +317,23 @@ mod tests {
                 ..Default::default()
             })),
         };
-        let of = |success, failure| TxnRequest {
+        let txn_request = |success, failure| TxnRequest {
             compare: vec![Compare::default(); 2],
             success,
             failure,
         };
         assert!(!is_large(&TxnRequest::default()));
-        assert!(!is_large(&of(vec![put(1000); 60], vec![])));
-        assert!(!is_large(&of(vec![put(1); 63], vec![put(0); 63])));
-        assert!(is_large(&of(vec![put(1); 64], vec![put(0); 64])));
-        assert!(is_large(&of(vec![put(REQUEST_BYTES)], vec![])));
+        assert!(!is_large(&txn_request(vec![put(1000); 60], vec![])));
+        assert!(!is_large(&txn_request(vec![put(1); 63], vec![put(0); 63])));
+        assert!(is_large(&txn_request(vec![put(1); 64], vec![put(0); 64])));
+        assert!(is_large(&txn_request(
+            vec![put(MAX_INLINE_KV_REQUEST_BYTES)],
+            vec![]
+        )));
         let nested = RequestOp {
             request: Some(Request::RequestTxn(TxnRequest::default())),
         };
-        assert!(is_large(&of(vec![], vec![nested])));
-        assert!(is_large(&of(vec![RequestOp::default()], vec![])));
+        assert!(is_large(&txn_request(vec![], vec![nested])));
+        assert!(is_large(&txn_request(vec![RequestOp::default()], vec![])));
     }
 }

@@ -17,7 +17,7 @@ use kvstore::{
     version::storage_version,
 };
 use node_admission::in_flight::Kind;
-use node_member_core::{backend::ServerBackend, error::CallError};
+use node_member_core::{backend::ServerBackend, error::RequestError};
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::Instant,
@@ -28,16 +28,16 @@ use transport_core::MemberId;
 use super::{
     error::{Result, ServerError},
     outcome::completed,
-    services::Call,
-    snapshot::{HELD_BYTES, send_database},
-    storage::SPACE_TIMEOUT,
+    services::Rpc,
+    snapshot::{BUFFERED_BYTES, send_database},
+    storage::DISK_FULL_TIMEOUT,
     stream::Responses,
 };
 
 /// How long before the client's deadline a blocked defragmentation reports what it is waiting for.
-const ANSWER_TIME: Duration = Duration::from_millis(500);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Returns the status of this member.
     pub async fn status(&self, _: StatusRequest) -> Result<StatusResponse> {
         self.user().await?;
@@ -49,23 +49,28 @@ impl<B: ServerBackend> Call<'_, B> {
         if raft.leader.is_none() {
             errors.push(ServerError::NoLeader.to_string());
         }
-        let trouble = self.backend.trouble();
-        errors.extend(trouble.map(|trouble| CallError::Unwell(trouble).to_string()));
-        errors.extend(reader.alarms().iter().map(alarm_text));
+        let fault = self.backend.trouble();
+        errors.extend(fault.map(|fault| RequestError::Unhealthy(fault).to_string()));
+        errors.extend(reader.alarms().iter().map(format_alarm));
         Ok(StatusResponse {
             header: self.current_header(),
             version: self.services.options.version.to_string(),
-            db_size: signed(reader.size()),
+            db_size: saturating_i64(reader.size()),
             leader: raft.leader.map_or(0, |leader| leader.0),
             raft_index: raft.committed,
             raft_term: raft.term,
             raft_applied_index: raft.applied,
             errors,
-            db_size_in_use: signed(reader.size_in_use()),
+            db_size_in_use: saturating_i64(reader.size_in_use()),
             is_learner: self.backend.is_learner(),
             storage_version: storage_version
                 .map_or_else(String::new, |version| version.to_string()),
-            db_size_quota: self.services.options.quota.limit().map_or(-1, signed),
+            db_size_quota: self
+                .services
+                .options
+                .quota
+                .limit()
+                .map_or(-1, saturating_i64),
             downgrade_info: Some(DowngradeInfo {
                 enabled: membership.downgrade().is_some(),
                 target_version: membership.downgrade().unwrap_or_default().into(),
@@ -77,32 +82,32 @@ impl<B: ServerBackend> Call<'_, B> {
     pub async fn defragment(&self, _: DefragmentRequest) -> Result<DefragmentResponse> {
         self.admin().await?;
         tracing::info!("starting defragment");
-        let (ended, mut end) = oneshot::channel();
+        let (result_tx, mut result_rx) = oneshot::channel();
         self.backend.reader().defragment(|outcome| {
             // Fails only if the client has cancelled the RPC.
-            let _ = ended.send(outcome);
+            let _ = result_tx.send(outcome);
         });
         // If something is blocking the defragmentation, report it just before the deadline, while the client is still
         // waiting. The defragmentation continues regardless.
-        let last_moment = self.caller.deadline().map(|deadline| {
-            let left = deadline.saturating_duration_since(Instant::now());
-            deadline - ANSWER_TIME.min(left / 4)
+        let report_deadline = self.caller.deadline().map(|deadline| {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            deadline - DEADLINE_MARGIN.min(remaining / 4)
         });
-        let obstacle = || {
-            let is_late = last_moment.is_some_and(|moment| Instant::now() >= moment);
-            let obstacle = self.backend.reader().defragmentation_obstacle();
-            obstacle.filter(|_| is_late)
+        let overdue_blocker = || {
+            let is_late = report_deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            let blocker = self.backend.reader().defragmentation_block_reason();
+            blocker.filter(|_| is_late)
         };
-        let has_ended = || match end.try_recv() {
+        let is_done = || match result_rx.try_recv() {
             Ok(Ok(())) => Ok(true),
             Ok(Err(error)) => Err(ServerError::Other(error.to_string())),
-            Err(TryRecvError::Empty) => match obstacle() {
-                Some(obstacle) => Err(ServerError::Other(obstacle.to_string())),
+            Err(TryRecvError::Empty) => match overdue_blocker() {
+                Some(blocker) => Err(ServerError::Other(blocker.to_string())),
                 None => Ok(false),
             },
             Err(TryRecvError::Closed) => Err(ServerError::Stopped),
         };
-        self.until_stored(SPACE_TIMEOUT, has_ended).await?;
+        self.wait_for_storage(DISK_FULL_TIMEOUT, is_done).await?;
         tracing::info!("finished defragment");
         Ok(DefragmentResponse { header: None })
     }
@@ -114,12 +119,16 @@ impl<B: ServerBackend> Call<'_, B> {
         responses: Responses<SnapshotResponse>,
     ) -> Result<()> {
         self.admin().await?;
-        let _share = self.caller.account().take(Kind::Whole, HELD_BYTES).await?;
+        let _permit = self
+            .caller
+            .account()
+            .acquire(Kind::Whole, BUFFERED_BYTES)
+            .await?;
         let reader = self.backend.reader();
         let offload = self.backend.offload();
         self.commit_database().await?;
-        let imaging = reader.clone();
-        let image = offload.disk().try_run(move || imaging.image()).await?;
+        let image_reader = reader.clone();
+        let image = offload.disk().try_run(move || image_reader.image()).await?;
         let image = image.map_err(|error| ServerError::Other(error.to_string()))?;
         let version = storage_version(reader.cluster_version());
         let version = version.map_or_else(String::new, |version| version.to_string());
@@ -128,11 +137,11 @@ impl<B: ServerBackend> Call<'_, B> {
 
     /// Waits until the database file contains every write that was applied before this call.
     async fn commit_database(&self) -> Result<()> {
-        let commit = self.backend.reader().begin_flush();
+        let commit = self.backend.reader().start_flush();
         let is_done = || (commit.is_done()).map_err(|error| ServerError::Other(error.to_string()));
-        let stored = self.until_stored(Duration::ZERO, is_done).await;
+        let result = self.wait_for_storage(Duration::ZERO, is_done).await;
         // Use `FailedPrecondition`, because etcd's client would retry the request forever after `Unavailable`.
-        stored.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))
+        result.map_err(|error| ServerError::Grpc(Code::FailedPrecondition, error.to_string()))
     }
 
     /// Commits the backend and hashes all of it. The hash is not comparable between members.
@@ -140,10 +149,10 @@ impl<B: ServerBackend> Call<'_, B> {
         self.admin().await?;
         self.commit_database().await?;
         let reader = self.backend.reader();
-        let hashing = self
-            .backend
-            .offload()
-            .try_read_in_turn(reader, ready(Ok(())), Reader::hash);
+        let hashing =
+            self.backend
+                .offload()
+                .try_read_with_permit(reader, ready(Ok(())), Reader::hash);
         let (hash, revision) = hashing.await?;
         Ok(HashResponse {
             header: self.header_at(revision),
@@ -159,7 +168,7 @@ impl<B: ServerBackend> Call<'_, B> {
         let (hash, revision) = self
             .backend
             .offload()
-            .try_read_in_turn(reader, ready(Ok(())), hash)
+            .try_read_with_permit(reader, ready(Ok(())), hash)
             .await?;
         Ok(HashKvResponse {
             header: self.header_at(revision),
@@ -195,12 +204,12 @@ impl<B: ServerBackend> Call<'_, B> {
 }
 
 /// Converts a size to the signed integer type that etcd's API uses.
-fn signed(bytes: u64) -> i64 {
+fn saturating_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
 /// Formats an alarm the way Go's protobuf library prints it.
-fn alarm_text(alarm: &AlarmMember) -> String {
+fn format_alarm(alarm: &AlarmMember) -> String {
     let mut text = String::new();
     if alarm.member_id != 0 {
         text += &format!("memberID:{} ", alarm.member_id);
@@ -218,8 +227,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_are_printed_as_in_go() {
-        let text = |member_id, alarm| alarm_text(&AlarmMember { member_id, alarm });
+    fn alarm_format_matches_etcd() {
+        let text = |member_id, alarm| format_alarm(&AlarmMember { member_id, alarm });
         assert_eq!(
             text(9_372_538_179_322_589_801, 1),
             "memberID:9372538179322589801 alarm:NOSPACE "

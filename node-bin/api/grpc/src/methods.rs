@@ -3,7 +3,7 @@
 //! A new method needs a row in `kvstore/pb/src/method_table.rs`, which declares its properties, its handler and
 //! its gateway paths.
 //!
-//! To add a **unary** method, implement `async fn name(&self, request: Q) -> Result<A>` on [`Call`] in its service's
+//! To add a **unary** method, implement `async fn name(&self, request: Q) -> Result<A>` on [`Rpc`] in its service's
 //! module, and name that function in the method's row of that table. `Q` and `A` are message types from
 //! `kvstore::pb`. The future is dropped if the client cancels the RPC or its deadline expires. A row with
 //! `propose(Kind)` needs no handler: it proposes the request unchanged.
@@ -16,7 +16,7 @@
 //! A `BidiStream` handler counts its own requests for `etcdctl top`; see the `counting` module.
 //!
 //! The `call` module handles everything that all methods have in common, such as metrics and the leader check. Each
-//! handler checks the client's permissions itself, using the methods on [`Call`].
+//! handler checks the client's permissions itself, using the methods on [`Rpc`].
 
 use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -28,19 +28,19 @@ use prost::Message;
 use tonic::Code;
 
 use super::{
-    call::Reply,
-    caller::{Caller, ClientInfo},
-    concurrency::uncoded,
+    body_buffer::IncomingBody,
+    chunked::MaybeChunked,
+    client_context::{ClientContext, ClientInfo},
+    concurrency::strip_status_code,
     error::{Result, ServerError},
     frames::{FrameReader, RequestMessages},
-    intake::Received,
     long_work::is_large_request,
-    metrics::{Flow, MethodMetrics},
+    metrics::{MethodMetrics, RpcType},
     outcome::completed,
-    pieces::Answered,
     request::RequestBody,
     response::{self, ResponseBody},
-    services::{Call, Services},
+    rpc::Reply,
+    services::{Rpc, Services},
     stream::Requests,
 };
 
@@ -51,7 +51,7 @@ macro_rules! methods {
         { $flow:ident $([$mode:ident])? $function:ident $(($kind:ident))? } $_routes:tt
     )*) => {
         /// All methods by path, the most frequent first.
-        pub const METHODS: &[(&str, Flow)] = &[$(($path, Flow::$flow)),*];
+        pub const METHODS: &[(&str, RpcType)] = &[$(($path, RpcType::$flow)),*];
         #[cfg(test)]
         const MODES: &[&str] = &[$(stringify!($($mode)?)),*];
 
@@ -59,15 +59,15 @@ macro_rules! methods {
             async fn serve(
                 self: &Arc<Self>,
                 method: &Arc<MethodMetrics>,
-                caller: &Caller,
+                caller: &ClientContext,
                 requests: &mut RequestMessages,
-            ) -> Result<Answered<Reply>> {
+            ) -> Result<MaybeChunked<Reply>> {
                 let services = self;
                 match method.path {
                     $($path => serve!(
                         $flow (services, method, caller, requests) $([$mode])? $function $(($kind))?
                     ),)*
-                    path => Err(unknown(path)),
+                    path => Err(unknown_method_error(path)),
                 }
             }
         }
@@ -78,28 +78,28 @@ macro_rules! methods {
 macro_rules! serve {
     // Hot-path methods avoid allocating a boxed future.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [often] $function:ident) => {{
-        let call = Call::new($services, $caller);
+        let call = Rpc::new($services, $caller);
         let function = |request| call.$function(request);
         call.unary($method, $requests, function).await
     }};
     // Errors from the Lock and Election services carry no status code. These services also have the only unary RPCs
     // that fail when the member falls behind the cluster.
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) [uncoded] $function:ident) => {{
-        let call = Call::new($services, $caller);
+        let call = Rpc::new($services, $caller);
         let function = async |request| {
-            let served = async { call.$function(request).await.map_err(uncoded) };
-            call.while_following($method.properties.when_behind, served)
+            let served = async { call.$function(request).await.map_err(strip_status_code) };
+            call.unless_behind($method.properties.when_behind, served)
                 .await
         };
         Box::pin(call.unary($method, $requests, function)).await
     }};
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
-        let call = Call::new($services, $caller);
+        let call = Rpc::new($services, $caller);
         let function = |request| call.$function(request);
         Box::pin(call.unary($method, $requests, function)).await
     }};
     (Unary ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident($kind:ident)) => {{
-        let call = Call::new($services, $caller);
+        let call = Rpc::new($services, $caller);
         let function = async |request| {
             let response = call.$function(kvstore::Request::$kind(request)).await?;
             completed!(call.backend, response, $kind)
@@ -111,25 +111,25 @@ macro_rules! serve {
         let mut requests = Requests::new($requests.take(), Arc::clone($method));
         $services
             .stream($method, $caller.clone(), |caller, responses| async move {
-                let request = requests.only().await?;
-                let call = Call::new(&services, &caller);
+                let request = requests.single().await?;
+                let call = Rpc::new(&services, &caller);
                 let mut counted = call.count(responses.method(), Message::encoded_len(&request));
                 counted.decoded(&request);
                 let take_sent = responses.sent_bytes();
                 let handler = pin!(call.$function(request, responses));
                 counted.stream(handler, take_sent).await
             })
-            .map(Answered::Whole)
+            .map(MaybeChunked::Complete)
     }};
     (BidiStream ($services:ident, $method:ident, $caller:ident, $requests:ident) $function:ident) => {{
         let services = Arc::clone($services);
         let requests = Requests::new($requests.take(), Arc::clone($method));
         $services
             .stream($method, $caller.clone(), |caller, responses| async move {
-                let call = Call::new(&services, &caller);
+                let call = Rpc::new(&services, &caller);
                 call.$function(requests, responses).await
             })
-            .map(Answered::Whole)
+            .map(MaybeChunked::Complete)
     }};
 }
 
@@ -138,7 +138,7 @@ kvstore::pb::with_method_table!(methods);
 /// A gRPC request whose messages have not been read yet.
 pub struct GrpcRequest {
     path: Uri,
-    caller: Result<Caller>,
+    caller: Result<ClientContext>,
     messages: RequestMessages,
 }
 
@@ -151,7 +151,7 @@ impl GrpcRequest {
     /// The client's address, unless the request's metadata is malformed.
     #[doc(hidden)]
     pub fn remote(&self) -> Option<SocketAddr> {
-        self.caller.as_ref().ok().map(Caller::remote)
+        self.caller.as_ref().ok().map(ClientContext::remote)
     }
 }
 
@@ -162,24 +162,25 @@ impl<B: ServerBackend> Services<B> {
         let frames = FrameReader::new(body, self.options.receive_max).with_encoding(&head.headers);
         GrpcRequest {
             path: head.uri,
-            caller: Caller::new(client, head.headers),
+            caller: ClientContext::new(client, head.headers),
             messages: RequestMessages::Grpc(frames),
         }
     }
 
     /// Like [`open`](Self::open), but charges the request to `account`.
     #[doc(hidden)]
-    pub fn open_on(
+    pub fn open_with_account(
         &self,
-        request: Request<Received>,
+        request: Request<IncomingBody>,
         client: ClientInfo,
         account: &Account,
     ) -> GrpcRequest {
         let (head, body) = request.into_parts();
-        let frames = FrameReader::counted((&head.headers, body), self.options.receive_max, account);
-        let mut caller = Caller::new(client, head.headers);
+        let frames =
+            FrameReader::with_account((&head.headers, body), self.options.receive_max, account);
+        let mut caller = ClientContext::new(client, head.headers);
         if let Ok(caller) = &mut caller {
-            caller.count_on(account);
+            caller.charge_to(account);
         }
         GrpcRequest {
             path: head.uri,
@@ -193,10 +194,10 @@ impl<B: ServerBackend> Services<B> {
     /// Every function on the request path borrows the request. Taking it by value would add another copy of it to the
     /// RPC's future, and the whole future is copied when the RPC starts.
     pub async fn grpc(self: &Arc<Self>, request: &mut GrpcRequest) -> Response<ResponseBody> {
-        response::answered(match &mut request.caller {
+        response::from_maybe_chunked(match &mut request.caller {
             Ok(caller) => {
                 let path = request.path.path();
-                self.answer(path, caller, &mut request.messages).await
+                self.handle(path, caller, &mut request.messages).await
             }
             Err(error) => Err(error.clone()),
         })
@@ -207,20 +208,20 @@ impl<B: ServerBackend> Services<B> {
     pub async fn call(
         self: &Arc<Self>,
         path: &str,
-        caller: &mut Caller,
+        caller: &mut ClientContext,
         requests: &mut RequestMessages,
     ) -> Result<Reply> {
-        caller.ends_idle_watch = true;
-        match self.answer(path, caller, requests).await? {
-            Answered::Whole(reply) => Ok(reply),
-            Answered::Pieces(pieces) => pieces.whole().await.map(Reply::One),
+        caller.closes_idle_watch = true;
+        match self.handle(path, caller, requests).await? {
+            MaybeChunked::Complete(reply) => Ok(reply),
+            MaybeChunked::Chunked(pieces) => pieces.read_to_end().await.map(Reply::One),
         }
     }
 
     /// Records an RPC that admission control rejected before it started, and returns the error to send.
     #[doc(hidden)]
-    pub fn refuse(&self, path: &str) -> ServerError {
-        let error = ServerError::overloaded(Traffic::of(path));
+    pub fn reject(&self, path: &str) -> ServerError {
+        let error = ServerError::overloaded(Traffic::for_path(path));
         if let Some(method) = self.metrics.method(path) {
             method.started();
             method.handled(error.code(), Duration::ZERO);
@@ -230,38 +231,41 @@ impl<B: ServerBackend> Services<B> {
 
     /// Handles one RPC from gRPC or the JSON gateway. A large response is returned in chunks.
     #[doc(hidden)]
-    pub async fn answer(
+    pub async fn handle(
         self: &Arc<Self>,
         path: &str,
-        caller: &mut Caller,
+        caller: &mut ClientContext,
         requests: &mut RequestMessages,
-    ) -> Result<Answered<Reply>> {
-        let method = self.metrics.method(path).ok_or_else(|| unknown(path))?;
+    ) -> Result<MaybeChunked<Reply>> {
+        let method = self
+            .metrics
+            .method(path)
+            .ok_or_else(|| unknown_method_error(path))?;
         if let Some(tracer) = &self.tracer {
             caller.trace(tracer, method.path);
         }
-        caller.count_on(&self.local);
+        caller.charge_to(&self.local_account);
         let account = caller.account();
-        let counted = |error: ServerError| {
+        let record_error = |error: ServerError| {
             self.count_unread(path, caller.remote());
             match error {
-                ServerError::TooManyRequests => self.refuse(path),
+                ServerError::TooManyRequests => self.reject(path),
                 error => error,
             }
         };
-        if !account.may_answer() && method.properties.traffic != Traffic::Urgent {
-            let has_read = Box::pin(account.has_read_answers()).await;
-            has_read.map_err(|error| counted(error.into()))?;
+        if !account.may_respond() && method.properties.traffic != Traffic::Urgent {
+            let drained = Box::pin(account.wait_for_capacity()).await;
+            drained.map_err(|error| record_error(error.into()))?;
         }
         // These variables hold the request's memory permit until the RPC completes.
-        let (_source, _share);
-        if method.flow == Flow::Unary {
-            let message = requests.only().await.map_err(counted)?;
+        let (_source, _permit);
+        if method.flow == RpcType::Unary {
+            let message = requests.only().await.map_err(record_error)?;
             let is_large = is_large_request(path, &message);
             let length = message.len();
             let source = std::mem::replace(requests, RequestMessages::Read(message));
             if method.properties.traffic == Traffic::Contest {
-                _share = account.charge(Kind::Arrived, length);
+                _permit = account.charge(Kind::Arrived, length);
                 drop(source);
             } else {
                 _source = source;
@@ -271,9 +275,9 @@ impl<B: ServerBackend> Services<B> {
                 let method = Arc::clone(method);
                 let caller = caller.clone();
                 let mut requests = requests.take();
-                let call = async move { services.serve(&method, &caller, &mut requests).await };
+                let rpc = async move { services.serve(&method, &caller, &mut requests).await };
                 // Boxed so that it does not inflate the future of every RPC.
-                return Box::pin(self.backend.offload().serve(call)).await?;
+                return Box::pin(self.backend.offload().serve(rpc)).await?;
             }
         }
         self.serve(method, caller, requests).await
@@ -281,14 +285,14 @@ impl<B: ServerBackend> Services<B> {
 }
 
 /// Builds the error for an unknown method, with the same wording as grpc-go.
-fn unknown(path: &str) -> ServerError {
-    let text = match path
+fn unknown_method_error(path: &str) -> ServerError {
+    let message = match path
         .strip_prefix('/')
         .and_then(|path| path.rsplit_once('/'))
     {
         Some((service, method)) => {
             let mut services = METHODS.iter().filter_map(|(path, _)| path.rsplit_once('/'));
-            if services.any(|(known, _)| known[1..] == *service) {
+            if services.any(|(known_service, _)| known_service[1..] == *service) {
                 format!("unknown method {method} for service {service}")
             } else {
                 format!("unknown service {service}")
@@ -296,7 +300,7 @@ fn unknown(path: &str) -> ServerError {
         }
         None => format!("malformed method name: {path:?}"),
     };
-    ServerError::Grpc(Code::Unimplemented, text)
+    ServerError::Grpc(Code::Unimplemented, message)
 }
 
 #[cfg(test)]
@@ -306,7 +310,8 @@ mod tests {
 
     use super::*;
 
-    /// Whether a message has a key or the name of a lock, at most `depth` messages deep. Transactions nest without end.
+    /// Whether a message contains a key or a lock name within `depth` levels of nesting. The depth is limited because
+    /// transactions are recursive.
     fn has_keys(message: &Message, depth: u32) -> bool {
         message.0.iter().any(|field| match field.kind {
             Kind::Bytes => ["key", "keys", "name"].contains(&field.name),
@@ -316,29 +321,33 @@ mod tests {
     }
 
     #[test]
-    fn every_generated_method_has_a_row_that_names_its_messages_with_keys() {
+    fn the_method_table_declares_which_messages_contain_keys() {
         for method in api::METHODS {
             let path = method.path;
-            assert!(METHODS.iter().any(|(served, _)| *served == path), "{path}");
-            let expected = match [method.request, method.response].map(|it| has_keys(it, 8)) {
-                _ if path.starts_with("/etcdserverpb.Auth/") => KeysIn::Neither,
-                _ if path.starts_with("/nodebinpb.") => KeysIn::Unconfined,
-                [false, false] => KeysIn::Neither,
-                [true, false] => KeysIn::Request,
-                [false, true] => KeysIn::Response,
-                [true, true] => KeysIn::Both,
-            };
-            let stated = Properties::of(path).map(|row| row.keys_in);
-            assert_eq!(stated, Some(expected), "{path}");
+            assert!(
+                METHODS.iter().any(|(served_path, _)| *served_path == path),
+                "{path}"
+            );
+            let expected =
+                match [method.request, method.response].map(|message| has_keys(message, 8)) {
+                    _ if path.starts_with("/etcdserverpb.Auth/") => KeysIn::Neither,
+                    _ if path.starts_with("/nodebinpb.") => KeysIn::Unconfined,
+                    [false, false] => KeysIn::Neither,
+                    [true, false] => KeysIn::Request,
+                    [false, true] => KeysIn::Response,
+                    [true, true] => KeysIn::Both,
+                };
+            let declared = Properties::of(path).map(|row| row.keys_in);
+            assert_eq!(declared, Some(expected), "{path}");
         }
     }
 
     #[test]
-    fn every_served_method_has_a_row_that_its_dispatch_obeys() {
+    fn dispatch_supports_the_when_behind_policy_of_every_method() {
         for ((path, flow), mode) in METHODS.iter().zip(MODES) {
             let continues = Properties::of(path).expect(path).when_behind == WhenBehind::Continues;
-            let may_end = *flow != Flow::Unary || *mode == "uncoded";
-            assert!(continues || may_end, "{path}");
+            let is_interruptible = *flow != RpcType::Unary || *mode == "uncoded";
+            assert!(continues || is_interruptible, "{path}");
         }
     }
 
@@ -346,14 +355,23 @@ mod tests {
     fn unknown_methods_are_unimplemented() {
         let cases = [
             (
-                unknown("/etcdserverpb.KV/Nope"),
+                unknown_method_error("/etcdserverpb.KV/Nope"),
                 "unknown method Nope for service etcdserverpb.KV",
             ),
-            (unknown("/some.Thing/Do"), "unknown service some.Thing"),
-            (unknown("/nothing"), "malformed method name: \"/nothing\""),
+            (
+                unknown_method_error("/some.Thing/Do"),
+                "unknown service some.Thing",
+            ),
+            (
+                unknown_method_error("/nothing"),
+                "malformed method name: \"/nothing\"",
+            ),
         ];
-        for (error, text) in cases {
-            assert_eq!(error, ServerError::Grpc(Code::Unimplemented, text.into()));
+        for (error, message) in cases {
+            assert_eq!(
+                error,
+                ServerError::Grpc(Code::Unimplemented, message.into())
+            );
         }
     }
 }

@@ -9,6 +9,8 @@ use std::{
     time::Duration,
 };
 
+#[doc(hidden)]
+pub use crate::compat::Flow;
 use kvstore::{
     pb::method_table::Properties,
     watch::{Content, Notification},
@@ -20,7 +22,7 @@ use transport_core::metrics::{Counter, Histogram, SharedRecorder};
 
 /// The type of an RPC: unary, server streaming or bidirectional streaming.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flow {
+pub enum RpcType {
     /// One request, one response.
     Unary,
     /// One request, any number of responses.
@@ -29,12 +31,12 @@ pub enum Flow {
     BidiStream,
 }
 
-impl Flow {
+impl RpcType {
     fn as_str(self) -> &'static str {
         match self {
-            Flow::Unary => "unary",
-            Flow::ServerStream => "server_stream",
-            Flow::BidiStream => "bidi_stream",
+            RpcType::Unary => "unary",
+            RpcType::ServerStream => "server_stream",
+            RpcType::BidiStream => "bidi_stream",
         }
     }
 
@@ -42,14 +44,14 @@ impl Flow {
     #[inline]
     pub fn kind(self) -> RequestKind {
         match self {
-            Flow::Unary => RequestKind::Unary,
-            Flow::ServerStream | Flow::BidiStream => RequestKind::Stream,
+            RpcType::Unary => RequestKind::Unary,
+            RpcType::ServerStream | RpcType::BidiStream => RequestKind::Stream,
         }
     }
 }
 
 /// Number of gRPC status codes.
-const CODES: usize = 17;
+const CODE_COUNT: usize = 17;
 
 /// The label value for a status code, which is its name in grpc-go.
 fn code_name(number: usize) -> String {
@@ -61,16 +63,16 @@ fn code_name(number: usize) -> String {
 }
 
 /// Latency histograms for one request type. As in etcd, the series are created by the first request.
-struct RequestSeconds {
+struct RequestLatency {
     recorder: SharedRecorder,
     kind: Cow<'static, str>,
     failed: OnceLock<Histogram>,
     succeeded: OnceLock<Histogram>,
 }
 
-impl RequestSeconds {
-    fn new(recorder: &SharedRecorder, kind: Cow<'static, str>) -> RequestSeconds {
-        RequestSeconds {
+impl RequestLatency {
+    fn new(recorder: &SharedRecorder, kind: Cow<'static, str>) -> RequestLatency {
+        RequestLatency {
             recorder: recorder.clone(),
             kind,
             failed: OnceLock::new(),
@@ -78,8 +80,8 @@ impl RequestSeconds {
         }
     }
 
-    fn record(&self, is_success: bool, after: Duration) {
-        let (seconds, success) = match is_success {
+    fn record(&self, is_success: bool, elapsed: Duration) {
+        let (histogram, success) = match is_success {
             true => (&self.succeeded, "true"),
             false => (&self.failed, "false"),
         };
@@ -87,7 +89,9 @@ impl RequestSeconds {
             let labels = [("type", &*self.kind), ("success", success)];
             REQUEST_SECONDS.histogram(&self.recorder, &labels)
         };
-        seconds.get_or_init(register).record(after.as_secs_f64());
+        histogram
+            .get_or_init(register)
+            .record(elapsed.as_secs_f64());
     }
 }
 
@@ -95,7 +99,7 @@ impl RequestSeconds {
 /// (etcd: etcdserver/v3_server.go, `getRequestType`).
 fn request_types(path: &'static str) -> [Option<Cow<'static, str>>; 2] {
     let (service, method) = path.rsplit_once('/').unwrap_or_default();
-    let logged: Cow<'static, str> = match (service, method) {
+    let write_type: Cow<'static, str> = match (service, method) {
         ("/etcdserverpb.KV", "Range") => return [None, Some("Range".into())],
         ("/etcdserverpb.KV", "Txn") => return [Some("Txn".into()), Some("ReadonlyTxn".into())],
         ("/etcdserverpb.KV", "Compact") => "Compaction".into(),
@@ -106,7 +110,7 @@ fn request_types(path: &'static str) -> [Option<Cow<'static, str>>; 2] {
         ("/etcdserverpb.Auth", _) => format!("Auth{method}").into(),
         _ => return [None, None],
     };
-    [Some(logged), None]
+    [Some(write_type), None]
 }
 
 /// Latency histograms for sending watch responses, recorded only with extensive metrics.
@@ -128,8 +132,8 @@ impl WatchSeconds {
     }
 
     /// Records how long sending a notification took.
-    pub fn sent(&self, notification: &Notification, took: Duration) {
-        let seconds = took.as_secs_f64();
+    pub fn sent(&self, notification: &Notification, elapsed: Duration) {
+        let seconds = elapsed.as_secs_f64();
         match notification.content {
             Content::Events { .. } => {
                 self.events.record(seconds);
@@ -147,7 +151,7 @@ pub struct MethodMetrics {
     /// `/package.Service/Method`.
     pub path: &'static str,
     /// The RPC type.
-    pub flow: Flow,
+    pub flow: RpcType,
     pub(super) properties: Properties,
     /// The method's position in [`GrpcMetrics`].
     pub(super) index: u8,
@@ -156,12 +160,12 @@ pub struct MethodMetrics {
     received_bytes: Counter,
     sent: Counter,
     sent_bytes: Counter,
-    handled: [Counter; CODES],
+    handled: [Counter; CODE_COUNT],
     /// Counts reads that took longer than `--warning-apply-duration`. Slow writes are counted by the store.
     pub slow_reads: Counter,
-    seconds: Option<Histogram>,
+    latency: Option<Histogram>,
     /// The latency histograms: the first for requests that go through the Raft log, and the second for reads.
-    requests: [Option<RequestSeconds>; 2],
+    request_latency: [Option<RequestLatency>; 2],
 }
 
 impl MethodMetrics {
@@ -185,17 +189,17 @@ impl MethodMetrics {
     }
 
     /// Records the completion of an RPC.
-    pub fn handled(&self, code: Code, after: Duration) {
-        self.handled[(code as usize).min(CODES - 1)].increment(1);
-        if let Some(seconds) = &self.seconds {
-            seconds.record(after.as_secs_f64());
+    pub fn handled(&self, code: Code, elapsed: Duration) {
+        self.handled[(code as usize).min(CODE_COUNT - 1)].increment(1);
+        if let Some(latency) = &self.latency {
+            latency.record(elapsed.as_secs_f64());
         }
     }
 
     /// Records the latency of a unary request that was not rejected as invalid.
-    pub fn requested(&self, is_read: bool, is_success: bool, after: Duration) {
-        if let Some(requests) = &self.requests[usize::from(is_read)] {
-            requests.record(is_success, after);
+    pub fn requested(&self, is_read: bool, is_success: bool, elapsed: Duration) {
+        if let Some(latency) = &self.request_latency[usize::from(is_read)] {
+            latency.record(is_success, elapsed);
         }
     }
 
@@ -203,13 +207,13 @@ impl MethodMetrics {
         recorder: &SharedRecorder,
         detail: MetricsDetail,
         path: &'static str,
-        flow: Flow,
+        rpc_type: RpcType,
         properties: Properties,
         index: u8,
     ) -> MethodMetrics {
         let (service, method) = path[1..].split_once('/').unwrap_or_default();
         let labels = [
-            ("grpc_type", flow.as_str()),
+            ("grpc_type", rpc_type.as_str()),
             ("grpc_service", service),
             ("grpc_method", method),
         ];
@@ -217,13 +221,13 @@ impl MethodMetrics {
         let handled = |code| {
             let code = code_name(code);
             let labels = [grpc_type, grpc_service, grpc_method, ("grpc_code", &code)];
-            CALLS_HANDLED.counter(recorder, &labels)
+            RPCS_HANDLED.counter(recorder, &labels)
         };
-        let seconds =
-            (detail == MetricsDetail::Extensive).then(|| CALL_SECONDS.histogram(recorder, &labels));
+        let latency =
+            (detail == MetricsDetail::Extensive).then(|| RPC_SECONDS.histogram(recorder, &labels));
         MethodMetrics {
             path,
-            flow,
+            flow: rpc_type,
             properties,
             index,
             started: CALLS_STARTED.counter(recorder, &labels),
@@ -234,9 +238,9 @@ impl MethodMetrics {
             handled: std::array::from_fn(handled),
             // This metric is declared by the store.
             slow_reads: recorder.counter("etcd_server_slow_apply_total", &[]),
-            seconds,
-            requests: request_types(path)
-                .map(|kind| kind.map(|kind| RequestSeconds::new(recorder, kind))),
+            latency,
+            request_latency: request_types(path)
+                .map(|kind| kind.map(|kind| RequestLatency::new(recorder, kind))),
         }
     }
 }
@@ -253,17 +257,17 @@ impl GrpcMetrics {
     /// for RPCs and watch responses are registered only with extensive metrics.
     pub fn register(
         recorder: &SharedRecorder,
-        methods: &[(&'static str, Flow)],
+        methods: &[(&'static str, RpcType)],
         detail: MetricsDetail,
     ) -> GrpcMetrics {
         let known = methods
             .iter()
-            .filter_map(|(path, flow)| Some((*path, *flow, *Properties::of(path)?)));
+            .filter_map(|(path, rpc_type)| Some((*path, *rpc_type, *Properties::of(path)?)));
         let methods = known
             .zip(0..=u8::MAX)
-            .map(|((path, flow, properties), index)| {
+            .map(|((path, rpc_type, properties), index)| {
                 Arc::new(MethodMetrics::register(
-                    recorder, detail, path, flow, properties, index,
+                    recorder, detail, path, rpc_type, properties, index,
                 ))
             });
         GrpcMetrics {
@@ -274,7 +278,7 @@ impl GrpcMetrics {
 
     /// Returns the name of the method with this index. Only the health service is named too, because it has its own
     /// `Watch`.
-    pub(super) fn name_of(&self, index: u8) -> &'static str {
+    pub(super) fn method_name(&self, index: u8) -> &'static str {
         let path = self.methods[usize::from(index)].path;
         let name = path.strip_prefix("/grpc.health.v1.");
         name.or(path.rsplit('/').next()).unwrap_or(path)
@@ -302,8 +306,11 @@ mod tests {
         let scrape = Scrape::parse(&metrics.render()).unwrap();
         let series = |name| scrape.values(name).count();
         assert_eq!(series("grpc_server_started_total"), METHODS.len());
-        assert_eq!(series("grpc_server_handled_total"), METHODS.len() * CODES);
-        assert!(!scrape.families.contains_key(CALL_SECONDS.name));
+        assert_eq!(
+            series("grpc_server_handled_total"),
+            METHODS.len() * CODE_COUNT
+        );
+        assert!(!scrape.families.contains_key(RPC_SECONDS.name));
         assert!(grpc.method("/etcdserverpb.KV/Put").is_some() && grpc.method("/x.Y/Z").is_none());
     }
 
@@ -314,12 +321,12 @@ mod tests {
         let put = grpc.method("/etcdserverpb.KV/Put").unwrap();
         put.handled(Code::Unauthenticated, Duration::from_millis(3));
         let scrape = Scrape::parse(&metrics.render()).unwrap();
-        let counted = scrape
+        let sample = scrape
             .values("grpc_server_handled_total")
             .find(|sample| sample.value == 1.0)
             .unwrap();
         assert_eq!(
-            (counted.label("grpc_code"), counted.label("grpc_method")),
+            (sample.label("grpc_code"), sample.label("grpc_method")),
             (Some("Unauthenticated"), Some("Put"))
         );
     }

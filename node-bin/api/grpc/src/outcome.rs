@@ -5,7 +5,7 @@ use kvstore::Response;
 use super::error::ServerError;
 
 /// The error for a state machine result that does not match the request.
-pub(crate) fn unexpected(response: &Response) -> ServerError {
+pub(crate) fn unexpected_response_error(response: &Response) -> ServerError {
     let kind = format!("{response:?}");
     let kind = kind.split('(').next().unwrap_or_default();
     ServerError::Other(format!(
@@ -21,7 +21,7 @@ macro_rules! completed {
                 $backend.fill(&mut response.header);
                 Ok(response)
             }
-            other => Err($crate::outcome::unexpected(&other)),
+            other => Err($crate::outcome::unexpected_response_error(&other)),
         }
     };
 }

@@ -1,15 +1,15 @@
 //! Authorization: checks a client's RBAC permissions.
 //!
-//! Each handler is responsible for checking permissions. For requests that go through the Raft log, [`Call::propose`]
-//! performs the check. Other handlers call [`Call::user`] or [`Call::admin`], or check the keys that they read, as `kv`
+//! Each handler is responsible for checking permissions. For requests that go through the Raft log, [`Rpc::propose`]
+//! performs the check. Other handlers call [`Rpc::user`] or [`Rpc::admin`], or check the keys that they read, as `kv`
 //! does.
 
 use kvstore::{ApplyError, Operation, auth::Identity};
 use node_member_core::backend::{ServerBackend, try_identify};
 
-use super::{error::Result, services::Call};
+use super::{error::Result, services::Rpc};
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Identifies the client. The user name is empty if auth is disabled, or if the client has neither a token nor a
     /// certificate.
     ///
@@ -18,7 +18,7 @@ impl<B: ServerBackend> Call<'_, B> {
     pub async fn identify(&self) -> Result<Identity> {
         let user =
             try_identify(self.backend, self.caller.token(), self.caller.common_name()).await?;
-        self.caller.identified(&user.username);
+        self.caller.set_user(&user.username);
         Ok(user)
     }
 

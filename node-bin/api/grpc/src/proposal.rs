@@ -10,10 +10,10 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use kvstore::{Request, Response, auth::Identity};
-use node_admission::in_flight::QUIET_PROPOSAL_BYTES;
+use node_admission::in_flight::UNCOUNTED_PROPOSAL_BYTES;
 use node_member_core::{
     backend::ServerBackend,
-    error::{CallError, MemberError},
+    error::{MemberError, RequestError},
     request::limits,
 };
 use prost::Message;
@@ -21,34 +21,36 @@ use tokio::{runtime::Handle, time::timeout};
 
 use super::{
     error::Result,
-    services::{Call, Services},
+    services::{Rpc, Services},
 };
 
-type ProposalResult = Result<Response, CallError>;
+type ProposalResult = Result<Response, RequestError>;
 
-impl<'a, B: ServerBackend> Call<'a, B> {
+impl<'a, B: ServerBackend> Rpc<'a, B> {
     /// Waits for a proposal permit, then calls [`ServerBackend::try_propose_as`]. If the RPC is being traced, span
     /// events are recorded before and after the proposal.
     pub(crate) async fn try_propose_as(&self, user: Identity, request: Request) -> ProposalResult {
         let bytes = match self.caller.always_counts_writes {
-            true => size(&request).max(QUIET_PROPOSAL_BYTES),
-            false => size(&request),
+            true => payload_size(&request).max(UNCOUNTED_PROPOSAL_BYTES),
+            false => payload_size(&request),
         };
         let account = self.caller.account();
-        let turn = account.proposal_turn(bytes, limits::is_urgent(&request));
-        let turn = turn.await.map_err(|error| self.cause_of(error))?;
+        let permit = account.acquire_proposal_permit(bytes, limits::is_urgent(&request));
+        let permit = permit
+            .await
+            .map_err(|error| self.diagnose_permit_error(error))?;
         let span = self.caller.span();
         if let Some(span) = span {
             span.event("Send raft proposal");
         }
-        let result = if turn.is_quiet() {
+        let result = if permit.is_quiet() {
             self.backend.try_propose_as(user, request).await
         } else {
             let backend = Arc::clone(&self.services.backend);
             let proposal = async move {
                 let result = backend.try_propose_as(user, request).await;
                 if is_applied(&result) {
-                    turn.applied();
+                    permit.applied();
                 }
                 result
             };
@@ -64,9 +66,9 @@ impl<'a, B: ServerBackend> Call<'a, B> {
 
     /// Chooses the error for a proposal that never got a permit. If Raft is not making progress, the error says so, so
     /// that the client can try another member.
-    fn cause_of(&self, error: MemberError) -> CallError {
+    fn diagnose_permit_error(&self, error: MemberError) -> RequestError {
         match self.backend.trouble() {
-            Some(trouble) if trouble != raft_node::Trouble::Damaged => CallError::Unwell(trouble),
+            Some(fault) if fault != raft_node::Fault::Damaged => RequestError::Unhealthy(fault),
             _ if self.backend.status().leader.is_none() => MemberError::Timeout.into(),
             _ => error.into(),
         }
@@ -77,13 +79,13 @@ impl<'a, B: ServerBackend> Call<'a, B> {
 fn is_applied(result: &ProposalResult) -> bool {
     matches!(
         result,
-        Ok(_) | Err(CallError::Member(MemberError::Apply(_)))
+        Ok(_) | Err(RequestError::Member(MemberError::Apply(_)))
     )
 }
 
 /// Returns the encoded size of a request that carries keys and values, and 0 for any other request.
 #[inline]
-fn size(request: &Request) -> usize {
+fn payload_size(request: &Request) -> usize {
     match request {
         Request::Put(put) => put.encoded_len(),
         Request::Txn(txn) => txn.encoded_len(),
@@ -94,7 +96,7 @@ fn size(request: &Request) -> usize {
 
 /// After an RPC is cancelled, how often its pending proposal checks whether the member is holding proposals back from
 /// Raft, as it does when there is no leader. The interval is shorter than an election.
-const HELD_CHECK: Duration = Duration::from_millis(20);
+const WITHDRAWAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A proposal that keeps running, and keeps its permit, after its RPC is cancelled. If cancellation released the
 /// permit, clients that give up early could fill Raft's queues.
@@ -122,21 +124,27 @@ impl<B: ServerBackend> Future for PendingProposal<'_, B> {
 impl<B: ServerBackend> Drop for PendingProposal<'_, B> {
     fn drop(&mut self) {
         if let Some(proposal) = self.1.take()
-            && !self.0.backend.holds_proposals()
+            && !self.0.backend.is_queuing_proposals()
             && let Ok(runtime) = Handle::try_current()
         {
             let backend = Arc::clone(&self.0.backend);
-            let until_held = async move {
+            let run_until_withheld = async move {
                 let mut proposal = proposal;
                 // Keep checking, because the leader may be lost just before Raft accepts the proposal.
-                while timeout(HELD_CHECK, &mut proposal).await.is_err()
-                    && !backend.holds_proposals()
+                while timeout(WITHDRAWAL_CHECK_INTERVAL, &mut proposal)
+                    .await
+                    .is_err()
+                    && !backend.is_queuing_proposals()
                 {}
             };
-            let awaited = self.0.stop.clone().run_until_cancelled_owned(until_held);
-            let mut tasks = self.0.withdrawals.lock();
+            let task = self
+                .0
+                .stop
+                .clone()
+                .run_until_cancelled_owned(run_until_withheld);
+            let mut tasks = self.0.cleanup_tasks.lock();
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(async { awaited.await.unwrap_or_default() }, &runtime);
+            tasks.spawn_on(async { task.await.unwrap_or_default() }, &runtime);
         }
     }
 }

@@ -20,16 +20,16 @@ use tonic::Code;
 use super::{
     check,
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
     stream::Responses,
 };
 
 /// Number of keys in the first part, before the size of the values is known.
-const FIRST_KEYS: i64 = 10;
+const FIRST_PART_KEYS: i64 = 10;
 /// Target size of a part in bytes.
 const PART_BYTES: usize = 1 << 20;
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Reads keys and sends them in parts.
     pub async fn range_stream(
         &self,
@@ -38,7 +38,7 @@ impl<B: ServerBackend> Call<'_, B> {
     ) -> Result<()> {
         check::range(&request)?;
         check_order(&request)?;
-        let _step = self.step(&Streamed(&request));
+        let _step = self.start_step_span(&Streamed(&request));
         if !request.serializable {
             self.backend.try_linearizable().await?;
         }
@@ -49,18 +49,22 @@ impl<B: ServerBackend> Call<'_, B> {
                 if part.count_only {
                     reader.range(&part)
                 } else if part.keys_only {
-                    reader.range_part(&part)
+                    reader.range_page(&part)
                 } else {
                     // Cap the size, because the key count is estimated from the previous part, whose values may have
                     // been smaller.
-                    reader.range_part_within(&part, 2 * PART_BYTES)
+                    reader.range_page_within(&part, 2 * PART_BYTES)
                 }
             };
-            let permit = self.caller.account().take(Kind::Answer, PART_BYTES).await?;
-            let mut response = self.read_in_turn(read).await?;
-            if let Some(rest) = parts.take(&mut response) {
+            let permit = self
+                .caller
+                .account()
+                .acquire(Kind::Answer, PART_BYTES)
+                .await?;
+            let mut response = self.read_with_permit(read).await?;
+            if let Some(rest) = parts.advance(&mut response) {
                 let count = move |reader: &Reader| reader.range(&rest);
-                let rest = self.read_in_turn(count).await?;
+                let rest = self.read_with_permit(count).await?;
                 response.count += rest.count;
             }
             self.confirm_read(&user)?;
@@ -100,8 +104,8 @@ fn check_order(request: &RangeRequest) -> Result<()> {
         (false, _) => "custom sort orders",
         (true, false) => "revision filters",
     };
-    let text = format!("RangeStream does not support {unsupported}");
-    Err(ServerError::Grpc(Code::Unimplemented, text))
+    let message = format!("RangeStream does not support {unsupported}");
+    Err(ServerError::Grpc(Code::Unimplemented, message))
 }
 
 /// Progress of a streamed range.
@@ -109,7 +113,7 @@ struct Parts {
     /// Request for the next part; `None` after the last.
     next: Option<RangeRequest>,
     /// Number of keys that may still be sent.
-    left: i64,
+    remaining: i64,
     sent: i64,
     /// Revision of the store when the first part was read.
     revision: i64,
@@ -117,15 +121,15 @@ struct Parts {
 
 impl Parts {
     fn new(mut request: RangeRequest) -> Parts {
-        let left = if request.limit > 0 {
+        let remaining = if request.limit > 0 {
             request.limit
         } else {
             i64::MAX
         };
-        request.limit = FIRST_KEYS.min(left);
+        request.limit = FIRST_PART_KEYS.min(remaining);
         Parts {
             next: Some(request),
-            left,
+            remaining,
             sent: 0,
             revision: 0,
         }
@@ -137,7 +141,7 @@ impl Parts {
 
     /// Turns a response from the store into the next part. If this is the last part and the client's limit left some
     /// keys unsent, returns a request that counts those keys.
-    fn take(&mut self, response: &mut RangeResponse) -> Option<RangeRequest> {
+    fn advance(&mut self, response: &mut RangeResponse) -> Option<RangeRequest> {
         let request = self.next.take()?;
         if self.revision == 0 {
             self.revision = response.header.map_or(0, |header| header.revision);
@@ -147,7 +151,7 @@ impl Parts {
         }
         let keys = response.kvs.len() as i64;
         self.sent += keys;
-        self.left -= keys;
+        self.remaining -= keys;
         let rest = response.kvs.last().filter(|_| response.more);
         let rest = rest.map(|last| RangeRequest {
             key: Bytes::from([&last.key, &[0][..]].concat()),
@@ -157,10 +161,10 @@ impl Parts {
             },
             ..request.clone()
         });
-        if let Some(rest) = rest.clone().filter(|_| self.left > 0) {
-            let keys = keys_of_next(request.limit, response.encoded_len());
+        if let Some(rest) = rest.clone().filter(|_| self.remaining > 0) {
+            let keys = next_part_limit(request.limit, response.encoded_len());
             self.next = Some(RangeRequest {
-                limit: keys.min(self.left),
+                limit: keys.min(self.remaining),
                 ..rest
             });
             *response = RangeResponse {
@@ -180,7 +184,7 @@ impl Parts {
 }
 
 /// Chooses the number of keys for the next part, based on the previous part's key count and size in bytes.
-fn keys_of_next(keys: i64, bytes: usize) -> i64 {
+fn next_part_limit(keys: i64, bytes: usize) -> i64 {
     if bytes < PART_BYTES / 2 {
         keys.saturating_mul(2)
     } else if bytes > PART_BYTES * 2 {
@@ -199,7 +203,7 @@ mod tests {
     /// Simulates reading `keys` keys from a store at revision 9. Returns the number of keys in each part, and the last
     /// part.
     fn read(keys: usize, mut parts: Parts) -> (Vec<usize>, RangeResponse) {
-        let names: Vec<Bytes> = (0..keys).map(|at| format!("k{at:04}").into()).collect();
+        let names: Vec<Bytes> = (0..keys).map(|i| format!("k{i:04}").into()).collect();
         let mut sizes = Vec::new();
         loop {
             let request = parts.next_request().unwrap();
@@ -220,9 +224,16 @@ mod tests {
                 more: rest.len() > request.limit as usize,
                 count: 0,
             };
-            if let Some(count) = parts.take(&mut response) {
-                assert!(count.count_only && count.revision == 9 && count.limit == 0);
-                response.count += names.iter().filter(|name| **name >= count.key).count() as i64;
+            if let Some(count_request) = parts.advance(&mut response) {
+                assert!(
+                    count_request.count_only
+                        && count_request.revision == 9
+                        && count_request.limit == 0
+                );
+                response.count += names
+                    .iter()
+                    .filter(|name| **name >= count_request.key)
+                    .count() as i64;
             }
             sizes.push(response.kvs.len());
             if parts.next.is_none() {
@@ -233,7 +244,7 @@ mod tests {
         }
     }
 
-    fn keys(limit: i64) -> RangeRequest {
+    fn range_request(limit: i64) -> RangeRequest {
         RangeRequest {
             key: "k".into(),
             range_end: "l".into(),
@@ -243,39 +254,39 @@ mod tests {
     }
 
     #[test]
-    fn parts_grow_and_the_last_one_counts_all() {
-        let (sizes, last) = read(100, Parts::new(keys(0)));
+    fn parts_grow_and_the_last_one_has_the_total_count() {
+        let (sizes, last) = read(100, Parts::new(range_request(0)));
         assert_eq!(sizes, [10, 20, 40, 30]);
         assert!(last.header.is_some() && last.count == 100 && !last.more);
-        let (sizes, last) = read(100, Parts::new(keys(25)));
+        let (sizes, last) = read(100, Parts::new(range_request(25)));
         assert_eq!(sizes, [10, 15]);
         assert!(last.count == 100 && last.more);
-        let (sizes, last) = read(0, Parts::new(keys(5)));
+        let (sizes, last) = read(0, Parts::new(range_request(5)));
         assert!(sizes == [0] && last.count == 0 && last.header.is_some());
     }
 
     #[test]
     fn the_size_of_parts_is_bounded() {
-        assert_eq!(keys_of_next(100, PART_BYTES), 100);
-        assert_eq!(keys_of_next(100, 10), 200);
-        assert_eq!(keys_of_next(100, PART_BYTES * 3), 50);
-        assert_eq!(keys_of_next(1, PART_BYTES * 3), 1);
+        assert_eq!(next_part_limit(100, PART_BYTES), 100);
+        assert_eq!(next_part_limit(100, 10), 200);
+        assert_eq!(next_part_limit(100, PART_BYTES * 3), 50);
+        assert_eq!(next_part_limit(1, PART_BYTES * 3), 1);
     }
 
     #[test]
-    fn only_the_order_of_keys_can_be_streamed() {
-        assert!(check_order(&keys(0)).is_ok());
+    fn custom_sort_orders_and_revision_filters_are_rejected() {
+        assert!(check_order(&range_request(0)).is_ok());
         let sorted = RangeRequest {
             sort_order: SortOrder::Descend as i32,
-            ..keys(0)
+            ..range_request(0)
         };
         let filtered = RangeRequest {
             min_mod_revision: 1,
-            ..keys(0)
+            ..range_request(0)
         };
-        for refused in [sorted, filtered] {
+        for unsupported in [sorted, filtered] {
             assert!(matches!(
-                check_order(&refused),
+                check_order(&unsupported),
                 Err(ServerError::Grpc(Code::Unimplemented, _))
             ));
         }

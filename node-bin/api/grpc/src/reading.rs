@@ -6,18 +6,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::{Answer, ApplyError, Deferred, Reader};
-use node_admission::in_flight::{Account, Kind, PIECE_BYTES, SMALL_BYTES, Share};
+use kvstore::{ApplyError, Deferred, Reader, StreamedResponse};
+use node_admission::in_flight::{Account, CHUNK_BYTES, Kind, Permit, SMALL_BYTES};
 use node_member_core::backend::ServerBackend;
 use prost::Message;
 use tonic::Code;
 
 use super::{
+    chunked::{ChunkedResponse, MaybeChunked, error_after_apply, prefix, summary},
     error::{Result, ServerError},
     frames,
     long_work::{MaybeEncoded, Summary, UnaryResponse},
-    pieces::{Answered, Pieces, applied_but, prefix, summary},
-    services::Call,
+    services::Rpc,
 };
 
 /// Maximum size of a message that etcd sends (etcd: v3rpc/grpc.go, `maxSendBytes`).
@@ -29,31 +29,31 @@ const SORT_BYTES_MIN: usize = 128 << 20;
 /// Maximum size of a response that is encoded in one step. This is normally 1 MiB, which takes about 1 ms to encode,
 /// and is smaller under memory pressure.
 #[inline]
-pub(super) fn at_once_bytes(account: &Account) -> usize {
-    4 * account.piece_bytes()
+pub(super) fn max_unchunked_bytes(account: &Account) -> usize {
+    4 * account.chunk_bytes()
 }
 
 /// Returns a memory permit to encode a response in one step, if one is available without waiting. A small response does
 /// not have to queue for its permit while the budget has headroom.
 #[inline]
-fn permit_at_once(account: &Account, length: usize) -> Option<Share> {
-    if length <= SMALL_BYTES && account.may_answer() {
+fn try_unchunked_permit(account: &Account, length: usize) -> Option<Permit> {
+    if length <= SMALL_BYTES && account.may_respond() {
         return Some(account.charge(Kind::Answer, length));
     }
-    (length <= at_once_bytes(account)).then(|| account.try_take(Kind::Answer, length))?
+    (length <= max_unchunked_bytes(account)).then(|| account.try_acquire(Kind::Answer, length))?
 }
 
 /// A response from the KV service.
-pub(super) type Records<A> = Answered<MaybeEncoded<A>>;
+pub(super) type KvResponse<A> = MaybeChunked<MaybeEncoded<A>>;
 
-impl<A> Records<A> {
+impl<A> KvResponse<A> {
     /// Collects the response into a single buffer, for in-process clients.
-    pub(super) async fn whole(self) -> Result<MaybeEncoded<A>> {
+    pub(super) async fn into_complete(self) -> Result<MaybeEncoded<A>> {
         match self {
-            Answered::Whole(response) => Ok(response),
-            Answered::Pieces(pieces) => {
-                let summary = pieces.summary();
-                Ok(MaybeEncoded::Encoded(pieces.whole().await?, summary))
+            MaybeChunked::Complete(response) => Ok(response),
+            MaybeChunked::Chunked(chunks) => {
+                let summary = chunks.summary();
+                Ok(MaybeEncoded::Encoded(chunks.read_to_end().await?, summary))
             }
         }
     }
@@ -61,26 +61,28 @@ impl<A> Records<A> {
 
 /// The result of the first attempt to prepare a response on an offload thread.
 enum Prepared {
-    Whole(Bytes, Summary, Share),
-    Pieces(Answer, Share),
+    Complete(Bytes, Summary, Permit),
+    Chunked(StreamedResponse, Permit),
     /// The response has to wait for a [`Kind::Whole`] permit of this many bytes.
-    Waits(Deferred, usize),
-    Refused(ServerError),
+    NeedsPermit(Deferred, usize),
+    Rejected(ServerError),
 }
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Responds with a result that was read from memory. Returns `None` if it is too large, or if the budget currently
     /// has no room for it.
-    pub(super) async fn answer_from_memory<A: Message + 'static>(
+    pub(super) async fn respond_from_memory<A: Message + 'static>(
         &self,
         response: A,
-    ) -> Result<Option<Records<A>>> {
+    ) -> Result<Option<KvResponse<A>>> {
         let length = response.encoded_len();
         let account = self.caller.account();
-        if length <= SMALL_BYTES && account.may_answer() {
-            return Ok(Some(Answered::Whole(MaybeEncoded::Message(response))));
+        if length <= SMALL_BYTES && account.may_respond() {
+            return Ok(Some(MaybeChunked::Complete(MaybeEncoded::Message(
+                response,
+            ))));
         }
-        let Some(_permit) = permit_at_once(account, length) else {
+        let Some(_permit) = try_unchunked_permit(account, length) else {
             return Ok(None);
         };
         let summary = Summary::of(&response);
@@ -90,64 +92,74 @@ impl<B: ServerBackend> Call<'_, B> {
         } else {
             frames::encode(&response)
         };
-        Ok(Some(Answered::Whole(MaybeEncoded::Encoded(frame, summary))))
+        Ok(Some(MaybeChunked::Complete(MaybeEncoded::Encoded(
+            frame, summary,
+        ))))
     }
 
     /// Responds with the result of `defer`, which runs on an offload thread and may be called twice.
-    pub(super) async fn answer_deferred<A>(
+    pub(super) async fn respond_deferred<A>(
         &self,
         defer: impl Fn(&Reader) -> Result<Deferred, ApplyError> + Send + Sync + 'static,
-    ) -> Result<Records<A>> {
+    ) -> Result<KvResponse<A>> {
         let backend = Arc::clone(&self.services.backend);
         let account = self.caller.account();
         let sort_bytes_max = SORT_BYTES_MIN.max(self.services.in_flight.bytes());
-        let of_thread = account.clone();
-        let first = move |reader: &Reader| {
+        let thread_account = account.clone();
+        let first_attempt = move |reader: &Reader| {
             let mut deferred = defer(reader)?;
             backend.fill(deferred.header_mut());
-            prepare(reader, deferred, &of_thread, sort_bytes_max)
+            prepare(reader, deferred, &thread_account, sort_bytes_max)
         };
-        let (answer, share) = match self.read_in_turn(first).await? {
-            Prepared::Whole(frame, summary, _share) => {
-                return Ok(Answered::Whole(MaybeEncoded::Encoded(frame, summary)));
+        let (response, permit) = match self.read_with_permit(first_attempt).await? {
+            Prepared::Complete(frame, summary, _permit) => {
+                return Ok(MaybeChunked::Complete(MaybeEncoded::Encoded(
+                    frame, summary,
+                )));
             }
-            Prepared::Pieces(answer, share) => (answer, share),
-            Prepared::Waits(deferred, bytes) => {
-                let share = account.take(Kind::Whole, bytes).await?;
-                let answer = self.read_in_turn(move |reader| reader.answer(&deferred));
-                let answer = answer.await?;
-                check_length(&answer)?;
-                (answer, share)
+            Prepared::Chunked(response, permit) => (response, permit),
+            Prepared::NeedsPermit(deferred, bytes) => {
+                let permit = account.acquire(Kind::Whole, bytes).await?;
+                let response =
+                    self.read_with_permit(move |reader| reader.stream_response(&deferred));
+                let response = response.await?;
+                check_length(&response)?;
+                (response, permit)
             }
-            Prepared::Refused(error) => return Err(error),
+            Prepared::Rejected(error) => return Err(error),
         };
-        Ok(Answered::Pieces(Pieces::new(
-            answer,
-            share,
+        Ok(MaybeChunked::Chunked(ChunkedResponse::new(
+            response,
+            permit,
             self.backend.offload(),
         )))
     }
 
     /// Responds to a request that has already modified the store. Any error must make clear that the write was applied.
-    pub(super) async fn answer_applied<A>(&self, deferred: Box<Deferred>) -> Result<Records<A>> {
-        let answer = self.answer_deferred(move |_| Ok(Deferred::clone(&deferred)));
-        let mut answer = answer.await.map_err(applied_but)?;
-        if let Answered::Pieces(pieces) = &mut answer {
-            pieces.is_applied = true;
+    pub(super) async fn respond_applied<A>(
+        &self,
+        deferred: Box<Deferred>,
+    ) -> Result<KvResponse<A>> {
+        let response = self.respond_deferred(move |_| Ok(Deferred::clone(&deferred)));
+        let mut response = response.await.map_err(error_after_apply)?;
+        if let MaybeChunked::Chunked(chunks) = &mut response {
+            chunks.is_applied = true;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Reads from the store on an offload thread. Long reads are scheduled fairly across connections.
-    pub(super) async fn read_in_turn<T: Send + 'static>(
+    pub(super) async fn read_with_permit<T: Send + 'static>(
         &self,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
         let account = self.caller.account().clone();
-        let turn = async move { account.take(Kind::Scan, PIECE_BYTES).await };
+        let acquire_permit = async move { account.acquire(Kind::Scan, CHUNK_BYTES).await };
         let offload = self.backend.offload();
         let reader = self.backend.reader();
-        Ok(offload.try_read_in_turn(reader, turn, read).await?)
+        Ok(offload
+            .try_read_with_permit(reader, acquire_permit, read)
+            .await?)
     }
 }
 
@@ -160,43 +172,43 @@ fn prepare(
 ) -> Result<Prepared, ApplyError> {
     let sort_bytes = reader.bytes_to_sort(&deferred)?;
     if sort_bytes > sort_bytes_max {
-        account.refused(Kind::Whole);
-        return Ok(Prepared::Refused(ServerError::TooManyRequests));
+        account.record_rejection(Kind::Whole);
+        return Ok(Prepared::Rejected(ServerError::TooManyRequests));
     }
-    let sorting = account.try_take(Kind::Whole, sort_bytes);
-    if sorting.is_none() && sort_bytes > 0 {
-        return Ok(Prepared::Waits(deferred, sort_bytes));
+    let sort_permit = account.try_acquire(Kind::Whole, sort_bytes);
+    if sort_permit.is_none() && sort_bytes > 0 {
+        return Ok(Prepared::NeedsPermit(deferred, sort_bytes));
     }
-    let mut answer = reader.answer(&deferred)?;
-    if let Err(error) = check_length(&answer) {
-        return Ok(Prepared::Refused(error));
+    let mut response = reader.stream_response(&deferred)?;
+    if let Err(error) = check_length(&response) {
+        return Ok(Prepared::Rejected(error));
     }
-    let length = answer.bytes_left() as usize;
-    if let Some(share) = permit_at_once(account, length) {
-        let mut frame = prefix(&answer);
-        let summary = summary(&answer);
-        while answer.bytes_left() > 0 {
-            answer.read(4 * PIECE_BYTES, &mut frame)?;
+    let length = response.bytes_left() as usize;
+    if let Some(permit) = try_unchunked_permit(account, length) {
+        let mut frame = prefix(&response);
+        let summary = summary(&response);
+        while response.bytes_left() > 0 {
+            response.read(4 * CHUNK_BYTES, &mut frame)?;
         }
-        return Ok(Prepared::Whole(frame.into(), summary, share));
+        return Ok(Prepared::Complete(frame.into(), summary, permit));
     }
-    let held = answer.bytes_held();
-    let share = sorting.filter(|share| share.bytes() >= held);
+    let held_bytes = response.bytes_held();
+    let permit = sort_permit.filter(|permit| permit.bytes() >= held_bytes);
     Ok(
-        match share.or_else(|| account.try_take(Kind::Whole, held)) {
-            Some(share) => Prepared::Pieces(answer, share),
-            None => Prepared::Waits(deferred, held.max(sort_bytes)),
+        match permit.or_else(|| account.try_acquire(Kind::Whole, held_bytes)) {
+            Some(permit) => Prepared::Chunked(response, permit),
+            None => Prepared::NeedsPermit(deferred, held_bytes.max(sort_bytes)),
         },
     )
 }
 
 /// Rejects a response that is too large for gRPC, with the same error as grpc-go.
-fn check_length(answer: &Answer) -> Result<()> {
-    let length = answer.bytes_left();
+fn check_length(response: &StreamedResponse) -> Result<()> {
+    let length = response.bytes_left();
     if length <= MESSAGE_BYTES_MAX {
         return Ok(());
     }
-    let text =
+    let message =
         format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_BYTES_MAX})");
-    Err(ServerError::Grpc(Code::ResourceExhausted, text))
+    Err(ServerError::Grpc(Code::ResourceExhausted, message))
 }

@@ -28,22 +28,24 @@ use tonic::Code;
 use super::{
     error::{Result, ServerError},
     long_work::Summary,
-    metrics::{Flow, MethodMetrics},
+    metrics::{MethodMetrics, RpcType},
 };
+#[doc(hidden)]
+pub use crate::compat::SlowAfter;
 
 /// How many bytes of a request are kept for logging. This is enough to include the keys of any request except a large
 /// transaction.
-const SHOWN_BYTES: usize = 2048;
+const MAX_LOGGED_REQUEST_BYTES: usize = 2048;
 
 /// Rate limiters for the three kinds of log line about slow requests. Under overload every request is slow, and the
 /// thread that serves clients would spend a quarter of its time logging them all.
-static TRACES: Sampler = Sampler::new();
-static SLOW_READS: Sampler = Sampler::new();
-static SLOW_CALLS: Sampler = Sampler::new();
+static TRACE_SAMPLER: Sampler = Sampler::new();
+static SLOW_READ_SAMPLER: Sampler = Sampler::new();
+static SLOW_RPC_SAMPLER: Sampler = Sampler::new();
 
 /// The thresholds above which a unary RPC is logged as slow.
 #[derive(Clone, Copy, Debug)]
-pub struct SlowAfter {
+pub struct SlowThresholds {
     /// The threshold for all RPCs: `--warning-unary-request-duration`.
     pub call: Duration,
     /// The threshold for reads: `--warning-apply-duration`. A read that exceeds it is also counted in the slow apply
@@ -51,9 +53,9 @@ pub struct SlowAfter {
     pub read: Duration,
 }
 
-impl SlowAfter {
+impl SlowThresholds {
     /// Disables slow request logging.
-    pub const NEVER: SlowAfter = SlowAfter {
+    pub const NEVER: SlowThresholds = SlowThresholds {
         call: Duration::MAX,
         read: Duration::MAX,
     };
@@ -63,8 +65,8 @@ impl SlowAfter {
 pub struct Record {
     method: Arc<MethodMetrics>,
     remote: SocketAddr,
-    slow: SlowAfter,
-    begun: Instant,
+    slow: SlowThresholds,
+    started_at: Instant,
     /// The start of the encoded request. It shares the message's buffer, which the decoded request keeps alive anyway.
     request: Bytes,
     request_bytes: usize,
@@ -72,30 +74,30 @@ pub struct Record {
     read: Option<&'static str>,
     /// Set if the RPC is being traced.
     span: Option<Arc<CallSpan>>,
-    ended: bool,
+    is_finished: bool,
 }
 
 impl Record {
     /// Counts an RPC as started.
     #[inline]
-    pub fn begin(method: &Arc<MethodMetrics>, remote: SocketAddr, slow: SlowAfter) -> Record {
+    pub fn start(method: &Arc<MethodMetrics>, remote: SocketAddr, slow: SlowThresholds) -> Record {
         method.started();
         Record {
             method: Arc::clone(method),
             remote,
             slow,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             request: Bytes::new(),
             request_bytes: 0,
             read: None,
             span: None,
-            ended: false,
+            is_finished: false,
         }
     }
 
     /// Attaches a span, which ends when the RPC does.
     #[inline]
-    pub(super) fn with(mut self, span: Option<&Arc<CallSpan>>) -> Record {
+    pub(super) fn with_span(mut self, span: Option<&Arc<CallSpan>>) -> Record {
         self.span = span.cloned();
         self
     }
@@ -105,7 +107,7 @@ impl Record {
     pub fn received(&mut self, message: Bytes, request: &dyn Any) {
         self.method.received(message.len());
         self.request_bytes = message.len();
-        self.request = message.slice(..message.len().min(SHOWN_BYTES));
+        self.request = message.slice(..message.len().min(MAX_LOGGED_REQUEST_BYTES));
         self.read = read_kind(request);
     }
 
@@ -113,49 +115,49 @@ impl Record {
     #[inline]
     pub fn succeeded(&mut self, response_bytes: usize, response: Summary) {
         self.method.sent(1, response_bytes);
-        self.end(None, response_bytes, response);
+        self.finish(None, response_bytes, response);
     }
 
     /// Records that an RPC failed with this error.
     pub fn failed(&mut self, error: &ServerError) {
-        self.end(Some(error), 0, Summary::default());
+        self.finish(Some(error), 0, Summary::default());
     }
 
     /// Records that a streaming RPC ended with this outcome.
-    pub fn ended(&mut self, outcome: &Result<()>) {
-        self.end(outcome.as_ref().err(), 0, Summary::default());
+    pub fn record_stream_end(&mut self, outcome: &Result<()>) {
+        self.finish(outcome.as_ref().err(), 0, Summary::default());
     }
 
-    fn end(&mut self, error: Option<&ServerError>, response_bytes: usize, response: Summary) {
-        self.ended = true;
-        let spent = self.begun.elapsed();
+    fn finish(&mut self, error: Option<&ServerError>, response_bytes: usize, response: Summary) {
+        self.is_finished = true;
+        let elapsed = self.started_at.elapsed();
         let code = error.map_or(Code::Ok, ServerError::code);
-        self.method.handled(code, spent);
+        self.method.handled(code, elapsed);
         if let Some(span) = &self.span {
             span.end(code, error);
         }
-        if self.method.flow != Flow::Unary {
+        if self.method.flow != RpcType::Unary {
             return;
         }
         if code != Code::InvalidArgument {
-            (self.method).requested(self.read.is_some(), error.is_none(), spent);
+            (self.method).requested(self.read.is_some(), error.is_none(), elapsed);
         }
-        let is_taken = |sampler: &Sampler| sampler.takes(self.begun + spent);
-        if spent > TRACED_AFTER && is_taken(&TRACES) {
-            self.log_trace(spent);
+        let is_sampled = |sampler: &Sampler| sampler.takes(self.started_at + elapsed);
+        if elapsed > TRACED_AFTER && is_sampled(&TRACE_SAMPLER) {
+            self.log_trace(elapsed);
         }
-        let slow_read = self.read.filter(|_| spent > self.slow.read);
+        let slow_read = self.read.filter(|_| elapsed > self.slow.read);
         if slow_read.is_some() {
             self.method.slow_reads.increment(1);
         }
-        if let Some(kind) = slow_read.filter(|_| is_taken(&SLOW_READS)) {
+        if let Some(kind) = slow_read.filter(|_| is_sampled(&SLOW_READ_SAMPLER)) {
             let count = response.returned;
             let error = error.map(ToString::to_string);
             tracing::warn!(
-                took = duration::format(spent),
+                took = duration::format(elapsed),
                 expected_duration = duration::format(self.slow.read),
                 prefix = kind,
-                request = self.request_text(),
+                request = self.format_request(),
                 response = format!("range_response_count:{count} size:{response_bytes}"),
                 error,
                 "apply request took too long"
@@ -167,23 +169,23 @@ impl Record {
                 let (request_count, response_count) = response.counts(self.method.path);
                 tracing::$level!(
                     "start time" = Timestamp::now()
-                        .saturating_sub(spent)
+                        .saturating_sub(elapsed)
                         .unwrap_or_default()
                         .to_string(),
-                    "time spent" = duration::format(spent),
+                    "time spent" = duration::format(elapsed),
                     remote = %self.remote,
                     "response type" = self.method.path,
                     "request count" = request_count,
                     "request size" = self.request_bytes,
                     "response count" = response_count,
                     "response size" = response_bytes,
-                    "request content" = self.request_text(),
+                    "request content" = self.format_request(),
                     code = ?code,
                     "request stats"
                 )
             }};
         }
-        if spent > self.slow.call && is_taken(&SLOW_CALLS) {
+        if elapsed > self.slow.call && is_sampled(&SLOW_RPC_SAMPLER) {
             log_stats!(warn);
         } else if tracing::enabled!(tracing::Level::DEBUG) {
             log_stats!(debug);
@@ -191,7 +193,7 @@ impl Record {
     }
 
     /// Logs a trace line for a slow KV request. The timings of individual steps are in its [span](CallSpan).
-    fn log_trace(&self, spent: Duration) {
+    fn log_trace(&self, elapsed: Duration) {
         let operation = match self.method.path {
             "/etcdserverpb.KV/Range" => "range",
             "/etcdserverpb.KV/Put" => "put",
@@ -200,11 +202,15 @@ impl Record {
             "/etcdserverpb.KV/Compact" => "compact",
             _ => return,
         };
-        let detail = format!("{}; req_size:{}; ", self.request_text(), self.request_bytes);
-        trace(operation, &detail, spent);
+        let detail = format!(
+            "{}; req_size:{}; ",
+            self.format_request(),
+            self.request_bytes
+        );
+        trace(operation, &detail, elapsed);
     }
 
-    fn request_text(&self) -> String {
+    fn format_request(&self) -> String {
         text::request(self.method.path, &self.request)
     }
 }
@@ -213,7 +219,7 @@ impl Record {
 impl Drop for Record {
     #[inline]
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.is_finished {
             self.failed(&ServerError::Canceled);
         }
     }

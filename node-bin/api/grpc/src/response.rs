@@ -20,9 +20,9 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tonic::{Code, Status};
 
 use super::{
-    call::Reply,
+    chunked::{ChunkedResponse, MaybeChunked},
     error::{Result, ServerError},
-    pieces::{Answered, Pieces},
+    rpc::Reply,
     stream::{Next, ReplyStream},
 };
 
@@ -32,7 +32,7 @@ static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
     let content_type = HeaderValue::from_static("application/grpc");
     HeaderMap::from_iter([(CONTENT_TYPE, content_type)])
 });
-static SUCCESS: LazyLock<HeaderMap> = LazyLock::new(|| trailers(Code::Ok, ""));
+static SUCCESS_TRAILERS: LazyLock<HeaderMap> = LazyLock::new(|| trailers(Code::Ok, ""));
 
 /// The ASCII characters that gRPC requires to be escaped in a status message. tonic also escapes spaces and punctuation.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -42,12 +42,12 @@ pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
     let body = match outcome {
         Ok(Reply::One(message)) => ResponseBody::Message(message),
         Ok(Reply::Stream(messages)) => {
-            messages.allow_pieces();
+            messages.allow_chunking();
             ResponseBody::Stream(messages)
         }
         Err(error) => {
             let mut response = with_headers(ResponseBody::Empty);
-            response.headers_mut().extend(failure(error));
+            response.headers_mut().extend(error_trailers(error));
             return response;
         }
     };
@@ -56,10 +56,10 @@ pub fn grpc(outcome: Result<Reply>) -> Response<ResponseBody> {
 
 /// Like [`grpc`], but for a response that may be chunked.
 #[inline]
-pub(super) fn answered(outcome: Result<Answered<Reply>>) -> Response<ResponseBody> {
+pub(super) fn from_maybe_chunked(outcome: Result<MaybeChunked<Reply>>) -> Response<ResponseBody> {
     match outcome {
-        Ok(Answered::Pieces(pieces)) => with_headers(in_pieces(*pieces)),
-        Ok(Answered::Whole(reply)) => grpc(Ok(reply)),
+        Ok(MaybeChunked::Chunked(chunks)) => with_headers(chunked_body(*chunks)),
+        Ok(MaybeChunked::Complete(reply)) => grpc(Ok(reply)),
         Err(error) => grpc(Err(error)),
     }
 }
@@ -72,15 +72,18 @@ fn with_headers(body: ResponseBody) -> Response<ResponseBody> {
 
 /// Builds a body from a message's chunks, followed by the trailers. If reading a chunk fails, the message is cut short
 /// and the trailers report the error.
-fn in_pieces(pieces: Pieces) -> ResponseBody {
-    let frames = stream::unfold(Some(pieces.framed().boxed()), |pieces| async move {
-        let mut pieces = pieces?;
-        Some(match pieces.next().await {
-            Some(Ok(piece)) => (Frame::data(piece), Some(pieces)),
-            Some(Err(error)) => (Frame::trailers(failure(error)), None),
-            None => (Frame::trailers(success()), None),
-        })
-    });
+fn chunked_body(chunks: ChunkedResponse) -> ResponseBody {
+    let frames = stream::unfold(
+        Some(chunks.into_framed_stream().boxed()),
+        |chunks| async move {
+            let mut chunks = chunks?;
+            Some(match chunks.next().await {
+                Some(Ok(chunk)) => (Frame::data(chunk), Some(chunks)),
+                Some(Err(error)) => (Frame::trailers(error_trailers(error)), None),
+                None => (Frame::trailers(success()), None),
+            })
+        },
+    );
     let body = StreamBody::new(frames.fuse().map(Ok::<_, Infallible>));
     ResponseBody::Http(axum::body::Body::new(body))
 }
@@ -102,13 +105,13 @@ pub enum ResponseBody {
     Http(axum::body::Body),
 }
 
-type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
+type PollFrame = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
 impl Body for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame {
         let frame = match &mut *self {
             ResponseBody::Empty => return Poll::Ready(None),
             ResponseBody::Message(message) => {
@@ -120,7 +123,7 @@ impl Body for ResponseBody {
                 *self = ResponseBody::Empty;
                 Frame::trailers(success())
             }
-            ResponseBody::Stream(messages) => match ready!(messages.poll_next(context)) {
+            ResponseBody::Stream(messages) => match ready!(messages.poll_next(cx)) {
                 Next::Messages(frames) => Frame::data(frames),
                 Next::End(Err(ServerError::Stopped)) if messages.is_open_ended => {
                     *self = ResponseBody::Empty;
@@ -132,10 +135,10 @@ impl Body for ResponseBody {
                 }
                 Next::End(outcome) => {
                     *self = ResponseBody::Empty;
-                    Frame::trailers(outcome.map_or_else(failure, |()| success()))
+                    Frame::trailers(outcome.map_or_else(error_trailers, |()| success()))
                 }
             },
-            ResponseBody::Http(body) => return Pin::new(body).poll_frame(context),
+            ResponseBody::Http(body) => return Pin::new(body).poll_frame(cx),
         };
         Poll::Ready(Some(Ok(frame)))
     }
@@ -163,10 +166,10 @@ impl Body for ResponseBody {
 /// Returns trailers with an OK status.
 #[inline]
 pub fn success() -> HeaderMap {
-    SUCCESS.clone()
+    SUCCESS_TRAILERS.clone()
 }
 
-fn failure(error: ServerError) -> HeaderMap {
+fn error_trailers(error: ServerError) -> HeaderMap {
     trailers(error.code(), &error.to_string())
 }
 

@@ -20,14 +20,16 @@ use node_telemetry::{
     traces::{Step, StepSpan, Tracer},
 };
 use parking_lot::Mutex;
-use raft_node::{Health, Trouble};
+use raft_node::{Fault, Health};
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    caller::Caller, error::Result, interruption::Interruptions, metrics::GrpcMetrics,
-    record::SlowAfter,
+    client_context::ClientContext, error::Result, interruption::Interruptions,
+    metrics::GrpcMetrics, record::SlowThresholds,
 };
+#[doc(hidden)]
+pub use crate::compat::Call;
 use crate::load::LoadMeter;
 
 /// Settings for the gRPC services.
@@ -37,7 +39,7 @@ pub struct ServiceOptions {
     /// client accepts fragments.
     pub receive_max: usize,
     /// The thresholds above which a unary RPC is logged as slow.
-    pub slow: SlowAfter,
+    pub slow: SlowThresholds,
     /// Interval at which streams that require a leader check for one.
     pub election_timeout: Duration,
     /// `--max-request-bytes`.
@@ -59,7 +61,7 @@ pub struct Services<B> {
     #[doc(hidden)]
     pub options: ServiceOptions,
     pub(super) metrics: GrpcMetrics,
-    pub(super) server: Arc<ServerMetrics>,
+    pub(super) server_metrics: Arc<ServerMetrics>,
     /// When cancelled, terminates all streams and waiting RPCs.
     #[doc(hidden)]
     pub stop: CancellationToken,
@@ -68,9 +70,9 @@ pub struct Services<B> {
     #[doc(hidden)]
     pub in_flight: InFlight,
     /// The budget account for in-process requests.
-    pub(super) local: Account,
+    pub(super) local_account: Account,
     /// Background work that outlives a cancelled RPC: pending proposals, and the deletion of lock and election keys.
-    pub(super) withdrawals: Mutex<JoinSet<()>>,
+    pub(super) cleanup_tasks: Mutex<JoinSet<()>>,
     /// The status that the health service reports.
     pub is_serving: watch::Sender<bool>,
     /// The per-prefix quotas. If `--quota-prefix` is given, they are set before the member starts serving clients.
@@ -93,46 +95,54 @@ impl<B: ServerBackend> Services<B> {
     pub fn new(
         backend: Arc<B>,
         metrics: GrpcMetrics,
-        server: Arc<ServerMetrics>,
+        server_metrics: Arc<ServerMetrics>,
         options: ServiceOptions,
         stop: CancellationToken,
     ) -> Arc<Services<B>> {
-        Services::traced(backend, metrics, server, options, stop, None)
+        Services::traced(backend, metrics, server_metrics, options, stop, None)
     }
 
     /// Like [`new`](Self::new), but traces RPCs with `tracer`.
     pub fn traced(
         backend: Arc<B>,
         metrics: GrpcMetrics,
-        server: Arc<ServerMetrics>,
+        server_metrics: Arc<ServerMetrics>,
         options: ServiceOptions,
         stop: CancellationToken,
         tracer: Option<Tracer>,
     ) -> Arc<Services<B>> {
         let in_flight = InFlight::default();
-        Services::budgeted(backend, metrics, server, options, stop, tracer, in_flight)
+        Services::budgeted(
+            backend,
+            metrics,
+            server_metrics,
+            options,
+            stop,
+            tracer,
+            in_flight,
+        )
     }
 
     /// Like [`traced`](Self::traced), but uses the given in-flight budget instead of one of the default size.
     pub fn budgeted(
         backend: Arc<B>,
         metrics: GrpcMetrics,
-        server: Arc<ServerMetrics>,
+        server_metrics: Arc<ServerMetrics>,
         options: ServiceOptions,
         stop: CancellationToken,
         tracer: Option<Tracer>,
         in_flight: InFlight,
     ) -> Arc<Services<B>> {
         Arc::new(Services {
-            local: in_flight.local_account(),
+            local_account: in_flight.local_account(),
             in_flight,
             backend,
             options,
             metrics,
-            server,
+            server_metrics,
             interruptions: Interruptions::new(stop.clone()),
             stop,
-            withdrawals: Mutex::default(),
+            cleanup_tasks: Mutex::default(),
             is_serving: watch::Sender::new(true),
             prefix_limits: OnceLock::new(),
             gate: OnceLock::new(),
@@ -146,7 +156,7 @@ impl<B: ServerBackend> Services<B> {
     /// Closes client streams when the member cannot keep up with the cluster. `behind` is the fault that caused this.
     /// Pass `None` to accept new streams again.
     #[doc(hidden)]
-    pub fn send_streams_away(&self, behind: Option<Trouble>) {
+    pub fn close_streams_while_behind(&self, behind: Option<Fault>) {
         self.interruptions.set_behind(behind);
     }
 
@@ -154,8 +164,8 @@ impl<B: ServerBackend> Services<B> {
     #[doc(hidden)]
     pub fn set_health(&self, is_ready: bool, health: Health) {
         let is_serving = is_ready && health == Health::Well;
-        let change = |shown: &mut bool| std::mem::replace(shown, is_serving) != is_serving;
-        if self.is_serving.send_if_modified(change) && is_ready {
+        let update = |current: &mut bool| std::mem::replace(current, is_serving) != is_serving;
+        if self.is_serving.send_if_modified(update) && is_ready {
             let status = if is_serving { "SERVING" } else { "NOT_SERVING" };
             tracing::info!(service = "", status, "grpc service status changed");
         }
@@ -164,23 +174,23 @@ impl<B: ServerBackend> Services<B> {
 
 /// The context of one RPC handler: the shared services and the client. Each service implements its methods on this type
 /// in its own module.
-pub struct Call<'a, B> {
+pub struct Rpc<'a, B> {
     pub(super) services: &'a Arc<Services<B>>,
     pub(super) backend: &'a B,
-    pub(super) caller: &'a Caller,
+    pub(super) caller: &'a ClientContext,
 }
 
-impl<'a, B: ServerBackend> Call<'a, B> {
-    pub(super) fn new(services: &'a Arc<Services<B>>, caller: &'a Caller) -> Call<'a, B> {
+impl<'a, B: ServerBackend> Rpc<'a, B> {
+    pub(super) fn new(services: &'a Arc<Services<B>>, caller: &'a ClientContext) -> Rpc<'a, B> {
         let backend = &*services.backend;
-        Call {
+        Rpc {
             services,
             backend,
             caller,
         }
     }
 
-    /// Lets the client port reset this call if it stalls while its watch stream keeps other watchers waiting. This lasts
+    /// Lets the client port reset this RPC if it stalls while its watch stream keeps other watchers waiting. This lasts
     /// until the returned guard is dropped.
     pub(super) fn add_holder(&self, stream: &Arc<WatchStream>) -> Arc<dyn Send + Sync> {
         let stream = Arc::clone(stream);
@@ -199,7 +209,7 @@ impl<'a, B: ServerBackend> Call<'a, B> {
     }
 
     /// Starts a child span if the RPC is being traced. It is boxed so that it does not inflate the future of every RPC.
-    pub(super) fn step(&self, request: &impl Step) -> Option<Box<StepSpan>> {
+    pub(super) fn start_step_span(&self, request: &impl Step) -> Option<Box<StepSpan>> {
         let span = self.caller.span()?;
         Some(Box::new(span.step(request)))
     }

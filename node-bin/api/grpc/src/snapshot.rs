@@ -22,9 +22,9 @@ use super::{
 };
 
 /// Number of bytes read from the file at a time.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Memory for the two chunks that have not been handed to the client port yet.
-pub(crate) const HELD_BYTES: usize = 2 * PIECE_BYTES as usize;
+pub(crate) const BUFFERED_BYTES: usize = 2 * CHUNK_BYTES as usize;
 /// Number of file bytes per message. Clients accept at least 4 MiB, but smaller messages keep progress bars smooth and
 /// stay in the CPU cache until they are hashed.
 const MESSAGE_BYTES: u64 = 128 << 10;
@@ -38,76 +38,76 @@ pub(crate) async fn send_database(
     version: String,
     responses: &Responses<SnapshotResponse>,
 ) -> Result<()> {
-    let mut reading = Reading {
+    let mut reader = SnapshotReader {
         image,
-        at: 0,
-        sum: Context::new(&SHA256),
+        offset: 0,
+        digest: Context::new(&SHA256),
         fields: SnapshotResponse {
             version,
             ..SnapshotResponse::default()
         },
     };
-    let mut piece;
-    (reading, piece) = reading.next(offload).await?;
-    while !piece.is_empty() {
-        let sending = responses.send_encoded(piece);
-        let (next, ()) = tokio::try_join!(reading.next(offload), sending)?;
-        (reading, piece) = next;
+    let mut chunk;
+    (reader, chunk) = reader.next_chunk(offload).await?;
+    while !chunk.is_empty() {
+        let sending = responses.send_encoded(chunk);
+        let (next, ()) = tokio::try_join!(reader.next_chunk(offload), sending)?;
+        (reader, chunk) = next;
     }
-    let sum = SnapshotResponse {
-        blob: Bytes::copy_from_slice(reading.sum.finish().as_ref()),
+    let checksum_response = SnapshotResponse {
+        blob: Bytes::copy_from_slice(reader.digest.finish().as_ref()),
         remaining_bytes: 0,
-        ..reading.fields
+        ..reader.fields
     };
-    responses.send(&sum).await
+    responses.send(&checksum_response).await
 }
 
 /// Progress of reading the file.
-struct Reading {
+struct SnapshotReader {
     image: Image,
-    at: u64,
-    sum: Context,
+    offset: u64,
+    digest: Context,
     /// The fields of the next response, except for `blob`.
     fields: SnapshotResponse,
 }
 
-impl Reading {
+impl SnapshotReader {
     /// Reads the next chunk on an offload thread and returns it as framed responses. The result is empty at the end of
     /// the file.
-    async fn next(self, offload: &Offload) -> Result<(Reading, BytesMut)> {
-        let read = offload.disk().try_run(move || self.read()).await?;
-        read.map_err(|error| ServerError::Other(format!("reading the database: {error}")))
+    async fn next_chunk(self, offload: &Offload) -> Result<(SnapshotReader, BytesMut)> {
+        let result = offload.disk().try_run(move || self.read()).await?;
+        result.map_err(|error| ServerError::Other(format!("reading the database: {error}")))
     }
 
-    fn read(mut self) -> io::Result<(Reading, BytesMut)> {
+    fn read(mut self) -> io::Result<(SnapshotReader, BytesMut)> {
         let end = self.image.bytes();
-        let piece_end = end.min(self.at + PIECE_BYTES);
-        let bytes = (piece_end - self.at) as usize;
+        let chunk_end = end.min(self.offset + CHUNK_BYTES);
+        let bytes = (chunk_end - self.offset) as usize;
         // Leave room for the other fields of each response.
-        let mut piece = BytesMut::with_capacity(bytes + bytes / 64);
-        while self.at < piece_end {
-            let length = MESSAGE_BYTES.min(end - self.at);
-            self.fields.remaining_bytes = end - self.at - length;
-            self.append(length as usize, &mut piece)?;
-            self.at += length;
+        let mut chunk = BytesMut::with_capacity(bytes + bytes / 64);
+        while self.offset < chunk_end {
+            let length = MESSAGE_BYTES.min(end - self.offset);
+            self.fields.remaining_bytes = end - self.offset - length;
+            self.append(length as usize, &mut chunk)?;
+            self.offset += length;
         }
-        Ok((self, piece))
+        Ok((self, chunk))
     }
 
-    /// Appends one response to `piece`. The file is read directly into that buffer, because an extra copy would cost as
+    /// Appends one response to `chunk`. The file is read directly into that buffer, because an extra copy would cost as
     /// much as hashing the data.
-    fn append(&mut self, length: usize, piece: &mut BytesMut) -> io::Result<()> {
-        let field = key_len(BLOB_FIELD) + encoded_len_varint(length as u64) + length;
-        let encode = |piece: &mut BytesMut| {
-            self.fields.encode_raw(piece);
-            encode_key(BLOB_FIELD, WireType::LengthDelimited, piece);
-            encode_varint(length as u64, piece);
+    fn append(&mut self, length: usize, chunk: &mut BytesMut) -> io::Result<()> {
+        let field_len = key_len(BLOB_FIELD) + encoded_len_varint(length as u64) + length;
+        let encode = |chunk: &mut BytesMut| {
+            self.fields.encode_raw(chunk);
+            encode_key(BLOB_FIELD, WireType::LengthDelimited, chunk);
+            encode_varint(length as u64, chunk);
         };
-        frames::append(self.fields.encoded_len() + field, encode, piece);
-        let blob = piece.len();
-        piece.resize(blob + length, 0);
-        self.image.read(self.at, &mut piece[blob..])?;
-        self.sum.update(&piece[blob..]);
+        frames::append(self.fields.encoded_len() + field_len, encode, chunk);
+        let blob_offset = chunk.len();
+        chunk.resize(blob_offset + length, 0);
+        self.image.read(self.offset, &mut chunk[blob_offset..])?;
+        self.digest.update(&chunk[blob_offset..]);
         Ok(())
     }
 }

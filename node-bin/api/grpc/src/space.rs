@@ -11,10 +11,10 @@ use node_member_core::backend::ServerBackend;
 
 use super::{
     error::{Result, ServerError},
-    services::Call,
+    services::Rpc,
 };
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Enforces the `--quota-prefix` limits.
     pub(super) async fn admit(&self, operation: Operation<'_>) -> Result<()> {
         let Some(limits) = self.services.prefix_limits.get() else {
@@ -39,13 +39,14 @@ impl<B: ServerBackend> Call<'_, B> {
         if self.services.options.quota.has_room(reader.size(), cost) {
             return Ok(());
         }
-        let own = self.backend.status().id;
+        let local_id = self.backend.status().id;
         let alarm = AlarmType::Nospace;
-        let is_raised = |raised: &AlarmMember| (raised.member_id, raised.alarm()) == (own.0, alarm);
+        let is_raised =
+            |raised: &AlarmMember| (raised.member_id, raised.alarm()) == (local_id.0, alarm);
         if !reader.alarms().iter().any(is_raised)
             // If raising the alarm fails, the client is not told. The next request that exceeds the quota will try
             // again.
-            && let Err(error) = Box::pin(self.backend.raise(alarm, own)).await
+            && let Err(error) = Box::pin(self.backend.raise(alarm, local_id)).await
         {
             tracing::warn!(%error, "failed to raise alarm");
         }

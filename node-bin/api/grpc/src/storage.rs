@@ -4,40 +4,40 @@
 
 use std::time::Duration;
 
-use node_member_core::{backend::ServerBackend, error::CallError};
-use raft_node::Trouble;
+use node_member_core::{backend::ServerBackend, error::RequestError};
+use raft_node::Fault;
 use tokio::time::{Instant, sleep};
 
-use super::{error::Result, services::Call};
+use super::{error::Result, services::Rpc};
 
 /// How often a waiting RPC checks the database's progress.
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time to wait for a single database commit.
-const COMMIT_MAX: Duration = Duration::from_secs(30);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an RPC that frees space, such as a defragmentation, waits while the disk is full. This is long enough for
 /// the WAL to release any space that it can.
-pub(super) const SPACE_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Waits until `is_done` returns true. Fails if the disk stays full for longer than `timeout`, or if a commit
     /// stalls.
-    pub(super) async fn until_stored(
+    pub(super) async fn wait_for_storage(
         &self,
         timeout: Duration,
         mut is_done: impl FnMut() -> Result<bool>,
     ) -> Result<()> {
         let reader = self.backend.reader();
-        let mut had_space = Instant::now();
+        let mut last_had_space_at = Instant::now();
         while !is_done()? {
             if !reader.disk_is_full() {
-                had_space = Instant::now();
-            } else if had_space.elapsed() >= timeout {
-                return Err(CallError::Unwell(Trouble::DiskFull).into());
+                last_had_space_at = Instant::now();
+            } else if last_had_space_at.elapsed() >= timeout {
+                return Err(RequestError::Unhealthy(Fault::DiskFull).into());
             }
-            if reader.commit_duration() > COMMIT_MAX {
-                return Err(CallError::Unwell(Trouble::DiskStalled).into());
+            if reader.commit_duration() > COMMIT_TIMEOUT {
+                return Err(RequestError::Unhealthy(Fault::DiskStalled).into());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

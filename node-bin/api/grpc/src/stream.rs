@@ -3,7 +3,7 @@
 //! The handler runs inside the response body: polling the body drives the handler, and dropping the body cancels it.
 //! Responses are encoded directly into the send buffer.
 
-mod outbox;
+mod send_buffer;
 
 use std::{
     marker::PhantomData,
@@ -16,8 +16,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use node_admission::in_flight::{Account, Kind};
 use prost::Message;
 
-pub use self::outbox::Encode;
-use self::outbox::{Appended, Outbox};
+pub use self::send_buffer::Encode;
+use self::send_buffer::{Appended, SendBuffer};
 use super::{
     error::Result,
     frames::{self, RequestMessages},
@@ -41,7 +41,7 @@ impl<Q: Message + Default> Requests<Q> {
         }
     }
 
-    /// Returns the next request, or `None` after the client's last one. This method is cancel-safe.
+    /// Returns the next request, or `NeedsPermit` after the client's last one. This method is cancel-safe.
     ///
     /// # Errors
     /// Fails if the client cancelled the stream or sent a malformed request. The handler should return this error.
@@ -49,17 +49,17 @@ impl<Q: Message + Default> Requests<Q> {
         let Some(message) = self.messages.next().await? else {
             return Ok(None);
         };
-        self.read(message).map(Some)
+        self.decode(message).map(Some)
     }
 
     /// Returns the request of an RPC that takes only one.
-    pub(super) async fn only(&mut self) -> Result<Q> {
+    pub(super) async fn single(&mut self) -> Result<Q> {
         // Take and drop the message source, to release its memory permit.
         let message = self.messages.take().only().await?;
-        self.read(message)
+        self.decode(message)
     }
 
-    fn read(&self, message: Bytes) -> Result<Q> {
+    fn decode(&self, message: Bytes) -> Result<Q> {
         self.method.received(message.len());
         frames::decode(message)
     }
@@ -67,19 +67,19 @@ impl<Q: Message + Default> Requests<Q> {
 
 /// Sends the responses of a streaming RPC.
 pub struct Responses<A> {
-    outbox: Arc<Outbox>,
+    send_buffer: Arc<SendBuffer>,
     message: PhantomData<fn(A)>,
 }
 
 impl<A: Message> Responses<A> {
     pub(super) fn method(&self) -> &MethodMetrics {
-        &self.outbox.method
+        &self.send_buffer.method
     }
 
     /// Returns a function that yields the size of the responses that were sent since its last call.
     pub(super) fn sent_bytes(&self) -> impl Fn() -> usize + use<A> {
-        let outbox = Arc::clone(&self.outbox);
-        move || outbox.sent_bytes.swap(0, Relaxed)
+        let send_buffer = Arc::clone(&self.send_buffer);
+        move || send_buffer.sent_bytes.swap(0, Relaxed)
     }
 
     /// Sends a response, waiting if the client is slow to read.
@@ -96,17 +96,17 @@ impl<A: Message> Responses<A> {
     /// Returns `Canceled` if the RPC has ended, or `TooManyRequests` if the queue for memory permits is not advancing.
     pub async fn send_all(&self, responses: impl Iterator<Item = impl Encode>) -> Result<()> {
         let mut responses = responses.peekable();
-        let mut share = None;
+        let mut permit = None;
         loop {
-            match self.outbox.append(&mut responses, share.take())? {
+            match self.send_buffer.append(&mut responses, permit.take())? {
                 Appended::All => break,
-                Appended::Some => self.outbox.emptied().await,
-                Appended::None(account, length) => {
-                    share = Some(account.take(Kind::Answer, length).await?);
+                Appended::Partial => self.send_buffer.wait_until_empty().await,
+                Appended::NeedsPermit(account, length) => {
+                    permit = Some(account.acquire(Kind::Answer, length).await?);
                 }
             }
         }
-        self.outbox.body.wake();
+        self.send_buffer.body_waker.wake();
         Ok(())
     }
 
@@ -117,49 +117,49 @@ impl<A: Message> Responses<A> {
     /// Returns `Canceled` if the RPC has ended.
     pub async fn send_encoded(&self, frames: BytesMut) -> Result<()> {
         let (count, bytes) = frames::measure(&frames);
-        self.outbox.replace(frames, None).await?;
-        self.outbox.sent(count, bytes);
+        self.send_buffer.replace(frames, None).await?;
+        self.send_buffer.record_sent(count, bytes);
         Ok(())
     }
 
     /// Sends one response of `length` bytes in chunks. `read` must append the requested number of bytes, and is called
     /// once the client has consumed the previous chunk. No other response may be sent in the meantime.
-    pub(super) async fn send_in_pieces(
+    pub(super) async fn send_chunked(
         &self,
         account: &Account,
         length: usize,
         mut read: impl FnMut(usize, &mut BytesMut),
     ) -> Result<()> {
-        let mut left = length;
-        while left > 0 {
-            self.outbox.emptied().await;
-            let bytes = match self.outbox.may_split.load(Relaxed) {
-                true => left.min(account.piece_bytes()),
-                false => left,
+        let mut remaining = length;
+        while remaining > 0 {
+            self.send_buffer.wait_until_empty().await;
+            let bytes = match self.send_buffer.may_split.load(Relaxed) {
+                true => remaining.min(account.chunk_bytes()),
+                false => remaining,
             };
-            let permit = account.take(Kind::Answer, bytes).await?;
-            let mut piece = BytesMut::with_capacity(frames::PREFIX_BYTES + bytes);
-            if left == length {
-                piece.put_u8(0);
-                piece.put_u32(length as u32);
+            let permit = account.acquire(Kind::Answer, bytes).await?;
+            let mut chunk = BytesMut::with_capacity(frames::PREFIX_BYTES + bytes);
+            if remaining == length {
+                chunk.put_u8(0);
+                chunk.put_u32(length as u32);
             }
-            read(bytes, &mut piece);
-            left -= bytes;
-            self.outbox.replace(piece, Some(permit)).await?;
+            read(bytes, &mut chunk);
+            remaining -= bytes;
+            self.send_buffer.replace(chunk, Some(permit)).await?;
         }
-        self.outbox.sent(1, length);
+        self.send_buffer.record_sent(1, length);
         Ok(())
     }
 }
 
 /// The handler future of a streaming RPC.
-type ServiceFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+type HandlerFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
 /// A running streaming RPC. Poll it to get its responses and its final status.
 pub struct ReplyStream {
-    service: Option<ServiceFuture>,
+    handler: Option<HandlerFuture>,
     outcome: Result<()>,
-    outbox: Arc<Outbox>,
+    send_buffer: Arc<SendBuffer>,
     record: Record,
     /// Whether the stream runs until its client cancels it, unlike a download such as a snapshot.
     pub(super) is_open_ended: bool,
@@ -185,46 +185,46 @@ impl ReplyStream {
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let outbox = Arc::new(Outbox::new(method));
+        let send_buffer = Arc::new(SendBuffer::new(method));
         let responses = Responses {
-            outbox: Arc::clone(&outbox),
+            send_buffer: Arc::clone(&send_buffer),
             message: PhantomData,
         };
         ReplyStream {
-            service: Some(Box::pin(serve(responses))),
+            handler: Some(Box::pin(serve(responses))),
             outcome: Ok(()),
-            outbox,
+            send_buffer,
             record,
             is_open_ended: false,
         }
     }
 
     /// Makes the handler wait for a memory permit from this account before it encodes a response.
-    pub(super) fn count_on(&self, account: Account) {
-        self.outbox.account.get_or_init(|| account);
+    pub(super) fn set_account(&self, account: Account) {
+        self.send_buffer.account.get_or_init(|| account);
     }
 
     /// Allows a large response to be split across several `Next::Messages` items. Use this only if the HTTP body
     /// forwards the bytes unchanged.
-    pub(super) fn allow_pieces(&self) {
-        self.outbox.may_split.store(true, Relaxed);
+    pub(super) fn allow_chunking(&self) {
+        self.send_buffer.may_split.store(true, Relaxed);
     }
 
     /// Polls the handler until it has sent something or finished.
-    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Next> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next> {
         // Unregister the waker, because responses that the handler sends during this poll are picked up below.
-        self.outbox.body.take();
-        if let Some(service) = &mut self.service
-            && let Poll::Ready(outcome) = service.as_mut().poll(context)
+        self.send_buffer.body_waker.take();
+        if let Some(handler) = &mut self.handler
+            && let Poll::Ready(outcome) = handler.as_mut().poll(cx)
         {
-            self.service = None;
+            self.handler = None;
             self.outcome = outcome;
         }
-        let mut unsent = self.outbox.take();
-        if unsent.frames.is_empty() && self.service.is_some() {
-            self.outbox.body.register(context.waker());
+        let mut unsent = self.send_buffer.take();
+        if unsent.frames.is_empty() && self.handler.is_some() {
+            self.send_buffer.body_waker.register(cx.waker());
             // Another task belonging to the handler may have sent something before the waker was registered.
-            unsent = self.outbox.take();
+            unsent = self.send_buffer.take();
             if unsent.frames.is_empty() {
                 return Poll::Pending;
             }
@@ -233,14 +233,14 @@ impl ReplyStream {
             return Poll::Ready(Next::Messages(unsent.frames.freeze()));
         }
         let outcome = std::mem::replace(&mut self.outcome, Ok(()));
-        self.record.ended(&outcome);
+        self.record.record_stream_end(&outcome);
         Poll::Ready(Next::End(outcome))
     }
 }
 
 impl Drop for ReplyStream {
     fn drop(&mut self) {
-        self.outbox.close();
+        self.send_buffer.close();
     }
 }
 
@@ -254,10 +254,10 @@ mod tests {
     use node_telemetry::metrics::Metrics;
     use tonic::Code;
 
-    use super::{outbox::UNSENT_BYTES_MAX, *};
+    use super::{send_buffer::UNSENT_BYTES_MAX, *};
     use crate::{
         error::ServerError, frames::PREFIX_BYTES, methods::METHODS, metrics::GrpcMetrics,
-        record::SlowAfter,
+        record::SlowThresholds,
     };
 
     fn method() -> Arc<MethodMetrics> {
@@ -266,17 +266,17 @@ mod tests {
         grpc.method("/etcdserverpb.Watch/Watch").unwrap().clone()
     }
 
-    fn served<F>(serve: impl FnOnce(Responses<Bytes>) -> F) -> ReplyStream
+    fn reply_stream<F>(serve: impl FnOnce(Responses<Bytes>) -> F) -> ReplyStream
     where
         F: Future<Output = Result<(), ServerError>> + Send + 'static,
     {
         let remote = SocketAddr::from(([127, 0, 0, 1], 9));
-        let record = Record::begin(&method(), remote, SlowAfter::NEVER);
+        let record = Record::start(&method(), remote, SlowThresholds::NEVER);
         ReplyStream::new(record, method(), serve)
     }
 
     async fn next(stream: &mut ReplyStream) -> Next {
-        let next = poll_fn(|context| stream.poll_next(context));
+        let next = poll_fn(|cx| stream.poll_next(cx));
         tokio::time::timeout(Duration::from_secs(20), next)
             .await
             .expect("nothing came")
@@ -290,18 +290,21 @@ mod tests {
     }
 
     /// Length of a response of `Bytes` with its prefix, field key and length.
-    fn framed(bytes: usize) -> usize {
+    fn framed_len(bytes: usize) -> usize {
         PREFIX_BYTES + prost::Message::encoded_len(&Bytes::from(vec![1; bytes]))
     }
 
     #[tokio::test]
     async fn responses_are_batched_and_the_status_follows() {
-        let mut stream = served(|responses| async move {
+        let mut stream = reply_stream(|responses| async move {
             responses.send(&Bytes::from_static(b"one")).await?;
             responses.send(&Bytes::from_static(b"three")).await?;
             Err(ServerError::NoLeader)
         });
-        assert_eq!(length(next(&mut stream).await), framed(3) + framed(5));
+        assert_eq!(
+            length(next(&mut stream).await),
+            framed_len(3) + framed_len(5)
+        );
         assert_eq!(
             next(&mut stream).await,
             Next::End(Err(ServerError::NoLeader))
@@ -309,23 +312,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_service_waits_for_a_client_that_does_not_read() {
-        const RESPONSE: usize = 10_000;
-        let mut stream = served(|responses| async move {
+    async fn a_handler_waits_for_a_client_that_does_not_read() {
+        const RESPONSE_BYTES: usize = 10_000;
+        let mut stream = reply_stream(|responses| async move {
             loop {
-                responses.send(&Bytes::from(vec![1; RESPONSE])).await?;
+                responses
+                    .send(&Bytes::from(vec![1; RESPONSE_BYTES]))
+                    .await?;
             }
         });
         for _ in 0..3 {
             let unsent = length(next(&mut stream).await);
             assert!(unsent >= UNSENT_BYTES_MAX);
-            assert!(unsent < UNSENT_BYTES_MAX + framed(RESPONSE));
+            assert!(unsent < UNSENT_BYTES_MAX + framed_len(RESPONSE_BYTES));
         }
     }
 
     #[tokio::test]
-    async fn encoded_responses_wait_until_the_client_has_read_the_others() {
-        let mut stream = served(|responses| async move {
+    async fn send_encoded_waits_until_the_send_buffer_is_empty() {
+        let mut stream = reply_stream(|responses| async move {
             responses.send(&Bytes::from_static(b"one")).await?;
             for length in [200_000, 7] {
                 let response = frames::encode(&Bytes::from(vec![1; length]));
@@ -334,43 +339,43 @@ mod tests {
             Ok(())
         });
         for expected in [3, 200_000, 7] {
-            assert_eq!(length(next(&mut stream).await), framed(expected));
+            assert_eq!(length(next(&mut stream).await), framed_len(expected));
         }
         assert_eq!(next(&mut stream).await, Next::End(Ok(())));
     }
 
     #[tokio::test]
-    async fn a_task_of_the_service_can_send_until_the_call_ends() {
-        let (handle, tasks) = tokio::sync::oneshot::channel();
-        let mut stream = served(|responses| async move {
-            let sending = tokio::spawn(async move {
+    async fn a_task_spawned_by_the_handler_can_send_until_the_rpc_is_dropped() {
+        let (task_tx, task_rx) = tokio::sync::oneshot::channel();
+        let mut stream = reply_stream(|responses| async move {
+            let sender_task = tokio::spawn(async move {
                 tokio::task::yield_now().await;
                 while responses.send(&Bytes::from_static(b"x")).await.is_ok() {}
             });
-            handle.send(sending).unwrap();
+            task_tx.send(sender_task).unwrap();
             std::future::pending().await
         });
-        assert!(length(next(&mut stream).await) >= framed(1));
+        assert!(length(next(&mut stream).await) >= framed_len(1));
         drop(stream);
-        let ended = tokio::time::timeout(Duration::from_secs(20), tasks.await.unwrap());
-        ended.await.expect("the task goes on").unwrap();
+        let finished = tokio::time::timeout(Duration::from_secs(20), task_rx.await.unwrap());
+        finished.await.expect("the task goes on").unwrap();
     }
 
     #[tokio::test]
-    async fn requests_end_after_the_last_or_an_invalid_one() {
+    async fn a_request_stream_ends_after_the_last_message_or_an_error() {
         let requests = |messages: Vec<Result<Bytes, ServerError>>| {
             let messages = RequestMessages::Messages(stream::iter(messages).boxed());
             Requests::<WatchRequest>::new(messages, method())
         };
-        let mut two = requests(vec![Ok(Bytes::new()), Ok(Bytes::new())]);
-        assert_eq!(two.next().await, Ok(Some(WatchRequest::default())));
-        assert_eq!(two.next().await, Ok(Some(WatchRequest::default())));
-        assert_eq!(two.next().await, Ok(None));
+        let mut valid = requests(vec![Ok(Bytes::new()), Ok(Bytes::new())]);
+        assert_eq!(valid.next().await, Ok(Some(WatchRequest::default())));
+        assert_eq!(valid.next().await, Ok(Some(WatchRequest::default())));
+        assert_eq!(valid.next().await, Ok(None));
 
-        let mut cut = requests(vec![Err(ServerError::Canceled)]);
-        assert_eq!(cut.next().await, Err(ServerError::Canceled));
-        let mut wrong = requests(vec![Ok(Bytes::from_static(&[0xff]))]);
-        let refused = wrong.next().now_or_never().unwrap().unwrap_err();
-        assert_eq!(refused.code(), Code::Internal);
+        let mut cancelled = requests(vec![Err(ServerError::Canceled)]);
+        assert_eq!(cancelled.next().await, Err(ServerError::Canceled));
+        let mut malformed = requests(vec![Ok(Bytes::from_static(&[0xff]))]);
+        let error = malformed.next().now_or_never().unwrap().unwrap_err();
+        assert_eq!(error.code(), Code::Internal);
     }
 }

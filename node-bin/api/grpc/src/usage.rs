@@ -18,25 +18,25 @@ use tonic::Code;
 use super::{
     counting::REQUEST_WEIGHT,
     error::{Result, ServerError},
-    services::{Call, Services},
+    services::{Rpc, Services},
 };
-use crate::load::{SLOT, Sketch, source::Source};
+use crate::load::{SLOT_DURATION, Sketch, source::Source};
 
 /// How long a load report waits for the earlier ones to finish.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// An open watcher weighs as much as one request in this period, so that its share does not depend on the window.
 const WATCHER_PERIOD_MS: u64 = 60_000;
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Reports which keys fill the database.
     pub(super) async fn space_usage(&self, request: SpaceRequest) -> Result<SpaceResponse> {
         self.admin().await?;
         if request.prefix.len() > PREFIX_BYTES_MAX {
-            let text = format!("the prefix must not be longer than {PREFIX_BYTES_MAX} bytes");
-            return Err(ServerError::Grpc(Code::InvalidArgument, text));
+            let message = format!("the prefix must not be longer than {PREFIX_BYTES_MAX} bytes");
+            return Err(ServerError::Grpc(Code::InvalidArgument, message));
         }
-        let report = self.read_in_turn(move |reader| {
-            usage::of_store(reader, &request.prefix, request.limit as usize)
+        let report = self.read_with_permit(move |reader| {
+            usage::report_store(reader, &request.prefix, request.limit as usize)
         });
         let mut report = report.await?;
         self.backend.fill(&mut report.header);
@@ -70,7 +70,7 @@ impl<B: ServerBackend> Services<B> {
     #[doc(hidden)]
     pub async fn rotate_load(self: Arc<Self>) {
         loop {
-            sleep(SLOT).await;
+            sleep(SLOT_DURATION).await;
             self.load.rotate(Instant::now());
         }
     }
@@ -85,12 +85,14 @@ impl<B: ServerBackend> Services<B> {
                 weight: (REQUEST_WEIGHT * window_ms / WATCHER_PERIOD_MS).max(1),
                 ..Counts::default()
             };
-            self.backend.watch_hub().each_watcher(|client, user, key| {
-                let mut source = Source::new(client, watch.index);
-                source.user.fill(user);
-                source.prefix.fill(group(key));
-                summary.add(&source, watcher);
-            });
+            self.backend
+                .watch_hub()
+                .for_each_watcher(|client, user, key| {
+                    let mut source = Source::new(client, watch.index);
+                    source.user.fill(user);
+                    source.prefix.fill(group(key));
+                    summary.add(&source, watcher);
+                });
         }
         let membership = self.backend.reader().membership();
         LoadResponse {
@@ -100,7 +102,7 @@ impl<B: ServerBackend> Services<B> {
             sources: Some(heavy_hitters(summary.sources, |source, row| {
                 row.client = source.client.to_canonical().to_string();
                 row.user = Bytes::copy_from_slice(source.user.as_bytes());
-                row.method = self.metrics.name_of(source.method).into();
+                row.method = self.metrics.method_name(source.method).into();
                 row.prefix = Bytes::copy_from_slice(source.prefix.as_bytes());
             })),
             clients: Some(heavy_hitters(summary.clients, |client, row| {
@@ -119,7 +121,7 @@ impl<B: ServerBackend> Services<B> {
 
 fn heavy_hitters<K: Copy + Eq + Hash>(
     sketch: Sketch<K>,
-    name: impl Fn(K, &mut LoadRow),
+    fill_row: impl Fn(K, &mut LoadRow),
 ) -> HeavyHitters {
     let (heaviest, error) = sketch.into_heaviest();
     let rows = heaviest.map(|(key, counts)| {
@@ -127,7 +129,7 @@ fn heavy_hitters<K: Copy + Eq + Hash>(
             counts: Some(counts),
             ..LoadRow::default()
         };
-        name(key, &mut row);
+        fill_row(key, &mut row);
         row
     });
     HeavyHitters {

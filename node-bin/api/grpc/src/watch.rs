@@ -14,25 +14,25 @@ use kvstore::{
     watch::{Content, MessageCursor, Notification, WatchMessage, WatchStream},
 };
 use node_admission::in_flight::SMALL_BYTES;
-use node_member_core::{backend::ServerBackend, error::CallError};
-use raft_node::Trouble;
+use node_member_core::{backend::ServerBackend, error::RequestError};
+use raft_node::Fault;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 use super::{
     error::{Result, ServerError},
     metrics::MethodMetrics,
-    reading::at_once_bytes,
-    services::Call,
+    reading::max_unchunked_bytes,
+    services::Rpc,
     stream::{Encode, Requests, Responses},
 };
 
 /// Maximum number of messages to send before checking for client requests again.
-const MESSAGES_PER_TURN: usize = 256;
+const MAX_MESSAGES_PER_ITERATION: usize = 256;
 /// Maximum jitter added to each stream's progress notification interval, as a fraction of the interval. The jitter
 /// keeps streams from all sending their notifications at once.
-const PROGRESS_SPREAD: f64 = 0.1;
+const PROGRESS_JITTER: f64 = 0.1;
 
-impl<B: ServerBackend> Call<'_, B> {
+impl<B: ServerBackend> Rpc<'_, B> {
     /// Serves one watch stream. It stays open after the client half-closes it.
     /// At shutdown, the client receives the queued events and the progress notifications that it needs to resume.
     pub async fn watch(
@@ -43,28 +43,28 @@ impl<B: ServerBackend> Call<'_, B> {
         let stream = Arc::new(self.backend.watch_hub().open());
         let _holder = self.add_holder(&stream);
         let mut progress = self.progress_ticks();
-        let mut listening = true;
+        let mut is_receiving = true;
         // Polling a token takes its lock, so each stream uses its own child token.
-        let mut stopping = pin!(self.services.stop.child_token().cancelled_owned());
-        while listening || !self.caller.ends_idle_watch || !stream.is_idle() {
+        let mut shutdown = pin!(self.services.stop.child_token().cancelled_owned());
+        while is_receiving || !self.caller.closes_idle_watch || !stream.is_idle() {
             tokio::select! {
                 biased;
-                () = &mut stopping => {
+                () = &mut shutdown => {
                     stream.finish();
                     while let Some(notification) = stream.try_next() {
                         self.send_events(&stream, notification, &responses).await?;
                     }
                     return Err(ServerError::Stopped);
                 }
-                request = requests.next(), if listening && !stream.is_full() => match self.on_stream("receive", "watch", request)? {
-                    Some(request) => self.watch_request(responses.method(), &stream, request).await,
-                    None => listening = false,
+                request = requests.next(), if is_receiving && !stream.is_full() => match self.count_stream_failure("receive", "watch", request)? {
+                    Some(request) => self.handle_watch_request(responses.method(), &stream, request).await,
+                    None => is_receiving = false,
                 },
                 notification = stream.next_or_broken() => {
                     // This error makes the client resume its watches, on another member if it knows one.
-                    let notification = notification.ok_or(CallError::Unwell(Trouble::Damaged))?;
+                    let notification = notification.ok_or(RequestError::Unhealthy(Fault::Damaged))?;
                     let sent = self.send_events(&stream, notification, &responses).await;
-                    self.on_stream("send", "watch", sent)?;
+                    self.count_stream_failure("send", "watch", sent)?;
                 }
                 _ = progress.tick() => stream.report_progress(),
             }
@@ -72,22 +72,23 @@ impl<B: ServerBackend> Call<'_, B> {
         Ok(())
     }
 
-    async fn watch_request(
+    async fn handle_watch_request(
         &self,
         method: &MethodMetrics,
         stream: &WatchStream,
         request: WatchRequest,
     ) {
-        let mut counted = self.count(method, prost::Message::encoded_len(&request));
-        counted.decoded(&request);
+        let mut usage = self.count(method, prost::Message::encoded_len(&request));
+        usage.decoded(&request);
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 let user = self.identify().await;
-                let _step = self.step(&request);
+                let _step = self.start_step_span(&request);
                 let name = self.caller.verified_user().unwrap_or_default();
                 stream.set_client(self.caller.remote().ip(), name);
                 let is_created = stream.try_create(request, |key, range_end| {
-                    self.may_watch(user, key, range_end).map_err(reason)
+                    self.check_watch_permission(user, key, range_end)
+                        .map_err(cancel_reason)
                 });
                 if !is_created {
                     return;
@@ -97,12 +98,17 @@ impl<B: ServerBackend> Call<'_, B> {
             Some(RequestUnion::ProgressRequest(_)) => stream.request_progress(),
             None => {}
         }
-        counted.succeeded(0);
+        usage.succeeded(0);
     }
 
     /// Checks that the user may read these keys. The check runs only when a watcher is created, so an existing watcher
     /// keeps working if the permission is revoked later.
-    fn may_watch(&self, user: Result<Identity>, key: &[u8], range_end: &[u8]) -> Result<()> {
+    fn check_watch_permission(
+        &self,
+        user: Result<Identity>,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<()> {
         let user = user?;
         let auth = self.backend.reader().auth();
         let bytes = Bytes::copy_from_slice;
@@ -117,13 +123,14 @@ impl<B: ServerBackend> Call<'_, B> {
         responses: &Responses<WatchResponse>,
     ) -> Result<()> {
         let header = self.backend.header();
-        let is_large = |bytes| bytes > SMALL_BYTES && bytes > at_once_bytes(self.caller.account());
+        let is_large =
+            |bytes| bytes > SMALL_BYTES && bytes > max_unchunked_bytes(self.caller.account());
         let mut next = Some(first);
         let mut sent = 0;
         while let Some(notification) = next {
             self.count_events(responses.method(), &notification);
-            let seconds = self.services.metrics.watch.as_ref();
-            let timed = seconds.map(|seconds| (seconds, std::time::Instant::now()));
+            let latency = self.services.metrics.watch.as_ref();
+            let timing = latency.map(|latency| (latency, std::time::Instant::now()));
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeSendWatchResponse").await;
             match &notification.content {
@@ -136,11 +143,11 @@ impl<B: ServerBackend> Call<'_, B> {
                     responses.send_all(messages.iter()).await?;
                 }
             }
-            if let Some((seconds, begun)) = timed {
-                seconds.sent(&notification, begun.elapsed());
+            if let Some((latency, started)) = timing {
+                latency.sent(&notification, started.elapsed());
             }
             sent += 1 + notification.others.len();
-            next = (sent < MESSAGES_PER_TURN)
+            next = (sent < MAX_MESSAGES_PER_ITERATION)
                 .then(|| stream.try_next())
                 .flatten();
         }
@@ -165,8 +172,8 @@ impl<B: ServerBackend> Call<'_, B> {
             };
             for message in single.messages(&header, fragment_bytes).iter() {
                 let mut cursor = MessageCursor::new(&message);
-                let read = |bytes, to: &mut BytesMut| cursor.read(bytes, to);
-                (responses.send_in_pieces(account, message.encoded_len(), read)).await?;
+                let read = |bytes, buf: &mut BytesMut| cursor.read(bytes, buf);
+                (responses.send_chunked(account, message.encoded_len(), read)).await?;
             }
         }
         Ok(())
@@ -174,7 +181,7 @@ impl<B: ServerBackend> Call<'_, B> {
 
     fn progress_ticks(&self) -> Interval {
         let interval = self.services.options.watch_progress_interval;
-        let interval = interval.mul_f64(1.0 + PROGRESS_SPREAD * rand::random::<f64>());
+        let interval = interval.mul_f64(1.0 + PROGRESS_JITTER * rand::random::<f64>());
         let mut ticks = interval_at(Instant::now() + interval, interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks
@@ -186,12 +193,12 @@ impl Encode for WatchMessage<'_> {
         WatchMessage::encoded_len(self)
     }
 
-    fn encode(&self, to: &mut BytesMut) {
-        WatchMessage::encode(self, to);
+    fn encode(&self, buf: &mut BytesMut) {
+        WatchMessage::encode(self, buf);
     }
 }
 
 /// Formats an error the way etcd does when it rejects a watcher.
-fn reason(error: ServerError) -> String {
+fn cancel_reason(error: ServerError) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }

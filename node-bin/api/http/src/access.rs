@@ -15,7 +15,7 @@ use axum::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use node_go::http::{error, foreign_origin, redirect_to_clean_path};
-use node_grpc::caller::ClientInfo;
+use node_grpc::client_context::ClientInfo;
 
 use super::gateway::{drain, upgrade};
 
@@ -31,20 +31,20 @@ pub struct Access {
 impl Access {
     /// Applies the host allowlist to these routes, without adding CORS headers.
     #[doc(hidden)]
-    pub fn for_listed_hosts(self, routes: Router) -> Router {
-        routes.route_layer(from_fn_with_state(Arc::new(self), control_host))
+    pub fn restrict_hosts(self, routes: Router) -> Router {
+        routes.route_layer(from_fn_with_state(Arc::new(self), enforce_host))
     }
 
     /// Protects routes that require a TLS client certificate against cross-site requests. A browser presents its
     /// certificate no matter which page made the request, so only explicitly listed origins are allowed.
     #[doc(hidden)]
-    pub fn for_certificates(self, routes: Router) -> Router {
-        routes.route_layer(from_fn_with_state(Arc::new(self), control_origin))
+    pub fn restrict_origins(self, routes: Router) -> Router {
+        routes.route_layer(from_fn_with_state(Arc::new(self), enforce_origin))
     }
 
     /// Whether an origin is explicitly listed. Listed origins always include a port, whereas browsers omit the default
     /// port.
-    fn names(&self, origin: &HeaderValue) -> bool {
+    fn lists_origin(&self, origin: &HeaderValue) -> bool {
         let origin = origin.to_str().unwrap_or_default();
         let port = if origin.starts_with("https:") {
             443
@@ -55,8 +55,8 @@ impl Access {
             && (self.origins.contains(origin) || self.origins.contains(&format!("{origin}:{port}")))
     }
 
-    fn refusal_of_host(&self, request: &Request) -> Option<Response> {
-        let host = host_of(request);
+    fn host_rejection(&self, request: &Request) -> Option<Response> {
+        let host = request_host(request);
         // TLS prevents DNS rebinding, because the member has no certificate for the attacker's host name.
         if is_secure(request) || allows(&self.hosts, &host) {
             return None;
@@ -65,7 +65,10 @@ impl Access {
             host,
             "rejecting HTTP request to prevent DNS rebinding attacks"
         );
-        Some(error(StatusCode::MISDIRECTED_REQUEST, &unknown_host(&host)))
+        Some(error(
+            StatusCode::MISDIRECTED_REQUEST,
+            &unknown_host_message(&host),
+        ))
     }
 }
 
@@ -74,21 +77,23 @@ fn is_secure(request: &Request) -> bool {
     client.is_some_and(|client| client.is_secure)
 }
 
-async fn control_host(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
-    match access.refusal_of_host(&request) {
-        Some(refusal) => refusal,
+async fn enforce_host(State(access): State<Arc<Access>>, request: Request, next: Next) -> Response {
+    match access.host_rejection(&request) {
+        Some(rejection) => rejection,
         None => next.run(request).await,
     }
 }
 
-async fn control_origin(
+async fn enforce_origin(
     State(access): State<Arc<Access>>,
     request: Request,
     next: Next,
 ) -> Response {
-    if is_secure(&request) && foreign_origin(&request).is_some_and(|origin| !access.names(origin)) {
-        let text = "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
-        return error(StatusCode::FORBIDDEN, text);
+    if is_secure(&request)
+        && foreign_origin(&request).is_some_and(|origin| !access.lists_origin(origin))
+    {
+        let message = "web pages from this origin may not use a client certificate; to allow it, add the origin to --cors";
+        return error(StatusCode::FORBIDDEN, message);
     }
     next.run(request).await
 }
@@ -99,19 +104,19 @@ fn allows(list: &BTreeSet<String>, name: &str) -> bool {
 
 /// Middleware that enforces the host allowlist and the CORS policy. It also redirects unclean paths, because a browser
 /// follows a redirect only if it has the CORS headers.
-pub(super) async fn control(
+pub(super) async fn enforce_access(
     State(access): State<Arc<Access>>,
     request: Request,
     next: Next,
 ) -> Response {
-    if let Some(refusal) = access.refusal_of_host(&request) {
-        return refusal;
+    if let Some(rejection) = access.host_rejection(&request) {
+        return rejection;
     }
     let origin = allowed_origin(&access.origins, request.headers());
     // Browsers do not apply CORS to WebSockets, so the server has to check the origin itself.
-    if origin.is_none() && upgrade::is_asked(&request) && foreign_origin(&request).is_some() {
-        let text = "web pages from this origin may not open a WebSocket; to allow it, add the origin to --cors";
-        return error(StatusCode::FORBIDDEN, text);
+    if origin.is_none() && upgrade::is_requested(&request) && foreign_origin(&request).is_some() {
+        let message = "web pages from this origin may not open a WebSocket; to allow it, add the origin to --cors";
+        return error(StatusCode::FORBIDDEN, message);
     }
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
@@ -144,7 +149,7 @@ fn allowed_origin(origins: &BTreeSet<String>, headers: &HeaderMap) -> Option<Hea
 }
 
 /// The host name of a request, without its port.
-fn host_of(request: &Request) -> String {
+fn request_host(request: &Request) -> String {
     let header = request
         .headers()
         .get(header::HOST)
@@ -161,7 +166,7 @@ fn host_of(request: &Request) -> String {
         .to_string()
 }
 
-fn unknown_host(host: &str) -> String {
+fn unknown_host_message(host: &str) -> String {
     format!(
         "This member does not serve requests for the host name {host:?}.\n\
          Either use TLS, or allow the name with --host-whitelist {host:?}.\n\

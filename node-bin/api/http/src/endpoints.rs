@@ -70,8 +70,8 @@ impl ClientState for RunningMember {
         if !serializable {
             // Only linearizable health checks fail when the member has a fault such as a full disk. Local reads still
             // work, and a restart would not help.
-            if let Some(trouble) = self.trouble() {
-                return Err(MemberError::from(trouble).to_string());
+            if let Some(fault) = self.trouble() {
+                return Err(MemberError::from(fault).to_string());
             }
             self.try_linearizable()
                 .await
@@ -135,7 +135,7 @@ impl ClientState for GatedMember {
     async fn read(&self, serializable: bool) -> Result<(), String> {
         // A local fault is the more useful reason, and the member reports it itself.
         if !serializable && self.member.trouble().is_none() {
-            if let Some(reason) = self.gate.obstacle() {
+            if let Some(reason) = self.gate.blocked_reason() {
                 return Err(format!("members file: {reason}"));
             }
             if self.gate.awaits_promotion(&self.member) {
@@ -164,56 +164,59 @@ const LIVEZ: &[HealthCheck] = &[HealthCheck::SerializableRead];
 const READYZ: &[HealthCheck] = &HealthCheck::ALL;
 
 impl<S: ClientState> Endpoints<S> {
-    /// Builds the router for a client URL. The routes in `more` are subject to the same access control.
-    pub fn client_router(self, access: Access, more: Router) -> Router {
+    /// Builds the router for a client URL. The routes in `extra_routes` are subject to the same access control.
+    pub fn client_router(self, access: Access, extra_routes: Router) -> Router {
         let endpoints = Arc::new(self);
         let access = Arc::new(access);
         Router::new()
-            .fallback(move |request| endpoints.clone().answer(request))
-            .merge(more)
-            .layer(middleware::from_fn_with_state(access, access::control))
+            .fallback(move |request| endpoints.clone().handle(request))
+            .merge(extra_routes)
+            .layer(middleware::from_fn_with_state(
+                access,
+                access::enforce_access,
+            ))
     }
 
     /// Builds the router for a metrics URL.
     pub fn metrics_router(self) -> Router {
         let endpoints = Arc::new(self);
-        Router::new().fallback(move |request| endpoints.clone().answer_probe(request))
+        Router::new().fallback(move |request| endpoints.clone().handle_probe(request))
     }
 
-    async fn answer(self: Arc<Self>, request: Request) -> Response {
+    async fn handle(self: Arc<Self>, request: Request) -> Response {
         match request.uri().path() {
             "/version" if request.method() != Method::GET => method_not_allowed("GET"),
             "/version" => build_response(StatusCode::OK, JSON, self.state.versions().json()),
             "/debug/vars" => self.debug_vars(),
-            _ => self.answer_probe(request).await,
+            _ => self.handle_probe(request).await,
         }
     }
 
     /// Serves the monitoring endpoints: metrics and health checks.
-    async fn answer_probe(self: Arc<Self>, request: Request) -> Response {
+    async fn handle_probe(self: Arc<Self>, request: Request) -> Response {
         let (head, _) = request.into_parts();
         if let Some(redirect) = redirect_to_clean_path(&head.uri) {
             return redirect;
         }
         let path = head.uri.path().strip_prefix('/').unwrap_or_default();
-        let (endpoint, one) = match path.split_once('/') {
+        let (endpoint, check_name) = match path.split_once('/') {
             Some((endpoint, check)) => (endpoint, Some(check)),
             None => (path, None),
         };
-        match (endpoint, one) {
+        match (endpoint, check_name) {
             ("metrics", None) => self.scrape(accepts_gzip(&head.headers)).await,
             ("health", None) => self.health(&head).await,
-            ("livez", _) => self.run(&head, "livez", LIVEZ, one).await,
-            ("readyz", _) => self.run(&head, "readyz", READYZ, one).await,
+            ("livez", _) => self.run_checks(&head, "livez", LIVEZ, check_name).await,
+            ("readyz", _) => self.run_checks(&head, "readyz", READYZ, check_name).await,
             _ => not_found(),
         }
     }
 
-    async fn scrape(&self, as_gzip: bool) -> Response {
+    async fn scrape(&self, use_gzip: bool) -> Response {
         let metrics = self.metrics.clone();
         // Rendering takes milliseconds, which would delay other requests.
         let rendered = tokio::task::spawn_blocking(move || match metrics.render() {
-            text if as_gzip => gzip(text.as_bytes()),
+            text if use_gzip => gzip(text.as_bytes()),
             text => Ok(text.into_bytes()),
         });
         let body = match rendered.await.map_err(io::Error::other).flatten() {
@@ -222,7 +225,7 @@ impl<S: ClientState> Endpoints<S> {
         };
         let content_type = HeaderValue::from_static(metrics::CONTENT_TYPE);
         let mut response = build_response(StatusCode::OK, content_type, body);
-        if as_gzip {
+        if use_gzip {
             let gzip = HeaderValue::from_static("gzip");
             response
                 .headers_mut()
@@ -252,8 +255,8 @@ impl<S: ClientState> Endpoints<S> {
             .iter()
             .find(|(name, _)| name == "serializable")
             .is_some_and(|(_, value)| value == "true");
-        let excluded = values(&query, "exclude");
-        let reason = unhealthy(&*self.state, &excluded, serializable).await;
+        let excluded = query_values(&query, "exclude");
+        let reason = unhealthy_reason(&*self.state, &excluded, serializable).await;
         match reason {
             None => self.server.health_success.increment(1),
             Some(_) => self.server.health_failures.increment(1),
@@ -261,18 +264,18 @@ impl<S: ClientState> Endpoints<S> {
         health(&reason.unwrap_or_default())
     }
 
-    /// Runs all of an endpoint's checks, or only the one named by `one`, and reports the result. The body lists the
+    /// Runs all of an endpoint's checks, or only the one named by `check_name`, and reports the result. The body lists the
     /// individual checks if `verbose` is set or any of them failed.
-    async fn run(
+    async fn run_checks(
         &self,
         head: &Parts,
         endpoint: &'static str,
-        all: &[HealthCheck],
-        one: Option<&str>,
+        all_checks: &[HealthCheck],
+        check_name: Option<&str>,
     ) -> Response {
-        let checks = all
+        let checks = all_checks
             .iter()
-            .filter(|check| one.is_none_or(|one| one == check.as_str()));
+            .filter(|check| check_name.is_none_or(|check_name| check_name == check.as_str()));
         let checks: Vec<HealthCheck> = checks.copied().collect();
         let path = head.uri.path();
         if checks.is_empty() {
@@ -284,8 +287,8 @@ impl<S: ClientState> Endpoints<S> {
         }
         let query = query(head);
         // `exclude` is ignored when a single check is requested.
-        let excluded = if one.is_none() {
-            values(&query, "exclude")
+        let excluded = if check_name.is_none() {
+            query_values(&query, "exclude")
         } else {
             Vec::new()
         };
@@ -295,7 +298,7 @@ impl<S: ClientState> Endpoints<S> {
             .iter()
             .filter(|check| !excluded.contains(&check.as_str()))
         {
-            let result = result_of(&*self.state, *check).await;
+            let result = run_check(&*self.state, *check).await;
             self.server.checked(endpoint, *check, result.is_ok());
             report += &match result {
                 Ok(()) => format!("[+]{} ok\n", check.as_str()),
@@ -352,7 +355,7 @@ pub fn health(reason: &str) -> Response {
 }
 
 /// Returns the first reason why the member is unhealthy, or `None` if it is healthy.
-async fn unhealthy<S: ClientState>(
+async fn unhealthy_reason<S: ClientState>(
     state: &S,
     excluded: &[&str],
     serializable: bool,
@@ -375,7 +378,7 @@ async fn unhealthy<S: ClientState>(
         .map(|error| format!("RANGE ERROR:{error}"))
 }
 
-async fn result_of<S: ClientState>(state: &S, check: HealthCheck) -> Result<(), String> {
+async fn run_check<S: ClientState>(state: &S, check: HealthCheck) -> Result<(), String> {
     match check {
         HealthCheck::DataCorruption if state.alarms().contains(&AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".into())
@@ -395,7 +398,7 @@ fn query(head: &Parts) -> Vec<(String, String)> {
         .unwrap_or_default()
 }
 
-fn values<'a>(query: &'a [(String, String)], name: &str) -> Vec<&'a str> {
+fn query_values<'a>(query: &'a [(String, String)], name: &str) -> Vec<&'a str> {
     let pairs = query
         .iter()
         .filter(|(parameter, value)| parameter == name && !value.is_empty());

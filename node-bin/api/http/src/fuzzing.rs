@@ -3,25 +3,25 @@
 use bytes::Bytes;
 use node_schema::Message;
 
-use crate::gateway::{documents::Documents, from_json, to_json};
+use crate::gateway::{documents::DocumentSplitter, from_json, to_json};
 
 /// Splits a streaming request body into documents. Also returns whether the entire body was valid.
 pub fn documents<'a>(
-    pieces: impl Iterator<Item = &'a [u8]>,
-    bytes_max: usize,
+    chunks: impl Iterator<Item = &'a [u8]>,
+    max_bytes: usize,
 ) -> (Vec<Bytes>, bool) {
-    let mut documents = Documents::new(bytes_max);
-    let mut found = Vec::new();
-    for piece in pieces {
-        documents.push(piece);
-        while let Some(next) = documents.next().transpose() {
+    let mut splitter = DocumentSplitter::new(max_bytes);
+    let mut documents = Vec::new();
+    for chunk in chunks {
+        splitter.push(chunk);
+        while let Some(next) = splitter.next().transpose() {
             let Ok(document) = next else {
-                return (found, false);
+                return (documents, false);
             };
-            found.push(document);
+            documents.push(document);
         }
     }
-    (found, documents.finish().is_ok())
+    (documents, splitter.finish().is_ok())
 }
 
 /// Converts a message from JSON to protobuf.

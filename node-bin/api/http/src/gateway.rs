@@ -33,29 +33,29 @@ use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::Account;
 use node_go::http::{error, redirect};
 use node_grpc::{
-    call::Reply,
-    caller::{Caller, ClientInfo},
+    chunked::MaybeChunked,
+    client_context::{ClientContext, ClientInfo},
     error::ServerError,
     frames::RequestMessages,
     methods,
-    metrics::Flow,
-    pieces::Answered,
+    metrics::RpcType,
+    rpc::Reply,
     services::Services,
 };
 use node_member_core::backend::ServerBackend;
 use tonic::Code;
 
 #[doc(hidden)]
-pub use self::errors::Errors;
+pub use self::errors::ErrorFormat;
 
 /// Path prefixes of the gateway. The second is a legacy alias for the first.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 /// How long a client may pause while sending the body of a unary request.
-const BODY_DEADLINE: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Documents and messages larger than this are converted on an offload thread.
-const SMALL_BYTES_MAX: usize = 256 << 10;
+const MAX_INLINE_BYTES: usize = 256 << 10;
 /// Prefix of headers that carry gRPC metadata.
-const METADATA: &str = "grpc-metadata-";
+const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// Builds the gateway's router. The client port must add a [`ClientInfo`] extension to each request.
 pub fn router<B: ServerBackend>(services: Arc<Services<B>>) -> Router {
@@ -70,16 +70,16 @@ pub fn router<B: ServerBackend>(services: Arc<Services<B>>) -> Router {
 }
 
 /// Strips the gateway prefix from a path. Returns `None` if it is not a gateway path.
-fn route(path: &str) -> Option<&str> {
+fn strip_gateway_prefix(path: &str) -> Option<&str> {
     PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))
 }
 
 /// Returns the admission control class of an HTTP request with this path.
 #[doc(hidden)]
-pub fn traffic(path: &str) -> Traffic {
+pub fn traffic_class(path: &str) -> Traffic {
     const PROBES: [&str; 5] = ["/health", "/livez", "/readyz", "/metrics", "/version"];
-    match route(path).and_then(routes::method) {
-        Some(method) => Traffic::of(method.path),
+    match strip_gateway_prefix(path).and_then(routes::method) {
+        Some(method) => Traffic::for_path(method.path),
         None if PROBES.iter().any(|probe| path.starts_with(probe)) => Traffic::Urgent,
         None => Traffic::Plain,
     }
@@ -90,115 +90,119 @@ async fn handle<B: ServerBackend>(
     Extension(client): Extension<ClientInfo>,
     request: Request,
 ) -> Response<Body> {
-    let errors = Errors::of(services.options.version);
-    let is_named = client
+    let errors = ErrorFormat::for_version(services.options.version);
+    let has_common_name = client
         .common_name
         .as_ref()
         .is_some_and(|name| !name.is_empty());
-    if is_named && services.backend.reader().auth_enabled() {
+    if has_common_name && services.backend.reader().auth_enabled() {
         drain(request.into_body()).await;
-        let text = "CommonName of client sending a request against gateway will be ignored and not used as expected";
-        return error(StatusCode::BAD_REQUEST, text);
+        let message = "CommonName of client sending a request against gateway will be ignored and not used as expected";
+        return error(StatusCode::BAD_REQUEST, message);
     }
-    let Some(method) = route(request.uri().path()).and_then(routes::method) else {
+    let Some(method) = strip_gateway_prefix(request.uri().path()).and_then(routes::method) else {
         drain(request.into_body()).await;
-        return errors.unary(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
+        return errors.unary_response(&ServerError::Grpc(Code::NotFound, "Not Found".into()));
     };
-    if upgrade::is_asked(&request) {
+    if upgrade::is_requested(&request) {
         return upgrade::respond(&request);
     }
     if request.method() != Method::POST {
         drain(request.into_body()).await;
-        let text = "Method Not Allowed".into();
-        return errors.unary(&ServerError::Grpc(Code::Unimplemented, text));
+        let message = "Method Not Allowed".into();
+        return errors.unary_response(&ServerError::Grpc(Code::Unimplemented, message));
     }
     let (head, body) = request.into_parts();
-    let bytes_max = services.options.receive_max;
+    let max_bytes = services.options.receive_max;
     let mut is_stream_open = false;
-    let call = async {
+    let rpc = async {
         // The certificate's common name does not identify the user on the gateway.
         let client = ClientInfo {
             common_name: None,
             ..client
         };
-        let mut caller = Caller::new(client, metadata(&head.headers))?;
+        let mut caller = ClientContext::new(client, metadata(&head.headers))?;
         // Over HTTP/1.1, each concurrent request uses its own connection. Admission control normally exempts a few
         // small writes per connection, so any number of HTTP/1.1 writers could otherwise bypass the limit on in-flight
         // proposals.
         caller.always_counts_writes =
-            head.version < Version::HTTP_2 && Traffic::of(method.path) != Traffic::Urgent;
+            head.version < Version::HTTP_2 && Traffic::for_path(method.path) != Traffic::Urgent;
         if let Some(account) = head.extensions.get::<Account>() {
-            caller.count_on(account);
+            caller.charge_to(account);
         }
-        let reader = request::Reader {
+        let reader = request::RequestReader {
             message: method.request,
-            bytes_max,
+            max_bytes,
             account: caller.account().clone(),
         };
         let is_bidirectional =
-            method.is_streaming && methods::METHODS.contains(&(method.path, Flow::BidiStream));
+            method.is_streaming && methods::METHODS.contains(&(method.path, RpcType::BidiStream));
         let mut requests = if is_bidirectional {
             reader.stream(body)
         } else if method.is_streaming {
-            let first = services.stop.run_until_cancelled(reader.first(body));
+            let first = services.stop.run_until_cancelled(reader.read_first(body));
             let first = first.await.ok_or(ServerError::Stopped)??;
             RequestMessages::Read(first.unwrap_or_default())
         } else if head.extensions.get::<upgrade::OverWebSocket>().is_some() {
             // Give up on shutdown, because the client may keep the socket open without ever sending a request.
-            let first = services.stop.run_until_cancelled(reader.first(body));
+            let first = services.stop.run_until_cancelled(reader.read_first(body));
             let first = first.await.ok_or(ServerError::Stopped)??;
             RequestMessages::Read(first.ok_or(ServerError::Canceled)?)
         } else {
             let offload = services.backend.offload();
-            let read = reader.only(offload, &head.headers, body).await;
-            match read.inspect_err(|_| services.count_unread(method.path, caller.remote())) {
-                Err(ServerError::TooManyRequests) => return Err(services.refuse(method.path)),
-                read => read?,
+            let result = reader.read_unary(offload, &head.headers, body).await;
+            match result.inspect_err(|_| services.count_unread(method.path, caller.remote())) {
+                Err(ServerError::TooManyRequests) => return Err(services.reject(method.path)),
+                result => result?,
             }
         };
         // As in etcd, an error in reading the only request has the same format for every method.
         is_stream_open = method.is_streaming;
-        let answer = services.answer(method.path, &mut caller, &mut requests);
-        Ok((answer.await?, caller.account().clone()))
+        let response = services.handle(method.path, &mut caller, &mut requests);
+        Ok((response.await?, caller.account().clone()))
     };
     let is_chunked = head.version == Version::HTTP_11
         && head.extensions.get::<upgrade::OverWebSocket>().is_none();
-    match call.await {
-        Ok((Answered::Pieces(pieces), account)) if is_chunked => {
-            let response = response::joined(method.response, *pieces, &account);
-            response.await.unwrap_or_else(|error| errors.unary(&error))
+    match rpc.await {
+        Ok((MaybeChunked::Chunked(chunks), account)) if is_chunked => {
+            let response = response::coalesced(method.response, *chunks, &account);
+            response
+                .await
+                .unwrap_or_else(|error| errors.unary_response(&error))
         }
-        Ok((Answered::Pieces(pieces), _)) => response::in_pieces(method.response, *pieces),
-        Ok((Answered::Whole(Reply::One(framed)), _)) => {
+        Ok((MaybeChunked::Chunked(chunks), _)) => response::in_chunks(method.response, *chunks),
+        Ok((MaybeChunked::Complete(Reply::One(framed)), _)) => {
             let offload = services.backend.offload();
             let response = response::unary(offload, method.response, framed, is_chunked);
-            response.await.unwrap_or_else(|error| errors.unary(&error))
+            response
+                .await
+                .unwrap_or_else(|error| errors.unary_response(&error))
         }
-        Ok((Answered::Whole(Reply::Stream(reply)), account)) => {
+        Ok((MaybeChunked::Complete(Reply::Stream(reply)), account)) => {
             let resources = (services.backend.offload(), account);
             response::stream(method.response, reply, errors, resources).await
         }
-        Err(error) if is_stream_open => errors.of_stream(&error),
-        Err(error) => errors.unary(&error),
+        Err(error) if is_stream_open => errors.stream_response(&error),
+        Err(error) => errors.unary_response(&error),
     }
 }
 
 /// Reads and discards the body of a rejected request. Otherwise curl reports an error over HTTP/2.
 pub(crate) async fn drain(body: Body) {
-    let read = Limited::new(body, SMALL_BYTES_MAX).collect();
+    let read = Limited::new(body, MAX_INLINE_BYTES).collect();
     // Send the response even if the body is too large or never arrives.
-    let _ = tokio::time::timeout(BODY_DEADLINE, read).await;
+    let _ = tokio::time::timeout(BODY_TIMEOUT, read).await;
 }
 
 /// Extracts the gRPC metadata from a request's headers.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let named = headers.iter().filter_map(|(name, value)| {
+    let entries = headers.iter().filter_map(|(name, value)| {
         let name = match name.as_str() {
             "grpc-timeout" => name.clone(),
             _ if name == header::AUTHORIZATION => name.clone(),
-            other => HeaderName::try_from(other.strip_prefix(METADATA)?).ok()?,
+            other => HeaderName::try_from(other.strip_prefix(METADATA_PREFIX)?).ok()?,
         };
         Some((name, value.clone()))
     });
-    named.collect()
+    entries.collect()
 }

@@ -31,33 +31,33 @@ enum FirstAuthority {
 }
 
 /// Tracks the position in a connection's sequence of frames.
-pub(super) struct Frames {
+pub(super) struct FrameInspector {
     /// Number of upcoming bytes that can be passed on without inspection.
-    skipped: usize,
+    bytes_to_skip: usize,
     authority: FirstAuthority,
 }
 
-impl Frames {
+impl FrameInspector {
     /// Creates the state for the start of a connection.
-    pub(super) fn new() -> Frames {
-        Frames {
-            skipped: PREFACE_BYTES,
+    pub(super) fn new() -> FrameInspector {
+        FrameInspector {
+            bytes_to_skip: PREFACE_BYTES,
             authority: FirstAuthority::Unknown,
         }
     }
 
     /// Whether the rest of the connection can pass through without inspection.
-    pub(super) fn are_valid(&self) -> bool {
+    pub(super) fn is_passthrough(&self) -> bool {
         self.authority == FirstAuthority::Valid
     }
 
     /// Inspects the frames at the start of `bytes`, which must continue where the previous call left off. Returns how
     /// many bytes can be passed on.
-    pub(super) fn check(&mut self, bytes: &mut [u8]) -> usize {
+    pub(super) fn inspect(&mut self, bytes: &mut [u8]) -> usize {
         let mut checked = 0;
         while self.authority != FirstAuthority::Valid {
-            let skipped = self.skipped.min(bytes.len() - checked);
-            self.skipped -= skipped;
+            let skipped = self.bytes_to_skip.min(bytes.len() - checked);
+            self.bytes_to_skip -= skipped;
             checked += skipped;
             let rest = &mut bytes[checked..];
             let Some((header, rest)) = rest.split_first_chunk_mut::<FRAME_HEADER_BYTES>() else {
@@ -72,21 +72,21 @@ impl Frames {
                 // `:authority` is always in this frame, because it precedes the regular headers. Only those may spill
                 // over into CONTINUATION frames.
                 let replaced =
-                    headers(flags, payload).is_some_and(hpack::replace_invalid_authority);
+                    header_block(flags, payload).is_some_and(hpack::replace_invalid_authority);
                 if replaced {
                     self.authority = FirstAuthority::Invalid;
                 } else if self.authority == FirstAuthority::Unknown {
                     self.authority = FirstAuthority::Valid;
                 }
             }
-            self.skipped = FRAME_HEADER_BYTES + length;
+            self.bytes_to_skip = FRAME_HEADER_BYTES + length;
         }
         bytes.len()
     }
 }
 
 /// Extracts the header block from a frame's payload.
-fn headers(flags: u8, payload: &mut [u8]) -> Option<&mut [u8]> {
+fn header_block(flags: u8, payload: &mut [u8]) -> Option<&mut [u8]> {
     let mut start = 0;
     let mut end = payload.len();
     if flags & PADDED != 0 {

@@ -5,7 +5,7 @@
 //! acknowledgement, which can wait for the next response.
 //!
 //! Invariant: after a poll, the buffer is empty or holds only a delayed ping acknowledgement, unless the socket is
-//! full. The buffer never exceeds `GATHERED_BYTES_MAX` plus one write from h2.
+//! full. The buffer never exceeds `MAX_BUFFERED_BYTES` plus one write from h2.
 
 use std::{
     io, mem,
@@ -26,10 +26,10 @@ use super::framing::{FRAME_BYTES_MAX, GrpcStreams, Splitter};
 
 /// How many bytes a connection buffers and sends before yielding to other tasks on the thread. With 64 KiB, event
 /// throughput to 1000 watchers would drop by a sixth.
-const GATHERED_BYTES_MAX: usize = 240 << 10;
-/// Replaces `GATHERED_BYTES_MAX` under memory pressure. The limit is lower because a slow client's buffer is always
+const MAX_BUFFERED_BYTES: usize = 240 << 10;
+/// Replaces `MAX_BUFFERED_BYTES` under memory pressure. The limit is lower because a slow client's buffer is always
 /// full.
-const PRESSED_BYTES_MAX: usize = 32 << 10;
+const MAX_BUFFERED_BYTES_UNDER_PRESSURE: usize = 32 << 10;
 
 /// A frame of this size is probably followed by more. It is less than the maximum, because a batch of messages is cut
 /// at a message boundary.
@@ -42,7 +42,7 @@ const PONG: [u8; 5] = [0, 0, 8, 6, 1];
 /// Total length of a ping acknowledgement frame.
 const PONG_BYTES: usize = 17;
 /// Offset of the type field in a frame header. The next two constants are the frame types sent during the handshake.
-const TYPE_AT: usize = 3;
+const TYPE_OFFSET: usize = 3;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
 
@@ -62,7 +62,7 @@ struct BufferedOutput<T> {
     /// Data that has not been written to the socket yet. The allocation is freed whenever the buffer is empty.
     unsent: BytesMut,
     /// Maximum number of bytes to buffer during this poll.
-    bytes_max: usize,
+    max_bytes: usize,
     /// Whether the connection has written during this poll.
     has_written: bool,
     /// Whether the connection has more to write than one poll allows.
@@ -80,7 +80,7 @@ pub(super) fn coalesce<T>(io: T, streams: GrpcStreams) -> (CoalescingIo<T>, Outp
         io,
         splitter: Splitter::new(streams),
         unsent: BytesMut::new(),
-        bytes_max: GATHERED_BYTES_MAX,
+        max_bytes: MAX_BUFFERED_BYTES,
         has_written: false,
         has_more: false,
         is_unflushed: false,
@@ -97,12 +97,12 @@ pub(super) fn coalesce<T>(io: T, streams: GrpcStreams) -> (CoalescingIo<T>, Outp
 
 impl<T: AsyncWrite + Unpin> Output<T> {
     /// Prepares the buffer for the next poll of the connection. Call this before each poll.
-    pub(super) fn begin_turn(&self, is_under_pressure: bool) {
+    pub(super) fn before_poll(&self, is_under_pressure: bool) {
         let output = &mut *self.shared.lock();
         output.has_written = false;
-        output.bytes_max = match is_under_pressure {
-            true => PRESSED_BYTES_MAX,
-            false => GATHERED_BYTES_MAX,
+        output.max_bytes = match is_under_pressure {
+            true => MAX_BUFFERED_BYTES_UNDER_PRESSURE,
+            false => MAX_BUFFERED_BYTES,
         };
     }
 
@@ -112,7 +112,7 @@ impl<T: AsyncWrite + Unpin> Output<T> {
     /// grpc-go sends a ping after each response unless one is already outstanding. Delaying the acknowledgement until
     /// the next response saves a system call on both sides. Further pings from an idle client are acknowledged
     /// immediately.
-    pub(super) fn end_turn(&mut self, cx: &mut Context<'_>) -> usize {
+    pub(super) fn after_poll(&mut self, cx: &mut Context<'_>) -> usize {
         let output = &mut *self.shared.lock();
         if output.is_responding && output.is_pong() {
             // Reuse a running timer rather than resetting it. Nearly all acknowledgements go out with a response before
@@ -129,7 +129,7 @@ impl<T: AsyncWrite + Unpin> Output<T> {
             // Handshake frames do not count as a response, because a client may ping right after the handshake and wait
             // for the acknowledgement before it sends its first request.
             let is_handshake = matches!(
-                output.unsent.get(TYPE_AT),
+                output.unsent.get(TYPE_OFFSET),
                 Some(&(SETTINGS | WINDOW_UPDATE))
             );
             output.is_responding = !output.is_pong() && !is_handshake;
@@ -203,7 +203,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let output = &mut *self.0.lock();
-        if output.unsent.len() >= output.bytes_max {
+        if output.unsent.len() >= output.max_bytes {
             if output.has_written {
                 output.has_more = true;
                 return Poll::Pending;
@@ -214,13 +214,13 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
         output.has_written = true;
         let length = slices.iter().map(|slice| slice.len()).sum();
         // Reserve space for the frames that probably follow.
-        let soon = if length < FULL_FRAME_BYTES {
+        let extra_capacity = if length < FULL_FRAME_BYTES {
             0
         } else {
-            output.bytes_max
+            output.max_bytes
         };
         if output.unsent.capacity() < output.unsent.len() + length {
-            output.unsent.reserve(length + soon);
+            output.unsent.reserve(length + extra_capacity);
         }
         output.splitter.copy(slices, &mut output.unsent);
         Poll::Ready(Ok(length))
@@ -232,7 +232,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<T> {
 
     /// Sends nothing, because the buffer is flushed after the connection has been polled.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.lock().splitter.flushed();
+        self.0.lock().splitter.on_flush();
         Poll::Ready(Ok(()))
     }
 
@@ -253,14 +253,14 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
-    /// The answer to a ping.
-    const ANSWER: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
+    /// A ping acknowledgement.
+    const PING_ACK: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
 
     /// Two DATA frames.
     const ONE: &[u8] = b"\0\0\x03\0\0\0\0\0\x01one";
     const TWO: &[u8] = b"\0\0\x03\0\0\0\0\0\x01two";
 
-    /// What the client has received and not read yet.
+    /// Returns the bytes that the client has received but not read yet.
     fn received(client: &mut DuplexStream) -> Vec<u8> {
         let mut bytes = vec![0; 1000];
         let length = client.read(&mut bytes).now_or_never();
@@ -269,70 +269,70 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn data_is_sent_after_each_turn() {
-        let (near, mut far) = tokio::io::duplex(1000);
-        let (mut io, mut output) = coalesce(near, GrpcStreams::default());
+    async fn data_is_flushed_after_each_poll() {
+        let (server, mut client) = tokio::io::duplex(1000);
+        let (mut io, mut output) = coalesce(server, GrpcStreams::default());
         let mut cx = Context::from_waker(Waker::noop());
-        output.begin_turn(false);
-        for piece in [ONE, TWO] {
-            io.write_all(piece).await.unwrap();
+        output.before_poll(false);
+        for frame in [ONE, TWO] {
+            io.write_all(frame).await.unwrap();
             io.flush().await.unwrap();
         }
-        assert_eq!(received(&mut far), b"");
-        output.end_turn(&mut cx);
-        assert_eq!(received(&mut far), [ONE, TWO].concat());
+        assert_eq!(received(&mut client), b"");
+        output.after_poll(&mut cx);
+        assert_eq!(received(&mut client), [ONE, TWO].concat());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_answer_to_a_ping_after_a_response_waits_for_the_next_one() {
-        let (near, mut far) = tokio::io::duplex(1000);
-        let (mut io, mut output) = coalesce(near, GrpcStreams::default());
-        let mut turn = |written: &[u8]| {
+    async fn a_ping_ack_after_a_response_is_delayed_until_the_next_response() {
+        let (server, mut client) = tokio::io::duplex(1000);
+        let (mut io, mut output) = coalesce(server, GrpcStreams::default());
+        let mut poll_once = |written: &[u8]| {
             io.write_all(written).now_or_never().unwrap().unwrap();
-            output.end_turn(&mut Context::from_waker(Waker::noop()));
-            received(&mut far)
+            output.after_poll(&mut Context::from_waker(Waker::noop()));
+            received(&mut client)
         };
         for kind in [SETTINGS, WINDOW_UPDATE] {
             let handshake = [0, 0, 0, kind, 0, 0, 0, 0, 0];
-            assert_eq!(turn(&handshake), handshake);
-            assert_eq!(turn(&ANSWER), ANSWER);
+            assert_eq!(poll_once(&handshake), handshake);
+            assert_eq!(poll_once(&PING_ACK), PING_ACK);
         }
-        assert_eq!(turn(ONE), ONE);
-        assert_eq!(turn(&ANSWER), b"");
-        assert_eq!(turn(TWO), [&ANSWER[..], TWO].concat());
-        // An expired timer does not shorten the wait of the next answer.
+        assert_eq!(poll_once(ONE), ONE);
+        assert_eq!(poll_once(&PING_ACK), b"");
+        assert_eq!(poll_once(TWO), [&PING_ACK[..], TWO].concat());
+        // An expired timer does not shorten the delay of the next acknowledgement.
         sleep(2 * PONG_DELAY_MAX).await;
-        assert_eq!(turn(b""), b"");
-        assert_eq!(turn(&ANSWER), b"");
-        // Without a response it leaves in time, and the next one at once.
+        assert_eq!(poll_once(b""), b"");
+        assert_eq!(poll_once(&PING_ACK), b"");
+        // Without a response, the acknowledgement is sent when its delay expires, and the next one is sent immediately.
         sleep(2 * PONG_DELAY_MAX).await;
-        assert_eq!(turn(b""), ANSWER);
-        assert_eq!(turn(&ANSWER), ANSWER);
+        assert_eq!(poll_once(b""), PING_ACK);
+        assert_eq!(poll_once(&PING_ACK), PING_ACK);
     }
 
     #[tokio::test]
-    async fn a_long_response_leaves_other_tasks_their_turn() {
-        const TURNS: usize = 10;
-        const LENGTH: usize = TURNS * GATHERED_BYTES_MAX;
-        let (near, mut far) = tokio::io::duplex(2 * LENGTH);
-        let (mut io, mut output) = coalesce(near, GrpcStreams::default());
+    async fn a_long_response_yields_to_other_tasks() {
+        const POLLS: usize = 10;
+        const LENGTH: usize = POLLS * MAX_BUFFERED_BYTES;
+        let (server, mut client) = tokio::io::duplex(2 * LENGTH);
+        let (mut io, mut output) = coalesce(server, GrpcStreams::default());
         let mut response = Box::pin(async move {
-            for _ in 0..TURNS {
-                io.write_all(&[1; GATHERED_BYTES_MAX]).await.unwrap();
+            for _ in 0..POLLS {
+                io.write_all(&[1; MAX_BUFFERED_BYTES]).await.unwrap();
             }
         });
-        let mut turns = 0;
+        let mut polls = 0;
         let mut is_written = false;
         while !is_written {
-            turns += 1;
-            output.begin_turn(false);
+            polls += 1;
+            output.before_poll(false);
             is_written = response.as_mut().now_or_never().is_some();
-            output.end_turn(&mut Context::from_waker(Waker::noop()));
+            output.after_poll(&mut Context::from_waker(Waker::noop()));
         }
-        assert_eq!(turns, TURNS);
+        assert_eq!(polls, POLLS);
         drop((response, output));
         let mut received = Vec::new();
-        far.read_to_end(&mut received).await.unwrap();
+        client.read_to_end(&mut received).await.unwrap();
         assert_eq!(received.len(), LENGTH);
     }
 
@@ -340,20 +340,20 @@ mod tests {
     async fn the_buffer_for_a_slow_client_is_limited() {
         const FRAME: [u8; 10_000] = [1; 10_000];
         const SOCKET_BYTES: usize = 1000;
-        let (near, mut far) = tokio::io::duplex(SOCKET_BYTES);
-        let mut io = coalesce(near, GrpcStreams::default()).0;
-        let mut taken = 0;
+        let (server, mut client) = tokio::io::duplex(SOCKET_BYTES);
+        let mut io = coalesce(server, GrpcStreams::default()).0;
+        let mut accepted = 0;
         while let Some(written) = io.write(&FRAME).now_or_never() {
-            taken += written.unwrap();
-            assert!(taken < GATHERED_BYTES_MAX + FRAME.len() + SOCKET_BYTES);
+            accepted += written.unwrap();
+            assert!(accepted < MAX_BUFFERED_BYTES + FRAME.len() + SOCKET_BYTES);
         }
         // A shutdown sends the rest of the buffer.
         let mut received = Vec::new();
-        let both = async {
-            let ended = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
-            tokio::try_join!(ended, far.read_to_end(&mut received))
+        let drain = async {
+            let shutdown = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
+            tokio::try_join!(shutdown, client.read_to_end(&mut received))
         };
-        tokio::time::timeout(TIMEOUT, both).await.unwrap().unwrap();
-        assert_eq!(received.len(), taken);
+        tokio::time::timeout(TIMEOUT, drain).await.unwrap().unwrap();
+        assert_eq!(received.len(), accepted);
     }
 }

@@ -35,23 +35,23 @@ const SAMPLE_LIFETIME: Duration = Duration::from_millis(50);
 /// An accepted connection.
 pub(super) trait Socket: Io {
     /// The length of the send queue, in bytes.
-    fn queued(&self) -> usize;
+    fn send_queue_len(&self) -> usize;
 }
 
 impl Socket for TcpStream {
-    fn queued(&self) -> usize {
+    fn send_queue_len(&self) -> usize {
         send_queue::length(self)
     }
 }
 
 impl Socket for UnixStream {
-    fn queued(&self) -> usize {
+    fn send_queue_len(&self) -> usize {
         send_queue::length(self)
     }
 }
 
 impl Socket for BoxIo {
-    fn queued(&self) -> usize {
+    fn send_queue_len(&self) -> usize {
         0
     }
 }
@@ -91,14 +91,14 @@ struct Sample {
 #[derive(Clone, Copy)]
 struct Waiting {
     started_at: Instant,
-    moved_at: Instant,
+    progressed_at: Instant,
 }
 
 impl Waiting {
-    fn at(self, now: Instant) -> Undelivered {
+    fn undelivered_at(self, now: Instant) -> Undelivered {
         Undelivered {
             age: now - self.started_at,
-            stalled_for: now - self.moved_at,
+            stalled_for: now - self.progressed_at,
         }
     }
 }
@@ -143,18 +143,22 @@ impl Delivery for TrackedSocket {
         if let Some(waiting) = last.waiting
             && now < last.taken_at + SAMPLE_LIFETIME
         {
-            return Some(waiting.at(now));
+            return Some(waiting.undelivered_at(now));
         }
         let written = state.activity.written;
         let is_drained = last.queued == 0 && last.written == written;
-        let queued = if is_drained { 0 } else { state.socket.queued() };
-        let has_moved = (last.written, last.queued) != (written, queued);
-        let has_chunks = self.account.transfer().unwritten.load(Relaxed) > 0;
+        let queued = if is_drained {
+            0
+        } else {
+            state.socket.send_queue_len()
+        };
+        let has_progressed = (last.written, last.queued) != (written, queued);
+        let has_chunks = self.account.progress().unwritten.load(Relaxed) > 0;
         let waiting = (queued > 0 || state.is_blocked || has_chunks).then(|| match last.waiting {
-            Some(waiting) if !has_moved => waiting,
-            earlier => Waiting {
-                started_at: earlier.map_or(now, |earlier| earlier.started_at),
-                moved_at: now,
+            Some(waiting) if !has_progressed => waiting,
+            previous => Waiting {
+                started_at: previous.map_or(now, |previous| previous.started_at),
+                progressed_at: now,
             },
         });
         state.sample = Sample {
@@ -165,7 +169,7 @@ impl Delivery for TrackedSocket {
         };
         let waiting = waiting?;
         state.activity.sent_at = now;
-        Some(waiting.at(now))
+        Some(waiting.undelivered_at(now))
     }
 }
 

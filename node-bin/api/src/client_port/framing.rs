@@ -26,7 +26,7 @@ const PLAIN_DATA: [u8; 2] = [0, 0];
 /// Frames are copied in chunks of this size, because glibc 2.36 uses `rep movsb` for longer copies. On AMD processors,
 /// that instruction can be 20 times slower if the destination's page offset is a few bytes greater than the source's,
 /// which is the case here.
-const COPIED_BYTES: usize = 2 << 10;
+const COPY_CHUNK_BYTES: usize = 2 << 10;
 
 /// The streams of one connection that may carry several gRPC messages.
 #[derive(Clone, Default)]
@@ -37,7 +37,7 @@ struct Registry {
     /// How far the splitter has copied each stream, by stream ID.
     cursors: FxHashMap<u32, Cursor>,
     /// The streams that have ended since h2 last flushed. Their last frames may still be in h2's own buffer.
-    ended: Vec<u32>,
+    closed: Vec<u32>,
 }
 
 impl GrpcStreams {
@@ -63,7 +63,7 @@ pub(super) struct GrpcStream {
 impl GrpcStream {
     /// Returns how many of the stream's next `bytes` to hand to h2 separately, or `None` for all of them. h2 would
     /// otherwise end a full frame in the middle of a message.
-    pub(super) fn cut(&mut self, bytes: &[u8]) -> Option<usize> {
+    pub(super) fn split_point(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut length = self.cursor.advance(bytes);
         while length < bytes.len() {
             let mut cursor = self.cursor;
@@ -80,7 +80,7 @@ impl GrpcStream {
 
 impl Drop for GrpcStream {
     fn drop(&mut self) {
-        self.streams.0.lock().ended.push(self.id);
+        self.streams.0.lock().closed.push(self.id);
     }
 }
 
@@ -90,7 +90,7 @@ struct Cursor {
     /// How many bytes of the current message's prefix have been passed. It is 0 between messages.
     prefix_bytes: usize,
     /// The number of bytes left in the current message. Within the prefix, it holds the bytes of the length so far.
-    left: usize,
+    remaining: usize,
 }
 
 impl Cursor {
@@ -102,7 +102,7 @@ impl Cursor {
             && let Some((&[_, length @ ..], message)) = bytes.split_first_chunk::<PREFIX_BYTES>()
         {
             self.prefix_bytes = PREFIX_BYTES;
-            self.left = u32::from_be_bytes(length) as usize;
+            self.remaining = u32::from_be_bytes(length) as usize;
             rest = message;
         }
         while self.prefix_bytes < PREFIX_BYTES {
@@ -111,16 +111,16 @@ impl Cursor {
             };
             // The first byte is the compression flag.
             if self.prefix_bytes > 0 {
-                self.left = self.left << 8 | usize::from(byte);
+                self.remaining = self.remaining << 8 | usize::from(byte);
             }
             self.prefix_bytes += 1;
         }
-        let passed = self.left.min(rest.len());
-        self.left -= passed;
-        if self.left == 0 {
+        let consumed = self.remaining.min(rest.len());
+        self.remaining -= consumed;
+        if self.remaining == 0 {
             self.prefix_bytes = 0;
         }
-        bytes.len() - rest.len() + passed
+        bytes.len() - rest.len() + consumed
     }
 
     fn is_between_messages(&self) -> bool {
@@ -135,9 +135,9 @@ pub(super) struct Splitter {
     header: [u8; HEADER_BYTES],
     header_bytes: usize,
     /// The number of payload bytes left in h2's current frame.
-    left: usize,
+    remaining: usize,
     /// Whether that frame is being divided, in which case its own header is not copied.
-    is_divided: bool,
+    is_splitting: bool,
 }
 
 impl Splitter {
@@ -146,8 +146,8 @@ impl Splitter {
             streams,
             header: [0; HEADER_BYTES],
             header_bytes: 0,
-            left: 0,
-            is_divided: false,
+            remaining: 0,
+            is_splitting: false,
         }
     }
 
@@ -160,7 +160,7 @@ impl Splitter {
         for slice in slices {
             let mut bytes = &**slice;
             while !bytes.is_empty() {
-                if self.left == 0 {
+                if self.remaining == 0 {
                     unfinished = None;
                     let count = bytes.len().min(HEADER_BYTES - self.header_bytes);
                     self.header[self.header_bytes..][..count].copy_from_slice(&bytes[..count]);
@@ -168,20 +168,20 @@ impl Splitter {
                     bytes = &bytes[count..];
                     if self.header_bytes == 0 {
                         let [a, b, c, kind, flags, id @ ..] = self.header;
-                        self.left = u32::from_be_bytes([0, a, b, c]) as usize;
-                        self.is_divided = [kind, flags] == PLAIN_DATA
-                            && self.left > 0
+                        self.remaining = u32::from_be_bytes([0, a, b, c]) as usize;
+                        self.is_splitting = [kind, flags] == PLAIN_DATA
+                            && self.remaining > 0
                             && cursors.contains_key(&u32::from_be_bytes(id));
-                        if !self.is_divided {
+                        if !self.is_splitting {
                             output.extend_from_slice(&self.header);
                         }
                     }
                     continue;
                 }
-                let (mut payload, rest) = bytes.split_at(self.left.min(bytes.len()));
-                self.left -= payload.len();
+                let (mut payload, rest) = bytes.split_at(self.remaining.min(bytes.len()));
+                self.remaining -= payload.len();
                 bytes = rest;
-                if !self.is_divided {
+                if !self.is_splitting {
                     append(payload, output);
                     continue;
                 }
@@ -205,9 +205,9 @@ impl Splitter {
 
     /// Forgets the streams that have ended. Call this when h2 flushes, which it does only after it has written all the
     /// frames in its buffer.
-    pub(super) fn flushed(&mut self) {
-        let Registry { cursors, ended } = &mut *self.streams.0.lock();
-        for id in ended.drain(..) {
+    pub(super) fn on_flush(&mut self) {
+        let Registry { cursors, closed } = &mut *self.streams.0.lock();
+        for id in closed.drain(..) {
             cursors.remove(&id);
         }
     }
@@ -215,7 +215,7 @@ impl Splitter {
 
 #[inline]
 fn append(bytes: &[u8], output: &mut BytesMut) {
-    for chunk in bytes.chunks(COPIED_BYTES) {
+    for chunk in bytes.chunks(COPY_CHUNK_BYTES) {
         output.extend_from_slice(chunk);
     }
 }
@@ -238,7 +238,7 @@ mod tests {
     }
 
     /// Copies `input` as one write, in slices of `size` bytes.
-    fn copied(splitter: &mut Splitter, input: &[u8], size: usize) -> Vec<u8> {
+    fn copy_through(splitter: &mut Splitter, input: &[u8], size: usize) -> Vec<u8> {
         let slices: Vec<_> = input.chunks(size).map(IoSlice::new).collect();
         let mut output = BytesMut::new();
         splitter.copy(&slices, &mut output);
@@ -262,20 +262,20 @@ mod tests {
             }).peekable();
             let mut input = Vec::new();
             let mut expected = Vec::new();
-            let mut at = 0;
+            let mut offset = 0;
             for payload in body.chunks(frame_bytes) {
                 let others = [frame(PLAIN_DATA, 3, payload), frame(HEADERS, 1, payload), frame(PLAIN_DATA, 1, &[])];
                 input.extend(frame(PLAIN_DATA, 1, payload));
                 input.extend(others.concat());
-                let frame_end = at + payload.len();
-                while at < frame_end {
+                let frame_end = offset + payload.len();
+                while offset < frame_end {
                     let end = ends.next_if(|end| *end <= frame_end).unwrap_or(frame_end);
-                    expected.extend(frame(PLAIN_DATA, 1, &body[at..end]));
-                    at = end;
+                    expected.extend(frame(PLAIN_DATA, 1, &body[offset..end]));
+                    offset = end;
                 }
                 expected.extend(others.concat());
             }
-            prop_assert_eq!(copied(&mut Splitter::new(streams), &input, slice_bytes), expected);
+            prop_assert_eq!(copy_through(&mut Splitter::new(streams), &input, slice_bytes), expected);
         }
     }
 
@@ -289,40 +289,43 @@ mod tests {
         let (first, second) = input.split_at(HEADER_BYTES + 3);
         for (write, payload) in [(first, &message[..3]), (second, &message[3..])] {
             let expected = frame(PLAIN_DATA, 1, payload);
-            assert_eq!(copied(&mut splitter, write, 100), expected);
+            assert_eq!(copy_through(&mut splitter, write, 100), expected);
         }
     }
 
     #[test]
-    fn an_ended_stream_is_split_until_the_next_flush() {
+    fn a_closed_stream_is_split_until_the_next_flush() {
         let streams = GrpcStreams::default();
         let mut splitter = Splitter::new(streams.clone());
         drop(streams.register(1));
         let input = frame(PLAIN_DATA, 1, &message(1).repeat(2));
         let expected = frame(PLAIN_DATA, 1, &message(1)).repeat(2);
-        assert_eq!(copied(&mut splitter, &input, 100), expected);
-        splitter.flushed();
+        assert_eq!(copy_through(&mut splitter, &input, 100), expected);
+        splitter.on_flush();
         let registry = streams.0.lock();
-        assert!(registry.cursors.is_empty() && registry.ended.is_empty());
+        assert!(registry.cursors.is_empty() && registry.closed.is_empty());
     }
 
     #[test]
     fn batches_are_cut_between_messages_before_a_frame_is_full() {
         let mut stream = GrpcStreams::default().register(1);
-        let mut cuts = |mut bytes: &[u8]| {
+        let mut batch_lengths = |mut bytes: &[u8]| {
             let mut lengths = Vec::new();
-            while let Some(length) = stream.cut(bytes) {
+            while let Some(length) = stream.split_point(bytes) {
                 lengths.push(length);
                 bytes = &bytes[length..];
             }
             lengths.push(bytes.len());
             lengths
         };
-        assert_eq!(cuts(&message(995).repeat(40)), [16_000, 16_000, 8000]);
+        assert_eq!(
+            batch_lengths(&message(995).repeat(40)),
+            [16_000, 16_000, 8000]
+        );
         let mixed = [message(5), message(39_995), message(5), message(5)].concat();
-        assert_eq!(cuts(&mixed), [10, 40_000, 20]);
+        assert_eq!(batch_lengths(&mixed), [10, 40_000, 20]);
         // A large message can arrive in several chunks.
-        assert_eq!(cuts(&mixed[..12]), [12]);
-        assert_eq!(cuts(&mixed[12..]), [39_998, 20]);
+        assert_eq!(batch_lengths(&mixed[..12]), [12]);
+        assert_eq!(batch_lengths(&mixed[12..]), [39_998, 20]);
     }
 }

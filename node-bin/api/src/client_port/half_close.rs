@@ -19,30 +19,34 @@ use kvstore::pb::method_table::Traffic;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Maximum number of bytes to read ahead of hyper.
-const AHEAD_BYTES_MAX: usize = 256;
+const MAX_READ_AHEAD_BYTES: usize = 256;
 
-/// A socket wrapper. `current` returns the class of the request in progress: [`Traffic::Urgent`] only for a probe, and
+/// A socket wrapper. `current_traffic` returns the class of the request in progress: [`Traffic::Urgent`] only for a probe, and
 /// [`Traffic::Plain`] if there is none.
 pub(super) struct HalfClose<T, C> {
     io: T,
-    current: C,
-    is_end_withheld: bool,
-    ahead: Vec<u8>,
+    current_traffic: C,
+    is_eof_withheld: bool,
+    read_ahead_buf: Vec<u8>,
 }
 
 impl<T: AsyncRead + Unpin, C> HalfClose<T, C> {
-    pub(super) fn new(io: T, current: C) -> Self {
+    pub(super) fn new(io: T, current_traffic: C) -> Self {
         HalfClose {
             io,
-            current,
-            is_end_withheld: false,
-            ahead: Vec::new(),
+            current_traffic,
+            is_eof_withheld: false,
+            read_ahead_buf: Vec::new(),
         }
     }
 
     /// Makes hyper read again after a write that may have completed the response.
-    fn wrote(&self, written: Poll<io::Result<usize>>, cx: &Context<'_>) -> Poll<io::Result<usize>> {
-        if self.is_end_withheld && written.is_ready() {
+    fn after_write(
+        &self,
+        written: Poll<io::Result<usize>>,
+        cx: &Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        if self.is_eof_withheld && written.is_ready() {
             cx.waker().wake_by_ref();
         }
         written
@@ -50,8 +54,8 @@ impl<T: AsyncRead + Unpin, C> HalfClose<T, C> {
 
     /// Fails if the input has ended.
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let mut bytes = [0; AHEAD_BYTES_MAX];
-        let mut buffer = ReadBuf::new(&mut bytes[self.ahead.len()..]);
+        let mut bytes = [0; MAX_READ_AHEAD_BYTES];
+        let mut buffer = ReadBuf::new(&mut bytes[self.read_ahead_buf.len()..]);
         if buffer.remaining() == 0
             || Pin::new(&mut self.io)
                 .poll_read(cx, &mut buffer)?
@@ -62,7 +66,7 @@ impl<T: AsyncRead + Unpin, C> HalfClose<T, C> {
         if buffer.filled().is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.ahead.extend_from_slice(buffer.filled());
+        self.read_ahead_buf.extend_from_slice(buffer.filled());
         // hyper may be waiting for these bytes, and the end of the input may follow them.
         cx.waker().wake_by_ref();
         Ok(())
@@ -75,16 +79,16 @@ impl<T: AsyncRead + Unpin, C: Fn() -> Traffic + Unpin> AsyncRead for HalfClose<T
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.ahead.is_empty() {
-            let length = self.ahead.len().min(buffer.remaining());
-            buffer.put_slice(self.ahead.drain(..length).as_slice());
+        if !self.read_ahead_buf.is_empty() {
+            let length = self.read_ahead_buf.len().min(buffer.remaining());
+            buffer.put_slice(self.read_ahead_buf.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
         }
         let filled = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
-        self.is_end_withheld =
-            buffer.filled().len() == filled && (self.current)() == Traffic::Urgent;
-        if self.is_end_withheld {
+        self.is_eof_withheld =
+            buffer.filled().len() == filled && (self.current_traffic)() == Traffic::Urgent;
+        if self.is_eof_withheld {
             return Poll::Pending;
         }
         Poll::Ready(Ok(()))
@@ -98,7 +102,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
-        self.wrote(written, cx)
+        self.after_write(written, cx)
     }
 
     fn poll_write_vectored(
@@ -107,7 +111,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write_vectored(cx, slices);
-        self.wrote(written, cx)
+        self.after_write(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -117,7 +121,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin, C: Fn() -> Traffic + Unpin> AsyncWrite f
     /// hyper flushes whenever its task is woken, even if it has written nothing.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
-        if (self.current)() == Traffic::Events {
+        if (self.current_traffic)() == Traffic::Events {
             self.read_ahead(cx)?;
         }
         Poll::Ready(Ok(()))
@@ -173,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_probe_is_answered_on_a_half_closed_socket() {
+    async fn a_slow_probe_gets_a_response_on_a_half_closed_socket() {
         let response = exchange(Traffic::Urgent, &[REQUEST]).await;
         assert!(response.ends_with("healthy"), "{response}");
     }

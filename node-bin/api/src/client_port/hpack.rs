@@ -1,4 +1,4 @@
-//! Finds and replaces the value of `:authority` in an HPACK header block (RFC 7541).
+//! Finds and replaces the value of `:find_authority` in an HPACK header block (RFC 7541).
 //!
 //! Invariant: the replacement has the same length as the original, both encoded and decoded. As a result, no length
 //! field changes, and the client's and server's dynamic tables stay in sync.
@@ -7,13 +7,13 @@ use std::ops::Range;
 
 use http::uri::Authority;
 
-/// Index of `:authority` in the static table.
-const AUTHORITY: usize = 1;
+/// Index of `:find_authority` in the static table.
+const AUTHORITY_INDEX: usize = 1;
 /// Maximum number of continuation bytes in an integer. Four are enough for any length within a frame.
 const INTEGER_BYTES_MAX: u32 = 4;
 /// ASCII characters, grouped by the length of their Huffman codes. The code is canonical: codes are assigned
 /// consecutively, ordered by length and then by character.
-const CODES: [(u32, &[u8]); 10] = [
+const HUFFMAN_CODES: [(u32, &[u8]); 10] = [
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
     (7, b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz"),
@@ -26,23 +26,23 @@ const CODES: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
-/// Replaces the value of `:authority` if it is invalid. Returns whether it was replaced.
+/// Replaces the value of `:find_authority` if it is invalid. Returns whether it was replaced.
 pub(super) fn replace_invalid_authority(headers: &mut [u8]) -> bool {
-    let Some(found) = authority(headers) else {
+    let Some(literal) = find_authority(headers) else {
         return false;
     };
-    match found.read(headers) {
+    match literal.read(headers) {
         Some(value) if !value.is_empty() && Authority::try_from(&*value).is_err() => {
-            found.replace(headers, value.len())
+            literal.replace(headers, value.len())
         }
         _ => false,
     }
 }
 
-/// Locates the value of `:authority`. Returns `None` if it is missing or is an index into the header table.
-fn authority(headers: &[u8]) -> Option<Text> {
-    let mut fields = HeaderFields { headers, at: 0 };
-    while let Some(first) = headers.get(fields.at) {
+/// Locates the value of `:find_authority`. Returns `None` if it is missing or is an index into the header table.
+fn find_authority(headers: &[u8]) -> Option<StringLiteral> {
+    let mut fields = HeaderFields { headers, offset: 0 };
+    while let Some(first) = headers.get(fields.offset) {
         let name = match first {
             0x80.. => {
                 fields.integer(7)?;
@@ -56,10 +56,10 @@ fn authority(headers: &[u8]) -> Option<Text> {
             _ => fields.integer(4)?,
         };
         let is_authority = match name {
-            0 => fields.text()?.read(headers)? == b":authority",
-            _ => name == AUTHORITY,
+            0 => fields.string_literal()?.read(headers)? == b":authority",
+            _ => name == AUTHORITY_INDEX,
         };
-        let value = fields.text()?;
+        let value = fields.string_literal()?;
         if is_authority {
             return Some(value);
         }
@@ -69,22 +69,22 @@ fn authority(headers: &[u8]) -> Option<Text> {
 
 struct HeaderFields<'a> {
     headers: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl HeaderFields<'_> {
     /// Reads an HPACK integer whose prefix is the low `bits` bits of the current byte.
     fn integer(&mut self, bits: u32) -> Option<usize> {
-        let most = (1 << bits) - 1;
-        let mut value = usize::from(*self.headers.get(self.at)?) & most;
-        self.at += 1;
-        if value < most {
+        let prefix_max = (1 << bits) - 1;
+        let mut value = usize::from(*self.headers.get(self.offset)?) & prefix_max;
+        self.offset += 1;
+        if value < prefix_max {
             return Some(value);
         }
-        for place in 0..INTEGER_BYTES_MAX {
-            let byte = usize::from(*self.headers.get(self.at)?);
-            self.at += 1;
-            value += (byte & 0x7f) << (7 * place);
+        for i in 0..INTEGER_BYTES_MAX {
+            let byte = usize::from(*self.headers.get(self.offset)?);
+            self.offset += 1;
+            value += (byte & 0x7f) << (7 * i);
             if byte < 0x80 {
                 return Some(value);
             }
@@ -92,26 +92,26 @@ impl HeaderFields<'_> {
         None
     }
 
-    fn text(&mut self) -> Option<Text> {
-        let is_coded = self.headers.get(self.at)? & 0x80 != 0;
+    fn string_literal(&mut self) -> Option<StringLiteral> {
+        let is_huffman = self.headers.get(self.offset)? & 0x80 != 0;
         let length = self.integer(7)?;
-        let place = self.at..self.at + length;
-        self.headers.get(place.clone())?;
-        self.at = place.end;
-        Some(Text { is_coded, place })
+        let range = self.offset..self.offset + length;
+        self.headers.get(range.clone())?;
+        self.offset = range.end;
+        Some(StringLiteral { is_huffman, range })
     }
 }
 
 /// The location of a header name or value.
-struct Text {
-    is_coded: bool,
-    place: Range<usize>,
+struct StringLiteral {
+    is_huffman: bool,
+    range: Range<usize>,
 }
 
-impl Text {
+impl StringLiteral {
     fn read(&self, headers: &[u8]) -> Option<Vec<u8>> {
-        let bytes = &headers[self.place.clone()];
-        if self.is_coded {
+        let bytes = &headers[self.range.clone()];
+        if self.is_huffman {
             decode(bytes)
         } else {
             Some(bytes.to_vec())
@@ -120,8 +120,8 @@ impl Text {
 
     /// Overwrites the value with a valid one of the same length. Returns false if that is not possible.
     fn replace(&self, headers: &mut [u8], length: usize) -> bool {
-        let bytes = &mut headers[self.place.clone()];
-        if !self.is_coded {
+        let bytes = &mut headers[self.range.clone()];
+        if !self.is_huffman {
             bytes.fill(b'a');
             return true;
         }
@@ -132,13 +132,9 @@ impl Text {
         }
         bytes.fill(0xff);
         let mut start = 0;
-        for at in 0..length {
+        for i in 0..length {
             // `$` is 1111111111001, and `a` is 00011.
-            let (bits, zeros) = if at < dollars {
-                (13, 10..12)
-            } else {
-                (5, 0..3)
-            };
+            let (bits, zeros) = if i < dollars { (13, 10..12) } else { (5, 0..3) };
             for zero in zeros {
                 let bit = start + zero;
                 bytes[bit / 8] &= !(0x80 >> (bit % 8));
@@ -160,13 +156,13 @@ fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let bits = bytes.iter().flat_map(|byte| {
         (0..8)
             .rev()
-            .map(move |place| usize::from(byte >> place & 1))
+            .map(move |shift| usize::from(byte >> shift & 1))
     });
     for bit in bits {
         code = code << 1 | bit;
         length = length + 1;
         first = first << 1;
-        let Some((_, characters)) = CODES.iter().find(|(bits, _)| *bits == length) else {
+        let Some((_, characters)) = HUFFMAN_CODES.iter().find(|(bits, _)| *bits == length) else {
             if length > 15 {
                 return None;
             }
@@ -191,16 +187,16 @@ mod tests {
 
     use super::*;
 
-    /// Encodes a text using only the table.
+    /// Huffman-encodes a string, using only the code table.
     fn encode(text: &[u8]) -> Vec<u8> {
         let mut bits = String::new();
         for character in text {
             let mut code = 0;
             for length in 5..=15 {
-                let characters = CODES.iter().find(|(bits, _)| *bits == length);
+                let characters = HUFFMAN_CODES.iter().find(|(bits, _)| *bits == length);
                 let characters = characters.map_or(&b""[..], |(_, characters)| characters);
-                if let Some(at) = characters.iter().position(|known| known == character) {
-                    bits += &format!("{:0width$b}", code + at, width = length as usize);
+                if let Some(index) = characters.iter().position(|known| known == character) {
+                    bits += &format!("{:0width$b}", code + index, width = length as usize);
                     break;
                 }
                 code = (code + characters.len()) << 1;
@@ -216,18 +212,18 @@ mod tests {
     }
 
     /// A header block with a method, a path, `:authority` and another header.
-    fn headers(authority: &[u8], is_coded: bool, name: &[u8]) -> Vec<u8> {
-        let value = if is_coded {
+    fn headers(authority: &[u8], is_huffman: bool, name: &[u8]) -> Vec<u8> {
+        let value = if is_huffman {
             encode(authority)
         } else {
             authority.to_vec()
         };
-        let flag = if is_coded { 0x80 } else { 0 };
+        let flag = if is_huffman { 0x80 } else { 0 };
         let mut headers = b"\x83\x45\x02/a".to_vec();
         headers.extend(name);
         match value.len().checked_sub(127) {
             None => headers.push(flag | value.len() as u8),
-            Some(more) => headers.extend([flag | 127, more as u8 | 0x80, (more >> 7) as u8]),
+            Some(excess) => headers.extend([flag | 127, excess as u8 | 0x80, (excess >> 7) as u8]),
         }
         headers.extend(value);
         headers.extend(b"\x40\x01b\x01c");
@@ -235,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_huffman_code_is_that_of_the_specification() {
+    fn the_huffman_code_matches_rfc_7541() {
         // RFC 7541, C.4.1 and C.6.1.
         let example = [
             0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff,
@@ -265,27 +261,27 @@ mod tests {
         #[test]
         fn an_invalid_authority_is_replaced_by_a_valid_one_of_the_same_length(
             text in r"(http://|#|/)[ -\[\]-~]{0,300}",
-            is_coded: bool,
+            is_huffman: bool,
             has_name: bool,
         ) {
             let name = if has_name { &b"\x40\x0a:authority"[..] } else { &[0x41] };
-            let before = headers(text.as_bytes(), is_coded, name);
+            let before = headers(text.as_bytes(), is_huffman, name);
             let mut after = before.clone();
             let replaced = replace_invalid_authority(&mut after);
-            // Texts with many of the longest codes may have no replacement.
-            let is_rare = text.contains(['^', '}', '<', '`', '{']);
-            prop_assert!(replaced || is_rare);
+            // A string with many of the longest codes may have no replacement.
+            let has_long_codes = text.contains(['^', '}', '<', '`', '{']);
+            prop_assert!(replaced || has_long_codes);
             prop_assert_eq!(after.len(), before.len());
-            let value = authority(&after).unwrap().read(&after).unwrap();
+            let value = find_authority(&after).unwrap().read(&after).unwrap();
             prop_assert!(!replaced || Authority::try_from(&*value).is_ok());
             prop_assert!(!replaced || value.len() == text.len());
-            let place = authority(&after).unwrap().place;
-            prop_assert_eq!(&after[..place.start], &before[..place.start]);
-            prop_assert_eq!(&after[place.end..], &before[place.end..]);
+            let range = find_authority(&after).unwrap().range;
+            prop_assert_eq!(&after[..range.start], &before[..range.start]);
+            prop_assert_eq!(&after[range.end..], &before[range.end..]);
         }
 
         #[test]
-        fn no_bytes_panic(mut headers in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(mut headers in proptest::collection::vec(any::<u8>(), 0..200)) {
             let length = headers.len();
             replace_invalid_authority(&mut headers);
             prop_assert_eq!(headers.len(), length);

@@ -11,72 +11,73 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kvstore::pb::method_table::Traffic;
 use node_admission::in_flight::Account;
-use node_grpc::caller::ClientInfo;
+use node_grpc::client_context::ClientInfo;
 use node_http::gateway;
 use node_member_core::backend::ServerBackend;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
-    Port,
+    ClientPort,
     half_close::HalfClose,
-    outgoing::Outgoing,
-    slot::{ConnectionSlot, EarlyEnd},
+    outgoing::OutgoingBody,
+    slot::{CloseReason, ConnectionSlot},
     socket::StallGuard,
     websocket,
 };
 
 /// Timeout for reading a request's headers, which is also the idle timeout.
-const HEAD_DEADLINE: Duration = Duration::from_secs(120);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of one socket read. hyper reads request bodies ahead into a buffer that is not charged to the in-flight
 /// budget, and doubles that buffer whenever a read fills it. Capping the size of reads keeps the buffer at 64 KiB.
 /// hyper's own buffer limit is not used because it would also limit the header size.
 const READ_BYTES_MAX: u64 = 60 << 10;
 
-impl<B: ServerBackend> Port<B> {
-    pub(super) async fn http1(
+impl<B: ServerBackend> ClientPort<B> {
+    pub(super) async fn serve_http1(
         self: Arc<Self>,
         io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         (client, account): (ClientInfo, Account),
         slot: ConnectionSlot,
-    ) -> Result<(), EarlyEnd> {
+    ) -> Result<(), CloseReason> {
         let respond = |request: Request<Body>| {
             let port = Arc::clone(&self);
             let client = client.clone();
             let account = account.clone();
-            let open = slot.permit.begin_request();
+            let open_request = slot.permit.start_request();
             async move {
-                let response = port.http(request, client, account.clone()).await;
-                response.map(|body| Outgoing::new(body, account, open))
+                let response = port.serve_http(request, client, account.clone()).await;
+                response.map(|body| OutgoingBody::new(body, account, open_request))
             }
         };
-        let switched = Mutex::new(None);
-        let latest = Arc::new(Mutex::new(Traffic::Plain));
+        let accepted_upgrade = Mutex::new(None);
+        let latest_traffic = Arc::new(Mutex::new(Traffic::Plain));
         let service = service_fn(|mut request: Request<Incoming>| {
-            let call = gateway::upgrade::call(&request);
-            *latest.lock() = match gateway::traffic(request.uri().path()) {
-                _ if call.is_some() => Traffic::Plain,
+            let ws_request = gateway::upgrade::gateway_request(&request);
+            *latest_traffic.lock() = match gateway::traffic_class(request.uri().path()) {
+                _ if ws_request.is_some() => Traffic::Plain,
                 Traffic::Urgent if request.method() != Method::GET => Traffic::Plain,
                 traffic => traffic,
             };
-            let upgrade = call.map(|call| (call, hyper::upgrade::on(&mut request)));
+            let upgrade =
+                ws_request.map(|ws_request| (ws_request, hyper::upgrade::on(&mut request)));
             let response = respond(request.map(Body::new));
-            let switched = &switched;
+            let accepted_upgrade = &accepted_upgrade;
             async move {
                 let response = response.await;
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                    *switched.lock() = upgrade;
+                    *accepted_upgrade.lock() = upgrade;
                 }
                 Ok::<_, Infallible>(response)
             }
         });
-        let io = StallGuard::new(io, account.clone()).reading_at_most(READ_BYTES_MAX);
+        let io = StallGuard::new(io, account.clone()).with_max_read_bytes(READ_BYTES_MAX);
         let io = HalfClose::new(io, {
-            let latest = Arc::clone(&latest);
+            let latest_traffic = Arc::clone(&latest_traffic);
             let permit = slot.permit.clone();
             move || {
                 if permit.is_in_use() {
-                    *latest.lock()
+                    *latest_traffic.lock()
                 } else {
                     Traffic::Plain
                 }
@@ -87,18 +88,18 @@ impl<B: ServerBackend> Port<B> {
             // chunk's memory permit before the data reaches the socket.
             .writev(true)
             .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_DEADLINE)
+            .header_read_timeout(HEADER_READ_TIMEOUT)
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();
         slot.drive(connection, |connection| connection.graceful_shutdown())
             .await?;
 
-        let Some((call, upgrade)) = switched.lock().take() else {
+        let Some((ws_request, upgrade)) = accepted_upgrade.lock().take() else {
             return Ok(());
         };
         slot.permit.activate();
         let io = TokioIo::new(upgrade.await?);
-        let session = websocket::serve(io, |body| respond(call.map(|()| body)));
+        let session = websocket::serve(io, |body| respond(ws_request.map(|()| body)));
         // The WebSocket session is boxed so that it does not inflate every connection's future. It needs no shutdown
         // callback, because shutdown already ends streaming RPCs.
         slot.drive(Box::pin(session), |_| ()).await

@@ -26,7 +26,7 @@ use h2::{
     server::{self, Handshake, SendResponse},
 };
 use http::Request;
-use node_admission::in_flight::{Account, Kind, Share};
+use node_admission::in_flight::{Account, Kind, Permit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::TaskTracker;
 
@@ -34,12 +34,12 @@ use super::{
     coalescing::{CoalescingIo, Output, coalesce},
     framing::GrpcStreams,
     keepalive::Keepalive,
-    outgoing::Piece,
+    outgoing::Chunk,
     windows::Windows,
 };
 
 /// Maximum number of RPCs that run inside a connection's task. Further ones are spawned as separate tasks.
-const CALLS_MAX: usize = 64;
+const MAX_INLINE_RPCS: usize = 64;
 
 /// An HTTP/2 connection and the RPCs that run inside its task.
 pub(super) struct Http2<T, S, C> {
@@ -47,13 +47,13 @@ pub(super) struct Http2<T, S, C> {
     output: Output<T>,
     streams: GrpcStreams,
     /// The permit for the memory that `output` holds while the socket is full.
-    unsent: Share,
+    unsent_permit: Permit,
     windows: Windows,
     keepalive: Option<Keepalive>,
     is_closing: bool,
     start: S,
     /// The RPCs that run inside this task. Panics are caught so that one RPC's panic does not affect the others.
-    calls: FuturesUnordered<CatchUnwind<AssertUnwindSafe<C>>>,
+    rpcs: FuturesUnordered<CatchUnwind<AssertUnwindSafe<C>>>,
     tasks: TaskTracker,
     wakeup: Arc<ConnectionWaker>,
     /// The `Waker` for `wakeup`, which is passed to h2 when the connection is polled.
@@ -61,21 +61,21 @@ pub(super) struct Http2<T, S, C> {
 }
 
 enum State<T> {
-    Opening(Handshake<T, Piece>),
-    Open(server::Connection<T, Piece>),
+    Handshaking(Handshake<T, Chunk>),
+    Open(server::Connection<T, Chunk>),
 }
 
 /// The result of polling the connection until it would block.
 enum Progress {
     Started,
-    Nothing,
-    Ended(Result<(), h2::Error>),
+    Idle,
+    Closed(Result<(), h2::Error>),
 }
 
 impl<T, S, C> Http2<T, S, C>
 where
     T: AsyncRead + AsyncWrite + Unpin,
-    S: Fn(Request<RecvStream>, SendResponse<Piece>, &GrpcStreams) -> C,
+    S: Fn(Request<RecvStream>, SendResponse<Chunk>, &GrpcStreams) -> C,
     C: Future<Output = ()> + Send + 'static,
 {
     /// Serves HTTP/2 on `io`. `start` creates the future for each RPC, and some of these futures are spawned on
@@ -92,15 +92,15 @@ where
         let (io, output) = coalesce(io, streams.clone());
         let wakeup = Arc::new(ConnectionWaker::default());
         Http2 {
-            state: State::Opening(options.handshake(io)),
+            state: State::Handshaking(options.handshake(io)),
             output,
             streams,
-            unsent: account.charge(Kind::Answer, 0),
+            unsent_permit: account.charge(Kind::Answer, 0),
             windows,
             keepalive,
             is_closing: false,
             start,
-            calls: FuturesUnordered::new(),
+            rpcs: FuturesUnordered::new(),
             tasks,
             waker: Arc::clone(&wakeup).into(),
             wakeup,
@@ -115,19 +115,19 @@ where
         }
     }
 
-    fn run_calls(&mut self, cx: &mut Context<'_>) {
-        while let Poll::Ready(Some(_)) = self.calls.poll_next_unpin(cx) {}
+    fn poll_rpcs(&mut self, cx: &mut Context<'_>) {
+        while let Poll::Ready(Some(_)) = self.rpcs.poll_next_unpin(cx) {}
     }
 
     /// Reads requests, creates their futures, and writes responses.
-    fn run_connection(&mut self) -> Progress {
-        let mut wakeup = Context::from_waker(&self.waker);
-        let mut progress = Progress::Nothing;
+    fn poll_connection(&mut self) -> Progress {
+        let mut cx = Context::from_waker(&self.waker);
+        let mut progress = Progress::Idle;
         loop {
             let connection = match &mut self.state {
-                State::Opening(handshake) => match Pin::new(handshake).poll(&mut wakeup) {
-                    Poll::Pending => return Progress::Nothing,
-                    Poll::Ready(Err(error)) => return Progress::Ended(Err(error)),
+                State::Handshaking(handshake) => match Pin::new(handshake).poll(&mut cx) {
+                    Poll::Pending => return Progress::Idle,
+                    Poll::Ready(Err(error)) => return Progress::Closed(Err(error)),
                     Poll::Ready(Ok(mut connection)) => {
                         if let Some(keepalive) = &mut self.keepalive {
                             keepalive.start(connection.ping_pong());
@@ -141,19 +141,19 @@ where
                 },
                 State::Open(connection) => connection,
             };
-            (self.windows).adjust(connection, self.unsent.account(), &mut wakeup);
-            match connection.poll_accept(&mut wakeup) {
+            (self.windows).adjust(connection, self.unsent_permit.account(), &mut cx);
+            match connection.poll_accept(&mut cx) {
                 Poll::Pending => return progress,
-                Poll::Ready(None) => return Progress::Ended(Ok(())),
-                Poll::Ready(Some(Err(error))) => return Progress::Ended(Err(error)),
+                Poll::Ready(None) => return Progress::Closed(Ok(())),
+                Poll::Ready(Some(Err(error))) => return Progress::Closed(Err(error)),
                 Poll::Ready(Some(Ok((request, reply)))) => {
-                    let call = (self.start)(request, reply, &self.streams);
-                    let call = AssertUnwindSafe(call).catch_unwind();
-                    if self.calls.len() < CALLS_MAX {
-                        self.calls.push(call);
+                    let rpc = (self.start)(request, reply, &self.streams);
+                    let rpc = AssertUnwindSafe(rpc).catch_unwind();
+                    if self.rpcs.len() < MAX_INLINE_RPCS {
+                        self.rpcs.push(rpc);
                         progress = Progress::Started;
                     } else {
-                        self.tasks.spawn(call);
+                        self.tasks.spawn(rpc);
                     }
                 }
             }
@@ -164,37 +164,39 @@ where
 impl<T, S, C> Future for Http2<T, S, C>
 where
     T: AsyncRead + AsyncWrite + Unpin,
-    S: Fn(Request<RecvStream>, SendResponse<Piece>, &GrpcStreams) -> C + Unpin,
+    S: Fn(Request<RecvStream>, SendResponse<Chunk>, &GrpcStreams) -> C + Unpin,
     C: Future<Output = ()> + Send + 'static,
 {
     type Output = Result<(), h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        this.wakeup.begin_turn();
-        (this.output).begin_turn(this.unsent.account().is_under_pressure());
-        this.run_calls(cx);
-        let ended = loop {
-            match this.run_connection() {
-                Progress::Started => this.run_calls(cx),
-                Progress::Nothing => break None,
-                Progress::Ended(outcome) => break Some(outcome),
+        this.wakeup.before_poll();
+        (this.output).before_poll(this.unsent_permit.account().is_under_pressure());
+        this.poll_rpcs(cx);
+        let closed = loop {
+            match this.poll_connection() {
+                Progress::Started => this.poll_rpcs(cx),
+                Progress::Idle => break None,
+                Progress::Closed(outcome) => break Some(outcome),
             }
             if !this.wakeup.take_wakeup() {
                 break None;
             }
         };
-        this.unsent.resize(this.output.end_turn(cx));
-        if let Some(outcome) = ended {
+        this.unsent_permit.resize(this.output.after_poll(cx));
+        if let Some(outcome) = closed {
             return Poll::Ready(outcome);
         }
         if let Some(keepalive) = &mut this.keepalive
-            && keepalive.poll_gone(this.output.last_read(), cx).is_ready()
+            && keepalive
+                .poll_timeout(this.output.last_read(), cx)
+                .is_ready()
         {
             // Close without sending GOAWAY, because the socket may be full.
             return Poll::Ready(Ok(()));
         }
-        this.wakeup.end_turn(cx);
+        this.wakeup.after_poll(cx);
         Poll::Pending
     }
 }
@@ -208,7 +210,7 @@ struct ConnectionWaker {
 }
 
 impl ConnectionWaker {
-    fn begin_turn(&self) {
+    fn before_poll(&self) {
         self.task.take();
         // Clear the flag, because the connection is about to be polled anyway.
         self.take_wakeup();
@@ -218,7 +220,7 @@ impl ConnectionWaker {
         self.is_woken.swap(false, Ordering::SeqCst)
     }
 
-    fn end_turn(&self, cx: &Context<'_>) {
+    fn after_poll(&self, cx: &Context<'_>) {
         self.task.register(cx.waker());
         if self.is_woken.load(Ordering::SeqCst) {
             cx.waker().wake_by_ref();
@@ -253,29 +255,29 @@ mod tests {
 
     use super::*;
     use crate::client_port::{
-        answer::{Respond, answer},
-        arrival::Arrival,
+        request_state::RequestState,
+        respond::{Respond, serve_request},
     };
-    use node_grpc::{intake::Received, response::ResponseBody};
+    use node_grpc::{body_buffer::IncomingBody, response::ResponseBody};
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    /// Counts that it is dropped.
-    struct Counted(Arc<AtomicUsize>);
+    /// Increments a counter when it is dropped.
+    struct DropCounter(Arc<AtomicUsize>);
 
-    impl Drop for Counted {
+    impl Drop for DropCounter {
         fn drop(&mut self) {
             self.0.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    /// A call whose path selects how it behaves.
-    struct Scripted {
+    /// An RPC whose path selects its behavior.
+    struct ScriptedRpc {
         path: String,
-        _counted: Counted,
+        _drop_counter: DropCounter,
     }
 
-    impl Respond for Scripted {
+    impl Respond for ScriptedRpc {
         async fn respond(&mut self) -> Response<ResponseBody> {
             match &*self.path {
                 "/wait" => pending().await,
@@ -285,7 +287,7 @@ mod tests {
             }
         }
 
-        fn refuse(&self) -> Response<ResponseBody> {
+        fn reject(&self) -> Response<ResponseBody> {
             Response::default()
         }
     }
@@ -295,39 +297,46 @@ mod tests {
         let windows = Windows::new(
             &mut options,
             1 << 20,
-            super::super::windows::wide_permits(0),
+            super::super::windows::wide_window_permits(0),
         );
         (options, windows)
     }
 
-    /// Serves a client.
-    async fn client(
+    /// Starts a server connection on `io` and connects a client to it.
+    async fn connect(
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        far: DuplexStream,
+        client_io: DuplexStream,
         keepalive: Option<Keepalive>,
         cancelled: Arc<AtomicUsize>,
     ) -> (SendRequest<Bytes>, TaskTracker) {
         let tasks = TaskTracker::new();
-        let of_calls = tasks.clone();
+        let rpc_tasks = tasks.clone();
         let account = InFlight::default().local_account();
-        let counted_on = account.clone();
+        let rpc_account = account.clone();
         let permit = transport_http::ConnectionLimit::new("test", 1)
             .admit()
             .await;
         let start = move |request: Request<RecvStream>, reply, streams: &GrpcStreams| {
-            let open = permit.begin_request();
-            let request = request.map(|body| Received::new(body, &counted_on));
-            let arrival = Arrival::new(&request, Traffic::Plain, &counted_on);
-            let tasks = of_calls.clone();
+            let open_request = permit.start_request();
+            let request = request.map(|body| IncomingBody::new(body, &rpc_account));
+            let request_state = RequestState::new(&request, Traffic::Plain, &rpc_account);
+            let tasks = rpc_tasks.clone();
             let streams = streams.clone();
-            let mut call = Scripted {
+            let mut rpc = ScriptedRpc {
                 path: request.uri().path().into(),
-                _counted: Counted(Arc::clone(&cancelled)),
+                _drop_counter: DropCounter(Arc::clone(&cancelled)),
             };
             async move {
-                answer(arrival, open, &mut call, reply, &streams, &tasks)
-                    .await
-                    .unwrap()
+                serve_request(
+                    request_state,
+                    open_request,
+                    &mut rpc,
+                    reply,
+                    &streams,
+                    &tasks,
+                )
+                .await
+                .unwrap()
             }
         };
         tasks.spawn(Http2::new(
@@ -338,17 +347,17 @@ mod tests {
             &account,
             start,
         ));
-        let (requests, connection) = client::handshake(far).await.unwrap();
+        let (requests, connection) = client::handshake(client_io).await.unwrap();
         tokio::spawn(connection);
         (requests, tasks)
     }
 
-    fn call(requests: &mut SendRequest<Bytes>, path: &str) -> ResponseFuture {
+    fn send_request(requests: &mut SendRequest<Bytes>, path: &str) -> ResponseFuture {
         let request = Request::get(format!("http://server{path}")).body(());
         requests.send_request(request.unwrap(), true).unwrap().0
     }
 
-    async fn length(response: ResponseFuture) -> Result<usize, h2::Error> {
+    async fn response_len(response: ResponseFuture) -> Result<usize, h2::Error> {
         let reading = async {
             let mut body = response.await?.into_body();
             let mut length = 0;
@@ -364,65 +373,86 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_is_complete_if_the_socket_buffers_data() {
-        let (near, far) = duplex(1000);
-        let (mut requests, _) = client(BufWriter::new(near), far, None, Arc::default()).await;
-        let response = call(&mut requests, "/long");
-        assert_eq!(length(response).await.unwrap(), 300_000);
+        let (server_io, client_io) = duplex(1000);
+        let (mut requests, _) =
+            connect(BufWriter::new(server_io), client_io, None, Arc::default()).await;
+        let response = send_request(&mut requests, "/long");
+        assert_eq!(response_len(response).await.unwrap(), 300_000);
     }
 
     #[tokio::test]
-    async fn calls_that_wait_or_panic_do_not_hold_up_others() {
-        let (near, far) = duplex(1000);
-        let (mut requests, _) = client(near, far, None, Arc::default()).await;
+    async fn rpcs_that_wait_or_panic_do_not_block_others() {
+        let (server_io, client_io) = duplex(1000);
+        let (mut requests, _) = connect(server_io, client_io, None, Arc::default()).await;
         let mut waiting = Vec::new();
-        // Some of them get tasks of their own.
-        for _ in 0..CALLS_MAX + 2 {
-            let panicked = call(&mut requests, "/panic");
-            assert!(length(panicked).await.is_err());
-            assert_eq!(length(call(&mut requests, "/")).await.unwrap(), 5);
-            waiting.push(call(&mut requests, "/wait"));
+        // The last RPCs exceed the inline limit, so they run in their own tasks.
+        for _ in 0..MAX_INLINE_RPCS + 2 {
+            let panicked = send_request(&mut requests, "/panic");
+            assert!(response_len(panicked).await.is_err());
+            assert_eq!(
+                response_len(send_request(&mut requests, "/"))
+                    .await
+                    .unwrap(),
+                5
+            );
+            waiting.push(send_request(&mut requests, "/wait"));
         }
     }
 
     #[tokio::test]
-    async fn the_future_of_a_cancelled_call_is_dropped() {
-        let (near, far) = duplex(1000);
+    async fn the_future_of_a_cancelled_rpc_is_dropped() {
+        let (server_io, client_io) = duplex(1000);
         let dropped = Arc::new(AtomicUsize::new(0));
-        let (mut requests, _) = client(near, far, None, Arc::clone(&dropped)).await;
-        let waiting = call(&mut requests, "/wait");
-        assert_eq!(length(call(&mut requests, "/")).await.unwrap(), 5);
+        let (mut requests, _) = connect(server_io, client_io, None, Arc::clone(&dropped)).await;
+        let waiting = send_request(&mut requests, "/wait");
+        assert_eq!(
+            response_len(send_request(&mut requests, "/"))
+                .await
+                .unwrap(),
+            5
+        );
         assert_eq!(dropped.load(Ordering::SeqCst), 1);
         drop(waiting);
-        assert_eq!(length(call(&mut requests, "/")).await.unwrap(), 5);
+        assert_eq!(
+            response_len(send_request(&mut requests, "/"))
+                .await
+                .unwrap(),
+            5
+        );
         assert_eq!(dropped.load(Ordering::SeqCst), 3);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_client_is_disconnected_unless_it_answers() {
-        const TIMES: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(5));
-        let (near, far) = duplex(1000);
-        let keepalive = Some(Keepalive::new(TIMES));
-        let (mut requests, _) = client(near, far, keepalive, Arc::default()).await;
-        // The client's side answers pings.
-        tokio::time::sleep(10 * TIMES.0).await;
-        assert_eq!(length(call(&mut requests, "/")).await.unwrap(), 5);
+    async fn an_idle_client_is_disconnected_unless_it_acknowledges_pings() {
+        const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(5));
+        let (server_io, client_io) = duplex(1000);
+        let keepalive = Some(Keepalive::new(KEEPALIVE));
+        let (mut requests, _) = connect(server_io, client_io, keepalive, Arc::default()).await;
+        // The h2 client acknowledges pings automatically.
+        tokio::time::sleep(10 * KEEPALIVE.0).await;
+        assert_eq!(
+            response_len(send_request(&mut requests, "/"))
+                .await
+                .unwrap(),
+            5
+        );
 
-        let (near, far) = duplex(1000);
+        let (server_io, client_io) = duplex(1000);
         let silent = Http2::new(
-            near,
+            server_io,
             options(),
-            Some(Keepalive::new(TIMES)),
+            Some(Keepalive::new(KEEPALIVE)),
             TaskTracker::new(),
             &InFlight::default().local_account(),
             |_, _, _: &GrpcStreams| async {},
         );
-        // Only the preface and empty settings.
-        let mut far = far;
-        let opening = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-        tokio::io::AsyncWriteExt::write_all(&mut far, opening)
+        // This client sends only the preface and an empty SETTINGS frame.
+        let mut client_io = client_io;
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        tokio::io::AsyncWriteExt::write_all(&mut client_io, preface)
             .await
             .unwrap();
-        let ended = timeout(TIMES.0 + 2 * TIMES.1, silent).await;
-        ended.expect("the connection stays").unwrap();
+        let closed = timeout(KEEPALIVE.0 + 2 * KEEPALIVE.1, silent).await;
+        closed.expect("the connection stays").unwrap();
     }
 }

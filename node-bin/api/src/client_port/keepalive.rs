@@ -37,7 +37,7 @@ impl Keepalive {
     }
 
     /// Ready when a ping has timed out. `last_read` is when data was last received from the client.
-    pub(super) fn poll_gone(&mut self, last_read: Instant, cx: &mut Context<'_>) -> Poll<()> {
+    pub(super) fn poll_timeout(&mut self, last_read: Instant, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
             let pinged_at = self.pinged_at.take();
@@ -45,17 +45,17 @@ impl Keepalive {
                 return Poll::Ready(());
             }
             let now = Instant::now();
-            let mut due = last_read + self.interval;
-            if due <= now {
+            let mut deadline = last_read + self.interval;
+            if deadline <= now {
                 if let Some(pings) = &mut self.pings {
                     // h2 will not send a ping until the previous acknowledgement has been consumed.
                     let _ = pings.poll_pong(cx);
                     let _ = pings.send_ping(Ping::opaque());
                 }
                 self.pinged_at = Some(now);
-                due = now + self.timeout;
+                deadline = now + self.timeout;
             }
-            self.timer.as_mut().reset(due);
+            self.timer.as_mut().reset(deadline);
         }
     }
 }

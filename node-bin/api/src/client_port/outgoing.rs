@@ -2,7 +2,7 @@
 //! and its next chunk is produced only when the client has consumed the previous one.
 //!
 //! h2 and hyper drop a buffer once they have written its last byte, or when its stream or connection closes. Each chunk
-//! ([`Piece`]) owns its memory permit, so the permit is released at that same moment.
+//! ([`Chunk`]) owns its memory permit, so the permit is released at that same moment.
 //!
 //! Invariant: the next chunk is requested only when less than a quarter of a chunk remains unwritten.
 
@@ -21,56 +21,56 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http_body::{Body, Frame, SizeHint};
-use node_admission::in_flight::{Account, Kind, SMALL_BYTES, Share, Stall};
+use node_admission::in_flight::{Account, Kind, Permit, SMALL_BYTES, Stall};
 use node_grpc::response::ResponseBody;
 use transport_http::OpenRequest;
 
 /// Memory that h2 needs to queue a frame.
-const FRAME_BYTES: usize = 256;
+const FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// A chunk of a response, together with its permit from the in-flight budget.
-pub(super) struct Piece {
+pub(super) struct Chunk {
     bytes: Bytes,
-    share: Share,
+    permit: Permit,
     /// The progress tracker of the response that this chunk belongs to, and the number of bytes that this chunk adds to
     /// the tracker's `unwritten` count.
     progress: Option<(Arc<Progress>, usize)>,
     /// The number of writes that the connection had made when this chunk was queued.
-    queued_at: u64,
+    writes_when_queued: u64,
 }
 
-impl Piece {
-    pub(super) fn new(bytes: Bytes, account: &Account) -> Piece {
-        account.transfer().unwritten.fetch_add(1, Relaxed);
-        Piece {
-            share: account.charge(Kind::Answer, bytes.len() + FRAME_BYTES),
+impl Chunk {
+    pub(super) fn new(bytes: Bytes, account: &Account) -> Chunk {
+        account.progress().unwritten.fetch_add(1, Relaxed);
+        Chunk {
+            permit: account.charge(Kind::Answer, bytes.len() + FRAME_OVERHEAD_BYTES),
             bytes,
             progress: None,
-            queued_at: 0,
+            writes_when_queued: 0,
         }
     }
 
     /// Splits off the first `length` bytes. The rest keeps the permit and the weight of the whole chunk, because the
     /// buffer is freed only when the rest has been written.
-    pub(super) fn split_to(&mut self, length: usize) -> Piece {
-        let account = self.share.account();
-        account.transfer().unwritten.fetch_add(1, Relaxed);
-        Piece {
+    pub(super) fn split_to(&mut self, length: usize) -> Chunk {
+        let account = self.permit.account();
+        account.progress().unwritten.fetch_add(1, Relaxed);
+        Chunk {
             bytes: self.bytes.split_to(length),
-            share: account.charge(Kind::Answer, FRAME_BYTES),
+            permit: account.charge(Kind::Answer, FRAME_OVERHEAD_BYTES),
             progress: (self.progress.as_ref()).map(|(progress, _)| (Arc::clone(progress), 0)),
-            queued_at: self.queued_at,
+            writes_when_queued: self.writes_when_queued,
         }
     }
 
     /// Whether the connection has so little unsent data that it cannot make other clients wait for memory, even if its
     /// own client never reads that data.
     pub(super) fn is_quiet(&self) -> bool {
-        self.share.account().is_quiet(Kind::Answer)
+        self.permit.account().is_quiet(Kind::Answer)
     }
 }
 
-impl Buf for Piece {
+impl Buf for Chunk {
     fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -82,37 +82,39 @@ impl Buf for Piece {
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
         if let Some((progress, _)) = &self.progress {
-            let transfer = self.share.account().transfer();
-            transfer.newest_written.fetch_max(self.queued_at, Relaxed);
+            let transfer = self.permit.account().progress();
+            transfer
+                .newest_written
+                .fetch_max(self.writes_when_queued, Relaxed);
             let writes = transfer.writes.fetch_add(1, Relaxed);
-            progress.moved_at.store(writes + 1, Relaxed);
+            progress.writes_at_last_progress.store(writes + 1, Relaxed);
         }
     }
 }
 
-impl Drop for Piece {
+impl Drop for Chunk {
     fn drop(&mut self) {
-        let transfer = self.share.account().transfer();
+        let transfer = self.permit.account().progress();
         transfer.unwritten.fetch_sub(1, Relaxed);
         if let Some((progress, weight @ 1..)) = &self.progress {
             progress.unwritten.fetch_sub(*weight, SeqCst);
-            progress.sender.wake();
+            progress.sender_waker.wake();
         }
     }
 }
 
 struct Progress {
     /// The number of writes that the connection had made when this response last made progress or started waiting.
-    moved_at: AtomicU64,
+    writes_at_last_progress: AtomicU64,
     unwritten: AtomicUsize,
     /// The waker of the sending task. It is registered only while that task is waiting for a chunk to be written.
-    sender: AtomicWaker,
+    sender_waker: AtomicWaker,
     /// Keeps the connection from counting as idle until the last chunk has been written.
-    _open: OpenRequest,
+    _open_request: OpenRequest,
 }
 
 /// A response body that is being written to the socket.
-pub(super) struct Outgoing {
+pub(super) struct OutgoingBody {
     body: ResponseBody,
     account: Account,
     progress: Arc<Progress>,
@@ -122,16 +124,20 @@ pub(super) struct Outgoing {
     is_pulling: bool,
 }
 
-impl Outgoing {
-    pub(super) fn new(body: ResponseBody, account: Account, open: OpenRequest) -> Outgoing {
-        Outgoing {
+impl OutgoingBody {
+    pub(super) fn new(
+        body: ResponseBody,
+        account: Account,
+        open_request: OpenRequest,
+    ) -> OutgoingBody {
+        OutgoingBody {
             body,
             account,
             progress: Arc::new(Progress {
-                moved_at: AtomicU64::default(),
+                writes_at_last_progress: AtomicU64::default(),
                 unwritten: AtomicUsize::default(),
-                sender: AtomicWaker::new(),
-                _open: open,
+                sender_waker: AtomicWaker::new(),
+                _open_request: open_request,
             }),
             stall: Stall::default(),
             is_pulling: false,
@@ -143,15 +149,17 @@ impl Outgoing {
     }
 
     /// Starts tracking a chunk as part of this response.
-    pub(super) fn follow(&self, mut piece: Piece) -> Piece {
+    pub(super) fn track(&self, mut chunk: Chunk) -> Chunk {
         // Count every chunk as at least `SMALL_BYTES`, because a small chunk may keep a large buffer alive.
-        let weight = piece.remaining().max(SMALL_BYTES);
-        piece.queued_at = self.account.transfer().writes.load(Relaxed);
+        let weight = chunk.remaining().max(SMALL_BYTES);
+        chunk.writes_when_queued = self.account.progress().writes.load(Relaxed);
         if self.progress.unwritten.fetch_add(weight, SeqCst) == 0 {
-            self.progress.moved_at.store(piece.queued_at, Relaxed);
+            self.progress
+                .writes_at_last_progress
+                .store(chunk.writes_when_queued, Relaxed);
         }
-        piece.progress = Some((Arc::clone(&self.progress), weight));
-        piece
+        chunk.progress = Some((Arc::clone(&self.progress), weight));
+        chunk
     }
 
     /// Drops the body and everything it holds. Chunks that are already queued are still tracked.
@@ -171,10 +179,10 @@ impl Outgoing {
     /// progress, because that shows that this stream's own flow-control window is closed.
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let progress = (self.progress.unwritten.load(SeqCst) > 0).then(|| {
-            let transfer = self.account.transfer();
-            let own = self.progress.moved_at.load(Relaxed);
-            match transfer.newest_written.load(Relaxed) > own {
-                true => own,
+            let transfer = self.account.progress();
+            let last_progress = self.progress.writes_at_last_progress.load(Relaxed);
+            match transfer.newest_written.load(Relaxed) > last_progress {
+                true => last_progress,
                 false => transfer.writes.load(Relaxed),
             }
         });
@@ -184,7 +192,7 @@ impl Outgoing {
     fn poll_below(&self, bytes: usize, cx: &mut Context<'_>) -> Poll<()> {
         let is_below = || self.progress.unwritten.load(SeqCst) < bytes;
         if !is_below() {
-            self.progress.sender.register(cx.waker());
+            self.progress.sender_waker.register(cx.waker());
             if !is_below() {
                 return Poll::Pending;
             }
@@ -193,23 +201,23 @@ impl Outgoing {
     }
 }
 
-impl Body for Outgoing {
-    type Data = Piece;
+impl Body for OutgoingBody {
+    type Data = Chunk;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Piece>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<Chunk>, axum::Error>>> {
         let this = &mut *self;
         if !this.is_pulling && this.progress.unwritten.load(SeqCst) > 0 {
-            ready!(this.poll_below(this.account.piece_bytes() / 4, cx));
+            ready!(this.poll_below(this.account.chunk_bytes() / 4, cx));
         }
         this.is_pulling = true;
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         this.is_pulling = false;
-        let piece = |bytes| this.follow(Piece::new(bytes, &this.account));
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(piece))))
+        let to_chunk = |bytes| this.track(Chunk::new(bytes, &this.account));
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(to_chunk))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -5,14 +5,14 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use node_grpc::caller::ClientInfo;
+use node_grpc::client_context::ClientInfo;
 use tokio::time::timeout;
 use transport_http::{HandshakeCause, HandshakeError, net::BoxIo, tls::Tls};
 
-use super::opening::{Opened, Protocol, open};
+use super::sniffing::{Protocol, SniffedIo, sniff};
 
 /// Timeout for the TLS handshake (etcd: client/pkg/transport/listener_tls.go, `handshakeTimeout`).
-const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The URL schemes that a listener serves.
 #[derive(Clone, Debug)]
@@ -27,14 +27,14 @@ pub enum Security {
 
 /// A connection that is ready for HTTP.
 pub(super) struct HttpConnection {
-    pub(super) io: Opened<BoxIo>,
+    pub(super) io: SniffedIo<BoxIo>,
     pub(super) is_http2: bool,
     pub(super) client: ClientInfo,
 }
 
 impl Security {
     /// Prepares a connection for HTTP. The caller sets the overall timeout; the TLS handshake also has its own.
-    pub(super) async fn open(
+    pub(super) async fn handshake(
         &self,
         io: BoxIo,
         remote: SocketAddr,
@@ -44,17 +44,17 @@ impl Security {
             is_secure: false,
             common_name: None,
         };
-        let (mut protocol, mut io) = open(io).await.map_err(closed)?;
+        let (mut protocol, mut io) = sniff(io).await.map_err(closed_error)?;
         match (protocol, self) {
             (Protocol::Tls, Security::Tls(tls) | Security::Either(tls)) => {
                 let handshake = tls.accept(Box::new(io), remote.ip());
-                let connection = timeout(HANDSHAKE_DEADLINE, handshake).await.map_err(|_| {
-                    let message = format!("no handshake within {HANDSHAKE_DEADLINE:?}");
+                let connection = timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(|_| {
+                    let message = format!("no handshake within {HANDSHAKE_TIMEOUT:?}");
                     HandshakeError::new(HandshakeCause::Timeout, message)
                 })??;
                 client.is_secure = true;
                 client.common_name = connection.common_name.map(Into::into);
-                (protocol, io) = open(connection.io).await.map_err(closed)?;
+                (protocol, io) = sniff(connection.io).await.map_err(closed_error)?;
             }
             (Protocol::Tls, Security::Plain) => {
                 return Err(wrong_scheme(
@@ -81,13 +81,13 @@ impl Security {
     }
 }
 
-fn closed(error: std::io::Error) -> HandshakeError {
+fn closed_error(error: std::io::Error) -> HandshakeError {
     HandshakeError::new(HandshakeCause::Closed, error.to_string())
 }
 
-fn wrong_scheme(what: &str) -> HandshakeError {
+fn wrong_scheme(problem: &str) -> HandshakeError {
     HandshakeError::new(
         HandshakeCause::SchemeMismatch,
-        format!("{what}; check the scheme of the client's endpoints"),
+        format!("{problem}; check the scheme of the client's endpoints"),
     )
 }

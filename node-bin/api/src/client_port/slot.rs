@@ -18,17 +18,17 @@ use transport_http::{ConnectionPermit, DeliveryState};
 use super::{ServerOptions, delivery::TrackedSocket};
 
 /// How long a client that never sent a request has to close its connection after being asked to.
-const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an idle client has to close its connection when it is evicted. This is short because a new connection is
 /// waiting to take its place.
-const EVICTION_DEADLINE: Duration = Duration::from_millis(100);
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long an evicted client may be silent before it is assumed to have read its last response.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper bound on the size of the frames that ask a client to disconnect. Any further output is a response.
-const GOODBYE_BYTES_MAX: u64 = 1 << 10;
+const MAX_GOAWAY_BYTES: u64 = 1 << 10;
 
 /// The reason a connection was closed early, for logging.
-pub(super) type EarlyEnd = Box<dyn std::error::Error + Send + Sync>;
+pub(super) type CloseReason = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) const NO_REQUEST: &str = "the client sent no request before the deadline";
 pub(super) const EVICTED: &str = "closed because there are too many connections";
@@ -40,9 +40,9 @@ pub(super) struct ConnectionSlot {
     pub(super) socket: Arc<TrackedSocket>,
     pub(super) permit: ConnectionPermit,
     /// The deadline for the first request.
-    pub(super) due: Instant,
+    pub(super) first_request_deadline: Instant,
     stop: CancellationToken,
-    shutdown_deadline: Duration,
+    shutdown_timeout: Duration,
 }
 
 impl ConnectionSlot {
@@ -52,15 +52,15 @@ impl ConnectionSlot {
         options: &ServerOptions,
         stop: &CancellationToken,
     ) -> ConnectionSlot {
-        permit.report(Arc::<TrackedSocket>::downgrade(&socket));
+        permit.track_delivery(Arc::<TrackedSocket>::downgrade(&socket));
         ConnectionSlot {
             socket,
             permit,
-            due: Instant::now() + options.first_request_deadline,
+            first_request_deadline: Instant::now() + options.first_request_deadline,
             // Polling a cancellation token takes its lock. Each connection uses its own child token, so that
             // connections do not contend for one lock.
             stop: stop.child_token(),
-            shutdown_deadline: options.shutdown_deadline,
+            shutdown_timeout: options.shutdown_deadline,
         }
     }
 
@@ -70,38 +70,38 @@ impl ConnectionSlot {
         &self,
         connection: C,
         shut_down: impl FnOnce(Pin<&mut C>),
-    ) -> Result<(), EarlyEnd>
+    ) -> Result<(), CloseReason>
     where
         C: Future<Output = Result<(), E>>,
-        E: Into<EarlyEnd>,
+        E: Into<CloseReason>,
     {
         let mut connection = pin!(connection);
         let grace = tokio::select! {
             biased;
-            ended = connection.as_mut() => return ended.map_err(Into::into),
-            () = self.stop.cancelled() => Some((self.shutdown_deadline, STILL_OPEN)),
-            () = self.overdue() => Some((GOODBYE_DEADLINE, NO_REQUEST)),
+            result = connection.as_mut() => return result.map_err(Into::into),
+            () = self.stop.cancelled() => Some((self.shutdown_timeout, STILL_OPEN)),
+            () = self.first_request_timed_out() => Some((GOAWAY_TIMEOUT, NO_REQUEST)),
             () = self.permit.evicted() => None,
         };
-        let Some((deadline, late)) = grace else {
+        let Some((grace_period, timeout_reason)) = grace else {
             // Boxed so that it does not inflate every connection's future.
             return Box::pin(self.evict(connection, shut_down)).await;
         };
         shut_down(connection.as_mut());
-        let mut ended = timeout(deadline, connection.as_mut()).await;
-        if ended.is_err() && !self.stop.is_cancelled() && self.permit.is_in_use() {
+        let mut result = timeout(grace_period, connection.as_mut()).await;
+        if result.is_err() && !self.stop.is_cancelled() && self.permit.is_in_use() {
             // A request arrived while we were asking the client to disconnect, so give it time to finish.
-            ended = timeout(self.shutdown_deadline, connection).await;
+            result = timeout(self.shutdown_timeout, connection).await;
         }
-        match ended {
-            Ok(ended) => ended.map_err(Into::into),
-            Err(_) => Err(late.into()),
+        match result {
+            Ok(result) => result.map_err(Into::into),
+            Err(_) => Err(timeout_reason.into()),
         }
     }
 
     /// Resolves at the deadline if no request has arrived by then. Otherwise it never resolves.
-    async fn overdue(&self) {
-        sleep_until(self.due).await;
+    async fn first_request_timed_out(&self) {
+        sleep_until(self.first_request_deadline).await;
         if !self.permit.is_pending() {
             pending().await
         }
@@ -116,10 +116,10 @@ impl ConnectionSlot {
         &self,
         mut connection: Pin<&mut C>,
         shut_down: impl FnOnce(Pin<&mut C>),
-    ) -> Result<(), EarlyEnd>
+    ) -> Result<(), CloseReason>
     where
         C: Future<Output = Result<(), E>>,
-        E: Into<EarlyEnd>,
+        E: Into<CloseReason>,
     {
         let delivery = self.permit.delivery();
         if self.permit.is_pending() || delivery == DeliveryState::Overdue {
@@ -130,34 +130,34 @@ impl ConnectionSlot {
         // A request may cross the GOAWAY, so a response can start after the connection was chosen.
         let is_delivering = || {
             let written = self.socket.activity().written - before.written;
-            (delivery == DeliveryState::InProgress || written > GOODBYE_BYTES_MAX)
+            (delivery == DeliveryState::InProgress || written > MAX_GOAWAY_BYTES)
                 && self.permit.delivery() == DeliveryState::InProgress
         };
         let is_active = || {
             let active_at = before.sent_at.max(self.socket.activity().read_at);
-            self.permit.is_in_use() || active_at.elapsed() < SILENCE_MAX
+            self.permit.is_in_use() || active_at.elapsed() < SILENCE_TIMEOUT
         };
         let closed = async {
-            let mut grace_from = Instant::now();
+            let mut grace_started_at = Instant::now();
             loop {
-                if let Ok(ended) = timeout(EVICTION_DEADLINE, connection.as_mut()).await {
-                    ended.map_err(Into::<EarlyEnd>::into)?;
+                if let Ok(result) = timeout(EVICTION_TIMEOUT, connection.as_mut()).await {
+                    result.map_err(Into::<CloseReason>::into)?;
                     break;
                 }
                 if is_delivering() {
-                    grace_from = Instant::now();
-                } else if !is_active() || grace_from.elapsed() >= self.shutdown_deadline {
-                    return Err::<(), EarlyEnd>(EVICTED.into());
+                    grace_started_at = Instant::now();
+                } else if !is_active() || grace_started_at.elapsed() >= self.shutdown_timeout {
+                    return Err::<(), CloseReason>(EVICTED.into());
                 }
             }
             while is_delivering() {
-                sleep(EVICTION_DEADLINE).await;
+                sleep(EVICTION_TIMEOUT).await;
             }
             Ok(())
         };
         let stopped = async {
             self.stop.cancelled().await;
-            sleep(self.shutdown_deadline).await;
+            sleep(self.shutdown_timeout).await;
         };
         tokio::select! {
             biased;

@@ -23,7 +23,7 @@ pub(super) struct StallGuard<T> {
     was_full: bool,
     has_stalled: bool,
     /// Maximum number of bytes per read.
-    read_max: u64,
+    max_read_bytes: u64,
 }
 
 impl<T: Unpin> StallGuard<T> {
@@ -34,30 +34,33 @@ impl<T: Unpin> StallGuard<T> {
             stall: Stall::default(),
             was_full: false,
             has_stalled: false,
-            read_max: u64::MAX,
+            max_read_bytes: u64::MAX,
         }
     }
 
-    pub(super) fn reading_at_most(self, read_max: u64) -> StallGuard<T> {
-        StallGuard { read_max, ..self }
+    pub(super) fn with_max_read_bytes(self, max_read_bytes: u64) -> StallGuard<T> {
+        StallGuard {
+            max_read_bytes,
+            ..self
+        }
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn check_stalled(&self) -> io::Result<()> {
         if self.has_stalled {
-            let text = "the client stopped reading while other requests were waiting";
-            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+            let message = "the client stopped reading while other requests were waiting";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
         Ok(())
     }
 
-    fn watch<R>(
+    fn poll_guarded<R>(
         &mut self,
         cx: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut T>, &mut Context<'_>) -> Poll<io::Result<R>>,
     ) -> Poll<io::Result<R>> {
-        self.check()?;
+        self.check_stalled()?;
         let written = write(Pin::new(&mut self.io), cx);
-        let writes = &self.account.transfer().writes;
+        let writes = &self.account.progress().writes;
         if std::mem::replace(&mut self.was_full, written.is_pending()) && written.is_ready() {
             writes.fetch_add(1, Relaxed);
         }
@@ -80,9 +83,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for StallGuard<T> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check()?;
-        let read_max = self.read_max;
-        Pin::new(&mut (&mut self.io).take(read_max)).poll_read(cx, buffer)
+        self.check_stalled()?;
+        let max_read_bytes = self.max_read_bytes;
+        Pin::new(&mut (&mut self.io).take(max_read_bytes)).poll_read(cx, buffer)
     }
 }
 
@@ -92,7 +95,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for StallGuard<T> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.watch(cx, |io, cx| io.poll_write(cx, bytes))
+        self.poll_guarded(cx, |io, cx| io.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -100,7 +103,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for StallGuard<T> {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.watch(cx, |io, cx| io.poll_write_vectored(cx, slices))
+        self.poll_guarded(cx, |io, cx| io.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -108,10 +111,10 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for StallGuard<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.watch(cx, AsyncWrite::poll_flush)
+        self.poll_guarded(cx, AsyncWrite::poll_flush)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.watch(cx, AsyncWrite::poll_shutdown)
+        self.poll_guarded(cx, AsyncWrite::poll_shutdown)
     }
 }

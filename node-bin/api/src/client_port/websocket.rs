@@ -31,7 +31,7 @@ use tokio_tungstenite::{
     },
 };
 
-use super::outgoing::Outgoing;
+use super::outgoing::OutgoingBody;
 
 /// Maximum size of a message from the client, and of a frame sent to it.
 const FRAME_BYTES_MAX: usize = 64 << 10;
@@ -40,12 +40,12 @@ const TOO_LARGE: &str = "a message may have 64 KiB; send larger requests with PO
 const READ_BYTES: usize = 4 << 10;
 /// How long to wait for the client to acknowledge the close. Closing a socket that has unread data resets the
 /// connection, which would lose the last messages.
-const CLOSE_DEADLINE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the request with the client's messages as its body. Returns when it completes or the client disconnects.
-pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
+pub(super) async fn serve<F: Future<Output = Response<OutgoingBody>>>(
     io: impl AsyncRead + AsyncWrite + Unpin,
-    call: impl FnOnce(Body) -> F,
+    respond: impl FnOnce(Body) -> F,
 ) -> Result<(), Error> {
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
@@ -57,12 +57,12 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     let mut socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
     let (sink, stream) = (&mut socket).split();
     let (documents, body) = mpsc::channel(1);
-    let response = call(Body::from_stream(ReceiverStream::new(body)));
-    let ended = tokio::select! {
-        ended = receive(stream, documents) => ended,
-        ended = async { send(sink, response.await.into_body()).await } => ended,
+    let response = respond(Body::from_stream(ReceiverStream::new(body)));
+    let result = tokio::select! {
+        result = receive(stream, documents) => result,
+        result = async { send(sink, response.await.into_body()).await } => result,
     };
-    let (code, reason) = match ended {
+    let (code, reason) = match result {
         Ok(code) => (code, ""),
         Err(Error::Capacity(_)) => (CloseCode::Size, TOO_LARGE),
         Err(Error::Protocol(_)) => (CloseCode::Protocol, ""),
@@ -78,7 +78,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
         socket.get_mut().shutdown().await?;
         tokio::io::copy(socket.get_mut(), &mut tokio::io::sink()).await
     };
-    let _ = timeout(CLOSE_DEADLINE, closed).await;
+    let _ = timeout(CLOSE_TIMEOUT, closed).await;
     Ok(())
 }
 
@@ -103,7 +103,7 @@ async fn receive(
 /// Sends each line of a response as a message. A body chunk can contain a newline only as its last byte.
 async fn send(
     socket: impl Sink<Message, Error = Error>,
-    mut body: Outgoing,
+    mut body: OutgoingBody,
 ) -> Result<CloseCode, Error> {
     let mut socket = pin!(socket);
     let mut kind = Data::Text;
@@ -112,16 +112,16 @@ async fn send(
             return Ok(CloseCode::Error);
         };
         // The chunk holds its memory permit until the chunk has been sent.
-        let Ok(mut piece) = frame.into_data() else {
+        let Ok(mut chunk) = frame.into_data() else {
             continue;
         };
-        let is_line = piece.chunk().ends_with(b"\n");
+        let is_line = chunk.chunk().ends_with(b"\n");
         let is_last = is_line || http_body::Body::is_end_stream(&body);
-        let mut left = piece.remaining() - usize::from(is_line);
-        while left > 0 {
-            let part = piece.copy_to_bytes(left.min(FRAME_BYTES_MAX));
-            left -= part.len();
-            let is_final = is_last && left == 0;
+        let mut remaining = chunk.remaining() - usize::from(is_line);
+        while remaining > 0 {
+            let part = chunk.copy_to_bytes(remaining.min(FRAME_BYTES_MAX));
+            remaining -= part.len();
+            let is_final = is_last && remaining == 0;
             let frame = Frame::message(part, OpCode::Data(kind), is_final);
             socket.send(Message::Frame(frame)).await?;
             kind = if is_final { Data::Text } else { Data::Continue };

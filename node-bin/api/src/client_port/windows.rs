@@ -17,17 +17,17 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-use super::outgoing::Piece;
+use super::outgoing::Chunk;
 
 /// The size of a narrow window is the in-flight memory budget divided by this number. A quarter of the budget is set
 /// aside for waiting requests, so about 1000 requests can wait at once.
-const STREAMS: usize = 4096;
+const NARROW_WINDOW_DIVISOR: usize = 4096;
 /// Minimum and maximum size of a narrow window.
-const NARROW_BYTES: (usize, usize) = (32 << 10, 1 << 20);
+const NARROW_WINDOW_BYTES: (usize, usize) = (32 << 10, 1 << 20);
 /// Size of a wide window, which fits the largest request allowed by default.
-const WIDE_BYTES: u32 = 2 << 20;
+const WIDE_WINDOW_BYTES: u32 = 2 << 20;
 /// How long after the last large request the windows become narrow again.
-const WIDE_TIME: Duration = Duration::from_secs(10);
+const WIDE_WINDOW_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum window size that HTTP/2 allows.
 const WINDOW_MAX: usize = i32::MAX as usize;
 /// Limit on the memory for unread small frames. h2 counts up to 256 bytes for each such frame, and closes the
@@ -36,55 +36,57 @@ const WINDOW_MAX: usize = i32::MAX as usize;
 const SMALL_FRAMES_BYTES: usize = 64 << 20;
 
 /// Creates the semaphore that limits how many connections may have wide windows, given the size of the budget.
-pub(super) fn wide_permits(budget: usize) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(budget / 4 / WIDE_BYTES as usize))
+pub(super) fn wide_window_permits(budget: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(budget / 4 / WIDE_WINDOW_BYTES as usize))
 }
 
 /// The flow-control windows of one connection.
 pub(super) struct Windows {
-    narrow: u32,
+    narrow_bytes: u32,
     permits: Arc<Semaphore>,
     /// Held while the windows are wide.
-    wide: Option<OwnedSemaphorePermit>,
+    wide_permit: Option<OwnedSemaphorePermit>,
     /// Fires when the windows should become narrow again. Every large request restarts it.
-    idle: Option<Pin<Box<Sleep>>>,
+    idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Windows {
     /// Sets the initial window sizes, given the size of the budget.
     pub(super) fn new(options: &mut Builder, budget: usize, permits: Arc<Semaphore>) -> Windows {
-        let narrow = (budget / STREAMS).clamp(NARROW_BYTES.0, NARROW_BYTES.1) as u32;
+        let narrow_bytes = (budget / NARROW_WINDOW_DIVISOR)
+            .clamp(NARROW_WINDOW_BYTES.0, NARROW_WINDOW_BYTES.1) as u32;
         // Make the connection-level window larger than the data that waiting requests can buffer before they are
         // rejected. That way, waiting requests never block the connection's other requests.
-        let connection = budget.saturating_mul(2).min(WINDOW_MAX);
+        let connection_window = budget.saturating_mul(2).min(WINDOW_MAX);
         options
-            .initial_window_size(narrow)
-            .initial_connection_window_size(connection as u32)
+            .initial_window_size(narrow_bytes)
+            .initial_connection_window_size(connection_window as u32)
             .data_frame_budget(SMALL_FRAMES_BYTES);
         Windows {
-            narrow,
+            narrow_bytes,
             permits,
-            wide: None,
-            idle: None,
+            wide_permit: None,
+            idle_timer: None,
         }
     }
 
     /// Widens or narrows the windows. Call it before each poll of the connection.
     pub(super) fn adjust<T: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        connection: &mut Connection<T, Piece>,
+        connection: &mut Connection<T, Chunk>,
         account: &Account,
         cx: &mut Context<'_>,
     ) {
         if !account.is_quiet(Kind::Request) {
-            self.idle = Some(Box::pin(sleep(WIDE_TIME)));
+            self.idle_timer = Some(Box::pin(sleep(WIDE_WINDOW_IDLE_TIMEOUT)));
         }
-        self.idle.take_if(|idle| idle.as_mut().poll(cx).is_ready());
-        let is_wanted = self.idle.is_some() && account.has_room(Kind::Request);
-        let (bytes, wide) = match (is_wanted, &self.wide) {
-            (false, Some(_)) => (self.narrow, None),
+        self.idle_timer
+            .take_if(|idle_timer| idle_timer.as_mut().poll(cx).is_ready());
+        let wants_wide = self.idle_timer.is_some() && account.has_capacity(Kind::Request);
+        let (bytes, wide_permit) = match (wants_wide, &self.wide_permit) {
+            (false, Some(_)) => (self.narrow_bytes, None),
             (true, None) => match Arc::clone(&self.permits).try_acquire_owned() {
-                Ok(permit) => (WIDE_BYTES, Some(permit)),
+                Ok(permit) => (WIDE_WINDOW_BYTES, Some(permit)),
                 Err(_) => return,
             },
             _ => return,
@@ -92,7 +94,7 @@ impl Windows {
         // h2 rejects a new window size until the client has acknowledged the previous one. That acknowledgement wakes
         // the connection, so we will try again.
         if connection.set_initial_window_size(bytes).is_ok() {
-            self.wide = wide;
+            self.wide_permit = wide_permit;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Permissions of all methods while auth is on.
+//! Tests of the permissions that each method requires while auth is enabled.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -10,12 +10,12 @@ use kvstore::{
     },
 };
 use node_api::grpc::{
-    call::Reply,
-    caller::{Caller, ClientInfo},
+    client_context::{ClientContext, ClientInfo},
     error::ServerError,
     frames::{PREFIX_BYTES, RequestMessages},
     methods::METHODS,
-    metrics::Flow,
+    metrics::RpcType,
+    rpc::Reply,
 };
 use prost::Message;
 use testkit::{
@@ -34,13 +34,13 @@ pub(crate) struct Credentials {
 
 pub(crate) type Outcome = Result<Bytes, ServerError>;
 
-pub(crate) fn refused(error: ApplyError) -> Outcome {
+pub(crate) fn rejected(error: ApplyError) -> Outcome {
     Err(ServerError::Apply(error))
 }
 
 impl Server {
     /// Calls `package.Service/Method` with an encoded request.
-    pub(crate) async fn raw(
+    pub(crate) async fn call_raw(
         &self,
         client: &Credentials,
         method: &str,
@@ -58,7 +58,7 @@ impl Server {
                 token.parse().unwrap(),
             )
         });
-        let mut caller = Caller::new(connection, metadata.collect()).unwrap();
+        let mut caller = ClientContext::new(connection, metadata.collect()).unwrap();
         let messages = stream::iter([Ok(request.into())]).boxed();
         let mut requests = RequestMessages::Messages(messages);
         let path = format!("/{method}");
@@ -69,13 +69,13 @@ impl Server {
         }
     }
 
-    pub(crate) async fn by(
+    pub(crate) async fn call_as(
         &self,
         client: &Credentials,
         method: &str,
         request: impl Message,
     ) -> Outcome {
-        self.raw(client, method, request.encode_to_vec()).await
+        self.call_raw(client, method, request.encode_to_vec()).await
     }
 
     pub(crate) async fn log_in(
@@ -84,8 +84,8 @@ impl Server {
         password: &str,
     ) -> Result<Credentials, ServerError> {
         let request = request::authenticate(name, password);
-        let nobody = Credentials::default();
-        let response = self.by(&nobody, "etcdserverpb.Auth/Authenticate", request);
+        let anonymous = Credentials::default();
+        let response = self.call_as(&anonymous, "etcdserverpb.Auth/Authenticate", request);
         let response = AuthenticateResponse::decode(response.await?).unwrap();
         Ok(Credentials {
             token: Some(String::from_utf8(response.token.to_vec()).unwrap()),
@@ -95,27 +95,28 @@ impl Server {
 
     /// Reads a key for which user u has read permission.
     pub(crate) async fn get(&self, client: &Credentials) -> Outcome {
-        self.by(client, "etcdserverpb.KV/Range", request::get("r"))
+        self.call_as(client, "etcdserverpb.KV/Range", request::get("r"))
             .await
     }
 
-    /// A server with the users root and u; their passwords are their names. u may read [r, s) and write [w, x).
+    /// Starts a server with the users root and u, whose passwords equal their names. u may read [r, s) and write [w,
+    /// x).
     pub(crate) async fn with_users(tokens: &str) -> Server {
-        let server = Server::issuing(tokens, service_options(), server_options()).await;
+        let server = Server::with_auth_token(tokens, service_options(), server_options()).await;
         let requests = [
-            ("UserAdd", user("root").encode_to_vec()),
-            ("UserAdd", user("u").encode_to_vec()),
+            ("UserAdd", add_user("root").encode_to_vec()),
+            ("UserAdd", add_user("u").encode_to_vec()),
             (
                 "RoleAdd",
                 AuthRoleAddRequest { name: "r".into() }.encode_to_vec(),
             ),
             (
                 "RoleGrantPermission",
-                permit(Type::Read, "r", "s").encode_to_vec(),
+                grant_permission(Type::Read, "r", "s").encode_to_vec(),
             ),
             (
                 "RoleGrantPermission",
-                permit(Type::Write, "w", "x").encode_to_vec(),
+                grant_permission(Type::Write, "w", "x").encode_to_vec(),
             ),
             ("UserGrantRole", grant("u", "r").encode_to_vec()),
             ("UserGrantRole", grant("root", "root").encode_to_vec()),
@@ -123,14 +124,16 @@ impl Server {
         ];
         for (method, request) in requests {
             let method = format!("etcdserverpb.Auth/{method}");
-            let outcome = server.raw(&Credentials::default(), &method, request).await;
+            let outcome = server
+                .call_raw(&Credentials::default(), &method, request)
+                .await;
             outcome.unwrap_or_else(|error| panic!("{method}: {error}"));
         }
         server
     }
 }
 
-pub(crate) fn user(name: &'static str) -> AuthUserAddRequest {
+pub(crate) fn add_user(name: &'static str) -> AuthUserAddRequest {
     request::add_user(name, name)
 }
 
@@ -138,7 +141,7 @@ pub(crate) fn grant(user: &'static str, role: &'static str) -> AuthUserGrantRole
     request::grant_role(user, role)
 }
 
-pub(crate) fn permit(
+pub(crate) fn grant_permission(
     kind: Type,
     key: &'static str,
     end: &'static str,
@@ -164,11 +167,11 @@ fn delete(key: &'static str, prev_kv: bool) -> DeleteRangeRequest {
 async fn almost_every_method_needs_a_user() {
     let server = Server::with_users("simple").await;
     for (path, flow) in METHODS {
-        if *flow != Flow::Unary || path.starts_with("/grpc.health.") {
+        if *flow != RpcType::Unary || path.starts_with("/grpc.health.") {
             continue;
         }
         let outcome = server
-            .raw(&Credentials::default(), &path[1..], vec![])
+            .call_raw(&Credentials::default(), &path[1..], vec![])
             .await;
         let expected = match *path {
             "/etcdserverpb.Auth/Authenticate" => AuthFailed,
@@ -203,14 +206,14 @@ async fn almost_every_method_needs_a_user() {
             _ if matches!(outcome, Err(ServerError::Grpc(..))) => continue,
             _ => UserEmpty,
         };
-        assert_eq!(outcome, refused(expected), "{path}");
+        assert_eq!(outcome, rejected(expected), "{path}");
     }
     server.stop().await;
 }
 
 /// Who may call a method.
 #[derive(Clone, Copy, PartialEq)]
-enum For {
+enum AllowedFor {
     AnyUser,
     /// User u, for its own keys, name and role.
     User,
@@ -222,15 +225,19 @@ const READABLE: i64 = 1;
 const WRITABLE: i64 = 2;
 const EMPTY: i64 = 3;
 
-fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
-    use For::{Admin, AnyUser, User};
+fn permission_matrix() -> Vec<(AllowedFor, &'static str, Vec<u8>)> {
+    use AllowedFor::{Admin, AnyUser, User};
     let prev_kv = |key| request::with_prev_kv(request::put(key, ""));
     let alarm = |action| AlarmRequest {
         action: action as i32,
         ..Default::default()
     };
-    let name = |name: &'static str| AuthUserGetRequest { name: name.into() };
-    let role = |role: &'static str| AuthRoleGetRequest { role: role.into() };
+    let user_get = |user_get: &'static str| AuthUserGetRequest {
+        name: user_get.into(),
+    };
+    let role_get = |role_get: &'static str| AuthRoleGetRequest {
+        role: role_get.into(),
+    };
     let secret_read = txn(vec![
         Request::RequestPut(request::put("w", "")),
         Request::RequestRange(request::get("x")),
@@ -274,11 +281,11 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
         Admin "Maintenance/Hash" HashRequest::default();
         Admin "Maintenance/HashKV" HashKvRequest::default();
         Admin "Maintenance/MoveLeader" MoveLeaderRequest::default();
-        User "Auth/UserGet" name("u");
-        Admin "Auth/UserGet" name("root");
-        Admin "Auth/UserGet" name("nobody");
-        User "Auth/RoleGet" role("r");
-        Admin "Auth/RoleGet" role("other");
+        User "Auth/UserGet" user_get("u");
+        Admin "Auth/UserGet" user_get("root");
+        Admin "Auth/UserGet" user_get("nobody");
+        User "Auth/RoleGet" role_get("r");
+        Admin "Auth/RoleGet" role_get("other");
         Admin "Auth/AuthStatus" AuthStatusRequest::default();
         Admin "Auth/UserList" AuthUserListRequest::default();
         Admin "Auth/RoleList" AuthRoleListRequest::default();
@@ -296,52 +303,53 @@ fn matrix() -> Vec<(For, &'static str, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn permissions_are_those_of_etcd() {
+async fn required_permissions_match_etcd() {
     let server = Server::with_users("simple").await;
     let u = server.log_in("u", "u").await;
     let root = server.log_in("root", "root").await;
     let u = u.unwrap();
     let root = root.unwrap();
-    let stranger = Credentials {
+    let invalid_token = Credentials {
         token: Some("abcdefghijklmnop.1".into()),
         common_name: Some("root"),
     };
     for (id, key) in [(READABLE, Some("r")), (WRITABLE, Some("w")), (EMPTY, None)] {
         let grant = LeaseGrantRequest { id, ttl: 1000 };
-        let granted = server.by(&root, "etcdserverpb.Lease/LeaseGrant", grant);
+        let granted = server.call_as(&root, "etcdserverpb.Lease/LeaseGrant", grant);
         granted.await.unwrap();
         if let Some(key) = key {
             let put = request::leased_put(key, "", id);
-            let attached = server.by(&root, "etcdserverpb.KV/Put", put);
+            let attached = server.call_as(&root, "etcdserverpb.KV/Put", put);
             attached.await.unwrap();
         }
     }
-    for (who, method, request) in matrix() {
+    for (allowed_for, method, request) in permission_matrix() {
         let context = format!("{method} {request:?}");
-        let call = async |client: &Credentials| server.raw(client, method, request.clone()).await;
-        let proposed = server.member.status_applied();
+        let call =
+            async |client: &Credentials| server.call_raw(client, method, request.clone()).await;
+        let applied = server.member.applied_index();
         assert_eq!(
             call(&Credentials::default()).await,
-            refused(UserEmpty),
+            rejected(UserEmpty),
             "{context}"
         );
         assert_eq!(
-            call(&stranger).await,
-            refused(InvalidAuthToken),
+            call(&invalid_token).await,
+            rejected(InvalidAuthToken),
             "{context}"
         );
-        let by_u = call(&u).await;
-        if who == For::Admin {
-            assert_eq!(by_u, refused(PermissionDenied), "{context}");
-            assert_eq!(server.member.status_applied(), proposed, "{context}");
+        let u_outcome = call(&u).await;
+        if allowed_for == AllowedFor::Admin {
+            assert_eq!(u_outcome, rejected(PermissionDenied), "{context}");
+            assert_eq!(server.member.applied_index(), applied, "{context}");
         } else {
-            assert!(by_u.is_ok(), "{context}: {by_u:?}");
+            assert!(u_outcome.is_ok(), "{context}: {u_outcome:?}");
         }
-        let by_root = call(&root).await;
-        for refusal in [UserEmpty, PermissionDenied, InvalidAuthToken] {
-            // `UserAdd` refuses an empty user name with the same text.
+        let root_outcome = call(&root).await;
+        for rejection in [UserEmpty, PermissionDenied, InvalidAuthToken] {
+            // `UserAdd` rejects an empty user name with the same error message.
             if method != "etcdserverpb.Auth/UserAdd" {
-                assert_ne!(by_root, refused(refusal), "{context}");
+                assert_ne!(root_outcome, rejected(rejection), "{context}");
             }
         }
     }
@@ -349,22 +357,23 @@ async fn permissions_are_those_of_etcd() {
 }
 
 #[tokio::test]
-async fn from_3_7_on_everybody_may_ask_whether_auth_is_enabled() {
+async fn auth_status_needs_no_authentication_since_3_7() {
     let server = Server::with_users("simple").await;
-    let ask = async || {
-        let nobody = Credentials::default();
+    let auth_status = async || {
+        let anonymous = Credentials::default();
         let method = "etcdserverpb.Auth/AuthStatus";
-        server.raw(&nobody, method, Vec::new()).await
+        server.call_raw(&anonymous, method, Vec::new()).await
     };
     server.member.set_cluster_version("3.6.0");
-    assert_eq!(ask().await, refused(UserEmpty));
+    assert_eq!(auth_status().await, rejected(UserEmpty));
     server.member.set_cluster_version("3.7.0");
-    let status = AuthStatusResponse::decode(ask().await.unwrap()).unwrap();
+    let status = AuthStatusResponse::decode(auth_status().await.unwrap()).unwrap();
     assert!(status.enabled);
     server.stop().await;
 }
 
-/// Members of 3.5 do not check permissions at apply while an alarm is active, so the members' data would differ.
+/// etcd 3.5 members do not check permissions at apply time while an alarm is active, so the members' data would
+/// diverge.
 #[tokio::test]
 async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
     let server = Server::with_users("simple").await;
@@ -372,7 +381,7 @@ async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
     let alarm = request::alarm(alarm_request::AlarmAction::Activate, 1, AlarmType::Nospace);
     let raise = internal!(alarm = alarm);
     server.member.apply(raise).unwrap();
-    let applied = server.member.status_applied();
+    let applied = server.member.applied_index();
     for (client, method, request, error) in [
         (
             &u,
@@ -384,24 +393,24 @@ async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
         (
             &u,
             "Auth/UserAdd",
-            user("new").encode_to_vec(),
+            add_user("new").encode_to_vec(),
             PermissionDenied,
         ),
         (
             &Credentials::default(),
             "Auth/UserAdd",
-            user("new").encode_to_vec(),
+            add_user("new").encode_to_vec(),
             UserEmpty,
         ),
     ] {
         let outcome = server
-            .raw(client, &format!("etcdserverpb.{method}"), request)
+            .call_raw(client, &format!("etcdserverpb.{method}"), request)
             .await;
-        assert_eq!(outcome, refused(error), "{method}");
-        assert_eq!(server.member.status_applied(), applied, "{method}");
+        assert_eq!(outcome, rejected(error), "{method}");
+        assert_eq!(server.member.applied_index(), applied, "{method}");
     }
     // Deleting is allowed during the alarm, because it frees space.
-    let allowed = server.by(&u, "etcdserverpb.KV/DeleteRange", delete("w", false));
+    let allowed = server.call_as(&u, "etcdserverpb.KV/DeleteRange", delete("w", false));
     assert!(allowed.await.is_ok());
     server.stop().await;
 }
@@ -409,30 +418,39 @@ async fn a_denied_request_is_not_proposed_while_an_alarm_is_active() {
 #[tokio::test]
 async fn a_token_takes_precedence_over_a_certificate() {
     let server = Server::with_users("simple").await;
-    let named = |common_name| Credentials {
+    let with_certificate = |common_name| Credentials {
         token: None,
         common_name: Some(common_name),
     };
-    assert!(server.get(&named("u")).await.is_ok() && server.get(&named("root")).await.is_ok());
-    assert_eq!(server.get(&named("x")).await, refused(PermissionDenied));
-    assert_eq!(server.get(&named("")).await, refused(PermissionDenied));
+    assert!(
+        server.get(&with_certificate("u")).await.is_ok()
+            && server.get(&with_certificate("root")).await.is_ok()
+    );
+    assert_eq!(
+        server.get(&with_certificate("x")).await,
+        rejected(PermissionDenied)
+    );
+    assert_eq!(
+        server.get(&with_certificate("")).await,
+        rejected(PermissionDenied)
+    );
     let both = Credentials {
         common_name: Some("root"),
         ..server.log_in("u", "u").await.unwrap()
     };
-    let list = server.by(&both, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
-    assert_eq!(list.await, refused(PermissionDenied));
+    let list = server.call_as(&both, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
+    assert_eq!(list.await, rejected(PermissionDenied));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn auth_headers_have_the_revision_of_the_keys() {
+async fn auth_response_headers_carry_the_store_revision() {
     let server = Server::start().await;
     let added = server
-        .by(
+        .call_as(
             &Credentials::default(),
             "etcdserverpb.Auth/UserAdd",
-            user("u"),
+            add_user("u"),
         )
         .await;
     let header = AuthUserAddResponse::decode(added.unwrap())

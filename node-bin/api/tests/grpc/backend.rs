@@ -1,4 +1,4 @@
-//! A member without raft: proposals are applied to a real store at once, and tests can inject failures.
+//! A member without Raft: proposals are applied to a real store immediately, and tests can inject failures.
 
 use std::{
     collections::VecDeque,
@@ -52,7 +52,7 @@ pub(crate) const MEMBER: MemberId = MemberId(0xa1);
 pub(crate) const TERM: u64 = 4;
 
 /// Largest entry in bytes; larger ones fail with `RequestTooLarge`.
-pub(crate) const REQUEST_MAX: usize = 100_000;
+pub(crate) const MAX_REQUEST_BYTES: usize = 100_000;
 
 pub(crate) struct TestMember {
     store: Mutex<(Store, u64)>,
@@ -77,15 +77,19 @@ pub(crate) struct TestMember {
 
 impl TestMember {
     pub(crate) fn new() -> Arc<TestMember> {
-        TestMember::with(SharedRecorder::default(), "simple")
+        TestMember::with_recorder(SharedRecorder::default(), "simple")
     }
 
-    /// `recorder` gets the metrics of the store; `tokens` is the value of `--auth-token`.
-    pub(crate) fn with(recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
-        TestMember::on(Offload::start().unwrap(), recorder, tokens)
+    /// `recorder` receives the store's metrics; `tokens` is the value of `--auth-token`.
+    pub(crate) fn with_recorder(recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
+        TestMember::with_offload(Offload::start().unwrap(), recorder, tokens)
     }
 
-    pub(crate) fn on(offload: Offload, recorder: SharedRecorder, tokens: &str) -> Arc<TestMember> {
+    pub(crate) fn with_offload(
+        offload: Offload,
+        recorder: SharedRecorder,
+        tokens: &str,
+    ) -> Arc<TestMember> {
         let tokens = AuthToken::parse(tokens).unwrap();
         let tokens = Tokens::new(&tokens, Duration::from_secs(300)).unwrap();
         let config = StoreConfig {
@@ -94,17 +98,17 @@ impl TestMember {
             ..StoreConfig::new("unused")
         };
         let disk = TestDisk::default();
-        let backend = BoltBackend::on(disk.clone(), 1 << 20).unwrap();
+        let backend = BoltBackend::with_disk(disk.clone(), 1 << 20).unwrap();
         let mut store = Store::open_on(config, Arc::new(backend)).unwrap();
         store.defer_reads(|_| true);
-        let founder = Member {
+        let initial_member = Member {
             id: MEMBER,
             name: "first".into(),
             peer_urls: vec!["http://127.0.0.1:2380".into()],
             client_urls: vec![],
             is_learner: false,
         };
-        add(&mut store, 1, &founder).unwrap();
+        add_member(&mut store, 1, &initial_member).unwrap();
         let reader = store.reader();
         let watch_hub = store.watch_hub();
         let mut lessor = Lessor::new(Duration::ZERO, false);
@@ -134,7 +138,7 @@ impl TestMember {
         member
     }
 
-    pub(crate) fn status_applied(&self) -> u64 {
+    pub(crate) fn applied_index(&self) -> u64 {
         self.store.lock().1 - 1
     }
 
@@ -190,35 +194,35 @@ impl TestMember {
         self.store.lock().0.flush().unwrap();
     }
 
-    fn fail(&self) -> Result<(), MemberError> {
+    fn take_injected_failure(&self) -> Result<(), MemberError> {
         self.failures.lock().pop_front().map_or(Ok(()), Err)
     }
 
-    fn change(
+    fn change_membership(
         &self,
         kind: ConfChangeType,
         id: MemberId,
         context: Vec<u8>,
     ) -> Result<Vec<Member>, MemberError> {
-        self.fail()?;
+        self.take_injected_failure()?;
         let (store, index) = &mut *self.store.lock();
-        let outcome = change(store, *index, kind, id, context);
+        let outcome = apply_conf_change(store, *index, kind, id, context);
         *index += 1;
         outcome.map_err(MemberError::Apply)?;
         Ok(store.reader().members())
     }
 }
 
-fn add(store: &mut Store, index: u64, member: &Member) -> Result<(), ApplyError> {
+fn add_member(store: &mut Store, index: u64, member: &Member) -> Result<(), ApplyError> {
     let kind = if member.is_learner {
         ConfChangeType::AddLearnerNode
     } else {
         ConfChangeType::AddNode
     };
-    change(store, index, kind, member.id, json::member(member))
+    apply_conf_change(store, index, kind, member.id, json::member(member))
 }
 
-fn change(
+fn apply_conf_change(
     store: &mut Store,
     index: u64,
     kind: ConfChangeType,
@@ -231,21 +235,23 @@ fn change(
         .set_conf_state(index, TERM, &ConfState::default())
         .unwrap();
     store.publish().unwrap();
-    outcome.map(drop).map_err(|error| error.refusal().unwrap())
+    outcome
+        .map(drop)
+        .map_err(|error| error.to_apply_error().unwrap())
 }
 
 /// Counts a proposal as waiting until this is dropped.
-struct Waiting<'a>(&'a TestMember);
+struct WaitingGuard<'a>(&'a TestMember);
 
-impl<'a> Waiting<'a> {
-    fn begin(member: &'a TestMember) -> Self {
-        let now = member.waiting.fetch_add(1, SeqCst) + 1;
-        member.waiting_max.fetch_max(now, SeqCst);
-        Waiting(member)
+impl<'a> WaitingGuard<'a> {
+    fn new(member: &'a TestMember) -> Self {
+        let count = member.waiting.fetch_add(1, SeqCst) + 1;
+        member.waiting_max.fetch_max(count, SeqCst);
+        WaitingGuard(member)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, SeqCst);
     }
@@ -302,11 +308,11 @@ impl ServerBackend for TestMember {
     }
 
     async fn propose_as(&self, user: Identity, proposal: Request) -> Result<Response, MemberError> {
-        self.fail()?;
-        let _waiting = Waiting::begin(self);
+        self.take_injected_failure()?;
+        let _waiting = WaitingGuard::new(self);
         drop(self.gate.acquire().await.unwrap());
         let data = proposal.encode(&user.header(7));
-        if data.len() > REQUEST_MAX {
+        if data.len() > MAX_REQUEST_BYTES {
             return Err(MemberError::RequestTooLarge);
         }
         Ok(self.apply_data(data)?)
@@ -314,26 +320,26 @@ impl ServerBackend for TestMember {
 
     async fn linearizable(&self) -> Result<(), MemberError> {
         self.reads.fetch_add(1, SeqCst);
-        self.fail()
+        self.take_injected_failure()
     }
 
-    async fn move_leader(&self, to: MemberId) -> Result<(), MemberError> {
-        self.fail()?;
+    async fn move_leader(&self, transferee: MemberId) -> Result<(), MemberError> {
+        self.take_injected_failure()?;
         if self
             .reader
-            .member(to)
+            .member(transferee)
             .is_none_or(|member| member.is_learner)
         {
             return Err(MemberError::BadLeaderTransferee);
         }
-        self.leader.store(to.0, SeqCst);
+        self.leader.store(transferee.0, SeqCst);
         Ok(())
     }
 }
 
 impl LeaseBackend for TestMember {
     async fn renew_lease(&self, id: i64) -> Result<i64, MemberError> {
-        self.fail()?;
+        self.take_injected_failure()?;
         match self.lessor.lock().renew(Instant::now(), id) {
             Renewal::Renewed { ttl_s } => Ok(ttl_s),
             _ => Err(ApplyError::LeaseNotFound.into()),
@@ -345,7 +351,7 @@ impl LeaseBackend for TestMember {
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, MemberError> {
         let LeaseTimeToLiveRequest { id, keys } = request;
-        self.fail()?;
+        self.take_injected_failure()?;
         let table = self.reader.leases();
         let table = table.read();
         let remaining = self.lessor.lock().remaining(Instant::now(), id);
@@ -387,12 +393,12 @@ impl MembershipBackend for TestMember {
         } else {
             ConfChangeType::AddNode
         };
-        let members = self.change(kind, member.id, json::member(&member))?;
+        let members = self.change_membership(kind, member.id, json::member(&member))?;
         Ok((member, members))
     }
 
     async fn member_remove(&self, id: MemberId) -> Result<Vec<Member>, MemberError> {
-        self.change(ConfChangeType::RemoveNode, id, vec![])
+        self.change_membership(ConfChangeType::RemoveNode, id, vec![])
     }
 
     async fn member_update(
@@ -407,7 +413,7 @@ impl MembershipBackend for TestMember {
             name: String::new(),
             client_urls: vec![],
         };
-        self.change(ConfChangeType::UpdateNode, id, json::member(&member))
+        self.change_membership(ConfChangeType::UpdateNode, id, json::member(&member))
     }
 
     async fn member_promote(
@@ -415,6 +421,6 @@ impl MembershipBackend for TestMember {
         id: MemberId,
         _: Option<&[u8]>,
     ) -> Result<Vec<Member>, MemberError> {
-        self.change(ConfChangeType::AddNode, id, json::promotion(id))
+        self.change_membership(ConfChangeType::AddNode, id, json::promotion(id))
     }
 }

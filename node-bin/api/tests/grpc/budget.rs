@@ -1,4 +1,4 @@
-//! Tests of the budget, with clients that send too much, send half, or read nothing.
+//! Tests of the memory budget, with clients that send too much, send partial requests, or never read.
 
 mod gateway;
 
@@ -12,7 +12,7 @@ use h2::{
 use kvstore::pb::etcdserverpb::{
     LeaseKeepAliveRequest, StatusRequest, StatusResponse, WatchCreateRequest,
 };
-use node_admission::in_flight::{InFlightOptions, Kind, Share};
+use node_admission::in_flight::{InFlightOptions, Kind, Permit};
 use node_api::grpc::frames;
 use node_member_core::backend::ServerBackend;
 use testkit::request;
@@ -25,54 +25,57 @@ use tokio::{
 };
 
 use self::gateway::gateway_put;
-use super::{LARGE_BYTES, Server, refusal, server_options, service_options, until};
+use super::{LARGE_BYTES, Server, rejection, server_options, service_options, until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const SHORT: Duration = Duration::from_millis(120);
+const SHORT_TIMEOUT: Duration = Duration::from_millis(120);
 const NEVER: Duration = Duration::from_secs(3600);
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
-const TOO_MANY: &str = "etcdserver: too many requests";
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 
-/// Nearly three narrow windows of a stream. Eleven such requests fit into a MiB.
-fn value() -> String {
+/// A value of almost three times the narrow stream window. Eleven such requests fit in 1 MiB.
+fn large_value() -> String {
     "v".repeat(90_000)
 }
 
 impl Server {
     /// A server with a budget of 8 MiB.
-    pub(super) async fn small(patience: Duration, stall: Duration) -> Server {
+    pub(super) async fn with_small_budget(
+        wait_timeout: Duration,
+        stall_timeout: Duration,
+    ) -> Server {
         let mut budget = InFlightOptions::default();
         budget.bytes = 8 << 20;
-        budget.patience = patience;
-        budget.stall = stall;
-        Server::budgeted("simple", service_options(), server_options(), budget).await
+        budget.patience = wait_timeout;
+        budget.stall = stall_timeout;
+        Server::with_budget("simple", service_options(), server_options(), budget).await
     }
 
     pub(super) fn in_flight(&self, metric: &str, kind: &str) -> usize {
         self.metric(&format!("node_bin_in_flight_{metric}{{kind=\"{kind}\"}}")) as usize
     }
 
-    /// Takes all memory of a kind. One account cannot.
-    pub(super) fn use_up(&self, kind: Kind) -> [Share; 2] {
+    /// Exhausts the budget of one kind. That takes two accounts, because a single one cannot use all of it.
+    pub(super) fn exhaust_budget(&self, kind: Kind) -> [Permit; 2] {
         [(); 2].map(|()| self.in_flight.local_account().charge(kind, 8 << 20))
     }
 
-    /// Leaves 1 MiB for requests or answers.
-    pub(super) fn use_most(&self) -> Share {
+    /// Leaves 1 MiB for requests or responses.
+    pub(super) fn reserve_most_of_budget(&self) -> Permit {
         self.in_flight.local_account().charge(Kind::Whole, 4 << 20)
     }
 
     /// Waits until raft holds some of these large puts, and the others wait for memory.
-    async fn until_held_back(&self, puts: usize) {
+    async fn wait_until_throttled(&self, puts: usize) {
         let waiting = || self.in_flight("waiting", "request");
         let admitted = || self.member.waiting() + self.in_flight("waiting", "proposal");
         until(|| waiting() > 0 && self.member.waiting() > 0 && admitted() + waiting() == puts)
             .await;
     }
 
-    fn handled(&self, method: &str, code: &str) -> f64 {
+    fn handled_total(&self, method: &str, code: &str) -> f64 {
         self.metric(&format!(
             "grpc_server_handled_total{{grpc_code=\"{code}\",grpc_method=\"{method}\",\
              grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}}"
@@ -88,7 +91,7 @@ impl Server {
     }
 
     /// Waits until nothing is in flight, and stops.
-    pub(super) async fn stop_empty(self) {
+    pub(super) async fn stop_when_drained(self) {
         for kind in ["arrived", "request", "proposal", "answer"] {
             until(|| self.in_flight("bytes", kind) + self.in_flight("waiting", kind) == 0).await;
         }
@@ -96,14 +99,14 @@ impl Server {
     }
 
     /// Starts puts on one new connection.
-    async fn puts(&self, count: usize, value: &str, calls: &mut JoinSet<Result<(), String>>) {
+    async fn spawn_puts(&self, count: usize, value: &str, rpcs: &mut JoinSet<Result<(), String>>) {
         let client = self.client().await;
         // So that the client knows the server's windows.
         client.get("k").await.unwrap();
         for _ in 0..count {
             let client = client.clone();
             let value = value.to_owned();
-            calls.spawn(async move {
+            rpcs.spawn(async move {
                 let put = client.put("k", &value).await;
                 put.map(drop).map_err(|status| status.message().into())
             });
@@ -111,11 +114,11 @@ impl Server {
     }
 }
 
-/// A client that sends and reads only what the test says.
-pub(super) struct Raw(SendRequest<Bytes>);
+/// An HTTP/2 client that sends and reads only when the test tells it to.
+pub(super) struct RawClient(SendRequest<Bytes>);
 
-impl Raw {
-    pub(super) async fn connect(server: &Server) -> Raw {
+impl RawClient {
+    pub(super) async fn connect(server: &Server) -> RawClient {
         let socket = TcpStream::connect(server.address).await.unwrap();
         socket.set_nodelay(true).unwrap();
         // By default, h2 closes the connection if a few hundred small responses are unread.
@@ -124,15 +127,15 @@ impl Raw {
             .handshake(socket);
         let (requests, connection) = handshake.await.unwrap();
         tokio::spawn(connection);
-        Raw(requests)
+        RawClient(requests)
     }
 
-    /// Begins a gRPC call, and leaves it open.
-    pub(super) fn open(&mut self, path: &str, sent: Bytes) -> (ResponseFuture, SendStream<Bytes>) {
+    /// Starts an RPC and leaves its request stream open.
+    pub(super) fn open(&mut self, path: &str, data: Bytes) -> (ResponseFuture, SendStream<Bytes>) {
         let request = http::Request::post(format!("http://server{path}"));
         let request = request.header("content-type", "application/grpc").body(());
         let (response, mut stream) = self.0.send_request(request.unwrap(), false).unwrap();
-        stream.send_data(sent, false).unwrap();
+        stream.send_data(data, false).unwrap();
         (response, stream)
     }
 
@@ -142,7 +145,7 @@ impl Raw {
     }
 
     async fn watch_with(&mut self, request: WatchCreateRequest) -> (RecvStream, SendStream<Bytes>) {
-        let request = request::create(request);
+        let request = request::create_watch(request);
         let (response, stream) = self.open(WATCH, frames::encode(&request));
         let mut events = response.await.unwrap().into_body();
         read(&mut events, 1).await.unwrap();
@@ -150,8 +153,8 @@ impl Raw {
     }
 
     /// Begins three large puts, and sends half of each.
-    fn half_puts(&mut self) -> [(ResponseFuture, SendStream<Bytes>); 3] {
-        let half = frames::encode(&request::put("k", value())).slice(..45_000);
+    fn start_half_sent_puts(&mut self) -> [(ResponseFuture, SendStream<Bytes>); 3] {
+        let half = frames::encode(&request::put("k", large_value())).slice(..45_000);
         [(); 3].map(|()| self.open(PUT, half.clone()))
     }
 }
@@ -167,177 +170,180 @@ async fn read(body: &mut RecvStream, mut bytes: usize) -> Result<(), h2::Error> 
     Ok(())
 }
 
-async fn succeed(calls: JoinSet<Result<(), String>>) {
-    let outcomes = timeout(TIMEOUT, calls.join_all()).await.unwrap();
+async fn assert_all_succeed(rpcs: JoinSet<Result<(), String>>) {
+    let outcomes = timeout(TIMEOUT, rpcs.join_all()).await.unwrap();
     outcomes.into_iter().for_each(Result::unwrap);
 }
 
 #[tokio::test]
-async fn large_requests_wait_and_small_calls_pass() {
-    let server = Server::small(NEVER, NEVER).await;
-    let _most = server.use_most();
+async fn large_requests_wait_for_memory_while_small_ones_proceed() {
+    let server = Server::with_small_budget(NEVER, NEVER).await;
+    let _reserved = server.reserve_most_of_budget();
     server.hold_proposals();
-    let mut calls = JoinSet::new();
-    server.puts(15, &value(), &mut calls).await;
-    server.until_held_back(15).await;
-    let first = server.member.waiting();
+    let mut rpcs = JoinSet::new();
+    server.spawn_puts(15, &large_value(), &mut rpcs).await;
+    server.wait_until_throttled(15).await;
+    let first_client_proposals = server.member.waiting();
     // The first client cannot hold it all.
-    server.puts(5, &value(), &mut calls).await;
-    server.until_held_back(20).await;
-    assert!(server.member.waiting() > first);
+    server.spawn_puts(5, &large_value(), &mut rpcs).await;
+    server.wait_until_throttled(20).await;
+    assert!(server.member.waiting() > first_client_proposals);
     assert!(server.in_flight("bytes", "request") < (1 << 20) + 100_000);
     server.client().await.get("k").await.unwrap();
     server.member.gate.add_permits(1);
-    succeed(calls).await;
-    server.stop_empty().await;
+    assert_all_succeed(rpcs).await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn a_request_is_refused_when_its_wait_is_over() {
-    let server = Server::small(SHORT, NEVER).await;
-    let _all = server.use_up(Kind::Request);
+async fn a_request_is_rejected_when_its_wait_for_memory_times_out() {
+    let server = Server::with_small_budget(SHORT_TIMEOUT, NEVER).await;
+    let _reserved = server.exhaust_budget(Kind::Request);
     let client = server.client().await;
-    assert_eq!(refusal(client.put("k", &value()).await).1, TOO_MANY);
+    assert_eq!(
+        rejection(client.put("k", &large_value()).await).1,
+        TOO_MANY_REQUESTS
+    );
     assert_eq!(server.in_flight("refused_total", "request"), 1);
-    assert_eq!(server.handled("Put", "Unknown"), 1.0);
+    assert_eq!(server.handled_total("Put", "Unknown"), 1.0);
     client.put("k", "small").await.unwrap();
-    let response = gateway_put(&server, &value()).await;
-    assert!(response.contains(TOO_MANY), "{response}");
+    let response = gateway_put(&server, &large_value()).await;
+    assert!(response.contains(TOO_MANY_REQUESTS), "{response}");
     assert!(gateway_put(&server, "smal").await.contains(" 200 OK"));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn half_sent_requests_end_when_others_wait() {
-    let server = Server::small(NEVER, SHORT).await;
-    let _most = server.use_most();
-    let mut halves = Vec::new();
+async fn half_sent_requests_time_out_when_others_wait_for_memory() {
+    let server = Server::with_small_budget(NEVER, SHORT_TIMEOUT).await;
+    let _reserved = server.reserve_most_of_budget();
+    let mut half_sent = Vec::new();
     for _ in 0..5 {
-        halves.extend(Raw::connect(&server).await.half_puts());
+        half_sent.extend(RawClient::connect(&server).await.start_half_sent_puts());
     }
-    let mut calls = JoinSet::new();
+    let mut rpcs = JoinSet::new();
     until(|| server.stalls() > 0.0).await;
-    server.puts(10, &value(), &mut calls).await;
-    for outcome in calls.join_all().await {
-        // Under load, this client may itself be too slow for the test's short time.
+    server.spawn_puts(10, &large_value(), &mut rpcs).await;
+    for outcome in rpcs.join_all().await {
+        // Under load, this client may itself exceed the test's short stall timeout.
         assert!(outcome.is_ok() || outcome.unwrap_err().contains("in time"));
     }
-    let responses = halves.iter_mut().map(|(response, _)| response);
+    let responses = half_sent.iter_mut().map(|(response, _)| response);
     let (first, ..) = futures_util::future::select_all(responses).await;
     assert_eq!(first.unwrap().headers()["grpc-status"], "4");
-    drop(halves);
-    server.stop_empty().await;
+    drop(half_sent);
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn cancelled_waits_leave_nothing_and_cancelled_proposals_keep_their_turn() {
-    let server = Server::small(NEVER, NEVER).await;
-    let _most = server.use_most();
+async fn cancellation_frees_waiting_requests_but_not_in_flight_proposals() {
+    let server = Server::with_small_budget(NEVER, NEVER).await;
+    let _reserved = server.reserve_most_of_budget();
     server.hold_proposals();
-    let mut calls = JoinSet::new();
-    server.puts(20, &value(), &mut calls).await;
-    server.until_held_back(20).await;
-    calls.shutdown().await;
+    let mut rpcs = JoinSet::new();
+    server.spawn_puts(20, &large_value(), &mut rpcs).await;
+    server.wait_until_throttled(20).await;
+    rpcs.shutdown().await;
     for kind in ["arrived", "request"] {
         until(|| server.in_flight("bytes", kind) + server.in_flight("waiting", kind) == 0).await;
     }
     assert!(server.member.waiting() >= 3);
     assert!(server.in_flight("bytes", "proposal") >= 3 * 90_000 - (16 << 10));
     server.member.gate.add_permits(1);
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn proposals_wait_for_the_window_except_quiet_and_urgent_ones() {
-    let server = Server::small(NEVER, NEVER).await;
+async fn proposals_wait_for_the_window_unless_urgent_or_from_an_idle_client() {
+    let server = Server::with_small_budget(NEVER, NEVER).await;
     server.hold_proposals();
-    let mut calls = JoinSet::new();
+    let mut rpcs = JoinSet::new();
     for _ in 0..2 {
-        server.puts(300, "v", &mut calls).await;
+        server.spawn_puts(300, "v", &mut rpcs).await;
     }
     let waiting = || server.in_flight("waiting", "proposal");
     until(|| server.member.waiting() + waiting() == 600).await;
-    let on_their_way = server.member.waiting();
-    assert!((500..530).contains(&on_their_way), "{on_their_way}");
-    server.puts(1, "quiet", &mut calls).await;
-    let revoking = server.client().await;
+    let proposed = server.member.waiting();
+    assert!((500..530).contains(&proposed), "{proposed}");
+    server.spawn_puts(1, "quiet", &mut rpcs).await;
+    let revoke_client = server.client().await;
     for _ in 0..20 {
-        let client = revoking.clone();
-        calls.spawn(async move {
+        let client = revoke_client.clone();
+        rpcs.spawn(async move {
             client
                 .revoke(5)
                 .await
                 .map_or(Ok(()), |_| Err("found".into()))
         });
     }
-    until(|| server.member.waiting() == on_their_way + 21).await;
+    until(|| server.member.waiting() == proposed + 21).await;
     server.member.gate.add_permits(1);
-    succeed(calls).await;
-    server.stop_empty().await;
+    assert_all_succeed(rpcs).await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn a_client_without_room_to_wait_in_is_refused_except_for_urgent_calls() {
-    let server = Server::small(NEVER, NEVER).await;
-    let _most = server.use_most();
+async fn a_client_with_a_full_wait_queue_is_rejected_except_for_urgent_rpcs() {
+    let server = Server::with_small_budget(NEVER, NEVER).await;
+    let _reserved = server.reserve_most_of_budget();
     server.hold_proposals();
     let client = server.client().await;
-    let mut calls = JoinSet::new();
+    let mut rpcs = JoinSet::new();
     for _ in 0..800 {
         let client = client.clone();
-        calls.spawn(async move { client.put("k", "v").await });
+        rpcs.spawn(async move { client.put("k", "v").await });
     }
     assert_eq!(
-        refusal(calls.join_next().await.unwrap().unwrap()).1,
-        TOO_MANY
+        rejection(rpcs.join_next().await.unwrap().unwrap()).1,
+        TOO_MANY_REQUESTS
     );
     let status = client.call(StatusRequest::default());
     let _: StatusResponse = status.await.unwrap();
     server.client().await.get("k").await.unwrap();
     assert!(server.in_flight("bytes", "arrived") <= 3 << 20);
     server.member.gate.add_permits(1);
-    let done = calls.join_all().await.into_iter().flatten().count();
-    assert!(done > 400, "{done}");
-    server.stop_empty().await;
+    let succeeded = rpcs.join_all().await.into_iter().flatten().count();
+    assert!(succeeded > 400, "{succeeded}");
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn a_watcher_that_reads_nothing_loses_its_call_only_when_others_wait() {
-    let server = Server::small(NEVER, SHORT).await;
-    let mut raw = Raw::connect(&server).await;
+async fn a_stalled_watch_stream_is_reset_only_when_others_wait_for_memory() {
+    let server = Server::with_small_budget(NEVER, SHORT_TIMEOUT).await;
+    let mut raw = RawClient::connect(&server).await;
     let (mut events, mut requests) = raw.watch().await;
     let client = server.client().await;
-    client.put("k", &value()).await.unwrap();
+    client.put("k", &large_value()).await.unwrap();
     until(|| server.in_flight("bytes", "answer") > 0).await;
-    tokio::time::sleep(3 * SHORT).await;
+    tokio::time::sleep(3 * SHORT_TIMEOUT).await;
     read(&mut events, 90_000).await.unwrap();
     assert_eq!(server.stalls(), 0.0);
 
-    client.put("k", &value()).await.unwrap();
+    client.put("k", &large_value()).await.unwrap();
     until(|| server.in_flight("bytes", "answer") > 0).await;
-    let other = server.in_flight.local_account();
+    let other_account = server.in_flight.local_account();
     let waiting = (
-        server.use_up(Kind::Answer),
-        other.take(Kind::Answer, 1 << 20),
+        server.exhaust_budget(Kind::Answer),
+        other_account.acquire(Kind::Answer, 1 << 20),
     );
     let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| requests.poll_reset(cx)));
     assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
     drop((waiting, events, requests));
-    // The connection stays.
+    // The connection stays open.
     drop((raw.watch().await, raw));
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn a_frozen_watcher_is_reset_when_another_waits_for_the_memory_of_its_large_revision() {
-    let server = Server::small(NEVER, SHORT).await;
+async fn a_stalled_watcher_holding_a_large_revision_is_reset_when_another_waits() {
+    let server = Server::with_small_budget(NEVER, SHORT_TIMEOUT).await;
     server.member.watch_hub().limit_revisions(6_000_000);
     let client = server.client().await;
     let mut watches = Vec::new();
     for (key, end) in [("a", "b"), ("b", "c")] {
         for number in 0..50 {
             client
-                .put(&format!("{key}{number}"), &value())
+                .put(&format!("{key}{number}"), &large_value())
                 .await
                 .unwrap();
         }
@@ -345,43 +351,45 @@ async fn a_frozen_watcher_is_reset_when_another_waits_for_the_memory_of_its_larg
             prev_kv: true,
             ..request::watch(key, end, 0)
         };
-        watches.push(Raw::connect(&server).await.watch_with(request).await);
+        watches.push(RawClient::connect(&server).await.watch_with(request).await);
         client.call(request::delete(key, end)).await.unwrap();
     }
-    read(&mut watches[1].0, 50 * value().len()).await.unwrap();
-    let frozen = &mut watches[0].1;
-    let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| frozen.poll_reset(cx)));
+    read(&mut watches[1].0, 50 * large_value().len())
+        .await
+        .unwrap();
+    let stalled = &mut watches[0].1;
+    let reset = timeout(TIMEOUT, std::future::poll_fn(|cx| stalled.poll_reset(cx)));
     assert_eq!(reset.await.unwrap().unwrap(), Reason::INTERNAL_ERROR);
     drop(watches);
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
 async fn events_wait_for_memory_and_then_all_arrive() {
-    let server = Server::small(NEVER, NEVER).await;
-    let _most = server.use_most();
+    let server = Server::with_small_budget(NEVER, NEVER).await;
+    let _reserved = server.reserve_most_of_budget();
     let mut watchers = Vec::new();
     for _ in 0..50 {
-        watchers.push(Raw::connect(&server).await.watch().await);
+        watchers.push(RawClient::connect(&server).await.watch().await);
     }
     let client = server.client().await;
-    client.put("k", &value()).await.unwrap();
+    client.put("k", &large_value()).await.unwrap();
     until(|| server.in_flight("waiting", "answer") >= 25).await;
     assert!(server.in_flight("bytes", "answer") < 3 << 19);
     client.get("other").await.unwrap();
     let reads = watchers.iter_mut().map(|(events, _)| read(events, 90_000));
     futures_util::future::try_join_all(reads).await.unwrap();
     drop(watchers);
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_many_small_answers_unread_gets_no_more() {
-    let server = Server::small(NEVER, NEVER).await;
-    let _most = server.use_most();
+async fn a_client_with_many_small_unread_responses_is_throttled() {
+    let server = Server::with_small_budget(NEVER, NEVER).await;
+    let _reserved = server.reserve_most_of_budget();
     let value = "v".repeat(10_000);
     server.client().await.put("k", &value).await.unwrap();
-    let mut raw = Raw::connect(&server).await;
+    let mut raw = RawClient::connect(&server).await;
     let gets = [(); 300].map(|()| {
         let (response, mut request) = raw.open(RANGE, frames::encode(&request::get("k")));
         request.send_data(Bytes::new(), true).unwrap();
@@ -394,11 +402,11 @@ async fn a_client_that_leaves_many_small_answers_unread_gets_no_more() {
         .await
         .unwrap();
     drop(raw);
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
-async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
+async fn a_stalled_socket_is_closed_when_others_wait_for_memory() {
     let http1: &[u8] = b"GET /large HTTP/1.1\r\nhost: a\r\n\r\n";
     // The preface, windows of 1 GiB for streams and for the connection, and the request.
     let http2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\
@@ -406,21 +414,24 @@ async fn a_socket_that_takes_nothing_is_closed_when_others_wait() {
         \0\0\x04\x08\0\0\0\0\0\x40\0\0\0\
         \0\0\x0d\x01\x05\0\0\0\x01\x82\x86\x04\x06/large\x01\x01a";
     for request in [http1, http2] {
-        let server = Server::small(NEVER, SHORT).await;
+        let server = Server::with_small_budget(NEVER, SHORT_TIMEOUT).await;
         let mut socket = TcpStream::connect(server.address).await.unwrap();
         socket.write_all(request).await.unwrap();
         until(|| server.in_flight("bytes", "answer") >= LARGE_BYTES).await;
         let half = (server.in_flight.local_account()).charge(Kind::Answer, 1 << 20);
-        let waiting = server.in_flight.local_account().take(Kind::Answer, 1 << 20);
+        let waiting = server
+            .in_flight
+            .local_account()
+            .acquire(Kind::Answer, 1 << 20);
         drop((timeout(TIMEOUT, waiting).await.unwrap().unwrap(), half));
-        server.stop_empty().await;
+        server.stop_when_drained().await;
     }
 }
 
 #[tokio::test]
-async fn idle_streams_take_nothing_of_the_window() {
+async fn idle_streams_do_not_reserve_flow_control_window() {
     let server = Server::start().await;
-    let mut raw = Raw::connect(&server).await;
+    let mut raw = RawClient::connect(&server).await;
     let mut idle = Vec::new();
     for _ in 0..100 {
         let (response, requests) = raw.open(WATCH, Bytes::new());
@@ -435,7 +446,7 @@ async fn idle_streams_take_nothing_of_the_window() {
         window -= data.expect("the window is held").unwrap().unwrap().len();
     }
     drop((idle, body, raw));
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
@@ -444,8 +455,8 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
     // With the largest window, all renewals arrive while the responses to the first ones are unread.
     let mut budget = InFlightOptions::default();
     budget.bytes = usize::MAX;
-    let server = Server::budgeted("simple", service_options(), server_options(), budget).await;
-    let mut raw = Raw::connect(&server).await;
+    let server = Server::with_budget("simple", service_options(), server_options(), budget).await;
+    let mut raw = RawClient::connect(&server).await;
     let renewal = frames::encode(&LeaseKeepAliveRequest { id: 5 });
     let (response, mut requests) = raw.open("/etcdserverpb.Lease/LeaseKeepAlive", renewal.clone());
     let mut responses = response.await.unwrap().into_body();
@@ -456,18 +467,18 @@ async fn a_client_with_100_000_waiting_renewals_keeps_its_connection() {
     until(|| server.in_flight("bytes", "arrived") >= 512 << 10).await;
     read(&mut responses, LEASES * length).await.unwrap();
     drop((requests, responses, raw));
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }
 
 #[tokio::test]
 async fn a_compressed_request_waits_for_the_memory_of_its_message() {
-    let server = Server::small(NEVER, NEVER).await;
-    let all = server.use_up(Kind::Request);
-    let raw = Raw::connect(&server).await;
-    let put = frames::encode(&request::put("k", value()));
+    let server = Server::with_small_budget(NEVER, NEVER).await;
+    let reserved = server.exhaust_budget(Kind::Request);
+    let raw = RawClient::connect(&server).await;
+    let put = frames::encode(&request::put("k", large_value()));
     let mut frame = vec![1, 0, 0, 0, 0];
-    let mut packed = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());
-    let length = std::io::Read::read_to_end(&mut packed, &mut frame).unwrap() as u32;
+    let mut encoder = flate2::read::GzEncoder::new(&put[5..], flate2::Compression::fast());
+    let length = std::io::Read::read_to_end(&mut encoder, &mut frame).unwrap() as u32;
     frame[1..5].copy_from_slice(&length.to_be_bytes());
     let request = http::Request::post(format!("http://server{PUT}"));
     let request = request.header("content-type", "application/grpc");
@@ -475,10 +486,10 @@ async fn a_compressed_request_waits_for_the_memory_of_its_message() {
     let (response, mut stream) = raw.0.clone().send_request(request, false).unwrap();
     stream.send_data(frame.into(), true).unwrap();
     until(|| server.in_flight("waiting", "request") == 1).await;
-    drop(all);
+    drop(reserved);
     response.await.unwrap();
     let found = server.client().await.get("k").await.unwrap();
-    assert!(found.kvs[0].value == value());
+    assert!(found.kvs[0].value == large_value());
     drop((stream, raw));
-    server.stop_empty().await;
+    server.stop_when_drained().await;
 }

@@ -12,7 +12,7 @@ use tonic::Code;
 use super::{
     Server,
     backend::{CLUSTER, MEMBER, TERM},
-    refusal,
+    rejection,
 };
 
 fn urls(texts: &[&str]) -> Vec<String> {
@@ -80,7 +80,7 @@ async fn the_membership_is_listed_and_changed() {
 }
 
 #[tokio::test]
-async fn impossible_changes_are_refused() {
+async fn invalid_membership_changes_are_rejected() {
     let (server, client) = Server::with_client().await;
     let add = |texts: &[&str]| {
         let request = MemberAddRequest {
@@ -100,25 +100,25 @@ async fn impossible_changes_are_refused() {
         Code::InvalidArgument,
         "etcdserver: given member URLs are invalid".to_string(),
     );
-    assert_eq!(refusal(add(&[]).await), bad_urls);
-    assert_eq!(refusal(add(&["localhost"]).await), bad_urls);
-    assert_eq!(refusal(update(MEMBER.0, &["http://a"]).await), bad_urls);
+    assert_eq!(rejection(add(&[]).await), bad_urls);
+    assert_eq!(rejection(add(&["localhost"]).await), bad_urls);
+    assert_eq!(rejection(update(MEMBER.0, &["http://a"]).await), bad_urls);
 
-    let taken = (
+    let urls_exist = (
         Code::FailedPrecondition,
         "etcdserver: Peer URLs already exists".to_string(),
     );
-    assert_eq!(refusal(add(&["http://127.0.0.1:2380"]).await), taken);
+    assert_eq!(rejection(add(&["http://127.0.0.1:2380"]).await), urls_exist);
     let not_found = (Code::NotFound, "etcdserver: member not found".to_string());
-    assert_eq!(refusal(update(9, &["http://a:1"]).await), not_found);
+    assert_eq!(rejection(update(9, &["http://a:1"]).await), not_found);
     let remove = client.call(MemberRemoveRequest { id: 9 });
-    assert_eq!(refusal(remove.await), not_found);
+    assert_eq!(rejection(remove.await), not_found);
     let promote = |id| client.call(MemberPromoteRequest { id });
-    let voter = (
+    let not_learner = (
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member".to_string(),
     );
-    assert_eq!(refusal(promote(MEMBER.0).await), voter);
+    assert_eq!(rejection(promote(MEMBER.0).await), not_learner);
 
     server
         .member
@@ -129,6 +129,6 @@ async fn impossible_changes_are_refused() {
         Code::Unknown,
         "etcdserver: re-configuration failed due to not enough started members".to_string(),
     );
-    assert_eq!(refusal(add(&["http://d:1"]).await), unsafe_change);
+    assert_eq!(rejection(add(&["http://d:1"]).await), unsafe_change);
     server.stop().await;
 }

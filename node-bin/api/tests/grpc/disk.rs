@@ -1,4 +1,4 @@
-//! A database file in memory that counts what is read, and whose reads can hang.
+//! An in-memory database file that counts the bytes read, and whose reads can be made to hang.
 
 use std::{
     io,
@@ -12,8 +12,8 @@ use std::{
 use kvstore::bolt::disk::{Disk, MemoryDisk};
 use parking_lot::{Condvar, Mutex};
 
-/// After this time a read that hangs fails, so that a test which waits for it fails, too.
-const HANG_MAX: Duration = Duration::from_secs(60);
+/// A hanging read fails after this long, so that a test that waits for it fails too.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default)]
 pub(crate) struct TestDisk(Arc<Shared>);
@@ -22,18 +22,18 @@ pub(crate) struct TestDisk(Arc<Shared>);
 struct Shared {
     file: MemoryDisk,
     bytes_read: AtomicUsize,
-    hangs: Mutex<bool>,
+    is_hanging: Mutex<bool>,
     recovered: Condvar,
 }
 
 impl TestDisk {
-    /// Bytes of the reads that have begun.
+    /// Total size of the reads started so far.
     pub(crate) fn bytes_read(&self) -> usize {
         self.0.bytes_read.load(SeqCst)
     }
 
-    pub(crate) fn set_hanging(&self, hangs: bool) {
-        *self.0.hangs.lock() = hangs;
+    pub(crate) fn set_hanging(&self, is_hanging: bool) {
+        *self.0.is_hanging.lock() = is_hanging;
         self.0.recovered.notify_all();
     }
 }
@@ -43,19 +43,19 @@ impl Disk for TestDisk {
         self.0.file.size()
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.0.bytes_read.fetch_add(buffer.len(), SeqCst);
-        let mut hangs = self.0.hangs.lock();
-        (self.0.recovered).wait_while_for(&mut hangs, |hangs| *hangs, HANG_MAX);
-        if std::mem::take(&mut *hangs) {
+        let mut is_hanging = self.0.is_hanging.lock();
+        (self.0.recovered).wait_while_for(&mut is_hanging, |is_hanging| *is_hanging, HANG_TIMEOUT);
+        if std::mem::take(&mut *is_hanging) {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        drop(hangs);
-        self.0.file.read(at, buffer)
+        drop(is_hanging);
+        self.0.file.read(offset, buffer)
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.file.write(at, bytes)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.file.write(offset, bytes)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -10,7 +10,7 @@ use kvstore::pb::v3electionpb::{
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use super::{Client, Server, lock::with_two_leases, refusal};
+use super::{Client, Server, lock::with_two_leases, rejection};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -21,7 +21,7 @@ impl Client {
             lease,
             value: value.to_string().into(),
         };
-        self.call_at("v3electionpb.Election/Campaign", request)
+        self.call_method("v3electionpb.Election/Campaign", request)
             .await
     }
 
@@ -30,32 +30,35 @@ impl Client {
             leader: Some(leader.clone()),
             value: value.to_string().into(),
         };
-        self.call_at("v3electionpb.Election/Proclaim", request)
+        self.call_method("v3electionpb.Election/Proclaim", request)
             .await
     }
 
     async fn resign(&self, leader: Option<LeaderKey>) -> Result<ResignResponse, Status> {
         let request = ResignRequest { leader };
-        self.call_at("v3electionpb.Election/Resign", request).await
+        self.call_method("v3electionpb.Election/Resign", request)
+            .await
     }
 
-    /// The proclamation of the leader.
+    /// Returns the value that the leader has proclaimed.
     async fn leader(&self) -> Result<String, Status> {
         let request = LeaderRequest { name: "e".into() };
-        let leader = self.call_at("v3electionpb.Election/Leader", request).await;
-        leader.map(|leader| value(&leader))
+        let leader = self
+            .call_method("v3electionpb.Election/Leader", request)
+            .await;
+        leader.map(|leader| leader_value(&leader))
     }
 }
 
-fn value(leader: &LeaderResponse) -> String {
+fn leader_value(leader: &LeaderResponse) -> String {
     let kv = leader.kv.as_ref().unwrap();
     assert!(leader.header.unwrap().revision >= kv.mod_revision);
     String::from_utf8(kv.value.to_vec()).unwrap()
 }
 
-async fn observed(observing: &mut Streaming<LeaderResponse>) -> String {
-    let next = timeout(DEADLINE, observing.message()).await;
-    value(&next.expect("nothing came").unwrap().unwrap())
+async fn next_observed_value(observe_stream: &mut Streaming<LeaderResponse>) -> String {
+    let next = timeout(DEADLINE, observe_stream.message()).await;
+    leader_value(&next.expect("nothing came").unwrap().unwrap())
 }
 
 #[tokio::test]
@@ -64,9 +67,9 @@ async fn candidates_lead_in_order_and_observers_see_each() {
     let requests = stream::iter([LeaderRequest { name: "e".into() }]);
     // The response headers arrive only with the first leader.
     let observer = client.clone();
-    let observing = tokio::spawn(async move {
+    let observe_task = tokio::spawn(async move {
         observer
-            .open("v3electionpb.Election/Observe", requests)
+            .open_stream("v3electionpb.Election/Observe", requests)
             .await
     });
     client.grant(1, 100).await.unwrap();
@@ -76,22 +79,26 @@ async fn candidates_lead_in_order_and_observers_see_each() {
         (&*first.name, &*first.key, first.lease),
         (&b"e"[..], &b"e/1"[..], 1)
     );
-    let mut observing: Streaming<LeaderResponse> = observing.await.unwrap().unwrap();
-    assert_eq!(observed(&mut observing).await, "one");
-    let next = client.clone();
-    let next = tokio::spawn(async move { next.campaign(2, "two").await });
-    client.until_exists("e/2", true).await;
+    let mut observe_stream: Streaming<LeaderResponse> = observe_task.await.unwrap().unwrap();
+    assert_eq!(next_observed_value(&mut observe_stream).await, "one");
+    let second_client = client.clone();
+    let second_campaign = tokio::spawn(async move { second_client.campaign(2, "two").await });
+    client.wait_for_key("e/2", true).await;
     client.proclaim(&first, "uno").await.unwrap();
-    assert_eq!(observed(&mut observing).await, "uno");
+    assert_eq!(next_observed_value(&mut observe_stream).await, "uno");
     assert_eq!(client.leader().await.unwrap(), "uno");
     client.resign(Some(first.clone())).await.unwrap();
-    let second = timeout(DEADLINE, next).await.unwrap().unwrap().unwrap();
-    assert_eq!(observed(&mut observing).await, "two");
-    // The header is that of the entry into the contest, not of the victory.
+    let second = timeout(DEADLINE, second_campaign)
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
+    assert_eq!(next_observed_value(&mut observe_stream).await, "two");
+    // The header is from when the candidate joined the election, not from when it won.
     let revision = second.header.unwrap().revision;
     assert_eq!(revision, second.leader.unwrap().rev);
     assert_eq!(
-        refusal(client.proclaim(&first, "eins").await),
+        rejection(client.proclaim(&first, "eins").await),
         (Code::Unknown, "election: not leader".into())
     );
     server.stop().await;
@@ -101,14 +108,14 @@ async fn candidates_lead_in_order_and_observers_see_each() {
 async fn a_candidate_whose_lease_expired_does_not_lead() {
     let (server, client) = with_two_leases().await;
     let first = client.campaign(1, "one").await.unwrap().leader;
-    let next = client.clone();
-    let next = tokio::spawn(async move { next.campaign(2, "two").await });
-    client.until_exists("e/2", true).await;
+    let second_client = client.clone();
+    let second_campaign = tokio::spawn(async move { second_client.campaign(2, "two").await });
+    client.wait_for_key("e/2", true).await;
     client.revoke(2).await.unwrap();
     client.resign(first).await.unwrap();
-    let refused = timeout(DEADLINE, next).await.unwrap().unwrap();
+    let result = timeout(DEADLINE, second_campaign).await.unwrap().unwrap();
     let expired = (Code::Unknown, "election: session is expired".to_string());
-    assert_eq!(refusal(refused), expired);
+    assert_eq!(rejection(result), expired);
     server.stop().await;
 }
 
@@ -117,30 +124,30 @@ async fn a_repeated_campaign_updates_the_value() {
     let (server, client) = Server::with_client().await;
     client.grant(1, 100).await.unwrap();
     let first = client.campaign(1, "one").await.unwrap().leader;
-    let again = client.campaign(1, "uno").await.unwrap().leader;
-    assert_eq!(first, again);
+    let repeated = client.campaign(1, "uno").await.unwrap().leader;
+    assert_eq!(first, repeated);
     assert_eq!(client.leader().await.unwrap(), "uno");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_lost_leadership_is_resigned_without_effect() {
+async fn resigning_with_a_stale_leader_key_has_no_effect() {
     let (server, client) = Server::with_client().await;
     let unknown = |text: &str| (Code::Unknown, text.to_string());
     let no_leader = unknown("election: no leader");
-    assert_eq!(refusal(client.leader().await), no_leader);
+    assert_eq!(rejection(client.leader().await), no_leader);
     client.grant(1, 100).await.unwrap();
     let leader = client.campaign(1, "one").await.unwrap().leader.unwrap();
-    let older = LeaderKey {
+    let stale_key = LeaderKey {
         rev: leader.rev - 1,
         ..leader.clone()
     };
-    client.resign(Some(older)).await.unwrap();
+    client.resign(Some(stale_key)).await.unwrap();
     assert_eq!(client.leader().await.unwrap(), "one");
     client.resign(Some(leader)).await.unwrap();
-    assert_eq!(refusal(client.leader().await), no_leader);
+    assert_eq!(rejection(client.leader().await), no_leader);
     assert_eq!(
-        refusal(client.resign(None).await),
+        rejection(client.resign(None).await),
         unknown("\"leader\" field must be provided")
     );
     server.stop().await;

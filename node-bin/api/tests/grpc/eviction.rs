@@ -56,8 +56,8 @@ impl Reader {
         if let Protocol::Http2(window) = protocol {
             let settings = [&[0, 4], &window.to_be_bytes()[..]].concat();
             let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-            let opening = [preface, frame(SETTINGS, 0, 0, &settings)].concat();
-            io.write_all(&opening).await.unwrap();
+            let handshake = [preface, frame(SETTINGS, 0, 0, &settings)].concat();
+            io.write_all(&handshake).await.unwrap();
         }
         Reader {
             io,
@@ -90,17 +90,17 @@ impl Reader {
     }
 
     /// Reads the body, with a pause after each chunk.
-    async fn read_body(&mut self, pause: Duration) -> io::Result<()> {
-        let mut left = MEDIUM_BYTES;
-        while left > 0 {
-            left -= match self.protocol {
+    async fn read_body(&mut self, delay: Duration) -> io::Result<()> {
+        let mut remaining = MEDIUM_BYTES;
+        while remaining > 0 {
+            remaining -= match self.protocol {
                 Protocol::Http1 => self.io.read_exact(&mut [0; 10_000]).await?,
                 Protocol::Http2(_) => match self.read_frame().await? {
                     (DATA, bytes) => bytes,
                     _ => continue,
                 },
             };
-            sleep(pause).await;
+            sleep(delay).await;
         }
         Ok(())
     }
@@ -134,16 +134,19 @@ fn server(listener: PeerListener, connections: ConnectionLimit) -> Server {
         connections,
         ..server_options()
     };
-    Server::on(
+    Server::with_listener(
         listener,
-        |recorder| TestMember::on(Offload::on_current_runtime(), recorder, "simple"),
+        |recorder| TestMember::with_offload(Offload::on_current_runtime(), recorder, "simple"),
         (service_options(), options),
         InFlightOptions::default(),
     )
 }
 
 /// Checks that a connection with an unread response is still usable after many others have been evicted.
-async fn outlives_idle_connections(socket: ListeningSocket, connect: impl AsyncFn() -> BoxIo) {
+async fn assert_outlives_idle_connections(
+    socket: ListeningSocket,
+    connect: impl AsyncFn() -> BoxIo,
+) {
     let server = server(
         PeerListener::Socket(socket),
         ConnectionLimit::new("client", 8),
@@ -155,13 +158,16 @@ async fn outlives_idle_connections(socket: ListeningSocket, connect: impl AsyncF
         reader.read_head().await.unwrap();
         slow.push(reader);
     }
-    let mut crowd = Vec::new();
+    let mut idle_clients = Vec::new();
     for _ in 0..12 {
         let mut reader = Reader::new(connect().await, Protocol::Http1).await;
         reader.fetch().await.unwrap();
-        crowd.push(reader);
+        idle_clients.push(reader);
     }
-    assert!(crowd[0].fetch().await.is_err(), "nothing was evicted");
+    assert!(
+        idle_clients[0].fetch().await.is_err(),
+        "nothing was evicted"
+    );
     for mut reader in slow {
         let protocol = reader.protocol;
         let read = reader.read_body(Duration::ZERO).await;
@@ -180,7 +186,7 @@ async fn a_response_in_the_send_queue_keeps_a_tcp_connection_open() {
         socket.set_recv_buffer_size(8 << 10).unwrap();
         Box::new(socket.connect(address).await.unwrap()) as BoxIo
     };
-    outlives_idle_connections(listener.into(), connect).await;
+    assert_outlives_idle_connections(listener.into(), connect).await;
 }
 
 #[cfg(target_os = "linux")]
@@ -190,7 +196,7 @@ async fn an_unread_response_keeps_a_unix_connection_open() {
     let path = dir.path().join("socket");
     let socket = transport_http::net::UnixSocket::bind(&path).unwrap();
     let connect = async || Box::new(tokio::net::UnixStream::connect(&path).await.unwrap()) as BoxIo;
-    outlives_idle_connections(ListeningSocket::Unix(socket), connect).await;
+    assert_outlives_idle_connections(ListeningSocket::Unix(socket), connect).await;
 }
 
 /// A server with in-memory connections, for tests in simulated time.
@@ -209,8 +215,8 @@ impl Network {
     }
 
     /// Connects over a link that buffers this many bytes.
-    async fn connect(&self, protocol: Protocol, buffered: usize) -> Reader {
-        let (client, server) = duplex(buffered);
+    async fn connect(&self, protocol: Protocol, buffer_size: usize) -> Reader {
+        let (client, server) = duplex(buffer_size);
         let accepted = Accepted::ready(server, ([10, 0, 0, 1], 1).into());
         assert!(self.connections.send(accepted).await.is_ok());
         Reader::new(Box::new(client), protocol).await
@@ -236,9 +242,9 @@ async fn a_reader_may_pause_while_new_connections_wait() {
 #[tokio::test(start_paused = true)]
 async fn a_probe_is_served_among_clients_that_read_slowly_or_never() {
     for protocol in PROTOCOLS {
-        for pause in [Duration::from_millis(800), Duration::from_secs(3600)] {
+        for delay in [Duration::from_millis(800), Duration::from_secs(3600)] {
             let network = Network::start(ConnectionLimit::for_probes("metrics", 10));
-            let mut crowd = JoinSet::new();
+            let mut slow_clients = JoinSet::new();
             let mut probe = None;
             for number in 0..60 {
                 let mut reader = network.connect(protocol, 1000).await;
@@ -247,20 +253,23 @@ async fn a_probe_is_served_among_clients_that_read_slowly_or_never() {
                     probe = Some(reader);
                     continue;
                 }
-                crowd.spawn(async move {
+                slow_clients.spawn(async move {
                     while reader.io.read_exact(&mut [0; 500]).await.is_ok() {
-                        sleep(pause).await;
+                        sleep(delay).await;
                     }
                 });
             }
             let mut probe = probe.unwrap();
-            let probed = timeout(PROBE_TIMEOUT, async {
+            let probe_result = timeout(PROBE_TIMEOUT, async {
                 probe.read_head().await?;
                 probe.read_body(Duration::ZERO).await
             })
             .await;
-            assert!(matches!(probed, Ok(Ok(()))), "{protocol:?}: {probed:?}");
-            drop((probe, crowd));
+            assert!(
+                matches!(probe_result, Ok(Ok(()))),
+                "{protocol:?}: {probe_result:?}"
+            );
+            drop((probe, slow_clients));
             network.server.stop().await;
         }
     }

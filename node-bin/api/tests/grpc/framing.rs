@@ -40,17 +40,17 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
 /// An HTTP/2 connection whose frames the test reads itself.
-struct Frames(TcpStream);
+struct FrameReader(TcpStream);
 
-impl Frames {
-    async fn connect(server: &Server) -> Frames {
+impl FrameReader {
+    async fn connect(server: &Server) -> FrameReader {
         let mut socket = TcpStream::connect(server.address).await.unwrap();
-        let wide_streams = frame(SETTINGS, 0, 0, &[0, 4, 0x10, 0, 0, 0]);
-        let wide_connection = frame(8, 0, 0, &[0x10, 0, 0, 0]);
+        let stream_window = frame(SETTINGS, 0, 0, &[0, 4, 0x10, 0, 0, 0]);
+        let connection_window = frame(8, 0, 0, &[0x10, 0, 0, 0]);
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-        let opening = [preface, wide_streams, wide_connection].concat();
-        socket.write_all(&opening).await.unwrap();
-        Frames(socket)
+        let handshake = [preface, stream_window, connection_window].concat();
+        socket.write_all(&handshake).await.unwrap();
+        FrameReader(socket)
     }
 
     /// Returns the payload of the next frame of this type.
@@ -93,7 +93,7 @@ fn library_client(server: &Server) -> node_client::Client {
 }
 
 fn watch(key: &str) -> WatchRequest {
-    request::create(request::watch(key, "", 0))
+    request::create_watch(request::watch(key, "", 0))
 }
 
 fn progress_request() -> WatchRequest {
@@ -106,14 +106,18 @@ fn progress_request() -> WatchRequest {
 async fn every_watch_response_has_its_own_data_frame() {
     const WATCHERS: usize = 200;
     let (server, client) = Server::with_client().await;
-    let mut connection = Frames::connect(&server).await;
+    let mut connection = FrameReader::connect(&server).await;
     let headers = b"\x83\x86\x04\x19/etcdserverpb.Watch/Watch\x01\x01a\x0f\x10\x10application/grpc";
     let requests = frames::encode(&watch("k")).repeat(WATCHERS);
-    let opening = [
+    let request_frames = [
         frame(HEADERS, END_HEADERS, 1, headers),
         frame(DATA, 0, 1, &requests),
     ];
-    connection.0.write_all(&opening.concat()).await.unwrap();
+    connection
+        .0
+        .write_all(&request_frames.concat())
+        .await
+        .unwrap();
     for events in [0, 1] {
         for _ in 0..WATCHERS {
             let mut payload = connection.next(DATA).await;
@@ -139,9 +143,11 @@ async fn the_announced_stream_limit_is_omitted_or_fits_a_signed_number() {
             max_concurrent_streams: limit,
             ..server_options()
         };
-        let server = Server::with(service_options(), options).await;
-        let settings = Frames::connect(&server).await.next(SETTINGS).await;
-        let value = settings.chunks(6).find_map(|it| it.strip_prefix(&[0, 3]));
+        let server = Server::with_options(service_options(), options).await;
+        let settings = FrameReader::connect(&server).await.next(SETTINGS).await;
+        let value = settings
+            .chunks(6)
+            .find_map(|setting| setting.strip_prefix(&[0, 3]));
         let value = value.map(|value| i32::from_be_bytes(value.try_into().unwrap()));
         assert_eq!(value, announced);
         server.stop().await;
@@ -174,9 +180,11 @@ async fn a_stream_that_ends_before_its_first_message_sends_only_trailers() {
 async fn only_a_client_that_has_sent_no_request_gets_headers_before_a_message() {
     let server = Server::start().await;
     let mut client = connect(&server).await;
-    let nobody = LeaderRequest { name: "e".into() };
+    let leader_request = LeaderRequest { name: "e".into() };
     let (observe, mut requests) = open(&mut client, OBSERVE);
-    requests.send_data(frames::encode(&nobody), true).unwrap();
+    requests
+        .send_data(frames::encode(&leader_request), true)
+        .unwrap();
     let (idle, mut requests) = open(&mut client, WatchRequest::PATH);
     // Without watchers, this request gets no response.
     let progress = frames::encode(&progress_request());
@@ -192,13 +200,13 @@ async fn only_a_client_that_has_sent_no_request_gets_headers_before_a_message() 
 }
 
 #[tokio::test]
-async fn a_stop_resets_a_watch_after_the_responses_that_await_the_window() {
+async fn shutdown_resets_a_watch_after_sending_flow_controlled_responses() {
     const PUTS: usize = 5;
     let options = ServiceOptions {
         election_timeout: DEADLINE,
         ..service_options()
     };
-    let server = Server::with(options, server_options()).await;
+    let server = Server::with_options(options, server_options()).await;
     let writer = server.client().await;
     let mut client = connect(&server).await;
     let (response, mut requests) = open(&mut client, WatchRequest::PATH);
@@ -238,7 +246,7 @@ async fn a_half_closed_watch_stays_open_without_watchers() {
     writer.call(request::compaction(3)).await.unwrap();
     let mut client = connect(&server).await;
     let (response, mut requests) = open(&mut client, WatchRequest::PATH);
-    let compacted = request::create(request::watch("k", "", 1));
+    let compacted = request::create_watch(request::watch("k", "", 1));
     requests
         .send_data(frames::encode(&compacted), true)
         .unwrap();
@@ -262,15 +270,16 @@ async fn the_client_library_opens_streams_that_get_no_headers() {
     let (server, writer) = Server::with_client().await;
     let client = library_client(&server);
     let progress = progress_request().encode_to_vec();
-    let mut call = client
+    let mut stream = client
         .duplex(WatchRequest::PATH, progress.into())
         .await
         .unwrap();
-    call.requests
+    stream
+        .requests
         .send(&watch("k").encode_to_vec())
         .await
         .unwrap();
-    let created: Option<WatchResponse> = call.responses.next().await.unwrap();
+    let created: Option<WatchResponse> = stream.responses.next().await.unwrap();
     assert!(created.unwrap().created);
 
     let election = LeaderRequest { name: "e".into() }.encode_to_vec();
@@ -281,8 +290,9 @@ async fn the_client_library_opens_streams_that_get_no_headers() {
         lease: 1,
         value: "me".into(),
     };
-    let won = writer.call_at::<_, CampaignResponse>("v3electionpb.Election/Campaign", campaign);
-    won.await.unwrap();
+    let campaign_rpc =
+        writer.call_method::<_, CampaignResponse>("v3electionpb.Election/Campaign", campaign);
+    campaign_rpc.await.unwrap();
     let leader: Option<LeaderResponse> = leaders.next().await.unwrap();
     assert_eq!(leader.unwrap().kv.unwrap().value, "me");
     server.stop().await;
@@ -296,15 +306,15 @@ async fn the_client_library_keeps_a_connection_with_many_unread_small_frames() {
     let server = Server::start().await;
     let client = library_client(&server);
     let create = watch("k").encode_to_vec();
-    let mut call = client
+    let mut stream = client
         .duplex(WatchRequest::PATH, create.clone().into())
         .await
         .unwrap();
     for _ in 1..WATCHERS {
-        call.requests.send(&create).await.unwrap();
+        stream.requests.send(&create).await.unwrap();
     }
     let mut next = async || -> WatchResponse {
-        let next = timeout(DEADLINE, call.responses.next()).await;
+        let next = timeout(DEADLINE, stream.responses.next()).await;
         next.unwrap().unwrap().unwrap()
     };
     for _ in 0..WATCHERS {

@@ -15,8 +15,8 @@ use tonic::Code;
 
 use super::{
     Server,
-    backend::{CLUSTER, MEMBER, REQUEST_MAX, TERM},
-    refusal, server_options, service_options,
+    backend::{CLUSTER, MAX_REQUEST_BYTES, MEMBER, TERM},
+    rejection, server_options, service_options,
 };
 
 fn header_at(revision: i64) -> Option<ResponseHeader> {
@@ -69,11 +69,11 @@ async fn only_serializable_reads_work_without_a_quorum() {
         failure: vec![op(failure)],
         ..Default::default()
     };
-    let both = txn(serializable.clone(), serializable.clone());
-    client.call(both).await.unwrap();
+    let both_serializable = txn(serializable.clone(), serializable.clone());
+    client.call(both_serializable).await.unwrap();
     assert_eq!(reads(), 1);
-    let one = txn(serializable, request::get("a"));
-    client.call(one).await.unwrap();
+    let one_linearizable = txn(serializable, request::get("a"));
+    client.call(one_linearizable).await.unwrap();
     assert_eq!(reads(), 2);
     server.stop().await;
 }
@@ -125,13 +125,13 @@ async fn a_physical_compaction_returns_after_the_rows_are_deleted() {
         3
     );
 
-    let again = client.call(compaction).await;
-    assert_eq!(refusal(again).0, Code::OutOfRange);
+    let repeated = client.call(compaction).await;
+    assert_eq!(rejection(repeated).0, Code::OutOfRange);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn invalid_requests_get_etcd_s_errors() {
+async fn errors_for_invalid_requests_match_etcd() {
     let (server, client) = Server::with_client().await;
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
@@ -141,41 +141,41 @@ async fn invalid_requests_get_etcd_s_errors() {
     let put = |request: PutRequest| client.call(request);
     let txn = |success: Vec<RequestOp>| client.call(request::txn(success));
 
-    let empty = refusal(range(request::get("")).await);
+    let empty_key_error = rejection(range(request::get("")).await);
     assert_eq!(
-        empty,
+        empty_key_error,
         (
             Code::InvalidArgument,
             "etcdserver: key is not provided".into()
         )
     );
-    assert_eq!(refusal(put(request::put("", "v")).await), empty);
-    let nothing = DeleteRangeRequest::default();
-    assert_eq!(refusal(client.call(nothing).await), empty);
+    assert_eq!(rejection(put(request::put("", "v")).await), empty_key_error);
+    let empty_delete = DeleteRangeRequest::default();
+    assert_eq!(rejection(client.call(empty_delete).await), empty_key_error);
 
-    let at = |revision| request::get_at("a", revision);
-    let sorted = RangeRequest {
+    let get_at = |revision| request::get_at("a", revision);
+    let invalid_sort = RangeRequest {
         sort_target: 9,
         ..request::get("a")
     };
     let cases = [
         (
-            refusal(range(at(99)).await),
+            rejection(range(get_at(99)).await),
             Code::OutOfRange,
             "etcdserver: mvcc: required revision is a future revision",
         ),
         (
-            refusal(range(at(2)).await),
+            rejection(range(get_at(2)).await),
             Code::OutOfRange,
             "etcdserver: mvcc: required revision has been compacted",
         ),
         (
-            refusal(range(sorted).await),
+            rejection(range(invalid_sort).await),
             Code::InvalidArgument,
             "etcdserver: invalid sort option",
         ),
         (
-            refusal(
+            rejection(
                 put(PutRequest {
                     ignore_value: true,
                     ..request::put("a", "v")
@@ -186,7 +186,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: value is provided",
         ),
         (
-            refusal(
+            rejection(
                 put(PutRequest {
                     ignore_lease: true,
                     lease: 5,
@@ -198,7 +198,7 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: lease is provided",
         ),
         (
-            refusal(
+            rejection(
                 put(PutRequest {
                     ignore_value: true,
                     ..request::put("new", "")
@@ -209,40 +209,40 @@ async fn invalid_requests_get_etcd_s_errors() {
             "etcdserver: key not found",
         ),
         (
-            refusal(put(request::leased_put("a", "v", 5)).await),
+            rejection(put(request::leased_put("a", "v", 5)).await),
             Code::NotFound,
             "etcdserver: requested lease not found",
         ),
         (
-            refusal(txn(vec![op(request::get("a")); 5]).await),
+            rejection(txn(vec![op(request::get("a")); 5]).await),
             Code::InvalidArgument,
             "etcdserver: too many operations in txn request",
         ),
         (
-            refusal(txn(vec![op(request::put("a", "")); 2]).await),
+            rejection(txn(vec![op(request::put("a", "")); 2]).await),
             Code::InvalidArgument,
             "etcdserver: duplicate key given in txn request",
         ),
         (
-            refusal(txn(vec![RequestOp { request: None }]).await),
+            rejection(txn(vec![RequestOp { request: None }]).await),
             Code::InvalidArgument,
             "etcdserver: key not found",
         ),
         (
-            refusal(client.put("a", &"x".repeat(REQUEST_MAX)).await),
+            rejection(client.put("a", &"x".repeat(MAX_REQUEST_BYTES)).await),
             Code::InvalidArgument,
             "etcdserver: request is too large",
         ),
     ];
-    for (refused, code, text) in cases {
-        assert_eq!(refused, (code, text.to_string()));
+    for (rejection, code, text) in cases {
+        assert_eq!(rejection, (code, text.to_string()));
     }
     server.stop().await;
 }
 
 /// Members up to 3.6 handle such a transaction differently once it is in the log.
 #[tokio::test]
-async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed() {
+async fn a_txn_that_reads_an_unavailable_revision_is_rejected_before_it_is_proposed() {
     let (server, client) = Server::with_client().await;
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
@@ -256,7 +256,7 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
         ]);
         client.call(request)
     };
-    let proposed = server.member.status_applied();
+    let applied_before = server.member.applied_index();
     for (revision, text) in [
         (2, "etcdserver: mvcc: required revision has been compacted"),
         (
@@ -264,10 +264,10 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
             "etcdserver: mvcc: required revision is a future revision",
         ),
     ] {
-        let refused = refusal(write_and_read(revision).await);
-        assert_eq!(refused, (Code::OutOfRange, text.to_string()));
+        let rejection = rejection(write_and_read(revision).await);
+        assert_eq!(rejection, (Code::OutOfRange, text.to_string()));
     }
-    assert_eq!(server.member.status_applied(), proposed);
+    assert_eq!(server.member.applied_index(), applied_before);
     let response = write_and_read(3).await.unwrap();
     assert_eq!(response.header, header_at(5));
     server.stop().await;
@@ -277,32 +277,32 @@ async fn a_transaction_that_cannot_read_history_is_refused_before_it_is_proposed
 async fn a_full_store_raises_one_alarm_and_still_allows_reads_and_deletes() {
     let mut options = service_options();
     options.quota = Quota::new(1);
-    let server = Server::with(options, server_options()).await;
+    let server = Server::with_options(options, server_options()).await;
     let client = server.client().await;
     let no_space = (
         Code::ResourceExhausted,
         "etcdserver: mvcc: database space exceeded".to_string(),
     );
-    let before = server.member.status_applied();
-    assert_eq!(refusal(client.put("a", "1").await), no_space);
-    assert_eq!(refusal(client.put("a", "1").await), no_space);
+    let before = server.member.applied_index();
+    assert_eq!(rejection(client.put("a", "1").await), no_space);
+    assert_eq!(rejection(client.put("a", "1").await), no_space);
     assert_eq!(
-        server.member.status_applied(),
+        server.member.applied_index(),
         before + 1,
         "one alarm was proposed"
     );
 
     let alarms = client.call(AlarmRequest::default()).await.unwrap();
-    let raised = AlarmMember {
+    let nospace_alarm = AlarmMember {
         member_id: MEMBER.0,
         alarm: 1,
     };
-    assert_eq!(alarms.alarms, [raised]);
+    assert_eq!(alarms.alarms, [nospace_alarm]);
     assert_eq!(client.get("a").await.unwrap().count, 0);
     client.call(request::delete("a", "")).await.unwrap();
 
     let disarm = request::alarm(AlarmAction::Deactivate, MEMBER.0, AlarmType::Nospace);
     let disarmed = client.call(disarm).await.unwrap();
-    assert_eq!(disarmed.alarms, [raised]);
+    assert_eq!(disarmed.alarms, [nospace_alarm]);
     server.stop().await;
 }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Client, Server, refusal};
+use super::{Client, Server, rejection};
 
 const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 
@@ -47,7 +47,7 @@ async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
     let granted = client.grant(-3, 9_000_000_000).await.unwrap();
     assert_eq!((granted.id, granted.ttl), (-3, 9_000_000_000));
     assert_eq!(
-        refusal(client.grant(-3, 10).await),
+        rejection(client.grant(-3, 10).await),
         (
             Code::FailedPrecondition,
             "etcdserver: lease already exists".into()
@@ -55,7 +55,7 @@ async fn a_lease_gets_at_least_the_minimum_ttl_and_an_id() {
     );
     // Permission is checked before existence.
     assert_eq!(
-        refusal(client.grant(-3, 9_000_000_001).await),
+        rejection(client.grant(-3, 9_000_000_001).await),
         (Code::OutOfRange, "etcdserver: too large lease TTL".into())
     );
     server.stop().await;
@@ -96,22 +96,22 @@ async fn a_revoked_lease_deletes_its_keys() {
         Code::NotFound,
         "etcdserver: requested lease not found".to_string(),
     );
-    assert_eq!(refusal(client.revoke(5).await), not_found);
-    assert_eq!(refusal(client.attach("a", 5).await), not_found);
+    assert_eq!(rejection(client.revoke(5).await), not_found);
+    assert_eq!(rejection(client.attach("a", 5).await), not_found);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn renewals_are_answered_in_order_even_for_unknown_leases() {
+async fn keep_alive_responses_arrive_in_order_even_for_unknown_leases() {
     let (server, client) = Server::with_client().await;
     client.grant(5, 100).await.unwrap();
-    let (requests, sent) = mpsc::unbounded_channel();
-    let keep = |id| requests.send(LeaseKeepAliveRequest { id }).unwrap();
-    keep(5);
-    keep(6);
-    let sent = UnboundedReceiverStream::new(sent);
+    let (requests, request_rx) = mpsc::unbounded_channel();
+    let keep_alive = |id| requests.send(LeaseKeepAliveRequest { id }).unwrap();
+    keep_alive(5);
+    keep_alive(6);
+    let request_stream = UnboundedReceiverStream::new(request_rx);
     let mut renewals = client
-        .open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, sent)
+        .open_stream::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, request_stream)
         .await
         .unwrap();
     let mut next = async || {
@@ -122,7 +122,7 @@ async fn renewals_are_answered_in_order_even_for_unknown_leases() {
     assert_eq!(next().await, Some((6, 0, 1)));
     assert!(next().now_or_never().is_none(), "nothing unasked");
     client.put("k", "v").await.unwrap();
-    keep(5);
+    keep_alive(5);
     assert_eq!(next().await, Some((5, 100, 2)));
     // The client sends no more requests.
     drop(requests);
@@ -135,17 +135,17 @@ async fn a_shutdown_closes_a_renewal_stream_between_renewals() {
     let (server, client) = Server::with_client().await;
     client.grant(5, 100).await.unwrap();
     let requests = stream::iter([LeaseKeepAliveRequest { id: 5 }]).chain(stream::pending());
-    let renewals = client.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
+    let renewals = client.open_stream::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
     let mut renewals = renewals.await.unwrap();
     server.stop.cancel();
     assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 100);
     let closed = renewals.message().await.unwrap_err();
-    assert!(super::is_reset_by_stop(&closed), "{closed:?}");
+    assert!(super::is_shutdown_reset(&closed), "{closed:?}");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_renewal_stream_ends_with_the_error_of_the_leader() {
+async fn a_keep_alive_stream_fails_with_the_leader_error() {
     let (server, client) = Server::with_client().await;
     server
         .member
@@ -153,13 +153,13 @@ async fn a_renewal_stream_ends_with_the_error_of_the_leader() {
         .lock()
         .push_back(MemberError::NoLeader);
     let requests = stream::iter([LeaseKeepAliveRequest { id: 5 }]);
-    let renewals = client.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
+    let renewals = client.open_stream::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
     let outcome = match renewals.await {
         Ok(mut renewals) => renewals.message().await,
         Err(status) => Err(status),
     };
     let no_leader = (Code::Unavailable, "etcdserver: no leader".into());
-    assert_eq!(refusal(outcome), no_leader);
+    assert_eq!(rejection(outcome), no_leader);
     server.stop().await;
 }
 
@@ -167,23 +167,23 @@ async fn a_renewal_stream_ends_with_the_error_of_the_leader() {
 async fn a_lease_is_renewed_only_for_users_who_may_write_its_keys() {
     let server = Server::with_users("simple").await;
     let token = async |user| server.log_in(user, user).await.unwrap().token.unwrap();
-    let u = token("u").await;
-    let root = token("root").await;
-    let nobody = server.client().await;
-    let u = nobody.with("token", &u);
-    let root = nobody.with("token", &root);
+    let user_token = token("u").await;
+    let root_token = token("root").await;
+    let anonymous = server.client().await;
+    let user = anonymous.with_metadata("token", &user_token);
+    let root = anonymous.with_metadata("token", &root_token);
     for (id, key) in [(5, "w"), (6, "r")] {
         root.grant(id, 100).await.unwrap();
         root.attach(key, id).await.unwrap();
     }
     for (client, id, outcome) in [
-        (&u, 5, Ok(100)),
-        (&u, 6, Err("etcdserver: permission denied")),
-        (&nobody, 5, Err("etcdserver: user name is empty")),
+        (&user, 5, Ok(100)),
+        (&user, 6, Err("etcdserver: permission denied")),
+        (&anonymous, 5, Err("etcdserver: user name is empty")),
         (&root, 6, Ok(100)),
     ] {
         let requests = stream::iter([LeaseKeepAliveRequest { id }]);
-        let renewals = client.open::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
+        let renewals = client.open_stream::<_, LeaseKeepAliveResponse>(KEEP_ALIVE, requests);
         let renewed = match renewals.await {
             Ok(mut renewals) => renewals.message().await,
             Err(status) => Err(status),

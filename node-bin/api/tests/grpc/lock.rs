@@ -8,7 +8,7 @@ use testkit::{request, wait};
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Status};
 
-use super::{Client, Server, refusal};
+use super::{Client, Server, rejection};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -20,11 +20,11 @@ impl Client {
 
     async fn unlock(&self, key: &str) -> Result<UnlockResponse, Status> {
         let key = key.to_string().into();
-        self.call_at("v3lockpb.Lock/Unlock", UnlockRequest { key })
+        self.call_method("v3lockpb.Lock/Unlock", UnlockRequest { key })
             .await
     }
 
-    /// Requests a lock that another lease holds. Returns once the request waits.
+    /// Requests a lock that another lease holds. Returns once the request is waiting.
     async fn wait_for_lock(
         &self,
         name: &'static str,
@@ -32,13 +32,13 @@ impl Client {
     ) -> JoinHandle<Result<LockResponse, Status>> {
         let client = self.clone();
         let waiting = tokio::spawn(async move { client.lock(name, lease).await });
-        self.until_exists(&format!("{name}/{lease:x}"), true).await;
+        self.wait_for_key(&format!("{name}/{lease:x}"), true).await;
         assert!(!waiting.is_finished());
         waiting
     }
 
     /// Waits until a key exists, or until it does not.
-    pub(crate) async fn until_exists(&self, key: &str, exists: bool) {
+    pub(crate) async fn wait_for_key(&self, key: &str, exists: bool) {
         let has_changed = || async { (self.get(key).await.unwrap().count == 1) == exists };
         wait::until_async(key, has_changed).await;
     }
@@ -53,77 +53,81 @@ pub(crate) async fn with_two_leases() -> (Server, Client) {
 }
 
 #[tokio::test]
-async fn a_released_lock_goes_to_the_next_caller() {
+async fn a_released_lock_goes_to_the_next_waiter() {
     let (server, client) = Server::with_client().await;
     client.grant(0x1f, 100).await.unwrap();
     client.grant(-2, 100).await.unwrap();
     let first = client.lock("l", 0x1f).await.unwrap();
     assert_eq!(first.key, "l/1f");
     assert_eq!(client.lock("l", 0x1f).await.unwrap().key, "l/1f");
-    let next = client.clone();
-    let next = tokio::spawn(async move { next.lock("l", -2).await });
-    client.until_exists("l/-2", true).await;
-    let given_up = client.unlock("l/1f").await.unwrap().header.unwrap();
-    let second = timeout(DEADLINE, next).await.unwrap().unwrap().unwrap();
+    let second_client = client.clone();
+    let second_lock = tokio::spawn(async move { second_client.lock("l", -2).await });
+    client.wait_for_key("l/-2", true).await;
+    let unlock_header = client.unlock("l/1f").await.unwrap().header.unwrap();
+    let second = timeout(DEADLINE, second_lock)
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap();
     assert_eq!(second.key, "l/-2");
-    assert!(second.header.unwrap().revision >= given_up.revision);
+    assert!(second.header.unwrap().revision >= unlock_header.revision);
     client.unlock("l/1f").await.unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_cancelled_lock_call_deletes_its_key() {
+async fn a_cancelled_lock_request_deletes_its_key() {
     let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     client.wait_for_lock("l", 2).await.abort();
-    client.until_exists("l/2", false).await;
+    client.wait_for_key("l/2", false).await;
     assert_eq!(client.get("l/1").await.unwrap().count, 1);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_caller_whose_lease_expired_gets_no_lock() {
+async fn a_waiter_whose_lease_expired_gets_no_lock() {
     let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     let waiting = client.wait_for_lock("l", 2).await;
     client.revoke(2).await.unwrap();
     client.unlock("l/1").await.unwrap();
-    let refused = timeout(DEADLINE, waiting).await.unwrap().unwrap();
+    let result = timeout(DEADLINE, waiting).await.unwrap().unwrap();
     let expired = (Code::Unknown, "mutex: session is expired".to_string());
-    assert_eq!(refusal(refused), expired);
+    assert_eq!(rejection(result), expired);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_stopping_member_keeps_the_keys_of_waiting_callers() {
+async fn a_stopping_member_retains_the_keys_of_lock_waiters() {
     let (server, client) = with_two_leases().await;
     client.lock("l", 1).await.unwrap();
     let waiting = client.wait_for_lock("l", 2).await;
     let member = server.member.clone();
     server.stop().await;
     let stopped = (Code::Unavailable, "etcdserver: server stopped".to_string());
-    assert_eq!(refusal(waiting.await.unwrap()), stopped);
-    let place = member.reader().range(&request::get("l/2")).unwrap();
-    assert_eq!(place.count, 1);
+    assert_eq!(rejection(waiting.await.unwrap()), stopped);
+    let waiter_key = member.reader().range(&request::get("l/2")).unwrap();
+    assert_eq!(waiter_key.count, 1);
 }
 
 #[tokio::test]
-async fn errors_have_texts_but_no_code() {
+async fn lock_errors_have_a_message_and_code_unknown() {
     let (server, client) = Server::with_client().await;
     let unknown = |text: &str| (Code::Unknown, text.to_string());
     assert_eq!(
-        refusal(client.lock("l", 9).await),
+        rejection(client.lock("l", 9).await),
         unknown("etcdserver: requested lease not found")
     );
     assert_eq!(
-        refusal(client.unlock("").await),
+        rejection(client.unlock("").await),
         unknown("etcdserver: key is not provided")
     );
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_caller_without_a_lease_gets_one() {
+async fn a_lock_request_without_a_lease_is_granted_one() {
     let (server, client) = Server::with_client().await;
     let locked = client.lock("l", 0).await.unwrap();
     // The lease id that the member generated.

@@ -16,70 +16,85 @@ use testkit::request;
 
 use super::{
     Server,
-    auth::{Credentials, permit, refused, user},
+    auth::{Credentials, add_user, grant_permission, rejected},
 };
 
 #[tokio::test]
-async fn simple_tokens_are_revoked_with_password_user_and_auth() {
+async fn password_change_user_delete_and_auth_disable_revoke_simple_tokens() {
     let server = Server::with_users("simple").await;
     let root = server.log_in("root", "root").await.unwrap();
     let admin = |method: &'static str, request: Vec<u8>| {
         let server = &server;
         let method = format!("etcdserverpb.Auth/{method}");
         let root = root.clone();
-        async move { server.raw(&root, &method, request).await.unwrap() }
+        async move { server.call_raw(&root, &method, request).await.unwrap() }
     };
-    let u = server.log_in("u", "u").await.unwrap();
-    let (prefix, index) = u.token.as_ref().unwrap().split_once('.').unwrap();
+    let user_credentials = server.log_in("u", "u").await.unwrap();
+    let (prefix, index) = user_credentials
+        .token
+        .as_ref()
+        .unwrap()
+        .split_once('.')
+        .unwrap();
     assert_eq!(
         (prefix.len(), index),
-        (16, &*(server.member.status_applied() - 1).to_string())
+        (16, &*(server.member.applied_index() - 1).to_string())
     );
     admin(
         "RoleGrantPermission",
-        permit(Type::Read, "q", "").encode_to_vec(),
+        grant_permission(Type::Read, "q", "").encode_to_vec(),
     )
     .await;
-    assert!(server.get(&u).await.is_ok());
+    assert!(server.get(&user_credentials).await.is_ok());
     let change = AuthUserChangePasswordRequest {
         name: "u".into(),
         password: "new".into(),
         ..Default::default()
     };
     admin("UserChangePassword", change.encode_to_vec()).await;
-    assert_eq!(server.get(&u).await, refused(InvalidAuthToken));
+    assert_eq!(
+        server.get(&user_credentials).await,
+        rejected(InvalidAuthToken)
+    );
     assert_eq!(server.log_in("u", "u").await.err(), Some(AuthFailed.into()));
 
-    let u = server.log_in("u", "new").await.unwrap();
-    assert!(server.get(&u).await.is_ok());
+    let user_credentials = server.log_in("u", "new").await.unwrap();
+    assert!(server.get(&user_credentials).await.is_ok());
     admin(
         "UserDelete",
         AuthUserDeleteRequest { name: "u".into() }.encode_to_vec(),
     )
     .await;
-    assert_eq!(server.get(&u).await, refused(InvalidAuthToken));
+    assert_eq!(
+        server.get(&user_credentials).await,
+        rejected(InvalidAuthToken)
+    );
 
     admin("AuthDisable", vec![]).await;
     // Tokens are not checked while auth is off.
-    assert!(server.get(&u).await.is_ok());
+    assert!(server.get(&user_credentials).await.is_ok());
     server
-        .by(&u, "etcdserverpb.Auth/AuthEnable", AuthEnableRequest {})
+        .call_as(
+            &user_credentials,
+            "etcdserverpb.Auth/AuthEnable",
+            AuthEnableRequest {},
+        )
         .await
         .unwrap();
-    assert_eq!(server.get(&root).await, refused(InvalidAuthToken));
+    assert_eq!(server.get(&root).await, rejected(InvalidAuthToken));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_token_with_a_future_index_is_refused_at_once() {
+async fn a_token_with_a_future_index_is_rejected_immediately() {
     let server = Server::with_users("simple").await;
     let reads = server.member.reads.load(SeqCst);
     let client = Credentials {
         token: Some("aaa.99999999".into()),
         common_name: None,
     };
-    let put = server.by(&client, "etcdserverpb.KV/Put", request::put("w", ""));
-    assert_eq!(put.now_or_never(), Some(refused(InvalidAuthToken)));
+    let put = server.call_as(&client, "etcdserverpb.KV/Put", request::put("w", ""));
+    assert_eq!(put.now_or_never(), Some(rejected(InvalidAuthToken)));
     assert_eq!(server.member.reads.load(SeqCst), reads + 1);
     server.stop().await;
 }
@@ -91,25 +106,32 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
         "/../member/auth/tests/fixtures/jwt/ec256.pem"
     );
     let server = Server::with_users(&format!("jwt,sign-method=ES256,priv-key={key}")).await;
-    let u = server.log_in("u", "u").await;
+    let user_credentials = server.log_in("u", "u").await;
     let root = server.log_in("root", "root").await;
-    let u = u.unwrap();
+    let user_credentials = user_credentials.unwrap();
     let root = root.unwrap();
-    let put = |client| server.by(client, "etcdserverpb.KV/Put", request::put("w", ""));
-    assert!(server.get(&u).await.is_ok() && put(&u).await.is_ok());
+    let put = |client| server.call_as(client, "etcdserverpb.KV/Put", request::put("w", ""));
+    assert!(server.get(&user_credentials).await.is_ok() && put(&user_credentials).await.is_ok());
     let role = AuthRoleAddRequest {
         name: "more".into(),
     };
     server
-        .by(&root, "etcdserverpb.Auth/RoleAdd", role)
+        .call_as(&root, "etcdserverpb.Auth/RoleAdd", role)
         .await
         .unwrap();
-    assert_eq!(server.get(&u).await, refused(AuthOldRevision));
-    assert_eq!(put(&u).await, refused(AuthOldRevision));
+    assert_eq!(
+        server.get(&user_credentials).await,
+        rejected(AuthOldRevision)
+    );
+    assert_eq!(put(&user_credentials).await, rejected(AuthOldRevision));
     // These methods need a user or an administrator, but no permission for a key.
-    let status = server.by(&u, "etcdserverpb.Maintenance/Status", StatusRequest {});
+    let status = server.call_as(
+        &user_credentials,
+        "etcdserverpb.Maintenance/Status",
+        StatusRequest {},
+    );
     assert!(status.await.is_ok());
-    let list = server.by(&root, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
+    let list = server.call_as(&root, "etcdserverpb.Auth/UserList", AuthUserListRequest {});
     assert!(list.await.is_ok());
     assert!(
         server
@@ -121,47 +143,52 @@ async fn signed_tokens_are_valid_until_the_auth_revision_changes() {
 }
 
 #[tokio::test]
-async fn authentication_errors_are_those_of_etcd() {
+async fn authentication_errors_match_etcd() {
     let server = Server::start().await;
-    let failed = |outcome: Result<Credentials, ServerError>| outcome.err().unwrap().to_string();
-    let off = failed(server.log_in("u", "u").await);
-    assert_eq!(off, "etcdserver: authentication is not enabled");
+    let error_message =
+        |outcome: Result<Credentials, ServerError>| outcome.err().unwrap().to_string();
+    let not_enabled = error_message(server.log_in("u", "u").await);
+    assert_eq!(not_enabled, "etcdserver: authentication is not enabled");
     server.stop().await;
 
     let server = Server::with_users("simple").await;
     let root = server.log_in("root", "root").await.unwrap();
-    let certified = AuthUserAddRequest {
+    let no_password_user = AuthUserAddRequest {
         options: Some(UserAddOptions { no_password: true }),
         ..request::add_user("cert", "left out")
     };
     server
-        .by(&root, "etcdserverpb.Auth/UserAdd", certified)
+        .call_as(&root, "etcdserverpb.Auth/UserAdd", no_password_user)
         .await
         .unwrap();
-    let wrong = "etcdserver: authentication failed, invalid user ID or password";
+    let auth_failed = "etcdserver: authentication failed, invalid user ID or password";
     for (name, password, text) in [
-        ("u", "x", wrong),
-        ("u", "", wrong),
-        ("nobody", "x", wrong),
+        ("u", "x", auth_failed),
+        ("u", "", auth_failed),
+        ("nobody", "x", auth_failed),
         (
             "cert",
             "x",
             "auth: authentication failed, password was given for no password user",
         ),
     ] {
-        assert_eq!(failed(server.log_in(name, password).await), text, "{name}");
+        assert_eq!(
+            error_message(server.log_in(name, password).await),
+            text,
+            "{name}"
+        );
     }
     server.stop().await;
 
     let server = Server::with_users("").await;
     assert_eq!(
-        failed(server.log_in("u", "u").await),
+        error_message(server.log_in("u", "u").await),
         "auth: invalid auth options"
     );
     server.stop().await;
 }
 
-/// Members of 3.4 ignore the hash and would store the hash of an empty password.
+/// Members running 3.4 ignore the hash and would store the hash of an empty password.
 #[tokio::test]
 async fn passwords_are_in_the_log_only_for_old_members() {
     for (version, logged) in [(None, false), (Some("3.4.0"), true), (Some("3.6.0"), false)] {
@@ -170,10 +197,10 @@ async fn passwords_are_in_the_log_only_for_old_members() {
             server.member.set_cluster_version(version);
         }
         server
-            .by(
+            .call_as(
                 &Credentials::default(),
                 "etcdserverpb.Auth/UserAdd",
-                user("secret"),
+                add_user("secret"),
             )
             .await
             .unwrap();

@@ -10,12 +10,12 @@ mod election;
 mod eviction;
 mod framing;
 mod kv;
+mod large_responses;
 mod lease;
 mod lock;
 mod login;
 mod maintenance;
 mod metrics;
-mod pieces;
 mod rules;
 mod security;
 mod server;
@@ -34,11 +34,11 @@ use kvstore::{
 };
 use node_admission::in_flight::{InFlight, InFlightOptions};
 use node_api::{
-    client_port::{Endpoint, Security, ServerOptions, serve_within},
+    client_port::{Endpoint, Security, ServerOptions, serve_with_budget},
     grpc::{
         methods::METHODS,
         metrics::GrpcMetrics,
-        record::SlowAfter,
+        record::SlowThresholds,
         services::{ServiceOptions, Services},
     },
     http::gateway,
@@ -55,7 +55,7 @@ use tonic::{
     transport::{Channel, Endpoint as ChannelEndpoint},
 };
 
-use backend::{REQUEST_MAX, TestMember};
+use backend::{MAX_REQUEST_BYTES, TestMember};
 use transport_http::{ConnectionLimit, HandshakeFailures, SharedRecorder};
 
 /// Largest request message of the test server, in bytes.
@@ -80,9 +80,9 @@ struct Server {
 fn service_options() -> ServiceOptions {
     ServiceOptions {
         receive_max: RECEIVE_MAX,
-        slow: SlowAfter::NEVER,
+        slow: SlowThresholds::NEVER,
         election_timeout: Duration::from_millis(10),
-        request_bytes_max: REQUEST_MAX as u64,
+        request_bytes_max: MAX_REQUEST_BYTES as u64,
         watch_progress_interval: Duration::from_millis(50),
         txn_ops_max: 4,
         quota: Quota::new(0),
@@ -99,33 +99,37 @@ fn server_options() -> ServerOptions {
 
 impl Server {
     async fn start() -> Server {
-        Server::with(service_options(), server_options()).await
+        Server::with_options(service_options(), server_options()).await
     }
 
-    async fn with(services: ServiceOptions, options: ServerOptions) -> Server {
-        Server::issuing("simple", services, options).await
+    async fn with_options(services: ServiceOptions, options: ServerOptions) -> Server {
+        Server::with_auth_token("simple", services, options).await
     }
 
-    /// `tokens` is the value of `--auth-token`.
-    async fn issuing(tokens: &str, services: ServiceOptions, options: ServerOptions) -> Server {
-        Server::budgeted(tokens, services, options, InFlightOptions::default()).await
+    /// `auth_token` is the value of `--auth-token`.
+    async fn with_auth_token(
+        auth_token: &str,
+        services: ServiceOptions,
+        options: ServerOptions,
+    ) -> Server {
+        Server::with_budget(auth_token, services, options, InFlightOptions::default()).await
     }
 
-    async fn budgeted(
-        tokens: &str,
+    async fn with_budget(
+        auth_token: &str,
         services: ServiceOptions,
         options: ServerOptions,
         budget: InFlightOptions,
     ) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let member = |recorder| TestMember::with(recorder, tokens);
+        let member = |recorder| TestMember::with_recorder(recorder, auth_token);
         let listener = PeerListener::Socket(listener.into());
-        let server = Server::on(listener, member, (services, options), budget);
+        let server = Server::with_listener(listener, member, (services, options), budget);
         Server { address, ..server }
     }
 
-    fn on(
+    fn with_listener(
         listener: PeerListener,
         member: impl FnOnce(SharedRecorder) -> Arc<TestMember>,
         (services, options): (ServiceOptions, ServerOptions),
@@ -156,8 +160,9 @@ impl Server {
                 .route("/medium", get(|| async { vec![b'm'; MEDIUM_BYTES] }))
                 .route("/large", get(|| async { vec![0_u8; LARGE_BYTES] })),
         };
-        let served = serve_within(in_flight.clone(), listener, endpoint, options, stop.clone());
-        let task = tokio::spawn(served);
+        let serve_future =
+            serve_with_budget(in_flight.clone(), listener, endpoint, options, stop.clone());
+        let task = tokio::spawn(serve_future);
         Server {
             member,
             services,
@@ -202,19 +207,19 @@ struct Client {
 }
 
 impl Client {
-    fn with(&self, key: &'static str, value: &str) -> Client {
+    fn with_metadata(&self, key: &'static str, value: &str) -> Client {
         let mut client = self.clone();
         client.metadata.push((key, value.into()));
         client
     }
 
-    /// Calls the method of this request.
+    /// Sends a unary request to the method that its type belongs to.
     async fn call<Q: Method>(&self, request: Q) -> Result<Q::Response, Status> {
-        self.call_at(&Q::PATH[1..], request).await
+        self.call_method(&Q::PATH[1..], request).await
     }
 
     /// Calls `package.Service/Method`.
-    async fn call_at<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
+    async fn call_method<Q, A>(&self, method: &str, request: Q) -> Result<A, Status>
     where
         Q: Message + Default + 'static,
         A: Message + Default + 'static,
@@ -224,12 +229,12 @@ impl Client {
         client.ready().await.unwrap();
         let path = format!("/{method}").parse().unwrap();
         let codec = tonic_prost::ProstCodec::<Q, A>::default();
-        let answered = client.unary(self.request(request), path, codec).await;
-        answered.map(|response| response.into_inner())
+        let result = client.unary(self.request(request), path, codec).await;
+        result.map(|response| response.into_inner())
     }
 
-    /// Calls a method with a stream of requests. Returns `Err` if it is refused at once.
-    async fn open<Q, A>(
+    /// Starts a streaming RPC. Returns `Err` if it is rejected immediately.
+    async fn open_stream<Q, A>(
         &self,
         method: &str,
         requests: impl Stream<Item = Q> + Send + 'static,
@@ -242,8 +247,8 @@ impl Client {
         client.ready().await.unwrap();
         let path = format!("/{method}").parse().unwrap();
         let codec = tonic_prost::ProstCodec::<Q, A>::default();
-        let opened = client.streaming(self.request(requests), path, codec).await;
-        opened.map(|response| response.into_inner())
+        let result = client.streaming(self.request(requests), path, codec).await;
+        result.map(|response| response.into_inner())
     }
 
     /// A request with the client's metadata.
@@ -265,14 +270,14 @@ impl Client {
 }
 
 /// Whether a stream failed with the reset that a shutdown sends.
-fn is_reset_by_stop(status: &Status) -> bool {
+fn is_shutdown_reset(status: &Status) -> bool {
     let mut causes = std::iter::successors(status.source(), |&error| error.source());
     let reset = causes.find_map(|error| error.downcast_ref::<h2::Error>());
     reset.and_then(h2::Error::reason) == Some(h2::Reason::REFUSED_STREAM)
 }
 
-/// Code and text of a failed call.
-fn refusal<A: std::fmt::Debug>(result: Result<A, Status>) -> (Code, String) {
+/// Returns the code and message of a failed RPC.
+fn rejection<A: std::fmt::Debug>(result: Result<A, Status>) -> (Code, String) {
     let status = result.unwrap_err();
     (status.code(), status.message().to_string())
 }

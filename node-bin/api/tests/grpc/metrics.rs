@@ -1,4 +1,4 @@
-//! The metrics of the server and of its calls, against those of Go's etcd.
+//! Compares the server and gRPC metrics with those of etcd.
 
 use node_api::grpc::{methods::METHODS, metrics::GrpcMetrics};
 use node_config::{FeatureGates, MetricsDetail, version};
@@ -7,8 +7,8 @@ use testkit::scrape::{self, Scrape};
 
 const FIXTURE: &str = include_str!("../../../tests/fixtures/metrics-3.6.16.txt");
 
-/// Registers all metrics of the server and records a value where a label's value is not fixed.
-fn rendered() -> Scrape {
+/// Registers all server metrics, and records a sample for each metric whose label values are not fixed.
+fn render_metrics() -> Scrape {
     let metrics = Metrics::new().unwrap();
     let server = ServerMetrics::register(
         metrics.recorder(),
@@ -21,8 +21,8 @@ fn rendered() -> Scrape {
     Scrape::parse(&metrics.render()).unwrap()
 }
 
-fn is_ours(name: &str) -> bool {
-    const OURS: [&str; 13] = [
+fn is_api_metric(name: &str) -> bool {
+    const API_METRICS: [&str; 13] = [
         "etcd_server_client_requests_total",
         "etcd_server_feature_enabled",
         "etcd_server_go_version",
@@ -37,16 +37,16 @@ fn is_ours(name: &str) -> bool {
         "os_fd_used",
         "etcd_server_version",
     ];
-    OURS.contains(&name) || name.starts_with("grpc_server_") || name.starts_with("process_")
+    API_METRICS.contains(&name) || name.starts_with("grpc_server_") || name.starts_with("process_")
 }
 
 #[test]
-fn metrics_have_etcd_s_names_types_labels_and_buckets() {
+fn metric_names_types_labels_and_buckets_match_etcd() {
     let expected = scrape::parse_families(FIXTURE).unwrap();
-    let ours: Vec<_> = expected
+    let api_families: Vec<_> = expected
         .into_iter()
-        .filter(|family| is_ours(&family.name))
+        .filter(|family| is_api_metric(&family.name))
         .collect();
-    assert_eq!(ours.len(), 12 + 5 + 9);
-    assert_eq!(rendered().differences(&ours), [""; 0]);
+    assert_eq!(api_families.len(), 12 + 5 + 9);
+    assert_eq!(render_metrics().differences(&api_families), [""; 0]);
 }

@@ -1,4 +1,4 @@
-//! Tests of the rules for all calls.
+//! Tests of the rules that apply to all RPCs.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -20,13 +20,13 @@ use tonic::Code;
 use super::{
     RECEIVE_MAX, Server,
     backend::{CLUSTER, MEMBER, TERM, TestMember},
-    refusal, until,
+    rejection, until,
 };
 
-const PUT: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
+const PUT_LABELS: &str = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"";
 
 #[tokio::test]
-async fn server_errors_reach_the_client_with_etcd_s_text() {
+async fn server_error_codes_and_messages_match_etcd() {
     let (server, client) = Server::with_client().await;
     let errors: [(MemberError, Code); 9] = [
         (TooManyRequests, Code::Unknown),
@@ -42,46 +42,46 @@ async fn server_errors_reach_the_client_with_etcd_s_text() {
     for (error, code) in errors {
         let text = error.to_string();
         server.member.failures.lock().extend([error.clone(), error]);
-        assert_eq!(refusal(client.put("a", "1").await), (code, text.clone()));
-        assert_eq!(refusal(client.get("a").await), (code, text));
+        assert_eq!(rejection(client.put("a", "1").await), (code, text.clone()));
+        assert_eq!(rejection(client.get("a").await), (code, text));
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_call_that_requires_a_leader_fails_without_one() {
+async fn an_rpc_that_requires_a_leader_fails_without_one() {
     let (server, client) = Server::with_client().await;
-    let demanding = client.with("hasleader", "true");
-    assert!(demanding.put("a", "1").await.is_ok());
+    let require_leader_client = client.with_metadata("hasleader", "true");
+    assert!(require_leader_client.put("a", "1").await.is_ok());
     server.member.leader.store(0, SeqCst);
     assert_eq!(
-        refusal(demanding.put("a", "1").await),
+        rejection(require_leader_client.put("a", "1").await),
         (Code::Unavailable, "etcdserver: no leader".into())
     );
     assert!(
         client
-            .with("hasleader", "false")
+            .with_metadata("hasleader", "false")
             .put("a", "1")
             .await
             .is_ok()
     );
-    let refused = format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{PUT}}}");
-    assert_eq!(server.metric(&refused), 1.0);
+    let series = format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{PUT_LABELS}}}");
+    assert_eq!(server.metric(&series), 1.0);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_learner_serves_few_methods() {
+async fn a_learner_serves_status_and_serializable_reads_but_rejects_other_rpcs() {
     let (server, client) = Server::with_client().await;
     server.member.learner.store(true, SeqCst);
-    let refused = (
+    let not_supported = (
         Code::FailedPrecondition,
         "etcdserver: rpc not supported for learner".to_string(),
     );
-    assert_eq!(refusal(client.put("a", "1").await), refused);
-    assert_eq!(refusal(client.get("a").await), refused);
+    assert_eq!(rejection(client.put("a", "1").await), not_supported);
+    assert_eq!(rejection(client.get("a").await), not_supported);
     let list = client.call(MemberListRequest::default());
-    assert_eq!(refusal(list.await), refused);
+    assert_eq!(rejection(list.await), not_supported);
 
     let serializable = request::serializable(request::get("a"));
     let range = client.call(serializable).await.unwrap();
@@ -96,14 +96,14 @@ async fn only_requests_have_a_size_limit() {
     let (server, client) = Server::with_client().await;
     let value = Bytes::from(vec![7; RECEIVE_MAX]);
     let put = request::put("a", value);
-    let refused = refusal(
+    let error = rejection(
         client
-            .call_at::<_, RangeResponse>("etcdserverpb.KV/Put", put.clone())
+            .call_method::<_, RangeResponse>("etcdserverpb.KV/Put", put.clone())
             .await,
     );
     let size = prost::Message::encoded_len(&put);
     let text = format!("grpc: received message larger than max ({size} vs. {RECEIVE_MAX})");
-    assert_eq!(refused, (Code::ResourceExhausted, text));
+    assert_eq!(error, (Code::ResourceExhausted, text));
 
     for number in 0..60 {
         client
@@ -119,9 +119,9 @@ async fn only_requests_have_a_size_limit() {
 #[tokio::test]
 async fn unknown_methods_are_unimplemented() {
     let (server, client) = Server::with_client().await;
-    let (code, text) = refusal(
+    let (code, text) = rejection(
         client
-            .call_at::<_, RangeResponse>("a.B/C", RangeRequest::default())
+            .call_method::<_, RangeResponse>("a.B/C", RangeRequest::default())
             .await,
     );
     assert_eq!((code, &*text), (Code::Unimplemented, "unknown service a.B"));
@@ -129,45 +129,45 @@ async fn unknown_methods_are_unimplemented() {
 }
 
 #[tokio::test]
-async fn an_invalid_message_is_refused() {
+async fn an_invalid_message_is_rejected() {
     let (server, client) = Server::with_client().await;
     // A key whose announced length exceeds the message.
     #[derive(Clone, PartialEq, prost::Message)]
-    struct Wrong {
+    struct MalformedPut {
         #[prost(uint64, tag = "1")]
         key: u64,
     }
-    let refused = refusal(
+    let error = rejection(
         client
-            .call_at::<_, RangeResponse>("etcdserverpb.KV/Put", Wrong { key: 1 })
+            .call_method::<_, RangeResponse>("etcdserverpb.KV/Put", MalformedPut { key: 1 })
             .await,
     );
-    assert_eq!(refused.0, Code::Internal);
+    assert_eq!(error.0, Code::Internal);
     assert!(
-        refused.1.starts_with("grpc: error unmarshalling request: "),
+        error.1.starts_with("grpc: error unmarshalling request: "),
         "{}",
-        refused.1
+        error.1
     );
     server.stop().await;
 }
 
 #[tokio::test]
-async fn calls_are_counted_by_method_code_and_client() {
+async fn rpcs_are_counted_by_method_code_and_client() {
     let (server, client) = Server::with_client().await;
     client.put("a", "1").await.unwrap();
     client.put("", "1").await.unwrap_err();
     let handled = |code: &str| {
         server.metric(&format!(
-            "grpc_server_handled_total{{grpc_code=\"{code}\",{PUT}}}"
+            "grpc_server_handled_total{{grpc_code=\"{code}\",{PUT_LABELS}}}"
         ))
     };
     assert_eq!((handled("OK"), handled("InvalidArgument")), (1.0, 1.0));
     assert_eq!(
-        server.metric(&format!("grpc_server_started_total{{{PUT}}}")),
+        server.metric(&format!("grpc_server_started_total{{{PUT_LABELS}}}")),
         2.0
     );
     assert_eq!(
-        server.metric(&format!("grpc_server_msg_sent_total{{{PUT}}}")),
+        server.metric(&format!("grpc_server_msg_sent_total{{{PUT_LABELS}}}")),
         1.0
     );
     assert_eq!(
@@ -178,21 +178,21 @@ async fn calls_are_counted_by_method_code_and_client() {
     let requests = "etcd_server_client_requests_total{client_api_version=\"3.6\",type=\"unary\"}";
     assert_eq!(server.metric(requests), 2.0);
 
-    // A client that disconnects cancels its call.
+    // A client that disconnects cancels its RPC.
     server
         .member
         .gate
         .forget_permits(tokio::sync::Semaphore::MAX_PERMITS);
-    let waits = tokio::spawn(async move { client.put("b", "1").await });
+    let blocked_put = tokio::spawn(async move { client.put("b", "1").await });
     until(|| server.member.waiting() == 1).await;
-    waits.abort();
+    blocked_put.abort();
     until(|| server.member.waiting() == 0).await;
     assert_eq!(handled("Canceled"), 1.0);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_revision_that_is_already_set_is_kept() {
+async fn filling_a_header_preserves_an_existing_revision() {
     let member = TestMember::new();
     let mut header = Some(ResponseHeader {
         revision: 7,
@@ -221,7 +221,7 @@ async fn a_fault_keeps_its_code_when_a_prefix_limit_waits_for_the_leader() {
     let limits = PrefixLimits::new(&config, &server.metrics.recorder()).unwrap();
     server.services.prefix_limits.get_or_init(|| limits);
     client.put("a1", "v").await.unwrap();
-    let fault = MemberError::from(raft_node::Trouble::DiskStalled);
+    let fault = MemberError::from(raft_node::Fault::DiskStalled);
     server.member.failures.lock().push_back(fault.clone());
     let status = client.put("a2", "v").await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable);

@@ -14,11 +14,11 @@ use transport_http::ConnectionLimit;
 
 use super::{Server, server_options, service_options, until};
 
-/// Sends `request` in pieces of `size` bytes and reads until the connection is closed.
+/// Sends `request` in chunks of `size` bytes and reads until the connection is closed.
 async fn exchange(server: &Server, request: &str, size: usize) -> String {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    for piece in request.as_bytes().chunks(size) {
-        stream.write_all(piece).await.unwrap();
+    for chunk in request.as_bytes().chunks(size) {
+        stream.write_all(chunk).await.unwrap();
         tokio::task::yield_now().await;
     }
     let mut response = String::new();
@@ -58,7 +58,7 @@ async fn a_half_closed_socket_gets_the_response_to_a_probe_but_cancels_a_watch()
     let probe = "GET /version HTTP/1.1\r\nhost: a\r\n\r\n";
     let watch = "POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
     for request in [probe.to_owned(), format!("{probe}{watch}")] {
-        let mut stream = begin(&server, request.as_bytes()).await;
+        let mut stream = connect_and_send(&server, request.as_bytes()).await;
         stream.shutdown().await.unwrap();
         let mut response = String::new();
         let closed = stream.read_to_string(&mut response);
@@ -75,20 +75,20 @@ async fn concurrent_streams_of_a_client_are_limited() {
         max_concurrent_streams: 2,
         ..server_options()
     };
-    let server = Server::with(service_options(), options).await;
+    let server = Server::with_options(service_options(), options).await;
     let client = server.client().await;
     client.get("a").await.unwrap(); // so that the client knows the server's settings
     let member = &server.member;
     member.gate.forget_permits(Semaphore::MAX_PERMITS);
-    let mut calls = JoinSet::new();
+    let mut rpcs = JoinSet::new();
     for number in 0..10 {
         let client = client.clone();
-        calls.spawn(async move { client.put(&format!("k{number}"), "1").await });
+        rpcs.spawn(async move { client.put(&format!("k{number}"), "1").await });
     }
     until(|| member.waiting() == 2).await;
     member.gate.add_permits(1);
-    for done in calls.join_all().await {
-        done.unwrap();
+    for result in rpcs.join_all().await {
+        result.unwrap();
     }
     assert_eq!(member.waiting_max.load(SeqCst), 2);
     server.stop().await;
@@ -113,13 +113,14 @@ pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     frame
 }
 
-/// Sends the frames and then a request, and waits for its response. No client lets a test choose its frames.
-async fn serves_after(server: &Server, frames: Vec<u8>, stream: u32) {
+/// Sends the frames and then a request, and waits for its response. This uses a raw socket, because no client library
+/// lets a test choose its frames.
+async fn assert_serves_after(server: &Server, frames: Vec<u8>, stream: u32) {
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     let settings = frame(SETTINGS, 0, 0, &[]);
     let request = frame(HEADERS, END_HEADERS | END_STREAM, stream, GET_VERSION);
-    let mut client = begin(server, &[preface, settings, frames, request].concat()).await;
-    let answered = async {
+    let mut client = connect_and_send(server, &[preface, settings, frames, request].concat()).await;
+    let response = async {
         loop {
             let mut head = [0; 9];
             client.read_exact(&mut head).await.unwrap();
@@ -131,12 +132,12 @@ async fn serves_after(server: &Server, frames: Vec<u8>, stream: u32) {
             }
         }
     };
-    let answered = tokio::time::timeout(Duration::from_secs(20), answered).await;
-    assert!(answered.is_ok(), "no response");
+    let result = tokio::time::timeout(Duration::from_secs(20), response).await;
+    assert!(result.is_ok(), "no response");
 }
 
 #[tokio::test]
-async fn calls_that_a_client_cancels_together_end_alone() {
+async fn cancelling_many_streams_does_not_close_the_connection() {
     const CANCELLED: u32 = 2000;
     const CANCEL: [u8; 4] = [0, 0, 0, 8];
     let server = Server::start().await;
@@ -147,21 +148,21 @@ async fn calls_that_a_client_cancels_together_end_alone() {
         frames.extend(frame(HEADERS, flags, stream, GET_VERSION));
         frames.extend(frame(RST_STREAM, 0, stream, &CANCEL));
     }
-    serves_after(&server, frames, 2 * CANCELLED + 1).await;
+    assert_serves_after(&server, frames, 2 * CANCELLED + 1).await;
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_client_may_renew_thousands_of_leases_together() {
+async fn a_client_may_renew_thousands_of_leases_in_one_burst() {
     const LEASES: usize = 9000;
     let server = Server::start().await;
     let mut headers = b"\x83\x86\x01\x01a\x0f\x10\x10application/grpc\x04\x22".to_vec();
     headers.extend(b"/etcdserverpb.Lease/LeaseKeepAlive");
-    // Each renewal is a frame of its own, as Go's client sends it.
+    // Each renewal is a separate frame, which is how etcd's Go client sends it.
     let renewal = frame(DATA, 0, 1, b"\0\0\0\0\x02\x08\x05");
     let mut frames = frame(HEADERS, END_HEADERS, 1, &headers);
     frames.extend(renewal.repeat(LEASES));
-    serves_after(&server, frames, 3).await;
+    assert_serves_after(&server, frames, 3).await;
     server.stop().await;
 }
 
@@ -171,11 +172,11 @@ async fn connections_beyond_the_limit_wait_until_one_is_idle() {
         connections: ConnectionLimit::new("client", 1),
         ..server_options()
     };
-    let server = Server::with(service_options(), options).await;
-    // The server asks for the body once it works on the request.
+    let server = Server::with_options(service_options(), options).await;
+    // The server sends `100 Continue` once it has started handling the request.
     let head =
         b"POST /v3/kv/put HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n";
-    let mut first = begin(&server, head).await;
+    let mut first = connect_and_send(&server, head).await;
     first.read_exact(&mut [0; 12]).await.unwrap();
     let mut second = TcpStream::connect(server.address).await.unwrap();
     second
@@ -183,8 +184,9 @@ async fn connections_beyond_the_limit_wait_until_one_is_idle() {
         .await
         .unwrap();
     let mut response = [0; 12];
-    let early = tokio::time::timeout(Duration::from_millis(50), second.read(&mut response)).await;
-    assert!(early.is_err(), "served beside the first");
+    let early_read =
+        tokio::time::timeout(Duration::from_millis(50), second.read(&mut response)).await;
+    assert!(early_read.is_err(), "served beside the first");
     first.write_all(b"{}").await.unwrap();
     let read = tokio::time::timeout(Duration::from_secs(20), second.read_exact(&mut response));
     read.await.unwrap().unwrap();
@@ -194,7 +196,7 @@ async fn connections_beyond_the_limit_wait_until_one_is_idle() {
 }
 
 /// Sends `bytes` on a new connection and leaves it open.
-async fn begin(server: &Server, bytes: &[u8]) -> TcpStream {
+async fn connect_and_send(server: &Server, bytes: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(bytes).await.unwrap();
     stream
@@ -214,13 +216,13 @@ async fn idle_connections_are_closed_for_new_ones() {
         connections: ConnectionLimit::new("client", 5),
         ..server_options()
     };
-    let server = Server::with(service_options(), options).await;
+    let server = Server::with_options(service_options(), options).await;
     let client = server.client().await;
     client.put("a", "1").await.unwrap();
-    let mut silent = Vec::new();
+    let mut idle_sockets = Vec::new();
     for bytes in [&b""[..], b"P", b"PRI", b"PRI * HTTP/2.0\r\n", b"GET / HT"] {
         for _ in 0..4 {
-            silent.push(begin(&server, bytes).await);
+            idle_sockets.push(connect_and_send(&server, bytes).await);
         }
     }
     let request = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -231,21 +233,21 @@ async fn idle_connections_are_closed_for_new_ones() {
 }
 
 #[tokio::test]
-async fn a_connection_ends_when_no_request_comes() {
+async fn a_connection_is_closed_if_no_first_request_arrives() {
     let options = ServerOptions {
         first_request_deadline: Duration::from_millis(100),
         ..server_options()
     };
-    let server = Server::with(service_options(), options).await;
+    let server = Server::with_options(service_options(), options).await;
     let request = b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n";
-    let mut active = begin(&server, request).await;
+    let mut active = connect_and_send(&server, request).await;
     read_version(&mut active).await;
     for bytes in [&b""[..], b"P", b"PRI", b"GET / HT"] {
-        let mut silent = begin(&server, bytes).await;
+        let mut idle_socket = connect_and_send(&server, bytes).await;
         let mut rest = Vec::new();
-        let ending = silent.read_to_end(&mut rest);
-        let ended = tokio::time::timeout(Duration::from_secs(20), ending).await;
-        assert!(ended.is_ok(), "{bytes:?} stays");
+        let read = idle_socket.read_to_end(&mut rest);
+        let result = tokio::time::timeout(Duration::from_secs(20), read).await;
+        assert!(result.is_ok(), "{bytes:?} stays");
     }
     active.write_all(request).await.unwrap();
     read_version(&mut active).await;
@@ -255,9 +257,9 @@ async fn a_connection_ends_when_no_request_comes() {
 #[tokio::test]
 async fn connections_with_one_byte_do_not_wake_the_server() {
     let server = Server::start().await;
-    let mut silent = Vec::new();
+    let mut idle_sockets = Vec::new();
     for _ in 0..90 {
-        silent.push(begin(&server, b"P").await);
+        idle_sockets.push(connect_and_send(&server, b"P").await);
     }
     // Once a later connection is served, all earlier ones are accepted.
     assert!(server.client().await.put("a", "1").await.is_ok());
@@ -274,37 +276,37 @@ async fn connections_with_one_byte_do_not_wake_the_server() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_calls_finish_and_closes_idle_connections() {
-    // The stop must not wait for this.
+async fn shutdown_lets_rpcs_finish_and_closes_idle_connections() {
+    // The shutdown must not wait for this deadline.
     let options = ServerOptions {
         shutdown_deadline: Duration::from_secs(3600),
         ..server_options()
     };
-    let server = Server::with(service_options(), options).await;
+    let server = Server::with_options(service_options(), options).await;
     let busy = server.client().await;
     let idle = server.client().await;
     idle.put("a", "1").await.unwrap();
-    let silent = TcpStream::connect(server.address).await.unwrap();
-    let mut kept_alive = TcpStream::connect(server.address).await.unwrap();
-    kept_alive
+    let silent_socket = TcpStream::connect(server.address).await.unwrap();
+    let mut keep_alive_socket = TcpStream::connect(server.address).await.unwrap();
+    keep_alive_socket
         .write_all(b"GET /version HTTP/1.1\r\nhost: a\r\n\r\n")
         .await
         .unwrap();
-    kept_alive.read_u8().await.unwrap();
+    keep_alive_socket.read_u8().await.unwrap();
 
     server.member.gate.forget_permits(Semaphore::MAX_PERMITS);
-    let call = tokio::spawn(async move { busy.put("b", "1").await });
+    let rpc = tokio::spawn(async move { busy.put("b", "1").await });
     until(|| server.member.waiting() == 1).await;
     server.stop.cancel();
-    // The call continues while new connections are refused.
-    let refused = async { while TcpStream::connect(server.address).await.is_ok() {} };
-    tokio::time::timeout(Duration::from_secs(20), refused)
+    // The RPC continues while new connections are refused.
+    let listener_closed = async { while TcpStream::connect(server.address).await.is_ok() {} };
+    tokio::time::timeout(Duration::from_secs(20), listener_closed)
         .await
         .unwrap();
     assert!(!server.task.is_finished());
     server.member.gate.add_permits(1);
     assert_eq!(
-        call.await
+        rpc.await
             .unwrap()
             .unwrap()
             .header
@@ -313,19 +315,19 @@ async fn a_stop_lets_calls_finish_and_closes_idle_connections() {
     );
     until(|| server.task.is_finished()).await;
     server.task.await.unwrap();
-    drop((idle, silent, kept_alive));
+    drop((idle, silent_socket, keep_alive_socket));
 }
 
 #[tokio::test]
-async fn a_stop_aborts_unfinished_calls_at_the_deadline() {
+async fn shutdown_aborts_unfinished_rpcs_at_the_deadline() {
     let options = ServerOptions {
         shutdown_deadline: Duration::from_millis(200),
         ..server_options()
     };
-    let server = Server::with(service_options(), options).await;
+    let server = Server::with_options(service_options(), options).await;
     let client = server.client().await;
     server.member.gate.forget_permits(Semaphore::MAX_PERMITS);
-    let calls: Vec<_> = (0..20)
+    let rpcs: Vec<_> = (0..20)
         .map(|number| {
             let client = client.clone();
             tokio::spawn(async move { client.put(&format!("k{number}"), "1").await })
@@ -338,7 +340,7 @@ async fn a_stop_aborts_unfinished_calls_at_the_deadline() {
         .unwrap()
         .unwrap();
     assert_eq!(server.member.waiting(), 0, "every call was dropped");
-    for call in calls {
-        assert!(call.await.unwrap().is_err());
+    for rpc in rpcs {
+        assert!(rpc.await.unwrap().is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of the rules for streaming calls, with a service that echoes its requests.
+//! Tests of the rules for streaming RPCs, with a service that echoes its requests.
 
 use std::{
     future::poll_fn,
@@ -9,13 +9,13 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use node_api::grpc::{
-    call::Reply,
-    caller::{Caller, ClientInfo},
+    client_context::{ClientContext, ClientInfo},
     error::ServerError,
     frames::RequestMessages,
     health::{HealthCheckRequest, HealthCheckResponse},
     methods::METHODS,
     metrics::GrpcMetrics,
+    rpc::Reply,
     services::Services,
     stream::{Next, ReplyStream},
 };
@@ -30,7 +30,7 @@ use super::{Server, backend::TestMember, service_options};
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
-struct Streams {
+struct Fixture {
     member: Arc<TestMember>,
     metrics: Metrics,
     grpc: GrpcMetrics,
@@ -38,8 +38,8 @@ struct Streams {
     stop: CancellationToken,
 }
 
-impl Streams {
-    fn new() -> Streams {
+impl Fixture {
+    fn new() -> Fixture {
         let member = TestMember::new();
         let metrics = Metrics::new().unwrap();
         let grpc = || GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
@@ -49,7 +49,7 @@ impl Streams {
         let options = service_options();
         let server = Arc::new(server);
         let services = Services::new(Arc::clone(&member), grpc(), server, options, stop.clone());
-        Streams {
+        Fixture {
             grpc: grpc(),
             member,
             metrics,
@@ -69,7 +69,7 @@ impl Streams {
             is_secure: false,
             common_name: None,
         };
-        let caller = Caller::new(client, metadata.collect())?;
+        let caller = ClientContext::new(client, metadata.collect())?;
         let method = self.grpc.method(path).unwrap();
         let first = stream::iter([Ok(Bytes::from_static(b"ping"))]);
         let mut inbound = RequestMessages::Messages(first.chain(stream::pending()).boxed());
@@ -87,9 +87,9 @@ impl Streams {
         }
     }
 
-    fn handled(&self, code: &str) -> f64 {
-        let handled = format!("grpc_server_handled_total{{grpc_code=\"{code}\"}}");
-        scrape::sum(&self.metrics.render(), &handled).unwrap_or_default()
+    fn handled_total(&self, code: &str) -> f64 {
+        let series = format!("grpc_server_handled_total{{grpc_code=\"{code}\"}}");
+        scrape::sum(&self.metrics.render(), &series).unwrap_or_default()
     }
 }
 
@@ -100,7 +100,7 @@ async fn next(stream: &mut ReplyStream) -> Next {
         .expect("nothing came")
 }
 
-async fn end(stream: &mut ReplyStream) -> ServerError {
+async fn final_error(stream: &mut ReplyStream) -> ServerError {
     loop {
         if let Next::End(outcome) = next(stream).await {
             return outcome.unwrap_err();
@@ -109,49 +109,61 @@ async fn end(stream: &mut ReplyStream) -> ServerError {
 }
 
 #[tokio::test]
-async fn a_stream_that_requires_a_leader_ends_without_one() {
-    let streams = Streams::new();
-    let mut demanding = streams.open(WATCH, &[("hasleader", "true")]).unwrap();
-    let mut patient = streams.open(WATCH, &[]).unwrap();
-    assert!(matches!(next(&mut demanding).await, Next::Messages(_)));
-    assert!(matches!(next(&mut patient).await, Next::Messages(_)));
-    streams.member.leader.store(0, SeqCst);
-    assert_eq!(end(&mut demanding).await, ServerError::NoLeader);
-    let later = poll_fn(|context| patient.poll_next(context));
-    assert!(later.now_or_never().is_none(), "the other goes on");
+async fn a_stream_that_requires_a_leader_fails_when_the_leader_is_lost() {
+    let fixture = Fixture::new();
+    let mut require_leader_stream = fixture.open(WATCH, &[("hasleader", "true")]).unwrap();
+    let mut plain_stream = fixture.open(WATCH, &[]).unwrap();
+    assert!(matches!(
+        next(&mut require_leader_stream).await,
+        Next::Messages(_)
+    ));
+    assert!(matches!(next(&mut plain_stream).await, Next::Messages(_)));
+    fixture.member.leader.store(0, SeqCst);
+    assert_eq!(
+        final_error(&mut require_leader_stream).await,
+        ServerError::NoLeader
+    );
+    let next_message = poll_fn(|context| plain_stream.poll_next(context));
+    assert!(next_message.now_or_never().is_none(), "the other goes on");
 
-    let refused = streams.open(WATCH, &[("hasleader", "true")]);
-    assert_eq!(refused.err(), Some(ServerError::NoLeader));
-    assert_eq!(streams.handled("Unavailable"), 2.0);
+    let result = fixture.open(WATCH, &[("hasleader", "true")]);
+    assert_eq!(result.err(), Some(ServerError::NoLeader));
+    assert_eq!(fixture.handled_total("Unavailable"), 2.0);
 }
 
 #[tokio::test]
-async fn a_stream_ends_at_its_deadline_and_with_the_server() {
-    let streams = Streams::new();
-    let mut short = streams.open(WATCH, &[("grpc-timeout", "20m")]).unwrap();
-    assert_eq!(end(&mut short).await, ServerError::DeadlineExceeded);
-    let mut long = streams.open(WATCH, &[]).unwrap();
-    streams.stop.cancel();
-    assert_eq!(end(&mut long).await, ServerError::Stopped);
-    assert_eq!(streams.handled("DeadlineExceeded"), 1.0);
-    assert_eq!(streams.handled("Unavailable"), 1.0);
+async fn a_stream_closes_at_its_deadline_and_on_shutdown() {
+    let fixture = Fixture::new();
+    let mut with_deadline = fixture.open(WATCH, &[("grpc-timeout", "20m")]).unwrap();
+    assert_eq!(
+        final_error(&mut with_deadline).await,
+        ServerError::DeadlineExceeded
+    );
+    let mut without_deadline = fixture.open(WATCH, &[]).unwrap();
+    fixture.stop.cancel();
+    assert_eq!(
+        final_error(&mut without_deadline).await,
+        ServerError::Stopped
+    );
+    assert_eq!(fixture.handled_total("DeadlineExceeded"), 1.0);
+    assert_eq!(fixture.handled_total("Unavailable"), 1.0);
 }
 
 #[tokio::test]
-async fn the_only_stream_of_a_learner_is_the_snapshot() {
-    let streams = Streams::new();
-    streams.member.learner.store(true, SeqCst);
-    let refused = streams.open(WATCH, &[]);
-    assert_eq!(refused.err(), Some(ServerError::NotSupportedForLearner));
-    assert!(streams.open(SNAPSHOT, &[]).is_ok());
-    assert_eq!(streams.handled("FailedPrecondition"), 1.0);
+async fn a_learner_serves_only_the_snapshot_stream() {
+    let fixture = Fixture::new();
+    fixture.member.learner.store(true, SeqCst);
+    let result = fixture.open(WATCH, &[]);
+    assert_eq!(result.err(), Some(ServerError::NotSupportedForLearner));
+    assert!(fixture.open(SNAPSHOT, &[]).is_ok());
+    assert_eq!(fixture.handled_total("FailedPrecondition"), 1.0);
 }
 
 #[tokio::test]
 async fn a_stream_dropped_by_its_client_counts_as_canceled() {
-    let streams = Streams::new();
-    drop(streams.open(WATCH, &[]).unwrap());
-    assert_eq!(streams.handled("Canceled"), 1.0);
+    let fixture = Fixture::new();
+    drop(fixture.open(WATCH, &[]).unwrap());
+    assert_eq!(fixture.handled_total("Canceled"), 1.0);
 }
 
 #[tokio::test]
@@ -168,7 +180,7 @@ async fn a_health_watch_reports_each_change() {
     server.services.is_serving.send_replace(false);
     assert_eq!(statuses.message().await.unwrap().unwrap().status, 2);
     server.stop.cancel();
-    let ended = statuses.message().await.unwrap_err();
-    assert!(super::is_reset_by_stop(&ended), "{ended:?}");
+    let status = statuses.message().await.unwrap_err();
+    assert!(super::is_shutdown_reset(&status), "{status:?}");
     server.stop().await;
 }

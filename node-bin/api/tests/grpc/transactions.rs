@@ -34,22 +34,24 @@ fn range_end() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// With `keeps`, the put may keep the value or the lease of its key.
-fn put(keeps: bool) -> impl Strategy<Value = Request> {
+/// With `allow_ignore`, the put may set `ignore_value` or `ignore_lease`.
+fn put(allow_ignore: bool) -> impl Strategy<Value = Request> {
     let lease = prop_oneof![4 => Just(0), 2 => Just(7), 1 => Just(8)];
     let flags = (any::<bool>(), any::<bool>(), any::<bool>());
-    (key(), lease, flags).prop_map(move |(key, lease, (value, lease_too, prev_kv))| {
-        let ignore_value = keeps && value;
-        let ignore_lease = keeps && lease_too;
-        Request::RequestPut(PutRequest {
-            key,
-            value: if ignore_value { "" } else { "v" }.into(),
-            lease: if ignore_lease { 0 } else { lease },
-            prev_kv,
-            ignore_value,
-            ignore_lease,
-        })
-    })
+    (key(), lease, flags).prop_map(
+        move |(key, lease, (wants_ignore_value, wants_ignore_lease, prev_kv))| {
+            let ignore_value = allow_ignore && wants_ignore_value;
+            let ignore_lease = allow_ignore && wants_ignore_lease;
+            Request::RequestPut(PutRequest {
+                key,
+                value: if ignore_value { "" } else { "v" }.into(),
+                lease: if ignore_lease { 0 } else { lease },
+                prev_kv,
+                ignore_value,
+                ignore_lease,
+            })
+        },
+    )
 }
 
 fn range() -> impl Strategy<Value = Request> {
@@ -87,8 +89,8 @@ fn compare() -> impl Strategy<Value = Compare> {
     )
 }
 
-fn transaction(keeps: bool) -> impl Strategy<Value = TxnRequest> {
-    let op = prop_oneof![4 => put(keeps), 2 => delete(), 1 => range()];
+fn transaction(allow_ignore: bool) -> impl Strategy<Value = TxnRequest> {
+    let op = prop_oneof![4 => put(allow_ignore), 2 => delete(), 1 => range()];
     let leaf = op.prop_map(request::op);
     let ops = leaf.prop_recursive(4, 24, 4, |inner| {
         let list = || prop::collection::vec(inner.clone(), 0..4);
@@ -111,12 +113,12 @@ fn transaction(keeps: bool) -> impl Strategy<Value = TxnRequest> {
                 failure: Vec::new(),
             };
             // Mostly shallow, sometimes close to the limit.
-            wrapped(txn, depth.saturating_sub(20) * usize::from(depth > 50))
+            nest(txn, depth.saturating_sub(20) * usize::from(depth > 50))
         },
     )
 }
 
-/// The writes of one list of operations, collected like in etcd from the innermost lists outwards.
+/// The writes of one list of operations, collected from the innermost lists outwards, as in etcd.
 #[derive(Default)]
 struct Writes<'a> {
     puts: HashSet<&'a [u8]>,
@@ -125,7 +127,7 @@ struct Writes<'a> {
 
 /// Collects the writes of a list, including both lists of nested transactions. Fails if a key is put twice, or put and
 /// deleted. A key may occur in both lists of a nested transaction, because only one is executed.
-fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
+fn collect_writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
     let mut all = Writes::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(request)) = &op.request {
@@ -140,8 +142,8 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
         let Some(Request::RequestTxn(request)) = &op.request else {
             continue;
         };
-        let success = writes(&request.success)?;
-        let failure = writes(&request.failure)?;
+        let success = collect_writes(&request.success)?;
+        let failure = collect_writes(&request.failure)?;
         for key in &success.puts {
             all.put(key, false)?;
         }
@@ -160,10 +162,10 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
 }
 
 impl<'a> Writes<'a> {
-    /// Adds a put. With `again`, the key may have been put already.
-    fn put(&mut self, key: &'a [u8], again: bool) -> Result<(), ApplyError> {
-        let new = self.puts.insert(key);
-        if (new || again) && !self.deletions.contains(key) {
+    /// Adds a put. With `allow_duplicate`, the key may have been put already.
+    fn put(&mut self, key: &'a [u8], allow_duplicate: bool) -> Result<(), ApplyError> {
+        let is_new = self.puts.insert(key);
+        if (is_new || allow_duplicate) && !self.deletions.contains(key) {
             Ok(())
         } else {
             Err(ApplyError::DuplicateKey)
@@ -171,7 +173,7 @@ impl<'a> Writes<'a> {
     }
 }
 
-fn wrapped(txn: TxnRequest, depth: usize) -> TxnRequest {
+fn nest(txn: TxnRequest, depth: usize) -> TxnRequest {
     (0..depth).fold(txn, |inner, _| request::txn([inner]))
 }
 
@@ -214,15 +216,15 @@ proptest! {
     }
 
     #[test]
-    fn duplicate_keys_are_those_that_etcd_finds(
+    fn duplicate_key_detection_matches_etcd(
         transactions in prop::collection::vec(transaction(false), 20..40)
     ) {
         for request in transactions {
-            let twice = writes(&request.success).is_err() || writes(&request.failure).is_err();
+            let has_duplicate = collect_writes(&request.success).is_err() || collect_writes(&request.failure).is_err();
             match check::txn(&request, OPS_MAX) {
-                Ok(()) => prop_assert!(!twice, "{request:?}"),
-                Err(ApplyError::DuplicateKey) => prop_assert!(twice, "{request:?}"),
-                // Refused for another reason.
+                Ok(()) => prop_assert!(!has_duplicate, "{request:?}"),
+                Err(ApplyError::DuplicateKey) => prop_assert!(has_duplicate, "{request:?}"),
+                // Rejected for another reason.
                 Err(_) => {}
             }
         }

@@ -23,27 +23,27 @@ use super::{
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-struct Watching {
+struct WatchClient {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
-impl Watching {
-    async fn open(client: &Client) -> Watching {
-        let (requests, sent) = mpsc::channel(16);
+impl WatchClient {
+    async fn open(client: &Client) -> WatchClient {
+        let (requests, request_rx) = mpsc::channel(16);
         let mut grpc =
             tonic::client::Grpc::new(client.channel.clone()).max_decoding_message_size(usize::MAX);
         grpc.ready().await.unwrap();
         let path = "/etcdserverpb.Watch/Watch".parse().unwrap();
         let codec = tonic_prost::ProstCodec::<WatchRequest, WatchResponse>::default();
-        let mut request = Request::new(ReceiverStream::new(sent));
+        let mut request = Request::new(ReceiverStream::new(request_rx));
         for (key, value) in &client.metadata {
             request.metadata_mut().insert(*key, value.parse().unwrap());
         }
-        let opened = grpc.streaming(request, path, codec).await.unwrap();
-        Watching {
+        let response = grpc.streaming(request, path, codec).await.unwrap();
+        WatchClient {
             requests,
-            responses: opened.into_inner(),
+            responses: response.into_inner(),
         }
     }
 
@@ -84,44 +84,44 @@ fn values(response: &WatchResponse) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn events_continue_after_the_client_s_last_request() {
+async fn events_continue_after_the_client_closes_its_request_stream() {
     let (_server, client) = Server::with_client().await;
-    let mut watching = Watching::open(&client).await;
-    let created = watching.create(watch("k", "")).await;
+    let mut watcher = WatchClient::open(&client).await;
+    let created = watcher.create(watch("k", "")).await;
     let header = created.header.unwrap();
     assert_eq!(
         (header.cluster_id, header.member_id, header.raft_term),
         (CLUSTER.0, MEMBER.0, TERM)
     );
-    let Watching {
+    let WatchClient {
         requests,
         responses,
-    } = watching;
+    } = watcher;
     drop(requests);
-    let mut watching = Watching {
+    let mut watcher = WatchClient {
         requests: mpsc::channel(1).0,
         responses,
     };
     for value in ["1", "2"] {
         let put = client.put("k", value).await.unwrap();
-        let seen = watching.next().await;
-        assert_eq!(values(&seen), [value]);
-        assert_eq!(seen.header, put.header);
+        let response = watcher.next().await;
+        assert_eq!(values(&response), [value]);
+        assert_eq!(response.header, put.header);
     }
 }
 
 #[tokio::test]
 async fn a_stream_without_watches_stays_open_after_the_last_request() {
     let server = Server::start().await;
-    let mut watching = Watching::open(&server.client().await).await;
-    watching.create(watch("k", "")).await;
+    let mut watcher = WatchClient::open(&server.client().await).await;
+    watcher.create(watch("k", "")).await;
     let cancel = WatchCancelRequest { watch_id: 0 };
-    watching.request(RequestUnion::CancelRequest(cancel)).await;
-    assert!(watching.next().await.canceled);
-    watching.requests = mpsc::channel(1).0;
+    watcher.request(RequestUnion::CancelRequest(cancel)).await;
+    assert!(watcher.next().await.canceled);
+    watcher.requests = mpsc::channel(1).0;
     server.stop().await;
-    let closed = watching.message().await.unwrap_err();
-    assert!(super::is_reset_by_stop(&closed), "{closed:?}");
+    let closed = watcher.message().await.unwrap_err();
+    assert!(super::is_shutdown_reset(&closed), "{closed:?}");
 }
 
 #[tokio::test]
@@ -135,16 +135,16 @@ async fn a_large_revision_is_sent_in_fragments_on_request() {
         fragment,
         ..watch("a", "z")
     };
-    let mut whole = Watching::open(&client).await;
-    whole.create(request(false)).await;
-    let mut parted = Watching::open(&client).await;
-    parted.create(request(true)).await;
+    let mut unfragmented = WatchClient::open(&client).await;
+    unfragmented.create(request(false)).await;
+    let mut fragmented = WatchClient::open(&client).await;
+    fragmented.create(request(true)).await;
     let deleted = client.call(request::delete("a", "z"));
     assert_eq!(deleted.await.unwrap().deleted, 4);
-    let response = whole.next().await;
+    let response = unfragmented.next().await;
     assert_eq!((response.events.len(), response.fragment), (4, false));
-    let first = parted.next().await;
-    let second = parted.next().await;
+    let first = fragmented.next().await;
+    let second = fragmented.next().await;
     assert_eq!((first.events.len(), first.fragment), (2, true));
     assert_eq!((second.events.len(), second.fragment), (2, false));
 }
@@ -159,54 +159,57 @@ async fn a_revision_of_megabytes_reaches_each_watcher_of_a_stream_in_order() {
             .await
             .unwrap();
     }
-    let mut watching = Watching::open(&client).await;
+    let mut watcher = WatchClient::open(&client).await;
     for fragment in [false, false, true] {
         let request = WatchCreateRequest {
             prev_kv: true,
             fragment,
             ..watch("k", "l")
         };
-        watching.create(request).await;
+        watcher.create(request).await;
     }
     let deleted = client.call(request::delete("k", "l"));
     assert_eq!(deleted.await.unwrap().deleted, KEYS as i64);
     client.put("k", "later").await.unwrap();
     // The sizes of the previous values, by watcher. The later put has none.
-    let mut got = [vec![], vec![], vec![]];
-    while got.iter().any(|sizes| sizes.len() <= KEYS) {
-        let response = watching.next().await;
+    let mut received = [vec![], vec![], vec![]];
+    while received.iter().any(|sizes| sizes.len() <= KEYS) {
+        let response = watcher.next().await;
         assert!(!response.fragment || response.watch_id == 2);
         let sizes = response
             .events
             .into_iter()
             .map(|event| event.prev_kv.map(|kv| kv.value.len()));
-        got[response.watch_id as usize].extend(sizes);
+        received[response.watch_id as usize].extend(sizes);
     }
     let expected = [vec![Some(90_000); KEYS], vec![None]].concat();
-    assert!(got.iter().all(|sizes| *sizes == expected), "{got:?}");
+    assert!(
+        received.iter().all(|sizes| *sizes == expected),
+        "{received:?}"
+    );
 }
 
 #[tokio::test]
 async fn progress_is_reported_periodically_and_on_request() {
     let (_server, client) = Server::with_client().await;
-    let mut watching = Watching::open(&client).await;
-    let notified = WatchCreateRequest {
+    let mut watcher = WatchClient::open(&client).await;
+    let with_progress = WatchCreateRequest {
         progress_notify: true,
         ..watch("k", "")
     };
-    watching.create(notified).await;
+    watcher.create(with_progress).await;
     let put = client.put("other", "v").await.unwrap().header.unwrap();
     loop {
-        let progress = watching.next().await;
+        let progress = watcher.next().await;
         assert_eq!((progress.watch_id, progress.events.len()), (0, 0));
         if progress.header.unwrap().revision == put.revision {
             break;
         }
     }
     let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-    watching.request(request).await;
+    watcher.request(request).await;
     loop {
-        let progress = watching.next().await;
+        let progress = watcher.next().await;
         assert_eq!(progress.header.unwrap().revision, put.revision);
         if progress.watch_id == -1 {
             break;
@@ -218,25 +221,25 @@ async fn progress_is_reported_periodically_and_on_request() {
 async fn a_slow_client_delays_no_other_and_gets_all_events() {
     const PUTS: usize = 3000;
     let (server, client) = Server::with_client().await;
-    let mut stopped = Watching::open(&server.client().await).await;
-    stopped.create(watch("k", "")).await;
-    let mut reading = Watching::open(&client).await;
-    reading.create(watch("k", "")).await;
+    let mut slow_watcher = WatchClient::open(&server.client().await).await;
+    slow_watcher.create(watch("k", "")).await;
+    let mut fast_watcher = WatchClient::open(&client).await;
+    fast_watcher.create(watch("k", "")).await;
     let value = "v".repeat(2000);
     for _ in 0..PUTS {
         client.put("k", &value).await.unwrap();
-        assert_eq!(reading.next().await.events.len(), 1);
+        assert_eq!(fast_watcher.next().await.events.len(), 1);
     }
-    let slow = server.metric("etcd_debugging_mvcc_slow_watcher_total");
-    assert_eq!(slow, 1.0);
+    let slow_watchers = server.metric("etcd_debugging_mvcc_slow_watcher_total");
+    assert_eq!(slow_watchers, 1.0);
     let mut last = 0;
-    let mut seen = 0;
-    while seen < PUTS {
-        for event in stopped.next().await.events {
+    let mut received = 0;
+    while received < PUTS {
+        for event in slow_watcher.next().await.events {
             let revision = event.kv.unwrap().mod_revision;
             assert!(revision > last);
             last = revision;
-            seen = seen + 1;
+            received = received + 1;
         }
     }
     let sent = server.metric("etcd_debugging_mvcc_events_total");
@@ -250,16 +253,16 @@ async fn a_slow_client_delays_no_other_and_gets_all_events() {
 #[tokio::test]
 async fn permissions_are_checked_only_when_a_watch_is_created() {
     let (server, client) = Server::with_client().await;
-    let mut watching = Watching::open(&client).await;
-    watching.create(watch("k", "")).await;
+    let mut watcher = WatchClient::open(&client).await;
+    watcher.create(watch("k", "")).await;
     enable_auth(&server);
-    let refused = watching.create(watch("k", "")).await;
-    assert_eq!((refused.watch_id, refused.canceled), (-1, true));
+    let rejected = watcher.create(watch("k", "")).await;
+    assert_eq!((rejected.watch_id, rejected.canceled), (-1, true));
     assert_eq!(
-        refused.cancel_reason,
+        rejected.cancel_reason,
         "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
     );
-    let mut other = Watching::open(&client.with("token", "what.1")).await;
+    let mut other = WatchClient::open(&client.with_metadata("token", "what.1")).await;
     assert_eq!(
         other.create(watch("k", "")).await.cancel_reason,
         "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
@@ -275,19 +278,19 @@ async fn permissions_are_checked_only_when_a_watch_is_created() {
         ..Default::default()
     };
     server.member.apply(put).unwrap();
-    assert_eq!(values(&watching.next().await), ["seen"]);
+    assert_eq!(values(&watcher.next().await), ["seen"]);
 }
 
 #[tokio::test]
 async fn a_user_watches_only_keys_it_may_read() {
     let server = Server::with_users("simple").await;
     let token = server.log_in("u", "u").await.unwrap().token.unwrap();
-    let client = server.client().await.with("token", &token);
-    let mut watching = Watching::open(&client).await;
-    assert!(!watching.create(watch("r", "s")).await.canceled);
+    let client = server.client().await.with_metadata("token", &token);
+    let mut watcher = WatchClient::open(&client).await;
+    assert!(!watcher.create(watch("r", "s")).await.canceled);
     for (key, range_end) in [("w", ""), ("r", "t"), ("r", "\0")] {
         assert_eq!(
-            watching.create(watch(key, range_end)).await.cancel_reason,
+            watcher.create(watch(key, range_end)).await.cancel_reason,
             "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
         );
     }
@@ -314,19 +317,22 @@ fn enable_auth(server: &Server) {
 }
 
 #[tokio::test]
-async fn a_stop_moves_a_quiet_watcher_past_the_compaction() {
+async fn shutdown_advances_an_idle_watcher_past_the_compaction() {
     let (server, client) = Server::with_client().await;
-    let mut watching = Watching::open(&client).await;
-    let quiet = watching.create(watch("quiet", "")).await.watch_id;
-    watching.create(watch("busy", "")).await;
+    let mut watcher = WatchClient::open(&client).await;
+    let idle_watch_id = watcher.create(watch("quiet", "")).await.watch_id;
+    watcher.create(watch("busy", "")).await;
     client.put("busy", "1").await.unwrap();
-    let revision = watching.next().await.header.unwrap().revision;
+    let revision = watcher.next().await.header.unwrap().revision;
     client.call(request::compaction(revision)).await.unwrap();
     server.stop.cancel();
-    let progress = watching.next().await;
-    assert_eq!((progress.watch_id, progress.events.len()), (quiet, 0));
+    let progress = watcher.next().await;
+    assert_eq!(
+        (progress.watch_id, progress.events.len()),
+        (idle_watch_id, 0)
+    );
     assert_eq!(progress.header.unwrap().revision, revision);
-    let closed = watching.message().await.unwrap_err();
-    assert!(super::is_reset_by_stop(&closed), "{closed:?}");
+    let closed = watcher.message().await.unwrap_err();
+    assert!(super::is_shutdown_reset(&closed), "{closed:?}");
     server.stop().await;
 }

@@ -42,12 +42,12 @@ pub struct Comparison {
     /// The other history.
     pub later: HistoryId,
     /// The result.
-    pub agreement: Agreement,
+    pub result: ComparisonResult,
 }
 
 /// Whether two histories hold the same data.
 #[derive(Debug)]
-pub enum Agreement {
+pub enum ComparisonResult {
     /// The two histories produce the same database contents at each of these Raft indexes. The list is not empty.
     SameState(Vec<u64>),
     /// Entries are missing between the two histories, but both have the same keys at this revision.
@@ -63,12 +63,12 @@ pub enum Agreement {
 
 /// A history with its metadata.
 #[derive(Clone, Copy)]
-pub(super) struct Described<'a> {
+pub(super) struct HistoryWithInfo<'a> {
     pub history: &'a History,
     pub info: &'a Info,
 }
 
-impl<'a> Described<'a> {
+impl<'a> HistoryWithInfo<'a> {
     fn link(self) -> Link<'a> {
         let history = self.history;
         let rules = self.info.rules;
@@ -81,16 +81,18 @@ impl<'a> Described<'a> {
 struct Pair<'a> {
     /// The backup's URL.
     url: &'a str,
-    earlier: Described<'a>,
-    later: Described<'a>,
+    earlier: HistoryWithInfo<'a>,
+    later: HistoryWithInfo<'a>,
     /// Index of the later history's first base.
     start: u64,
 }
 
 impl Pair<'_> {
-    fn mismatch(self, index: u64, difference: String) -> Agreement {
-        let older = min_by_key(self.earlier, self.later, |own| own.info.began_ms);
-        Agreement::Mismatch(BackupError::Mismatch {
+    fn mismatch(self, index: u64, difference: String) -> ComparisonResult {
+        let older = min_by_key(self.earlier, self.later, |candidate| {
+            candidate.info.began_ms
+        });
+        ComparisonResult::Mismatch(BackupError::Mismatch {
             older_url: format!("{}/{}", self.url, older.history.id),
             earlier: self.earlier.history.id.to_string(),
             later: self.later.history.id.to_string(),
@@ -101,70 +103,73 @@ impl Pair<'_> {
 
     /// Converts a replay error into a comparison result. An error that the histories did not cause is returned as an
     /// error instead.
-    fn failed(self, error: BackupError) -> Result<Agreement, BackupError> {
+    fn classify_error(self, error: BackupError) -> Result<ComparisonResult, BackupError> {
         match error {
-            // Use the underlying error, because the advice in the `Stopped` message applies only to exports.
-            BackupError::Stopped { source, .. } => self.failed(*source),
+            // Use the underlying error, because the advice in the `ReplayStopped` message applies only to exports.
+            BackupError::ReplayStopped { source, .. } => self.classify_error(*source),
             BackupError::Diverged { index, difference } => Ok(self.mismatch(
                 index,
                 format!(
                     "replaying the backed-up Raft entry gives a different result: {difference}"
                 ),
             )),
-            error if error.concerns_one_history() => Ok(Agreement::Unknown(error.to_string())),
+            error if error.affects_one_history() => {
+                Ok(ComparisonResult::Unknown(error.to_string()))
+            }
             error => Err(error),
         }
     }
 }
 
 impl Archive {
-    /// Compares the histories of each cluster. If `only` is set, runs only the comparisons that involve that history.
-    /// Histories without a readable `info` object are skipped, because verifying them already reports an error.
+    /// Compares the histories of each cluster. If `only_history` is set, runs only the comparisons that involve that
+    /// history. Histories without a readable `info` object are skipped, because verifying them already reports an
+    /// error.
     pub fn compare_histories(
         &self,
-        only: Option<HistoryId>,
+        only_history: Option<HistoryId>,
     ) -> Result<Vec<Comparison>, BackupError> {
         self.retry_if_pruned(|_| {
             let mut readable = Vec::new();
             for history in self.histories()? {
                 match self.info(&history) {
                     Ok(info) => readable.push((history, info)),
-                    Err(error) if error.concerns_one_history() => {}
+                    Err(error) if error.affects_one_history() => {}
                     Err(error) => return Err(error),
                 }
             }
             let all = readable
                 .iter()
-                .map(|(history, info)| Described { history, info });
-            self.compare_among(all.collect(), only)
+                .map(|(history, info)| HistoryWithInfo { history, info });
+            self.compare_among(all.collect(), only_history)
         })
     }
 
     pub(super) fn compare_among(
         &self,
-        mut all: Vec<Described<'_>>,
-        only: Option<HistoryId>,
+        mut all: Vec<HistoryWithInfo<'_>>,
+        only_history: Option<HistoryId>,
     ) -> Result<Vec<Comparison>, BackupError> {
-        all.sort_by_key(|own| {
+        all.sort_by_key(|candidate| {
             (
-                own.info.cluster_id,
-                own.history.first_base(),
-                own.info.began_ms,
+                candidate.info.cluster_id,
+                candidate.history.first_base_index(),
+                candidate.info.began_ms,
             )
         });
         let mut comparisons = Vec::new();
         for cluster in all.chunk_by(|a, b| a.info.cluster_id == b.info.cluster_id) {
             // The histories seen so far with their last indexes, in descending order of last index.
-            let mut partners: Vec<(Described<'_>, u64)> = Vec::new();
+            let mut earlier_histories: Vec<(HistoryWithInfo<'_>, u64)> = Vec::new();
             for &later in cluster {
-                let Some(start) = later.history.first_base() else {
+                let Some(start) = later.history.first_base_index() else {
                     continue;
                 };
                 // If the earlier history that ends last is unreadable, fall back to another overlapping history.
-                let overlapping = partners.partition_point(|(_, end)| *end >= start);
-                for &(earlier, _) in partners.iter().take(overlapping.max(1)) {
+                let overlapping = earlier_histories.partition_point(|(_, end)| *end >= start);
+                for &(earlier, _) in earlier_histories.iter().take(overlapping.max(1)) {
                     let ids = [earlier.history.id, later.history.id];
-                    if only.is_some_and(|id| !ids.contains(&id)) {
+                    if only_history.is_some_and(|id| !ids.contains(&id)) {
                         continue;
                     }
                     let pair = Pair {
@@ -173,19 +178,19 @@ impl Archive {
                         later,
                         start,
                     };
-                    let agreement = self.compare_pair(pair, cluster)?;
-                    let is_conclusive = !matches!(agreement, Agreement::Unknown(_));
+                    let result = self.compare_pair(pair, cluster)?;
+                    let is_conclusive = !matches!(result, ComparisonResult::Unknown(_));
                     comparisons.push(Comparison {
                         earlier: ids[0],
                         later: ids[1],
-                        agreement,
+                        result,
                     });
                     if is_conclusive {
                         break;
                     }
                 }
-                partners.insert(0, (later, later.history.end().index));
-                partners.sort_by_key(|(_, end)| Reverse(*end));
+                earlier_histories.insert(0, (later, later.history.end().index));
+                earlier_histories.sort_by_key(|(_, end)| Reverse(*end));
             }
         }
         Ok(comparisons)
@@ -194,28 +199,28 @@ impl Archive {
     fn compare_pair(
         &self,
         pair: Pair<'_>,
-        cluster: &[Described<'_>],
-    ) -> Result<Agreement, BackupError> {
+        cluster: &[HistoryWithInfo<'_>],
+    ) -> Result<ComparisonResult, BackupError> {
         let [earlier_end, later_end] =
-            [pair.earlier, pair.later].map(|own| own.history.end().index);
+            [pair.earlier, pair.later].map(|candidate| candidate.history.end().index);
         let mut indexes = vec![pair.start, earlier_end.clamp(pair.start, later_end)];
         indexes.dedup();
         let mut matched = Vec::new();
-        let mut unknown = None;
+        let mut unknown_reason = None;
         for index in indexes {
-            let agreement = match route(pair.earlier, index, cluster) {
+            let result = match find_chain(pair.earlier, index, cluster) {
                 Ok(chain) => self.compare_states(pair, &chain, index),
                 Err(missing) => self.compare_keys(pair, missing),
             };
-            match agreement.or_else(|error| pair.failed(error))? {
-                Agreement::SameState(_) => matched.push(index),
-                Agreement::Unknown(reason) => unknown = Some(reason),
+            match result.or_else(|error| pair.classify_error(error))? {
+                ComparisonResult::SameState(_) => matched.push(index),
+                ComparisonResult::Unknown(reason) => unknown_reason = Some(reason),
                 conclusive => return Ok(conclusive),
             }
         }
-        Ok(match unknown {
-            Some(reason) if matched.is_empty() => Agreement::Unknown(reason),
-            _ => Agreement::SameState(matched),
+        Ok(match unknown_reason {
+            Some(reason) if matched.is_empty() => ComparisonResult::Unknown(reason),
+            _ => ComparisonResult::SameState(matched),
         })
     }
 
@@ -226,7 +231,7 @@ impl Archive {
         pair: Pair<'_>,
         chain: &Chain<'_>,
         index: u64,
-    ) -> Result<Agreement, BackupError> {
+    ) -> Result<ComparisonResult, BackupError> {
         // Open only one database at a time, because each keeps its key index in memory.
         let fingerprint = |chain: &Chain<'_>| {
             let fingerprint = self
@@ -246,7 +251,7 @@ impl Archive {
                 index,
                 format!("the two backup histories contain different data ({part})"),
             ),
-            None => Agreement::SameState(vec![index]),
+            None => ComparisonResult::SameState(vec![index]),
         })
     }
 
@@ -255,7 +260,7 @@ impl Archive {
     ///
     /// A compaction in the gap rules that out. However, each key that the later history inherited unchanged must still
     /// be identical in the earlier one.
-    fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<Agreement, BackupError> {
+    fn compare_keys(&self, pair: Pair<'_>, missing: u64) -> Result<ComparisonResult, BackupError> {
         let end = pair.earlier.history.end();
         let (base, _) = pair.later.history.bases[0];
         if base.revision < end.revision {
@@ -266,13 +271,13 @@ impl Archive {
             );
             return Ok(pair.mismatch(base.index, difference));
         }
-        let keys_of = |own: Described<'_>, index| {
-            let state = self.replay_chain(&vec![(own.link(), index)], index, i64::MAX)?;
+        let read_keys = |candidate: HistoryWithInfo<'_>, index| {
+            let state = self.replay_chain(&vec![(candidate.link(), index)], index, i64::MAX)?;
             let keys = Keys::read(&state.store.reader(), end.revision);
             keys.map_err(|error| BackupError::from(FatalError::Read(error.to_string())))
         };
-        let earlier = keys_of(pair.earlier, end.index)?;
-        let later = keys_of(pair.later, base.index)?;
+        let earlier = read_keys(pair.earlier, end.index)?;
+        let later = read_keys(pair.later, base.index)?;
         let hashes = earlier.hash.zip(later.hash);
         let hashes = hashes.filter(|(a, b)| a.compact_revision == b.compact_revision);
         let differs = hashes.as_ref().is_some_and(|(a, b)| a.hash != b.hash);
@@ -280,13 +285,13 @@ impl Archive {
             let difference = format!("the keys differ at revision {}", end.revision);
             pair.mismatch(end.index, difference)
         } else if hashes.is_some() {
-            Agreement::SameKeys(end.revision)
+            ComparisonResult::SameKeys(end.revision)
         } else if later.records.is_empty() {
-            Agreement::Unknown(format!(
+            ComparisonResult::Unknown(format!(
                 "entry {missing} is not in the backup, and every key was changed and compacted between the two histories"
             ))
         } else {
-            Agreement::SameUnchangedKeys(later.records.len())
+            ComparisonResult::SameUnchangedKeys(later.records.len())
         })
     }
 }
@@ -314,12 +319,12 @@ impl Keys {
         };
         let mut records = HashSet::new();
         loop {
-            let page = reader.range_part_within(&request, PAGE_BYTES)?.kvs;
+            let page = reader.range_page_within(&request, PAGE_BYTES)?.kvs;
             let Some(last) = page.last() else {
                 return Ok(Keys { hash, records });
             };
             request.key = [&last.key[..], &[0]].concat().into();
-            for record in page.iter().filter(|own| own.mod_revision <= revision) {
+            for record in page.iter().filter(|kv| kv.mod_revision <= revision) {
                 let mut hasher = DefaultHasher::new();
                 hasher.write(&record.encode_to_vec());
                 records.insert(hasher.finish());
@@ -330,19 +335,26 @@ impl Keys {
 
 /// Returns a chain of histories whose segments lead from a base of `from` to entry `index`. On failure, returns the
 /// first entry that no history contains.
-fn route<'a>(from: Described<'a>, index: u64, cluster: &[Described<'a>]) -> Result<Chain<'a>, u64> {
-    let mut reached = from.history.end().index.min(index);
-    let mut chain = vec![(from.link(), reached)];
-    while reached < index {
-        let onward = cluster
-            .iter()
-            .map(|own| (own.link(), own.history.logged_after(reached)));
-        let furthest = onward
-            .filter(|(_, end)| *end > reached)
+fn find_chain<'a>(
+    from: HistoryWithInfo<'a>,
+    index: u64,
+    cluster: &[HistoryWithInfo<'a>],
+) -> Result<Chain<'a>, u64> {
+    let mut reached_index = from.history.end().index.min(index);
+    let mut chain = vec![(from.link(), reached_index)];
+    while reached_index < index {
+        let extensions = cluster.iter().map(|candidate| {
+            (
+                candidate.link(),
+                candidate.history.last_contiguous_index(reached_index),
+            )
+        });
+        let furthest = extensions
+            .filter(|(_, end)| *end > reached_index)
             .max_by_key(|(_, end)| *end);
-        let (link, end) = furthest.ok_or(reached + 1)?;
-        reached = end.min(index);
-        chain.push((link, reached));
+        let (link, end) = furthest.ok_or(reached_index + 1)?;
+        reached_index = end.min(index);
+        chain.push((link, reached_index));
     }
     Ok(chain)
 }

@@ -13,7 +13,7 @@ use super::{Archive, History, Progress};
 use crate::{
     error::BackupError,
     name::{HistoryId, Name, Parent},
-    scratch::Scratch,
+    scratch::ScratchFile,
 };
 
 const CHUNK_BYTES_MAX: usize = 1 << 20;
@@ -34,29 +34,29 @@ impl Archive {
         name: Name,
         bytes: u64,
         parent: Parent,
-        file: &Scratch,
+        file: &ScratchFile,
     ) -> Result<u64, BackupError> {
         let history = parent.history;
         let mut bases = self
             .list(Some(history))?
             .into_iter()
-            .flat_map(|own| own.bases);
-        let found =
-            bases.find(|(base, _)| base.parent.is_none() && Parent::of(history, *base) == parent);
+            .flat_map(|listed| listed.bases);
+        let found = bases
+            .find(|(base, _)| base.parent.is_none() && Parent::from_base(history, *base) == parent);
         let (full, full_bytes) = found.ok_or_else(|| {
             let reason = format!(
                 "this incremental snapshot depends on the snapshot at entry {} of history {history}, which is \
                  missing; if you moved that history, copy it back",
                 parent.index
             );
-            BackupError::damaged(name, reason)
+            BackupError::corrupt(name, reason)
         })?;
         let length = self.download_full(Name::Base(history, full), full_bytes, file)?;
         (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
         let mut decoder = Decoder::new(name, length);
-        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
-            decoder.decode(piece, |at, chunk| {
-                (file.write(at, chunk)).map_err(|error| self.scratch_failed(error))
+        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |content| {
+            decoder.decode(content, |offset, chunk| {
+                (file.write(offset, chunk)).map_err(|error| self.scratch_error(error))
             })
         })?;
         Ok(decoder.end)
@@ -90,15 +90,18 @@ impl Decoder {
         mut write: impl FnMut(u64, &[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         self.pending.extend_from_slice(content);
-        let mut used = 0;
-        while let Some((at, rest)) = self.pending[used..].split_first_chunk()
+        let mut consumed = 0;
+        while let Some((offset, rest)) = self.pending[consumed..].split_first_chunk()
             && let Some((length, rest)) = rest.split_first_chunk()
         {
-            let at = u64::from_be_bytes(*at);
+            let offset = u64::from_be_bytes(*offset);
             let length = u32::from_be_bytes(*length) as usize;
             // A write cannot leave a hole, so the file is never larger than the parent and the delta together.
-            if length > CHUNK_BYTES_MAX || at < self.end || at > self.end.max(self.parent_bytes) {
-                return Err(BackupError::damaged(
+            if length > CHUNK_BYTES_MAX
+                || offset < self.end
+                || offset > self.end.max(self.parent_bytes)
+            {
+                return Err(BackupError::corrupt(
                     self.name,
                     "the object is not a valid incremental snapshot",
                 ));
@@ -106,11 +109,11 @@ impl Decoder {
             let Some(bytes) = rest.get(..length) else {
                 break;
             };
-            write(at, bytes)?;
-            self.end = at + length as u64;
-            used = used + HEADER_BYTES + length;
+            write(offset, bytes)?;
+            self.end = offset + length as u64;
+            consumed = consumed + HEADER_BYTES + length;
         }
-        self.pending.drain(..used);
+        self.pending.drain(..consumed);
         Ok(())
     }
 }
@@ -124,8 +127,8 @@ pub fn decode_delta<'a>(
 ) -> Option<u64> {
     let mut decoder = Decoder::new(Name::Info(HistoryId(0)), parent_bytes);
     for chunk in chunks {
-        let decoded = decoder.decode(chunk, |at, bytes| {
-            write(at, bytes);
+        let decoded = decoder.decode(chunk, |offset, bytes| {
+            write(offset, bytes);
             Ok(())
         });
         decoded.ok()?;
@@ -139,23 +142,23 @@ mod tests {
 
     const NAME: Name = Name::Info(HistoryId(1));
 
-    fn header(at: u64, length: u32) -> Vec<u8> {
-        [&at.to_be_bytes()[..], &length.to_be_bytes()].concat()
+    fn header(offset: u64, length: u32) -> Vec<u8> {
+        [&offset.to_be_bytes()[..], &length.to_be_bytes()].concat()
     }
 
     #[test]
     fn a_delta_turns_its_parent_into_a_longer_or_shorter_file() {
         for (last, expected) in [(4, ".ab.xyz"), (8, ".ab.....xyz")] {
             let delta = [&header(1, 2)[..], b"ab", &header(last, 3), b"xyz"].concat();
-            for piece_bytes in 1..=delta.len() {
+            for chunk_bytes in 1..=delta.len() {
                 let mut file = [b'.'; 16];
                 let mut decoder = Decoder::new(NAME, 8);
-                for piece in delta.chunks(piece_bytes) {
-                    let write = |at, bytes: &[u8]| {
-                        file[at as usize..][..bytes.len()].copy_from_slice(bytes);
+                for chunk in delta.chunks(chunk_bytes) {
+                    let write = |offset, bytes: &[u8]| {
+                        file[offset as usize..][..bytes.len()].copy_from_slice(bytes);
                         Ok(())
                     };
-                    decoder.decode(piece, write).unwrap();
+                    decoder.decode(chunk, write).unwrap();
                 }
                 assert_eq!(&file[..decoder.end as usize], expected.as_bytes());
             }
@@ -164,9 +167,9 @@ mod tests {
 
     #[test]
     fn a_write_that_is_too_long_or_leaves_a_hole_is_rejected() {
-        for (at, length) in [(0, u32::MAX), (101, 0), (u64::MAX, 1)] {
-            let decoded = Decoder::new(NAME, 100).decode(&header(at, length), |_, _| Ok(()));
-            assert!(matches!(decoded, Err(BackupError::Damaged { .. })));
+        for (offset, length) in [(0, u32::MAX), (101, 0), (u64::MAX, 1)] {
+            let decoded = Decoder::new(NAME, 100).decode(&header(offset, length), |_, _| Ok(()));
+            assert!(matches!(decoded, Err(BackupError::Corrupt { .. })));
         }
     }
 }

@@ -18,22 +18,22 @@ use crate::{
     envelope::unseal,
     error::BackupError,
     name::{HistoryId, Name, SegmentName},
-    segment::{BYTES_MAX, Record, records},
+    segment::{MAX_SEGMENT_BYTES, Record, decode_records},
 };
 
 /// Bytes per request.
-const PIECE_BYTES: u64 = 8 << 20;
+const CHUNK_BYTES: u64 = 8 << 20;
 /// Maximum number of bytes requested but not yet consumed.
-const AHEAD_BYTES_MAX: u64 = 4 * PIECE_BYTES;
+const MAX_READ_AHEAD_BYTES: u64 = 4 * CHUNK_BYTES;
 
-type Pieces<'a> = Box<dyn Iterator<Item = (Name, Range<u64>)> + 'a>;
+type ChunkRanges<'a> = Box<dyn Iterator<Item = (Name, Range<u64>)> + 'a>;
 
 /// A sequence of in-flight downloads. The caller must consume them in order, and stop at the first error.
 pub(super) struct Downloads<'a> {
     archive: &'a Archive,
-    unsent: Peekable<Pieces<'a>>,
+    unsent: Peekable<ChunkRanges<'a>>,
     /// Outstanding requests, each with its length.
-    sent: VecDeque<(u64, Request<Bytes>)>,
+    in_flight: VecDeque<(u64, Request<Bytes>)>,
 }
 
 impl Archive {
@@ -41,14 +41,14 @@ impl Archive {
         &'a self,
         objects: impl IntoIterator<Item = (Name, u64)> + 'a,
     ) -> Downloads<'a> {
-        let pieces: Pieces<'a> = Box::new(objects.into_iter().flat_map(|(name, bytes)| {
-            let starts = (0..bytes).step_by(PIECE_BYTES as usize);
-            starts.map(move |at| (name, at..bytes.min(at.saturating_add(PIECE_BYTES))))
+        let chunks: ChunkRanges<'a> = Box::new(objects.into_iter().flat_map(|(name, bytes)| {
+            let starts = (0..bytes).step_by(CHUNK_BYTES as usize);
+            starts.map(move |offset| (name, offset..bytes.min(offset.saturating_add(CHUNK_BYTES))))
         }));
         Downloads {
             archive: self,
-            unsent: pieces.peekable(),
-            sent: VecDeque::new(),
+            unsent: chunks.peekable(),
+            in_flight: VecDeque::new(),
         }
     }
 
@@ -59,106 +59,108 @@ impl Archive {
         segments: impl Iterator<Item = (SegmentName, u64)> + Clone + 'a,
     ) -> impl Iterator<Item = Result<impl Iterator<Item = Result<Record, BackupError>>, BackupError>>
     {
-        let named = move |(name, bytes)| (Name::Segment(history, name), bytes);
-        let mut downloads = self.downloads(segments.clone().map(named));
+        let to_object = move |(name, bytes)| (Name::Segment(history, name), bytes);
+        let mut downloads = self.downloads(segments.clone().map(to_object));
         segments.map(move |(name, bytes)| {
-            let content = downloads.content(Name::Segment(history, name), bytes, BYTES_MAX)?;
-            Ok(records(history, name, content))
+            let content =
+                downloads.read_content(Name::Segment(history, name), bytes, MAX_SEGMENT_BYTES)?;
+            Ok(decode_records(history, name, content))
         })
     }
 }
 
 impl Downloads<'_> {
     /// Reads the content of the next object into memory.
-    pub(super) fn content(
+    pub(super) fn read_content(
         &mut self,
         name: Name,
         bytes: u64,
         bytes_max: usize,
     ) -> Result<Bytes, BackupError> {
         let mut content = Vec::new();
-        self.unseal(name, bytes, &mut |piece| {
-            if content.len() + piece.len() > bytes_max {
-                return Err(BackupError::damaged(
+        self.unseal(name, bytes, &mut |chunk| {
+            if content.len() + chunk.len() > bytes_max {
+                return Err(BackupError::corrupt(
                     name,
                     "the download exceeds the maximum size for this kind of backup object",
                 ));
             }
-            content.extend_from_slice(piece);
+            content.extend_from_slice(chunk);
             Ok(())
         })?;
         Ok(content.into())
     }
 
-    /// Passes the content of the next object to `take`.
+    /// Passes the content of the next object to `consume`.
     pub(super) fn unseal(
         &mut self,
         name: Name,
         bytes: u64,
-        take: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
+        consume: &mut dyn FnMut(&[u8]) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let identities = &self.archive.identities;
-        let mut object = Object {
+        let mut object = ObjectReader {
             downloads: self,
-            left: bytes,
-            piece: Bytes::new(),
+            remaining: bytes,
+            chunk: Bytes::new(),
             failure: None,
         };
-        let outcome = unseal(name, &mut object, identities, take);
+        let outcome = unseal(name, &mut object, identities, consume);
         object.failure.map_or(outcome, Err)
     }
 
     /// Returns the next chunk and its requested length.
-    fn next_piece(&mut self) -> Option<(u64, Result<Bytes, BackupError>)> {
-        let mut ahead: u64 = self.sent.iter().map(|(bytes, _)| bytes).sum();
-        while self.sent.len() < IN_FLIGHT_MAX
-            && let Some((name, range)) = (self.unsent)
-                .next_if(|(_, range)| ahead + (range.end - range.start) <= AHEAD_BYTES_MAX)
+    fn next_chunk(&mut self) -> Option<(u64, Result<Bytes, BackupError>)> {
+        let mut read_ahead_bytes: u64 = self.in_flight.iter().map(|(bytes, _)| bytes).sum();
+        while self.in_flight.len() < IN_FLIGHT_MAX
+            && let Some((name, range)) = (self.unsent).next_if(|(_, range)| {
+                read_ahead_bytes + (range.end - range.start) <= MAX_READ_AHEAD_BYTES
+            })
         {
             let bytes = range.end - range.start;
-            let object = self.archive.url_of(name);
+            let object = self.archive.object_url(name);
             let read = move |bucket: &dyn Bucket| bucket.read(name, range.clone());
-            (self.sent).push_back((bytes, self.archive.send("read", object, read)));
-            ahead += bytes;
+            (self.in_flight).push_back((bytes, self.archive.send("read", object, read)));
+            read_ahead_bytes += bytes;
         }
-        let (bytes, request) = self.sent.pop_front()?;
-        let piece = self.archive.wait(request);
-        (self.archive.progress)(Progress::Done(bytes));
-        Some((bytes, piece))
+        let (bytes, request) = self.in_flight.pop_front()?;
+        let chunk = self.archive.wait(request);
+        (self.archive.progress)(Progress::Advanced(bytes));
+        Some((bytes, chunk))
     }
 }
 
 /// The stored bytes of one object.
-struct Object<'a, 'b> {
+struct ObjectReader<'a, 'b> {
     downloads: &'a mut Downloads<'b>,
-    left: u64,
-    piece: Bytes,
+    remaining: u64,
+    chunk: Bytes,
     /// The download error, if any. It is kept separately so that a bucket failure is not reported as a corrupt object.
     failure: Option<BackupError>,
 }
 
-impl BufRead for Object<'_, '_> {
+impl BufRead for ObjectReader<'_, '_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.piece.is_empty()
-            && self.left > 0
-            && let Some((bytes, piece)) = self.downloads.next_piece()
+        if self.chunk.is_empty()
+            && self.remaining > 0
+            && let Some((bytes, chunk)) = self.downloads.next_chunk()
         {
-            self.left -= bytes;
-            self.piece = piece.map_err(|error| {
+            self.remaining -= bytes;
+            self.chunk = chunk.map_err(|error| {
                 self.failure = Some(error);
-                self.left = 0;
+                self.remaining = 0;
                 io::ErrorKind::Other
             })?;
         }
-        Ok(&self.piece)
+        Ok(&self.chunk)
     }
 
     fn consume(&mut self, bytes: usize) {
-        self.piece.advance(bytes);
+        self.chunk.advance(bytes);
     }
 }
 
-impl Read for Object<'_, '_> {
+impl Read for ObjectReader<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let bytes = self.fill_buf()?.read(buffer)?;
         self.consume(bytes);

@@ -8,7 +8,7 @@ use super::{Archive, History, Progress, Target, output::save, replay::Replay};
 use crate::error::BackupError;
 
 /// Describes an exported snapshot.
-pub struct Exported {
+pub struct ExportedSnapshot {
     /// Index of the last applied entry.
     pub index: u64,
     /// The store revision.
@@ -26,72 +26,84 @@ impl Archive {
         history: &History,
         target: Target,
         path: &Path,
-    ) -> Result<Exported, BackupError> {
+    ) -> Result<ExportedSnapshot, BackupError> {
         if path.symlink_metadata().is_ok() {
             return Err(BackupError::Exists(path.into()));
         }
-        let mut state = self.on_current(history, |history| self.reach(history, target))?;
+        let mut state =
+            self.with_current_history(history, |history| self.replay_to_target(history, target))?;
         let reader = state.store.reader();
         (self.progress)(Progress::Step(
             &format!("writing {}", path.display()),
             reader.size(),
         ));
-        let mut done = |bytes| (self.progress)(Progress::Done(bytes));
-        Ok(Exported {
-            bytes: save(&mut state.store, path, &self.uses_part_file, &mut done)?,
+        let mut report_progress = |bytes| (self.progress)(Progress::Advanced(bytes));
+        Ok(ExportedSnapshot {
+            bytes: save(
+                &mut state.store,
+                path,
+                &self.uses_part_file,
+                &mut report_progress,
+            )?,
             index: state.index(),
             revision: reader.revision(),
             alarms: reader.alarms(),
         })
     }
 
-    fn reach(&self, history: &History, target: Target) -> Result<Replay, BackupError> {
+    fn replay_to_target(&self, history: &History, target: Target) -> Result<Replay, BackupError> {
         let rules = self.info(history)?.rules;
         let end = history.end();
-        let (until, revision_max) = match target {
+        let (end_index, revision_max) = match target {
             Target::Before(index) if index <= end.index + 1 => (index.saturating_sub(1), i64::MAX),
             Target::Revision(revision) if revision <= end.revision => (end.index, revision),
             Target::At(time_ms) => (self.index_at(history, time_ms)?, i64::MAX),
             Target::End => (end.index, i64::MAX),
             _ => return Err(history.out_of_range()),
         };
-        let bases = history.bases_up_to(until, revision_max);
+        let bases = history.bases_up_to(end_index, revision_max);
         if bases.is_empty() {
             let first_base = history.bases.first().map(|(base, _)| base.index);
-            let until = until.min(first_base.unwrap_or(until));
-            let is_logged =
-                (history.begin()).is_some_and(|begin| begin <= until && first_base != Some(begin));
-            let joined = is_logged.then(|| self.join(history, until, revision_max));
+            let end_index = end_index.min(first_base.unwrap_or(end_index));
+            let is_logged = (history.start_index())
+                .is_some_and(|start| start <= end_index && first_base != Some(start));
+            let joined = is_logged.then(|| self.join(history, end_index, revision_max));
             return (joined.transpose()?.flatten()).ok_or_else(|| history.out_of_range());
         }
         let mut state = self.open_newest(history, rules, bases)?;
-        self.replay(history, &mut state, until, revision_max)?;
+        self.replay(history, &mut state, end_index, revision_max)?;
         Ok(state)
     }
 
     /// Returns the index of the last entry that the sending member applied before `time_ms`.
     fn index_at(&self, history: &History, time_ms: u64) -> Result<u64, BackupError> {
-        let mut known = history.known_before(time_ms);
+        let mut known_index = history.last_index_before(time_ms);
         let mut segments = history.segments.iter().copied();
-        let next = segments.find(|(name, _)| name.time_ms >= time_ms && Some(name.last) > known);
+        let next =
+            segments.find(|(name, _)| name.time_ms >= time_ms && Some(name.last) > known_index);
         for records in self.segments(history.id, next.into_iter()) {
             for record in records? {
                 let record = record?;
                 let index = record.entry.index;
-                match known {
-                    _ if record.time_ms < time_ms => known = known.max(Some(index)),
+                match known_index {
+                    _ if record.time_ms < time_ms => known_index = known_index.max(Some(index)),
                     // The missing entries could have been applied before or after the target time.
-                    Some(known) if known + 1 < index => return Err(BackupError::Gap(known + 1)),
+                    Some(known_index) if known_index + 1 < index => {
+                        return Err(BackupError::Gap(known_index + 1));
+                    }
                     _ => break,
                 }
             }
         }
-        let known = known.ok_or_else(|| BackupError::TooEarly(history.id.to_string()))?;
+        let known_index =
+            known_index.ok_or_else(|| BackupError::TooEarly(history.id.to_string()))?;
         match next {
-            Some(_) => Ok(known),
+            Some(_) => Ok(known_index),
             // A later base was stored without the segments before it.
-            None if known < history.end().index => Err(BackupError::Gap(known + 1)),
-            None => self.check_not_superseded(history, time_ms).map(|()| known),
+            None if known_index < history.end().index => Err(BackupError::Gap(known_index + 1)),
+            None => self
+                .check_not_superseded(history, time_ms)
+                .map(|()| known_index),
         }
     }
 
@@ -104,10 +116,10 @@ impl Archive {
         for other in self.histories()?.iter().rev() {
             if other.id != history.id
                 && other.end().index > end
-                && other.known_before(time_ms) >= Some(end)
+                && other.last_index_before(time_ms) >= Some(end)
                 && self
                     .info(other)
-                    .is_ok_and(|its| its.cluster_id == cluster_id)
+                    .is_ok_and(|other_info| other_info.cluster_id == cluster_id)
             {
                 let history = history.id.to_string();
                 let later = other.id.to_string();

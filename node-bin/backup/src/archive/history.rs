@@ -62,7 +62,7 @@ impl History {
         let segments = self
             .segments
             .iter()
-            .map(|(own, _)| (own.last, own.revision, own.time_ms));
+            .map(|(name, _)| (name.last, name.revision, name.time_ms));
         let (index, revision, time_ms) = bases
             .chain(segments)
             .fold((0, 0, 0), |a, b| (a.0.max(b.0), a.1.max(b.1), a.2.max(b.2)));
@@ -84,40 +84,46 @@ impl History {
     /// Returns the time of the first base or segment, or `u64::MAX` if there is none.
     pub(super) fn first_time_ms(&self) -> u64 {
         let base = self.bases.first().map(|(base, _)| base.time_ms);
-        let segment = self.segments.first().map(|(own, _)| own.time_ms);
+        let segment = self.segments.first().map(|(name, _)| name.time_ms);
         base.into_iter().chain(segment).min().unwrap_or(u64::MAX)
     }
 
     /// Returns the index of the history's first base, if it has one.
-    pub(super) fn first_base(&self) -> Option<u64> {
+    pub(super) fn first_base_index(&self) -> Option<u64> {
         self.bases.first().map(|(base, _)| base.index)
     }
 
     /// Returns the last entry reachable from `index` through contiguous segments, or `index` itself if no segment
     /// continues from it.
-    pub(super) fn logged_after(&self, index: u64) -> u64 {
-        let mut reached = index;
+    pub(super) fn last_contiguous_index(&self, index: u64) -> u64 {
+        let mut reached_index = index;
         for (name, _) in &self.segments {
-            if name.first <= reached + 1 {
-                reached = reached.max(name.last);
+            if name.first <= reached_index + 1 {
+                reached_index = reached_index.max(name.last);
             }
         }
-        reached
+        reached_index
     }
 
     /// Returns the index at which the history starts. That is the index of its first base or the index just before its
     /// first segment, whichever is lower.
-    pub(super) fn begin(&self) -> Option<u64> {
-        let segment = self.segments.first().map(|(own, _)| own.first - 1);
-        self.first_base().into_iter().chain(segment).min()
+    pub(super) fn start_index(&self) -> Option<u64> {
+        let segment = self.segments.first().map(|(name, _)| name.first - 1);
+        self.first_base_index().into_iter().chain(segment).min()
     }
 
     /// Returns the highest index that, according to the object names, was applied before `time_ms`. If the clock was
     /// set back, the first occurrence of that time is used.
-    pub(super) fn known_before(&self, time_ms: u64) -> Option<u64> {
-        let bases = self.bases.iter().map(|(own, _)| (own.time_ms, own.index));
-        let segments = self.segments.iter().map(|(own, _)| (own.time_ms, own.last));
-        let is_before = |(own_ms, _): &(u64, u64)| *own_ms < time_ms;
+    pub(super) fn last_index_before(&self, time_ms: u64) -> Option<u64> {
+        let bases = self
+            .bases
+            .iter()
+            .map(|(name, _)| (name.time_ms, name.index));
+        let segments = self
+            .segments
+            .iter()
+            .map(|(name, _)| (name.time_ms, name.last));
+        let is_before = |(object_ms, _): &(u64, u64)| *object_ms < time_ms;
         let before = (bases.take_while(is_before)).chain(segments.take_while(is_before));
         before.map(|(_, index)| index).max()
     }
@@ -132,19 +138,21 @@ impl History {
     /// Builds the error for a target outside this history.
     pub(super) fn out_of_range(&self) -> BackupError {
         let history = self.id.to_string();
-        let shown = |at: &BaseName| format!("--before {} (revision {})", at.index + 1, at.revision);
+        let describe = |point: &BaseName| {
+            format!("--before {} (revision {})", point.index + 1, point.revision)
+        };
         match self.bases.first() {
             Some((first, _)) => BackupError::OutOfRange {
                 history,
-                first: shown(first),
-                last: shown(&self.end()),
+                first: describe(first),
+                last: describe(&self.end()),
             },
             None => BackupError::NoBase(history),
         }
     }
 
     /// Returns the segments that contain entries in the range `(after, until]`.
-    pub(super) fn between(
+    pub(super) fn segments_between(
         &self,
         after: u64,
         until: u64,

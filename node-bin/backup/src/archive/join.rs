@@ -10,7 +10,7 @@
 
 use kvstore::salvage::ApplyRules;
 
-use super::{Archive, History, replay::Replay, verify::compare};
+use super::{Archive, History, replay::Replay, verify::check_matches_base};
 use crate::{error::BackupError, name::Name};
 
 /// One of the member's histories, with the settings needed to apply its entries.
@@ -37,14 +37,17 @@ impl Archive {
         let mut others = Vec::new();
         for history in all.iter().filter(|other| other.id != history.id) {
             match self.info(history) {
-                Ok(its) if (its.cluster_id, its.member_id) == (info.cluster_id, info.member_id) => {
-                    let rules = its.rules;
+                Ok(other_info)
+                    if (other_info.cluster_id, other_info.member_id)
+                        == (info.cluster_id, info.member_id) =>
+                {
+                    let rules = other_info.rules;
                     others.push((
-                        info.began_ms.wrapping_sub(its.began_ms),
+                        info.began_ms.wrapping_sub(other_info.began_ms),
                         Link { history, rules },
                     ));
                 }
-                Err(error) if !error.concerns_one_history() => return Err(error),
+                Err(error) if !error.affects_one_history() => return Err(error),
                 _ => {}
             }
         }
@@ -53,31 +56,31 @@ impl Archive {
         others.sort_by_key(|(earlier_ms, _)| *earlier_ms);
         let others = others.into_iter().map(|(_, link)| link).collect();
         let rules = info.rules;
-        let Some(chain) = chain(Link { history, rules }, others, until) else {
+        let Some(chain) = build_chain(Link { history, rules }, others, until) else {
             return Ok(None);
         };
-        self.prove(&chain).map_err(|error| {
+        self.verify_chain(&chain).map_err(|error| {
             let source = match error {
-                // Use the underlying error. The `Stopped` message suggests an entry to export, which could be in any of
+                // Use the underlying error. The `ReplayStopped` message suggests an entry to export, which could be in any of
                 // the joined histories.
-                BackupError::Stopped { source, .. } => source,
-                error if error.is_damage() => Box::new(error),
+                BackupError::ReplayStopped { source, .. } => source,
+                error if error.is_corruption() => Box::new(error),
                 error => return error,
             };
             let history = history.id.to_string();
-            BackupError::Unproven { history, source }
+            BackupError::UnverifiedJoin { history, source }
         })?;
         let state = self.replay_chain(&chain, until, revision_max)?;
         Ok(Some(state).filter(|state| state.store.reader().revision() <= revision_max))
     }
 
-    fn prove(&self, chain: &Chain<'_>) -> Result<(), BackupError> {
+    fn verify_chain(&self, chain: &Chain<'_>) -> Result<(), BackupError> {
         // A chain is never empty, and its last history has a base.
         let (Link { history, rules }, _) = chain[chain.len() - 1];
         let base = history.bases[0];
         let replayed = (self.replay_chain(chain, base.0.index, i64::MAX)?.store).fingerprint()?;
         let mut state = self.open_base(history.id, rules, base)?;
-        compare(&replayed, Name::Base(history.id, base.0), &mut state)
+        check_matches_base(&replayed, Name::Base(history.id, base.0), &mut state)
     }
 
     pub(super) fn replay_chain(
@@ -100,32 +103,39 @@ impl Archive {
     }
 }
 
-/// Extends `own` with histories from `others` until the chain has a base both before and after entry `until`. If
+/// Extends `target` with histories from `others` until the chain has a base both before and after entry `until`. If
 /// several histories fit, the first one in `others` is chosen as a predecessor, and the last one as a successor. The
 /// last history in the chain is replayed only up to its first base.
-fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Chain<'a>> {
-    let last_of = |link: Link<'_>| {
+fn build_chain<'a>(target: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Chain<'a>> {
+    let replay_end = |link: Link<'_>| {
         link.history
-            .first_base()
+            .first_base_index()
             .unwrap_or(link.history.end().index)
     };
-    let mut chain = vec![(own, last_of(own))];
-    let own_begin = own.history.begin()?;
+    let mut chain = vec![(target, replay_end(target))];
+    let target_start = target.history.start_index()?;
     // A killed member can restart at an index below the entries it has already uploaded. The base that it takes at
     // startup may then fall within the index range of an earlier history.
-    let has_base = |other: &History| other.first_base().is_some_and(|base| base <= own_begin);
+    let has_base = |other: &History| {
+        other
+            .first_base_index()
+            .is_some_and(|base| base <= target_start)
+    };
     loop {
-        let begin = chain[0].0.history.begin()?;
-        let at = others.iter().position(|Link { history: other, .. }| {
-            let is_earlier = has_base(other) || other.begin().is_some_and(|its| its < begin);
-            is_earlier && other.end().index >= begin
+        let start = chain[0].0.history.start_index()?;
+        let position = others.iter().position(|Link { history: other, .. }| {
+            let is_earlier = has_base(other)
+                || other
+                    .start_index()
+                    .is_some_and(|other_start| other_start < start);
+            is_earlier && other.end().index >= start
         })?;
-        let earlier = others.remove(at);
+        let earlier = others.remove(position);
         let base = earlier
             .history
-            .first_base()
-            .filter(|base| *base <= own_begin);
-        chain.insert(0, (earlier, begin.max(base.unwrap_or(0))));
+            .first_base_index()
+            .filter(|base| *base <= target_start);
+        chain.insert(0, (earlier, start.max(base.unwrap_or(0))));
         if base.is_some() {
             break;
         }
@@ -133,14 +143,17 @@ fn chain<'a>(own: Link<'a>, mut others: Vec<Link<'a>>, until: u64) -> Option<Cha
     while let Some(&(link, end)) = chain.last()
         && link.history.bases.is_empty()
     {
-        let at = others.iter().rposition(|Link { history: other, .. }| {
-            let goes_on = other
-                .first_base()
+        let position = others.iter().rposition(|Link { history: other, .. }| {
+            let extends_chain = other
+                .first_base_index()
                 .map_or(other.end().index > end, |base| base >= until);
-            goes_on && other.begin().is_some_and(|its| its <= end)
+            extends_chain
+                && other
+                    .start_index()
+                    .is_some_and(|other_start| other_start <= end)
         })?;
-        let later = others.remove(at);
-        chain.push((later, last_of(later)));
+        let later = others.remove(position);
+        chain.push((later, replay_end(later)));
     }
     Some(chain)
 }
@@ -153,8 +166,9 @@ mod tests {
     /// A history's first base, and the first and last of its entries.
     type Shape = (Option<u64>, Option<(u64, u64)>);
 
-    /// The chain of the first history, as the position of each and the index up to which it is replayed.
-    fn chain_of(shapes: &[Shape], until: u64) -> Option<Vec<(u64, u64)>> {
+    /// Builds the chain for the first history, and returns the position of each history in it with the index up to
+    /// which it is replayed.
+    fn chain_positions(shapes: &[Shape], until: u64) -> Option<Vec<(u64, u64)>> {
         let revision = 1;
         let time_ms = 1;
         let histories = Vec::from_iter(shapes.iter().zip(0..).map(|((base, entries), id)| {
@@ -181,30 +195,36 @@ mod tests {
             persist_lease_checkpoints: false,
         };
         let mut links = Vec::from_iter(histories.iter().map(|history| Link { history, rules }));
-        let found = chain(links.remove(0), links, until)?;
+        let found = build_chain(links.remove(0), links, until)?;
         Some(Vec::from_iter(
             found.iter().map(|(link, end)| (link.history.id.0, *end)),
         ))
     }
 
     #[test]
-    fn a_base_within_an_earlier_history_begins_the_chain() {
+    fn a_base_within_an_earlier_history_starts_the_chain() {
         let shapes = [
             (Some(20), Some((10, 20))),
             (Some(8), None),
             (None, Some((1, 9))),
         ];
-        assert_eq!(chain_of(&shapes, 12), Some(vec![(1, 8), (2, 9), (0, 20)]));
+        assert_eq!(
+            chain_positions(&shapes, 12),
+            Some(vec![(1, 8), (2, 9), (0, 20)])
+        );
     }
 
     #[test]
-    fn a_later_base_with_the_same_index_is_kept_for_the_proof() {
+    fn a_later_base_with_the_same_index_is_retained_for_verification() {
         let shapes = [
             (None, Some((9, 12))),
             (Some(3), Some((4, 8))),
             (Some(8), None),
         ];
-        assert_eq!(chain_of(&shapes, 8), Some(vec![(1, 8), (0, 12), (2, 8)]));
-        assert_eq!(chain_of(&shapes, 9), None);
+        assert_eq!(
+            chain_positions(&shapes, 8),
+            Some(vec![(1, 8), (0, 12), (2, 8)])
+        );
+        assert_eq!(chain_positions(&shapes, 9), None);
     }
 }

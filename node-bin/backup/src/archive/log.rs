@@ -23,7 +23,10 @@ impl Archive {
             }
             // `prune` deletes bases first, so segments before the oldest remaining base are about to be deleted.
             let current = self.list(Some(history.id))?.pop();
-            match current.as_ref().map(|own| (own, own.bases.first())) {
+            match current
+                .as_ref()
+                .map(|listed| (listed, listed.bases.first()))
+            {
                 Some((current, Some((base, _)))) => {
                     visited = visited.max(base.index);
                     self.log_after(current, since_ms, &mut visited, visit)
@@ -36,33 +39,33 @@ impl Archive {
     /// Warns about ranges of entries that none of the histories in `all` contains. A gap is reported only if the
     /// history that follows it starts at or after `since_ms`. Such gaps occur when a member is killed or receives a
     /// snapshot from the leader.
-    pub fn warn_of_gaps(&self, all: &[History], since_ms: u64) -> Result<(), BackupError> {
+    pub fn warn_about_gaps(&self, all: &[History], since_ms: u64) -> Result<(), BackupError> {
         let mut spans = Vec::new();
         for history in all {
             match self.info(history) {
                 Ok(info) => spans.extend(
                     history
-                        .begin()
-                        .map(|begin| (info.cluster_id, begin, history)),
+                        .start_index()
+                        .map(|start| (info.cluster_id, start, history)),
                 ),
-                Err(error) if error.concerns_one_history() || error.is_gone() => {}
+                Err(error) if error.affects_one_history() || error.is_not_found() => {}
                 Err(error) => return Err(error),
             }
         }
-        spans.sort_by_key(|(cluster_id, begin, _)| (*cluster_id, *begin));
+        spans.sort_by_key(|(cluster_id, start, _)| (*cluster_id, *start));
         for cluster in spans.chunk_by(|a, b| a.0 == b.0) {
-            let mut reached = cluster[0].1;
-            for (_, begin, history) in cluster {
-                if reached < *begin && history.first_time_ms() >= since_ms {
+            let mut reached_index = cluster[0].1;
+            for (_, start, history) in cluster {
+                if reached_index < *start && history.first_time_ms() >= since_ms {
                     self.warn(&format!(
-                        "entries {} to {begin} are not in the backup's log, which is expected after a crash or a snapshot from \
+                        "entries {} to {start} are not in the backup's log, which is expected after a crash or a snapshot from \
                          the leader. An export of history {} includes their changes, and `etcdctl undelete --from FILE \
                          --rev REVISION` can read their revisions unless they were compacted",
-                        reached + 1,
+                        reached_index + 1,
                         history.id
                     ));
                 }
-                reached = reached.max(history.end().index);
+                reached_index = reached_index.max(history.end().index);
             }
         }
         Ok(())

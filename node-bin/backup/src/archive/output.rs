@@ -25,20 +25,20 @@ pub(super) fn save(
     uses_part_file: &AtomicBool,
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, BackupError> {
-    let failed = |doing| {
+    let io_error = |operation| {
         let path = path.into();
         move |source| OfflineError::Io {
-            doing,
+            doing: operation,
             path,
             source,
         }
     };
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     if let Ok(mut file) = create(dir.unwrap_or(Path::new("."))) {
-        let bytes = write(store, &mut file, progress).map_err(failed("write"))?;
+        let bytes = write(store, &mut file, progress).map_err(io_error("write"))?;
         match link(&file, path) {
             Ok(()) => {
-                sync_parent(path).map_err(failed("sync the directory of"))?;
+                sync_parent(path).map_err(io_error("sync the directory of"))?;
                 return Ok(bytes);
             }
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -55,17 +55,17 @@ pub(super) fn save(
 fn write(store: &Rebuilt, file: &mut File, progress: &mut dyn FnMut(u64)) -> io::Result<u64> {
     let image = store.reader().flushed_image().map_err(io::Error::other)?;
     let mut buffer = vec![0; COPY_BYTES];
-    let mut sum = Context::new(&SHA256);
-    for at in (0..image.bytes()).step_by(COPY_BYTES) {
-        let bytes = image.read(at, &mut buffer)?;
-        sum.update(&buffer[..bytes]);
+    let mut hasher = Context::new(&SHA256);
+    for offset in (0..image.bytes()).step_by(COPY_BYTES) {
+        let bytes = image.read(offset, &mut buffer)?;
+        hasher.update(&buffer[..bytes]);
         file.write_all(&buffer[..bytes])?;
         progress(bytes as u64);
     }
-    let sum = sum.finish();
-    file.write_all(sum.as_ref())?;
+    let checksum = hasher.finish();
+    file.write_all(checksum.as_ref())?;
     file.sync_all()?;
-    Ok(image.bytes() + sum.as_ref().len() as u64)
+    Ok(image.bytes() + checksum.as_ref().len() as u64)
 }
 
 #[cfg(target_os = "linux")]

@@ -18,8 +18,8 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use transport_core::MemberId;
 
 use super::{
-    Agreement, Archive, Comparison, History, Progress, Verified, compare::Described,
-    requests::IN_FLIGHT_MAX,
+    Archive, Comparison, ComparisonResult, History, Progress, VerifiedHistory,
+    compare::HistoryWithInfo, requests::IN_FLIGHT_MAX,
 };
 use crate::{
     error::BackupError,
@@ -32,7 +32,7 @@ pub struct Removal {
     /// The history.
     pub history: HistoryId,
     /// Whether the entire history is deleted.
-    pub is_whole: bool,
+    pub is_entire_history: bool,
     /// The objects and their sizes. Bases come first and `info` last, so an interrupted removal never leaves a base
     /// followed by a gap.
     pub objects: Vec<(Name, u64)>,
@@ -44,13 +44,13 @@ struct Candidate {
     end: BaseName,
     /// Position in `history.bases` of the newest base before the cutoff time.
     anchor: Option<usize>,
-    verified: Option<Verified>,
+    verified: Option<VerifiedHistory>,
 }
 
 impl Candidate {
     /// Whether this history supersedes `old`, judging by object names alone. This history must have a base from before
     /// the cutoff time. Otherwise, `old` may still be needed to restore a point after the cutoff.
-    fn reaches(&self, old: &Candidate) -> bool {
+    fn supersedes(&self, old: &Candidate) -> bool {
         self.info.cluster_id == old.info.cluster_id
             && self.anchor.is_some()
             && self.end.revision >= old.end.revision
@@ -58,21 +58,21 @@ impl Candidate {
 
     /// Whether the member that wrote `old` started this history afterwards. If so, `old` is finished, because a member
     /// writes only one history at a time.
-    fn succeeds(&self, old: &Candidate) -> bool {
+    fn is_successor_of(&self, old: &Candidate) -> bool {
         self.info.member_id == old.info.member_id
             && self.info.began_ms > old.info.began_ms
             && (self.end.revision, self.end.index) > (old.end.revision, old.end.index)
     }
 
-    /// Returns the objects that precede the newest base before the cutoff time, or all objects if `is_whole` is set.
-    fn removal(&self, is_whole: bool) -> Removal {
+    /// Returns the objects that precede the newest base before the cutoff time, or all objects if `is_entire_history` is set.
+    fn removal(&self, is_entire_history: bool) -> Removal {
         let History {
             id,
             bases,
             segments,
             info_bytes,
         } = &self.history;
-        let (bases, index) = match (is_whole, self.anchor) {
+        let (bases, index) = match (is_entire_history, self.anchor) {
             (true, _) => (&bases[..], u64::MAX),
             (false, Some(anchor)) => (&bases[..anchor], bases[anchor].0.index),
             (false, None) => (&bases[..0], 0),
@@ -83,29 +83,34 @@ impl Candidate {
         let segments = segments.iter().filter(|(name, _)| name.last <= index);
         let segments = segments.map(|(name, bytes)| (Name::Segment(*id, *name), *bytes));
         let info = info_bytes
-            .filter(|_| is_whole)
+            .filter(|_| is_entire_history)
             .map(|bytes| (Name::Info(*id), bytes));
         Removal {
             history: *id,
-            is_whole,
+            is_entire_history,
             objects: bases.chain(segments).chain(info).collect(),
         }
     }
 }
 
 /// Shrinks each removal that would delete a base while a delta of it still exists. The removals are carried out in order.
-fn keep_parents(all: &mut [Candidate], removals: &mut [Removal]) {
-    let mut deltas: Vec<_> = all.iter().flat_map(|own| own.history.deltas()).collect();
+fn retain_parents(all: &mut [Candidate], removals: &mut [Removal]) {
+    let mut deltas: Vec<_> = all
+        .iter()
+        .flat_map(|candidate| candidate.history.deltas())
+        .collect();
     for removal in removals {
         let is_needed = |(base, _): &(BaseName, u64)| {
-            let own = Parent::of(removal.history, *base);
-            deltas.iter().any(|(_, parent)| *parent == own)
+            let as_parent = Parent::from_base(removal.history, *base);
+            deltas.iter().any(|(_, parent)| *parent == as_parent)
         };
-        if let Some(own) = all.iter_mut().find(|own| own.history.id == removal.history)
-            && let Some(needed) = own.history.bases.iter().position(is_needed)
+        if let Some(candidate) = all
+            .iter_mut()
+            .find(|candidate| candidate.history.id == removal.history)
+            && let Some(needed) = candidate.history.bases.iter().position(is_needed)
         {
-            own.anchor = own.anchor.min(Some(needed));
-            *removal = own.removal(false);
+            candidate.anchor = candidate.anchor.min(Some(needed));
+            *removal = candidate.removal(false);
         }
         deltas.retain(|(delta, _)| removal.objects.iter().all(|(name, _)| name != delta));
     }
@@ -142,48 +147,56 @@ impl Archive {
             return Err(BackupError::Empty(self.url.clone()));
         }
         // Evaluate each history after all those that could replace it.
-        candidates.sort_by_key(|own| Reverse((own.end.revision, own.end.index, own.info.began_ms)));
-        let mut staying = Vec::new();
-        let mut leaving = Vec::new();
+        candidates.sort_by_key(|candidate| {
+            Reverse((
+                candidate.end.revision,
+                candidate.end.index,
+                candidate.info.began_ms,
+            ))
+        });
+        let mut retained = Vec::new();
+        let mut removed = Vec::new();
         let mut removals = Vec::new();
         for mut candidate in candidates {
             let is_old = candidate.end.time_ms.max(candidate.info.began_ms) < cutoff_ms;
-            if is_old && self.is_replaced(&candidate, &mut staying)? {
+            if is_old && self.is_replaced(&candidate, &mut retained)? {
                 // Verify the history before deleting it. The newer history may have inherited corrupt data, which only
                 // a replay from the older bases in this one can reveal.
                 if !candidate.history.bases.is_empty() {
-                    self.verified(&mut candidate)?;
+                    self.ensure_verified(&mut candidate)?;
                 }
                 removals.push(candidate.removal(true));
-                leaving.push(candidate);
+                removed.push(candidate);
                 continue;
             }
             let removal = candidate.removal(false);
             if !removal.objects.is_empty() {
-                self.verified(&mut candidate)?;
+                self.ensure_verified(&mut candidate)?;
                 removals.push(removal);
             }
-            staying.push(candidate);
+            retained.push(candidate);
         }
-        staying.append(&mut leaving);
-        let uncompared = self.check_agreement(&staying, &removals)?;
-        for own in (staying.iter()).filter(|own| uncompared.contains(&own.history.id)) {
-            let id = own.history.id;
-            if let Some(removal) =
-                (removals.iter_mut()).find(|its| its.history == id && its.is_whole)
+        retained.append(&mut removed);
+        let uncompared = self.check_consistency(&retained, &removals)?;
+        for candidate in
+            (retained.iter()).filter(|candidate| uncompared.contains(&candidate.history.id))
+        {
+            let id = candidate.history.id;
+            if let Some(removal) = (removals.iter_mut())
+                .find(|removal| removal.history == id && removal.is_entire_history)
             {
-                *removal = own.removal(false);
-                self.warn_of_uncompared(id, &staying);
+                *removal = candidate.removal(false);
+                self.warn_about_uncompared(id, &retained);
             }
         }
-        keep_parents(&mut staying, &mut removals);
+        retain_parents(&mut retained, &mut removals);
         removals.retain(|removal| !removal.objects.is_empty());
         Ok(removals)
     }
 
     /// Explains why the final state of history `id` is kept, and whether the operator may delete it.
-    fn warn_of_uncompared(&self, id: HistoryId, all: &[Candidate]) {
-        let mut deltas = all.iter().flat_map(|own| own.history.deltas());
+    fn warn_about_uncompared(&self, id: HistoryId, all: &[Candidate]) {
+        let mut deltas = all.iter().flat_map(|candidate| candidate.history.deltas());
         let reason = match deltas.find(|(_, parent)| parent.history == id) {
             Some((delta, _)) => format!(
                 "backup history {} depends on its base snapshot",
@@ -202,50 +215,51 @@ impl Archive {
 
     /// Fails if two histories disagree in any cluster from which objects are about to be deleted. For each pair of
     /// histories that cannot be compared, prints a warning and returns the one that was started first.
-    fn check_agreement(
+    fn check_consistency(
         &self,
         all: &[Candidate],
         removals: &[Removal],
     ) -> Result<BTreeSet<HistoryId>, BackupError> {
-        let is_pruned = |own: &&Candidate| {
+        let is_pruned = |candidate: &&Candidate| {
             removals
                 .iter()
-                .any(|removal| removal.history == own.history.id)
+                .any(|removal| removal.history == candidate.history.id)
         };
         let clusters: BTreeSet<u64> = all
             .iter()
             .filter(is_pruned)
-            .map(|own| own.info.cluster_id)
+            .map(|candidate| candidate.info.cluster_id)
             .collect();
         let affected = all
             .iter()
-            .filter(|own| clusters.contains(&own.info.cluster_id));
-        let affected = affected.map(|Candidate { history, info, .. }| Described { history, info });
+            .filter(|candidate| clusters.contains(&candidate.info.cluster_id));
+        let affected =
+            affected.map(|Candidate { history, info, .. }| HistoryWithInfo { history, info });
         let mut uncompared = BTreeSet::new();
         for Comparison {
             earlier,
             later,
-            agreement,
+            result: agreement,
         } in self.compare_among(affected.collect(), None)?
         {
             match agreement {
-                Agreement::SameState(_) => {}
-                Agreement::SameKeys(_) => self.warn(&format!(
+                ComparisonResult::SameState(_) => {}
+                ComparisonResult::SameKeys(_) => self.warn(&format!(
                     "only the keys of histories {earlier} and {later} were compared, because entries are missing between them"
                 )),
-                Agreement::SameUnchangedKeys(keys) => self.warn(&format!(
+                ComparisonResult::SameUnchangedKeys(keys) => self.warn(&format!(
                     "only {keys} unchanged keys of histories {earlier} and {later} were compared, because entries are \
                      missing between them and include a compaction"
                 )),
-                Agreement::Mismatch(error) => return Err(error),
-                Agreement::Unknown(reason) => {
+                ComparisonResult::Mismatch(error) => return Err(error),
+                ComparisonResult::Unknown(reason) => {
                     self.warn(&format!(
                         "histories {earlier} and {later} could not be compared: {reason}"
                     ));
-                    // Go by time, because the indexes start over after a restore.
-                    let pair = (all.iter()).filter(|own| [earlier, later].contains(&own.history.id));
-                    let older = pair.min_by_key(|own| own.info.began_ms);
-                    uncompared.extend(older.map(|own| own.history.id));
+                    // Order by time, because the indexes start over after a restore.
+                    let pair = (all.iter()).filter(|candidate| [earlier, later].contains(&candidate.history.id));
+                    let older = pair.min_by_key(|candidate| candidate.info.began_ms);
+                    uncompared.extend(older.map(|candidate| candidate.history.id));
                 }
             }
         }
@@ -254,21 +268,32 @@ impl Archive {
 
     /// Whether a verified, retained history supersedes `old`. That history must also show that the member that wrote
     /// `old` has since started a new history or been removed from the cluster.
-    fn is_replaced(&self, old: &Candidate, staying: &mut [Candidate]) -> Result<bool, BackupError> {
-        if let Some(newer) = (staying.iter_mut()).find(|own| own.reaches(old) && own.succeeds(old))
+    fn is_replaced(
+        &self,
+        old: &Candidate,
+        retained: &mut [Candidate],
+    ) -> Result<bool, BackupError> {
+        if let Some(newer) = (retained.iter_mut())
+            .find(|candidate| candidate.supersedes(old) && candidate.is_successor_of(old))
         {
-            return self.verified(newer).map(|_| true);
+            return self.ensure_verified(newer).map(|_| true);
         }
-        let Some(newest) = staying.iter_mut().find(|own| own.reaches(old)) else {
+        let Some(newest) = retained
+            .iter_mut()
+            .find(|candidate| candidate.supersedes(old))
+        else {
             return Ok(false);
         };
-        let members = &self.verified(newest)?.membership;
+        let members = &self.ensure_verified(newest)?.membership;
         Ok(members.is_removed(MemberId(old.info.member_id)))
     }
 
     /// Verifies a history and caches the result. This must happen before its old bases are deleted, because only a
     /// replay from them can show whether the member's data was corrupted after they were taken.
-    fn verified<'a>(&self, candidate: &'a mut Candidate) -> Result<&'a Verified, BackupError> {
+    fn ensure_verified<'a>(
+        &self,
+        candidate: &'a mut Candidate,
+    ) -> Result<&'a VerifiedHistory, BackupError> {
         let verified = match candidate.verified.take() {
             Some(verified) => verified,
             None => self.verify_bases(&candidate.history)?,
@@ -289,12 +314,14 @@ impl Archive {
             .chunk_by(|a, b| is_segment(a) && is_segment(b));
         for objects in groups.flat_map(|group| group.chunks(IN_FLIGHT_MAX)) {
             let send = |&(name, bytes): &(Name, u64)| {
-                let request = self.send("delete", self.url_of(name), move |to| to.delete(name));
+                let request = self.send("delete", self.object_url(name), move |bucket| {
+                    bucket.delete(name)
+                });
                 (request, bytes)
             };
             for (request, bytes) in Vec::from_iter(objects.iter().map(send)) {
                 self.wait(request)?;
-                (self.progress)(Progress::Done(bytes));
+                (self.progress)(Progress::Advanced(bytes));
             }
         }
         Ok(())

@@ -14,22 +14,22 @@ use super::{Archive, History, Progress};
 use crate::{
     error::BackupError,
     name::{BaseName, HistoryId, Name},
-    scratch::{Checksum, Scratch},
+    scratch::{Checksum, ScratchFile},
 };
 
 /// A key-value store that runs on a local copy of a base snapshot, so that entries can be replayed onto it.
 pub(super) struct Replay {
     pub store: Rebuilt,
     base: Name,
-    file: Scratch,
+    file: ScratchFile,
     rules: ApplyRules,
 }
 
 impl Replay {
-    fn open(base: Name, file: Scratch, rules: ApplyRules) -> Result<Replay, BackupError> {
-        let store = Rebuilt::on(file.clone(), &base.to_string(), rules);
+    fn open(base: Name, file: ScratchFile, rules: ApplyRules) -> Result<Replay, BackupError> {
+        let store = Rebuilt::open_on(file.clone(), &base.to_string(), rules);
         Ok(Replay {
-            store: store.map_err(|error| BackupError::damaged(base, error))?,
+            store: store.map_err(|error| BackupError::corrupt(base, error))?,
             base,
             file,
             rules,
@@ -61,9 +61,9 @@ impl Archive {
         rules: ApplyRules,
         bases: &[(BaseName, u64)],
     ) -> Result<Replay, BackupError> {
-        for (at, base) in bases.iter().enumerate().rev() {
+        for (position, base) in bases.iter().enumerate().rev() {
             match self.open_base(history.id, rules, *base) {
-                Err(error @ BackupError::Damaged { .. }) if at > 0 => {
+                Err(error @ BackupError::Corrupt { .. }) if position > 0 => {
                     self.warn(&format!("{error}; trying an older base snapshot"))
                 }
                 outcome => return outcome,
@@ -79,8 +79,9 @@ impl Archive {
         (base, bytes): (BaseName, u64),
     ) -> Result<Replay, BackupError> {
         let name = Name::Base(history, base);
-        let local = |source| self.scratch_failed(source);
-        let file = Scratch::create(&self.scratch, CancellationToken::new()).map_err(local)?;
+        let to_scratch_error = |source| self.scratch_error(source);
+        let file = ScratchFile::create(&self.scratch_dir, CancellationToken::new())
+            .map_err(to_scratch_error)?;
         let length = match base.parent {
             None => self.download_full(name, bytes, &file)?,
             Some(parent) => self.download_delta(name, bytes, parent, &file)?,
@@ -90,15 +91,15 @@ impl Archive {
             .checked_sub(checksum.len() as u64)
             .filter(|length| *length > 0);
         let length = length.ok_or_else(|| {
-            BackupError::damaged(name, "the backup object is not a snapshot file")
+            BackupError::corrupt(name, "the backup object is not a snapshot file")
         })?;
-        file.read(length, &mut checksum).map_err(local)?;
-        file.truncate(length).map_err(local)?;
-        let checked = io::copy(&mut file.checked(checksum), &mut io::sink());
-        checked.map_err(|error| BackupError::damaged(name, error))?;
+        file.read(length, &mut checksum).map_err(to_scratch_error)?;
+        file.truncate(length).map_err(to_scratch_error)?;
+        let checked = io::copy(&mut file.checked_reader(checksum), &mut io::sink());
+        checked.map_err(|error| BackupError::corrupt(name, error))?;
         let state = Replay::open(name, file, rules)?;
         if (state.index(), state.store.reader().revision()) != (base.index, base.revision) {
-            return Err(BackupError::damaged(
+            return Err(BackupError::corrupt(
                 name,
                 "the snapshot's index or revision does not match its name",
             ));
@@ -111,20 +112,20 @@ impl Archive {
         &self,
         name: Name,
         bytes: u64,
-        file: &Scratch,
+        file: &ScratchFile,
     ) -> Result<u64, BackupError> {
         (self.progress)(Progress::Step(&format!("reading {name}"), bytes));
         let mut length = 0;
-        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |piece| {
-            (file.write(length, piece)).map_err(|error| self.scratch_failed(error))?;
-            length += piece.len() as u64;
+        (self.downloads([(name, bytes)])).unseal(name, bytes, &mut |chunk| {
+            (file.write(length, chunk)).map_err(|error| self.scratch_error(error))?;
+            length += chunk.len() as u64;
             Ok(())
         })?;
         Ok(length)
     }
 
-    pub(super) fn scratch_failed(&self, source: io::Error) -> BackupError {
-        let dir = self.scratch.clone();
+    pub(super) fn scratch_error(&self, source: io::Error) -> BackupError {
+        let dir = self.scratch_dir.clone();
         BackupError::Scratch { dir, source }
     }
 
@@ -136,12 +137,12 @@ impl Archive {
         until: u64,
         revision_max: i64,
     ) -> Result<(), BackupError> {
-        let mut reached = store.applied().0;
-        let segments = history.between(reached, until);
+        let mut reached_index = store.applied().0;
+        let segments = history.segments_between(reached_index, until);
         let needed = segments
             .clone()
             .filter(|(name, _)| name.revision <= revision_max);
-        if reached < until {
+        if reached_index < until {
             (self.progress)(Progress::Step(
                 "replaying entries",
                 needed.map(|(_, bytes)| bytes).sum(),
@@ -149,14 +150,14 @@ impl Archive {
         }
         let apply_all = || {
             for ((name, _), records) in segments.clone().zip(self.segments(history.id, segments)) {
-                if name.first > reached + 1 {
+                if name.first > reached_index + 1 {
                     break;
                 }
                 for record in records? {
                     let record = record?;
                     let index = record.entry.index;
                     let recorded = record.outcome();
-                    if index <= reached {
+                    if index <= reached_index {
                         continue;
                     }
                     if index > until || recorded.revision > revision_max {
@@ -167,21 +168,21 @@ impl Archive {
                         let difference = describe_difference(replayed, &recorded);
                         return Err(BackupError::Diverged { index, difference });
                     }
-                    reached = index;
+                    reached_index = index;
                 }
                 store.publish()?;
             }
-            match reached < until {
-                true => Err(BackupError::Gap(reached + 1)),
+            match reached_index < until {
+                true => Err(BackupError::Gap(reached_index + 1)),
                 false => Ok(()),
             }
         };
         let applied = apply_all();
         // Suggest exporting an earlier point only if the backup is corrupt.
-        applied.map_err(|error| match error.is_damage() {
-            true => BackupError::Stopped {
+        applied.map_err(|error| match error.is_corruption() {
+            true => BackupError::ReplayStopped {
                 history: history.id.to_string(),
-                reached,
+                reached: reached_index,
                 source: Box::new(error),
             },
             false => error,
@@ -192,15 +193,15 @@ impl Archive {
 
 /// Describes how the outcome of a replayed entry differs from the one that the member recorded.
 fn describe_difference(replayed: &EntryOutcome, recorded: &EntryOutcome) -> String {
-    if replayed.is_refused != recorded.is_refused {
-        let [now, then] = [replayed, recorded].map(|own| {
-            if own.is_refused {
+    if replayed.is_rejected != recorded.is_rejected {
+        let [replayed_status, recorded_status] = [replayed, recorded].map(|outcome| {
+            if outcome.is_rejected {
                 "rejected"
             } else {
                 "accepted"
             }
         });
-        format!("the request is {now} instead of {then}")
+        format!("the request is {replayed_status} instead of {recorded_status}")
     } else if replayed.revision != recorded.revision {
         format!(
             "the revision is {} instead of {}",

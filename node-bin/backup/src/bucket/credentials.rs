@@ -18,9 +18,9 @@ use object_store::{
 
 use super::{
     Environment,
-    failure::{classified, is_of_request, is_refusal},
+    failure::{classify_error, is_rejection, is_request_error},
     http::{Client, Dialer},
-    variables::{origin, origin_and_path, printable, switch},
+    variables::{check_header_value, normalize_origin, normalize_origin_and_path, read_bool},
 };
 use crate::{envelope::read_keys, error::BackupError};
 
@@ -48,7 +48,7 @@ impl Credentials {
         sts: Option<String>,
         dialer: &Arc<Dialer>,
     ) -> Result<Credentials, BackupError> {
-        if let Some(keys) = keys(|name| environment(&name.to_uppercase()))? {
+        if let Some(keys) = parse_keys(|name| environment(&name.to_uppercase()))? {
             return Ok(Credentials::Fixed(keys));
         }
         if let Some(path) = environment("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from) {
@@ -56,7 +56,7 @@ impl Credentials {
             return Ok(Credentials::File { path, profile });
         }
         // `object_store` exposes its credential providers only through a fully built client.
-        let client = role(environment, sts)?
+        let client = role_builder(environment, sts)?
             .with_bucket_name("unused")
             .with_http_connector(Client::new(dialer.clone(), false))
             .with_retry(RetryConfig {
@@ -64,28 +64,31 @@ impl Credentials {
                 ..RetryConfig::default()
             })
             .build();
-        let client = client.map_err(|error| BackupError::Client(classified(error)))?;
+        let client = client.map_err(|error| BackupError::Client(classify_error(error)))?;
         Ok(Credentials::Role(client.credentials().clone()))
     }
 }
 
 /// Builds the settings for a web identity, a container role or an instance role.
-fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Builder, BackupError> {
+fn role_builder(
+    environment: Environment<'_>,
+    sts: Option<String>,
+) -> Result<AmazonS3Builder, BackupError> {
     let builder = AmazonS3Builder::new();
-    let needed = |variable| {
+    let required_var = |variable| {
         let missing = BackupError::Variable(variable, "must be set to use the configured IAM role");
         environment(variable).ok_or(missing)
     };
     if let Some(file) = environment("AWS_WEB_IDENTITY_TOKEN_FILE") {
         let session = environment("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "etcd-backup".into());
         const STS: &str = "AWS_ENDPOINT_URL_STS";
-        let sts = needed(STS).or_else(|missing| sts.ok_or(missing))?;
+        let sts = required_var(STS).or_else(|missing| sts.ok_or(missing))?;
         return Ok(builder
             .with_config(Key::WebIdentityTokenFile, file)
-            .with_config(Key::RoleArn, needed("AWS_ROLE_ARN")?)
+            .with_config(Key::RoleArn, required_var("AWS_ROLE_ARN")?)
             .with_config(Key::RoleSessionName, session)
             // The MinIO Operator selects the tenant by the path.
-            .with_config(Key::StsEndpoint, origin_and_path(STS, &sts)?));
+            .with_config(Key::StsEndpoint, normalize_origin_and_path(STS, &sts)?));
     }
     const RELATIVE: &str = "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI";
     if let Some(path) = environment(RELATIVE) {
@@ -96,39 +99,42 @@ fn role(environment: Environment<'_>, sts: Option<String>) -> Result<AmazonS3Bui
         };
     }
     if let Some(url) = environment("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
-        let file = needed("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")?;
+        let file = required_var("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")?;
         return Ok(builder
             .with_config(Key::ContainerCredentialsFullUri, url)
             .with_config(Key::ContainerAuthorizationTokenFile, file));
     }
-    if switch(environment, "AWS_EC2_METADATA_DISABLED")? != Some(false) {
-        return Err(BackupError::NoKeys);
+    if read_bool(environment, "AWS_EC2_METADATA_DISABLED")? != Some(false) {
+        return Err(BackupError::NoCredentials);
     }
     const METADATA: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
     Ok(match environment(METADATA) {
-        Some(url) => builder.with_metadata_endpoint(origin(METADATA, &url)?),
+        Some(url) => builder.with_metadata_endpoint(normalize_origin(METADATA, &url)?),
         None => builder,
     })
 }
 
-fn keys(value: impl Fn(&str) -> Option<String>) -> Result<Option<Arc<AwsCredential>>, BackupError> {
+fn parse_keys(
+    lookup: impl Fn(&str) -> Option<String>,
+) -> Result<Option<Arc<AwsCredential>>, BackupError> {
     let (Some(key_id), Some(secret_key)) =
-        (value("aws_access_key_id"), value("aws_secret_access_key"))
+        (lookup("aws_access_key_id"), lookup("aws_secret_access_key"))
     else {
         return Ok(None);
     };
-    let token = value("aws_session_token").map(|token| printable("the session token", token));
+    let token =
+        lookup("aws_session_token").map(|token| check_header_value("the session token", token));
     Ok(Some(Arc::new(AwsCredential {
-        key_id: printable("the access key", key_id)?,
+        key_id: check_header_value("the access key", key_id)?,
         secret_key,
         token: token.transpose()?,
     })))
 }
 
-fn read(path: &Path, profile: &str) -> Result<Arc<AwsCredential>, BackupError> {
+fn read_profile(path: &Path, profile: &str) -> Result<Arc<AwsCredential>, BackupError> {
     let heading = format!("[{profile}]");
     read_keys(path, |text| {
-        let value = |name: &str| {
+        let lookup = |name: &str| {
             let lines = text.lines().map(str::trim);
             let section = lines.skip_while(|line| *line != heading).skip(1);
             let section = section.take_while(|line| !line.starts_with('['));
@@ -136,22 +142,22 @@ fn read(path: &Path, profile: &str) -> Result<Arc<AwsCredential>, BackupError> {
             let (_, value) = settings.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
             Some(value.trim().to_owned()).filter(|value| !value.is_empty())
         };
-        let keys = keys(value).map_err(|error| error.to_string())?;
+        let keys = parse_keys(lookup).map_err(|error| error.to_string())?;
         keys.ok_or_else(|| format!("{heading} needs aws_access_key_id and aws_secret_access_key"))
     })
 }
 
-async fn of_role(role: &AwsCredentialProvider) -> io::Result<Arc<AwsCredential>> {
+async fn fetch_role_credentials(role: &AwsCredentialProvider) -> io::Result<Arc<AwsCredential>> {
     let keys = role
         .get_credential()
         .await
-        .map_err(|error| match is_of_request(&error) {
-            true => classified(error),
+        .map_err(|error| match is_request_error(&error) {
+            true => classify_error(error),
             // The token file is missing, or the response contains no credentials.
-            false => io::Error::new(ErrorKind::PermissionDenied, classified(error)),
+            false => io::Error::new(ErrorKind::PermissionDenied, classify_error(error)),
         })?;
     let token = keys.token.as_deref().unwrap_or_default();
-    printable(
+    check_header_value(
         "the access key or session token",
         format!("{}{token}", keys.key_id),
     )
@@ -166,11 +172,11 @@ impl CredentialProvider for Credentials {
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let keys = match self {
             Credentials::Fixed(keys) => Ok(keys.clone()),
-            Credentials::File { path, profile } => read(path, profile)
+            Credentials::File { path, profile } => read_profile(path, profile)
                 .map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error.to_string())),
-            Credentials::Role(role) => of_role(role).await.map_err(|error| {
+            Credentials::Role(role) => fetch_role_credentials(role).await.map_err(|error| {
                 // An error from the credentials service must not be mistaken for one from the bucket.
-                let kind = match is_refusal(&error) {
+                let kind = match is_rejection(&error) {
                     true => ErrorKind::PermissionDenied,
                     false => ErrorKind::Other,
                 };

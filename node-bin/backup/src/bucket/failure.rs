@@ -24,26 +24,27 @@ use object_store::{
 /// Maximum length of an error message, which could otherwise include an entire error page.
 const TEXT_CHARS_MAX: usize = 500;
 
-pub(super) fn classified(error: Error) -> io::Error {
-    let answer = cause::<RetryError>(&error).and_then(|own| Some((own.status()?, own.body())));
-    let (kind, text) = if let Some((status, body)) = answer {
+pub(super) fn classify_error(error: Error) -> io::Error {
+    let response = find_cause::<RetryError>(&error)
+        .and_then(|retry_error| Some((retry_error.status()?, retry_error.body())));
+    let (kind, text) = if let Some((status, body)) = response {
         // The rest of the S3 response only echoes the request, possibly including its token.
-        let [code, message] = ["Code", "Message"].map(|tag| element(body.unwrap_or(""), tag));
+        let [code, message] = ["Code", "Message"].map(|tag| xml_element(body.unwrap_or(""), tag));
         let text = match code {
             "" => format!("the server returned {status}"),
             _ => format!("the server returned {} {code}: {message}", status.as_u16()),
         };
-        (kind_of(status.as_u16(), code), text)
-    } else if let Some(failed) = cause::<HttpError>(&error) {
-        let kind = match failed.kind() {
+        (error_kind(status.as_u16(), code), text)
+    } else if let Some(http_error) = find_cause::<HttpError>(&error) {
+        let kind = match http_error.kind() {
             HttpErrorKind::InvalidRequest => ErrorKind::InvalidInput,
             _ => ErrorKind::Other,
         };
-        let reason = failed.source().unwrap_or(failed);
+        let reason = http_error.source().unwrap_or(http_error);
         (kind, reason.to_string())
-    } else if let Some(own) = cause::<io::Error>(&error) {
-        (own.kind(), own.to_string())
-    } else if cause::<RetryError>(&error).is_some() {
+    } else if let Some(io_error) = find_cause::<io::Error>(&error) {
+        (io_error.kind(), io_error.to_string())
+    } else if find_cause::<RetryError>(&error).is_some() {
         let text =
             "the service redirects to another endpoint; check AWS_ENDPOINT_URL and AWS_REGION";
         (ErrorKind::InvalidInput, text.into())
@@ -55,7 +56,7 @@ pub(super) fn classified(error: Error) -> io::Error {
 }
 
 /// Whether the same request would fail again, unless the settings or the bucket change.
-pub(crate) fn is_refusal(error: &io::Error) -> bool {
+pub(crate) fn is_rejection(error: &io::Error) -> bool {
     use ErrorKind::*;
     matches!(
         error.kind(),
@@ -64,11 +65,11 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
 }
 
 /// Whether the error came from an attempted HTTP request.
-pub(super) fn is_of_request(error: &Error) -> bool {
-    cause::<RetryError>(error).is_some() || cause::<HttpError>(error).is_some()
+pub(super) fn is_request_error(error: &Error) -> bool {
+    find_cause::<RetryError>(error).is_some() || find_cause::<HttpError>(error).is_some()
 }
 
-fn kind_of(status: u16, code: &str) -> ErrorKind {
+fn error_kind(status: u16, code: &str) -> ErrorKind {
     match (status, code) {
         (404, "NoSuchKey") => ErrorKind::NotFound,
         (404, _) => ErrorKind::NotADirectory,
@@ -95,13 +96,13 @@ fn kind_of(status: u16, code: &str) -> ErrorKind {
     }
 }
 
-fn cause<T: StdError + 'static>(error: &Error) -> Option<&T> {
+fn find_cause<T: StdError + 'static>(error: &Error) -> Option<&T> {
     let mut chain = successors(error.source(), |error| (*error).source());
     chain.find_map(|error| error.downcast_ref())
 }
 
 /// Returns the text of an XML element, or an empty string if it is absent.
-pub(super) fn element<'a>(xml: &'a str, tag: &str) -> &'a str {
+pub(super) fn xml_element<'a>(xml: &'a str, tag: &str) -> &'a str {
     let rest = xml.split_once(&format!("<{tag}>")).unwrap_or_default().1;
     rest.split_once('<').unwrap_or_default().0
 }

@@ -27,29 +27,29 @@ use transport_http::{
 
 use super::listing::{is_listing, without_invalid_names};
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request fails if the other side sends or acknowledges nothing for this time.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum supported upload speed, in bytes per second. It determines how long to wait for a response, because the
 /// server sends nothing until it has received the whole body.
 const UPLOAD_RATE_MIN: u64 = 70_000;
 /// Additional time allowed for the server to complete a multipart upload.
-const COMPLETION_MAX: Duration = Duration::from_secs(90);
+const MULTIPART_COMPLETION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for a request and its response, which may share a slow link with other requests.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an idle connection remains eligible for reuse. This is shorter than the idle timeout of servers.
-const IDLE_MAX: Duration = Duration::from_secs(10);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 type Connection = SendRequest<HttpRequestBody>;
-type Cause = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Opens connections, with TLS for `https`.
 pub(super) struct Dialer {
     network: Arc<dyn Connector>,
     trusted_ca_file: Option<PathBuf>,
     /// Loaded lazily and retried until it succeeds, because the CA file may appear after startup.
-    secure: Mutex<Option<Arc<dyn Connector>>>,
+    tls_connector: Mutex<Option<Arc<dyn Connector>>>,
 }
 
 impl Dialer {
@@ -57,16 +57,16 @@ impl Dialer {
         Dialer {
             network,
             trusted_ca_file,
-            secure: Mutex::default(),
+            tls_connector: Mutex::default(),
         }
     }
 
-    fn network_for(&self, url: &PeerUrl) -> Result<Arc<dyn Connector>, Cause> {
+    fn connector_for(&self, url: &PeerUrl) -> Result<Arc<dyn Connector>, BoxError> {
         if !url.is_https() {
             return Ok(self.network.clone());
         }
-        let secure = &mut *self.secure.lock();
-        if let Some(loaded) = secure {
+        let tls_connector = &mut *self.tls_connector.lock();
+        if let Some(loaded) = tls_connector {
             return Ok(loaded.clone());
         }
         let settings = TlsSettings {
@@ -75,27 +75,33 @@ impl Dialer {
         };
         let tls = Tls::load(settings, &SharedRecorder::default())?;
         let loaded = Arc::new(TlsConnector::over(self.network.clone(), tls));
-        Ok(secure.insert(loaded).clone())
+        Ok(tls_connector.insert(loaded).clone())
     }
 
     async fn dial(&self, url: &PeerUrl) -> Result<Connection, HttpError> {
-        let refused = |error: &dyn fmt::Display| failed(HttpErrorKind::InvalidRequest, url, error);
-        let away = |error: &dyn fmt::Display| failed(HttpErrorKind::Connect, url, error);
-        let network = self.network_for(url).map_err(|error| refused(&error))?;
-        let dialled = network.dial(url, SILENCE_MAX).await;
-        let handshake = dialled.map_err(|error| away(&error))?;
+        let invalid_request =
+            |error: &dyn fmt::Display| http_error(HttpErrorKind::InvalidRequest, url, error);
+        let connect_error =
+            |error: &dyn fmt::Display| http_error(HttpErrorKind::Connect, url, error);
+        let network = self
+            .connector_for(url)
+            .map_err(|error| invalid_request(&error))?;
+        let dial_result = network.dial(url, INACTIVITY_TIMEOUT).await;
+        let handshake = dial_result.map_err(|error| connect_error(&error))?;
         let io = handshake.await.map_err(|error| {
             let failure = error
                 .get_ref()
-                .and_then(|own| own.downcast_ref::<HandshakeError>());
+                .and_then(|inner| inner.downcast_ref::<HandshakeError>());
             match failure.map(|failure| failure.cause) {
                 // These handshake failures are transient. A load balancer causes them while its backends restart.
-                None | Some(HandshakeCause::Closed | HandshakeCause::Timeout) => away(&error),
-                Some(_) => refused(&error),
+                None | Some(HandshakeCause::Closed | HandshakeCause::Timeout) => {
+                    connect_error(&error)
+                }
+                Some(_) => invalid_request(&error),
             }
         })?;
         let handshake = http1::handshake(TokioIo::new(io)).await;
-        let (connection, driver) = handshake.map_err(|error| away(&error))?;
+        let (connection, driver) = handshake.map_err(|error| connect_error(&error))?;
         // The task exits when the connection closes or the bucket's runtime shuts down. Its errors surface through the
         // request.
         tokio::spawn(driver);
@@ -109,26 +115,28 @@ pub(super) struct Client {
     dialer: Arc<Dialer>,
     /// The idle connection pool, which never exceeds the peak number of concurrent requests. `None` if keep-alive is
     /// disabled.
-    idle: Option<Arc<Mutex<Vec<Idle>>>>,
+    idle: Option<Arc<Mutex<Vec<IdleConnection>>>>,
 }
 
-struct Idle {
+struct IdleConnection {
     url: PeerUrl,
     since: Instant,
     connection: Connection,
 }
 
 impl Client {
-    pub(super) fn new(dialer: Arc<Dialer>, keeps_alive: bool) -> Client {
-        let idle = keeps_alive.then(Arc::default);
+    pub(super) fn new(dialer: Arc<Dialer>, keep_alive: bool) -> Client {
+        let idle = keep_alive.then(Arc::default);
         Client { dialer, idle }
     }
 
     fn take_idle(&self, url: &PeerUrl) -> Option<Connection> {
         let idle = &mut *self.idle.as_ref()?.lock();
-        idle.retain(|idle| idle.since.elapsed() < IDLE_MAX && !idle.connection.is_closed());
-        let at = idle.iter().rposition(|idle| idle.url == *url)?;
-        Some(idle.remove(at).connection)
+        idle.retain(|idle| {
+            idle.since.elapsed() < POOL_IDLE_TIMEOUT && !idle.connection.is_closed()
+        });
+        let position = idle.iter().rposition(|idle| idle.url == *url)?;
+        Some(idle.remove(position).connection)
     }
 
     async fn connection(&self, url: &PeerUrl) -> Result<Connection, HttpError> {
@@ -146,25 +154,25 @@ impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let uri = request.uri();
         let origin = uri.scheme_str().zip(uri.authority());
-        let url = origin.and_then(|(scheme, host)| with_port(&format!("{scheme}://{host}")));
+        let url = origin.and_then(|(scheme, host)| parse_origin(&format!("{scheme}://{host}")));
         // Omit the URL from the error, because it may contain a token.
         let url = url.ok_or_else(|| {
             let reason = "the URL must be http:// or https://, with a host";
             HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other(reason))
         })?;
-        let connection = timeout(CONNECT_DEADLINE, self.connection(&url)).await;
+        let connection = timeout(CONNECT_TIMEOUT, self.connection(&url)).await;
         let reason = "the connection has timed out";
         let mut connection =
-            connection.map_err(|_| failed(HttpErrorKind::Connect, &url, &reason))??;
-        let response = within(REQUEST_DEADLINE, exchange(&mut connection, request)).await;
+            connection.map_err(|_| http_error(HttpErrorKind::Connect, &url, &reason))??;
+        let response = with_timeout(REQUEST_TIMEOUT, exchange(&mut connection, request)).await;
         let response = response
             .flatten()
-            .map_err(|error| match error.is::<Silence>() {
-                true => failed(HttpErrorKind::Timeout, &url, &error),
-                false => failed(HttpErrorKind::Request, &url, &error),
+            .map_err(|error| match error.is::<ResponseTimeout>() {
+                true => http_error(HttpErrorKind::Timeout, &url, &error),
+                false => http_error(HttpErrorKind::Request, &url, &error),
             })?;
         if let Some(idle) = &self.idle {
-            idle.lock().push(Idle {
+            idle.lock().push(IdleConnection {
                 url,
                 since: Instant::now(),
                 connection,
@@ -177,23 +185,27 @@ impl HttpService for Client {
 async fn exchange(
     connection: &mut Connection,
     mut request: HttpRequest,
-) -> Result<HttpResponse, Cause> {
+) -> Result<HttpResponse, BoxError> {
     // The signature covers the host as written in the URL, without a default port.
     let uri = request.uri().clone();
     let host = HeaderValue::from_str(uri.authority().map_or("", |host| host.as_str()))?;
     request.headers_mut().insert(header::HOST, host);
     *request.uri_mut() = (uri.path_and_query().cloned().map(Uri::from)).unwrap_or_default();
     let bytes = request.body().content_length() as u64;
-    let mut silence_max = SILENCE_MAX;
+    let mut inactivity_timeout = INACTIVITY_TIMEOUT;
     if request.method() == Method::POST && bytes > 0 {
-        silence_max += COMPLETION_MAX;
+        inactivity_timeout += MULTIPART_COMPLETION_TIMEOUT;
     }
-    let upload = Duration::from_secs(bytes / UPLOAD_RATE_MIN);
-    let response = within(silence_max + upload, connection.send_request(request)).await??;
+    let upload_time = Duration::from_secs(bytes / UPLOAD_RATE_MIN);
+    let response = with_timeout(
+        inactivity_timeout + upload_time,
+        connection.send_request(request),
+    )
+    .await??;
     let (mut head, body) = response.into_parts();
     let mut body = Limited::new(body, RESPONSE_BYTES_MAX);
     let mut content = Vec::new();
-    while let Some(frame) = within(silence_max, body.frame()).await? {
+    while let Some(frame) = with_timeout(inactivity_timeout, body.frame()).await? {
         content.extend_from_slice(&frame?.into_data().unwrap_or_default());
     }
     if head.status.is_success() && uri.query().is_some_and(is_listing) {
@@ -206,18 +218,18 @@ async fn exchange(
 
 #[derive(Debug, thiserror::Error)]
 #[error("no response within {0:?}")]
-struct Silence(Duration);
+struct ResponseTimeout(Duration);
 
-async fn within<T>(deadline: Duration, work: impl Future<Output = T>) -> Result<T, Cause> {
-    (timeout(deadline, work).await).map_err(|_| Silence(deadline).into())
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T, BoxError> {
+    (timeout(limit, work).await).map_err(|_| ResponseTimeout(limit).into())
 }
 
-fn failed(kind: HttpErrorKind, url: &PeerUrl, reason: &dyn fmt::Display) -> HttpError {
+fn http_error(kind: HttpErrorKind, url: &PeerUrl, reason: &dyn fmt::Display) -> HttpError {
     HttpError::new(kind, io::Error::other(format!("{url}: {reason}")))
 }
 
 /// Parses `http://host` or `https://host`, with or without a port.
-pub(super) fn with_port(origin: &str) -> Option<PeerUrl> {
+pub(super) fn parse_origin(origin: &str) -> Option<PeerUrl> {
     let port = default_port(origin)?;
     let url = PeerUrl::parse(origin).or_else(|_| PeerUrl::parse(&format!("{origin}{port}")));
     url.ok()
@@ -252,31 +264,32 @@ mod tests {
 
     use super::*;
 
-    /// Gets a response of which each piece comes after that many seconds. Returns the outcome, and the seconds until then.
-    async fn get(pieces: &'static [(u64, &'static str)]) -> (Result<(), String>, u64) {
-        let (ours, mut theirs) = duplex(1000);
+    /// Requests a response whose chunks each arrive after the given number of seconds. Returns the outcome and the
+    /// elapsed seconds.
+    async fn get(chunks: &'static [(u64, &'static str)]) -> (Result<(), String>, u64) {
+        let (client_io, mut server_io) = duplex(1000);
         tokio::spawn(async move {
-            theirs.read_u8().await.unwrap();
-            for (seconds, piece) in pieces {
+            server_io.read_u8().await.unwrap();
+            for (seconds, chunk) in chunks {
                 sleep(Duration::from_secs(*seconds)).await;
-                theirs.write_all(piece.as_bytes()).await.unwrap();
+                server_io.write_all(chunk.as_bytes()).await.unwrap();
             }
             std::future::pending::<()>().await;
         });
-        let (mut connection, driver) = http1::handshake(TokioIo::new(ours)).await.unwrap();
+        let (mut connection, driver) = http1::handshake(TokioIo::new(client_io)).await.unwrap();
         tokio::spawn(driver);
-        let began = Instant::now();
+        let started = Instant::now();
         let response = exchange(&mut connection, HttpRequest::new(HttpRequestBody::empty())).await;
         let outcome = response.map(drop).map_err(|error| error.to_string());
-        (outcome, began.elapsed().as_secs())
+        (outcome, started.elapsed().as_secs())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_ends_a_request_but_a_slow_response_does_not() {
+    async fn inactivity_times_out_a_request_but_a_slow_response_does_not() {
         const HEAD: &str = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n";
-        let silent = Err("no response within 30s".to_owned());
-        assert_eq!(get(&[]).await, (silent.clone(), 30));
-        assert_eq!(get(&[(1, HEAD), (1, "a")]).await, (silent, 32));
+        let timed_out = Err("no response within 30s".to_owned());
+        assert_eq!(get(&[]).await, (timed_out.clone(), 30));
+        assert_eq!(get(&[(1, HEAD), (1, "a")]).await, (timed_out, 32));
         assert_eq!(get(&[(29, HEAD), (29, "a"), (29, "b")]).await, (Ok(()), 87));
     }
 }

@@ -6,7 +6,7 @@
 
 use object_store::path::Path;
 
-use super::failure::element;
+use super::failure::xml_element;
 
 const START: &str = "<Contents>";
 const END: &str = "</Contents>";
@@ -19,18 +19,18 @@ pub(super) fn is_listing(query: &str) -> bool {
 /// Returns a page of a listing without the objects whose names are not valid paths. Searching for tags as plain text is
 /// safe, because a `<` in a name is always escaped.
 pub fn without_invalid_names(page: &str) -> String {
-    let mut kept = String::with_capacity(page.len());
+    let mut filtered = String::with_capacity(page.len());
     let mut rest = page;
     while let Some((before, after)) = rest.split_once(START)
         && let Some((object, after)) = after.split_once(END)
     {
-        kept += before;
-        if is_valid(element(object, "Key")) {
-            kept.extend([START, object, END]);
+        filtered += before;
+        if is_valid(xml_element(object, "Key")) {
+            filtered.extend([START, object, END]);
         }
         rest = after;
     }
-    kept + rest
+    filtered + rest
 }
 
 /// Returns whether `name`, which is still XML-escaped, is a valid `object_store` path.

@@ -5,7 +5,7 @@ use std::io;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 
-use super::failure::classified;
+use super::failure::classify_error;
 
 /// A single-threaded runtime. Several threads may block on it at once, and take turns driving the connections.
 pub(super) struct Runtime {
@@ -25,8 +25,12 @@ impl Runtime {
         request: impl Future<Output = object_store::Result<T>>,
     ) -> io::Result<T> {
         let request = self.abort.run_until_cancelled(request);
-        match self.inner.as_ref().and_then(|own| own.block_on(request)) {
-            Some(outcome) => outcome.map_err(classified),
+        match self
+            .inner
+            .as_ref()
+            .and_then(|runtime| runtime.block_on(request))
+        {
+            Some(outcome) => outcome.map_err(classify_error),
             None => Err(io::Error::other("the member is shutting down")),
         }
     }

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Bucket, Content, Sink, Visitor,
-    failure::{classified, is_refusal},
+    failure::{classify_error, is_rejection},
     http::Client,
     runtime::Runtime,
     settings::Settings,
@@ -37,7 +37,7 @@ use crate::{
 const RETRIES_MAX: usize = 3;
 /// Pause before an object is written again. Google Cloud Storage and Cloudflare R2 allow only one write per second to
 /// the same object name.
-const REWRITE_PAUSE: Duration = Duration::from_millis(1100);
+const REWRITE_DELAY: Duration = Duration::from_millis(1100);
 
 /// The optional headers of an upload.
 #[derive(Clone, Copy)]
@@ -65,10 +65,10 @@ pub(super) struct S3 {
     /// the first attempt and wrongly report that it already existed.
     without_retries: Stores,
     /// Index into [`HEADERS`] of the combination that the service accepts.
-    taken: AtomicUsize,
+    accepted_headers: AtomicUsize,
     root: Path,
-    /// A fallback client and prefix for listings, in case the objects are stored under [`Settings::shifted_root`].
-    shifted: Option<(AmazonS3, Path)>,
+    /// A fallback client and prefix for listings, in case the objects are stored under [`Settings::bucket_prefixed_root`].
+    listing_fallback: Option<(AmazonS3, Path)>,
     runtime: Runtime,
 }
 
@@ -81,9 +81,9 @@ struct Stores {
 impl S3 {
     pub(super) fn open(settings: Settings, abort: CancellationToken) -> Result<S3, BackupError> {
         let build = |builder: AmazonS3Builder| {
-            (builder.build()).map_err(|error| BackupError::Client(classified(error)))
+            (builder.build()).map_err(|error| BackupError::Client(classify_error(error)))
         };
-        let retrying = |max_retries| {
+        let builder_with_retries = |max_retries| {
             // Reuse connections only if retries are enabled, because the server may have closed them, as MinIO does
             // after a 412.
             let client = Client::new(settings.dialer.clone(), max_retries > 0);
@@ -99,23 +99,23 @@ impl S3 {
                 with_checksum: build(builder.with_checksum_algorithm(Checksum::SHA256))?,
             })
         };
-        let mut shifted = None;
-        if let Some(root) = settings.shifted_root.clone() {
+        let mut listing_fallback = None;
+        if let Some(root) = settings.bucket_prefixed_root.clone() {
             tracing::warn!(
                 %root,
                 "the host in AWS_ENDPOINT_URL starts with the bucket name, so the backup may be stored under an extra \
                  prefix; set AWS_VIRTUAL_HOSTED_STYLE_REQUEST to true if that host is the bucket's own address \
                   (BUCKET.s3.example.com), or to false if the bucket name belongs in the URL path"
             );
-            let store = retrying(RETRIES_MAX).with_virtual_hosted_style_request(true);
-            shifted = Some((build(store)?, root));
+            let store = builder_with_retries(RETRIES_MAX).with_virtual_hosted_style_request(true);
+            listing_fallback = Some((build(store)?, root));
         }
         Ok(S3 {
-            stores: stores(retrying(RETRIES_MAX))?,
-            without_retries: stores(retrying(0))?,
-            taken: AtomicUsize::new(0),
+            stores: stores(builder_with_retries(RETRIES_MAX))?,
+            without_retries: stores(builder_with_retries(0))?,
+            accepted_headers: AtomicUsize::new(0),
             root: settings.root.clone(),
-            shifted,
+            listing_fallback,
             runtime: Runtime::new(abort).map_err(BackupError::Client)?,
         })
     }
@@ -140,7 +140,7 @@ impl S3 {
             true => PutMode::Create,
             false => PutMode::Overwrite,
         };
-        let path = below(&self.root, name);
+        let path = join_path(&self.root, name);
         let mut attempt = || upload(&self.runtime, store, &path, mode.clone(), bytes, content);
         for _ in 0..RETRIES_MAX {
             match attempt() {
@@ -149,7 +149,7 @@ impl S3 {
                 outcome => return outcome,
             }
             self.runtime.wait(async {
-                sleep(REWRITE_PAUSE).await;
+                sleep(REWRITE_DELAY).await;
                 Ok(())
             })?;
         }
@@ -163,25 +163,25 @@ impl S3 {
         history: Option<HistoryId>,
         visit: Visitor<'_>,
     ) -> io::Result<bool> {
-        let prefix = history.map_or_else(|| root.clone(), |history| below(root, history));
+        let prefix = history.map_or_else(|| root.clone(), |history| join_path(root, history));
         self.runtime.wait(async {
             let mut objects = store.list(Some(&prefix));
-            let mut has_found = false;
+            let mut found_any = false;
             while let Some(object) = objects.try_next().await? {
                 let rest = object.location.prefix_match(root).map(Path::from_iter);
                 if let Some(name) = rest.and_then(|rest| Name::parse(rest.as_ref())) {
-                    has_found = true;
+                    found_any = true;
                     if !visit(name, object.size) {
                         break;
                     }
                 }
             }
-            Ok(has_found)
+            Ok(found_any)
         })
     }
 }
 
-fn below(root: &Path, name: impl ToString) -> Path {
+fn join_path(root: &Path, name: impl ToString) -> Path {
     let name = Path::from(name.to_string());
     root.parts().chain(name.parts()).collect()
 }
@@ -192,26 +192,26 @@ impl Sink for S3 {
     }
 
     fn create_large(&self, name: Name, bytes: u64, content: Content<'_>) -> io::Result<bool> {
-        let taken = self.taken.load(Relaxed);
-        let refusal = match self.create_with(HEADERS[taken], name, bytes, content) {
+        let accepted_index = self.accepted_headers.load(Relaxed);
+        let rejection = match self.create_with(HEADERS[accepted_index], name, bytes, content) {
             Err(error) if error.kind() == ErrorKind::Unsupported => error,
             outcome => return outcome,
         };
-        for (at, headers) in HEADERS.into_iter().enumerate().skip(taken + 1) {
+        for (index, headers) in HEADERS.into_iter().enumerate().skip(accepted_index + 1) {
             let is_new = match self.create_with(headers, name, bytes, content) {
                 Err(error) if error.kind() == ErrorKind::Unsupported => continue,
                 outcome => outcome?,
             };
-            self.taken.fetch_max(at, Relaxed);
+            self.accepted_headers.fetch_max(index, Relaxed);
             tracing::info!(
-                %refusal,
+                refusal = %rejection,
                 if_none_match = headers.is_conditional,
                 checksum = headers.has_checksum,
                 "the S3 service rejected an optional header; backup uploads will omit it"
             );
             return Ok(is_new);
         }
-        Err(refusal)
+        Err(rejection)
     }
 }
 
@@ -221,12 +221,12 @@ impl Bucket for S3 {
         // A virtual-hosted endpoint interprets a path-style listing as an object read, so retry a rejected listing in
         // virtual-hosted style. Other requests need no fallback, because they reach the same objects in either
         // addressing style.
-        if let Some((store, root)) = &self.shifted
-            && listed.as_ref().is_err_and(is_refusal)
+        if let Some((store, root)) = &self.listing_fallback
+            && listed.as_ref().is_err_and(is_rejection)
         {
             match self.list_in((store, root), history, visit) {
-                Ok(has_found) if has_found || history.is_some() => return Ok(()),
-                Err(error) if !is_refusal(&error) => return Err(error),
+                Ok(found_any) if found_any || history.is_some() => return Ok(()),
+                Err(error) if !is_rejection(&error) => return Err(error),
                 _ => {}
             }
         }
@@ -234,12 +234,12 @@ impl Bucket for S3 {
     }
 
     fn read(&self, name: Name, range: Range<u64>) -> io::Result<Bytes> {
-        let path = below(&self.root, name);
+        let path = join_path(&self.root, name);
         (self.runtime).wait(self.stores.plain.get_range(&path, range))
     }
 
     fn delete(&self, name: Name) -> io::Result<()> {
-        let path = below(&self.root, name);
+        let path = join_path(&self.root, name);
         match self.runtime.wait(self.stores.plain.delete(&path)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             outcome => outcome,

@@ -9,8 +9,8 @@ use transport_http::net::Connector;
 use super::{
     Environment,
     credentials::Credentials,
-    http::{Dialer, with_port},
-    variables::{origin, printable, switch},
+    http::{Dialer, parse_origin},
+    variables::{check_header_value, normalize_origin, read_bool},
 };
 use crate::error::BackupError;
 
@@ -26,53 +26,55 @@ pub(super) struct Settings {
     pub root: Path,
     /// The prefix `bucket/path`. If path-style requests are sent to a virtual-hosted endpoint, it treats the bucket
     /// name as part of the key, so the objects end up under this prefix. Set only if the addressing style is ambiguous.
-    pub shifted_root: Option<Path>,
+    pub bucket_prefixed_root: Option<Path>,
 }
 
 impl Settings {
-    /// Reads the settings for `place`, which has the form `bucket/path`.
+    /// Reads the settings for `location`, which has the form `bucket/path`.
     pub(super) fn read(
-        place: &str,
+        location: &str,
         environment: Environment<'_>,
         network: Arc<dyn Connector>,
     ) -> Result<Settings, BackupError> {
-        let (bucket, root) = place.split_once('/').unwrap_or((place, ""));
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-        let is_named = bucket.starts_with(char::is_alphanumeric) && bucket.bytes().all(is_plain);
+        let (bucket, root) = location.split_once('/').unwrap_or((location, ""));
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        let is_valid_bucket =
+            bucket.starts_with(char::is_alphanumeric) && bucket.bytes().all(is_allowed);
         let root = Path::parse(root)
             .ok()
-            .filter(|_| is_named && !root.contains('?'));
+            .filter(|_| is_valid_bucket && !root.contains('?'));
         let root = root.ok_or(BackupError::Url)?;
         let endpoint = environment("AWS_ENDPOINT_URL").ok_or(BackupError::NoEndpoint)?;
-        let endpoint = origin("AWS_ENDPOINT_URL", &endpoint)?;
+        let endpoint = normalize_origin("AWS_ENDPOINT_URL", &endpoint)?;
         let region = environment("AWS_REGION").or_else(|| environment("AWS_DEFAULT_REGION"));
-        let region = printable("the region", region.unwrap_or_else(|| "us-east-1".into()))?;
-        let trusted = environment("AWS_CA_BUNDLE").map(Into::into);
-        let dialer = Arc::new(Dialer::new(network, trusted));
+        let region =
+            check_header_value("the region", region.unwrap_or_else(|| "us-east-1".into()))?;
+        let ca_file = environment("AWS_CA_BUNDLE").map(Into::into);
+        let dialer = Arc::new(Dialer::new(network, ca_file));
         let credentials = Credentials::find(
             environment,
             default_sts_endpoint(&endpoint, &region),
             &dialer,
         )?;
 
-        let is_virtual = switch(environment, VIRTUAL_HOSTED)?;
-        let is_address =
-            with_port(&endpoint).is_some_and(|url| url.host().parse::<IpAddr>().is_ok());
+        let is_virtual = read_bool(environment, VIRTUAL_HOSTED)?;
+        let is_ip_address =
+            parse_origin(&endpoint).is_some_and(|url| url.host().parse::<IpAddr>().is_ok());
         let host = format!("://{bucket}.");
-        let names_bucket = endpoint.contains(&host) && !is_address;
+        let host_includes_bucket = endpoint.contains(&host) && !is_ip_address;
         let endpoint = match is_virtual {
-            Some(true) if is_address => {
+            Some(true) if is_ip_address => {
                 return Err(BackupError::Variable(
                     VIRTUAL_HOSTED,
                     "needs an endpoint with a host name",
                 ));
             }
-            Some(true) if !names_bucket => endpoint.replacen("://", &host, 1),
+            Some(true) if !host_includes_bucket => endpoint.replacen("://", &host, 1),
             _ => endpoint,
         };
         // A host name that starts with the bucket name, such as `backups.example.com`, may be a virtual-hosted endpoint
         // or a server that hosts many buckets. The sender cannot find out which, because it only writes.
-        let shifted_root = (names_bucket && is_virtual.is_none())
+        let bucket_prefixed_root = (host_includes_bucket && is_virtual.is_none())
             .then(|| Path::from(bucket).parts().chain(root.parts()).collect());
         let builder = AmazonS3Builder::new()
             .with_endpoint(endpoint)
@@ -86,7 +88,7 @@ impl Settings {
             builder: with_encryption(builder, environment)?,
             dialer,
             root,
-            shifted_root,
+            bucket_prefixed_root,
         })
     }
 }
@@ -95,7 +97,9 @@ impl Settings {
 /// never sent to a third party.
 fn default_sts_endpoint(endpoint: &str, region: &str) -> Option<String> {
     let domains = [".amazonaws.com", ".amazonaws.com.cn"];
-    let domain = domains.into_iter().find(|own| endpoint.ends_with(own))?;
+    let domain = domains
+        .into_iter()
+        .find(|suffix| endpoint.ends_with(suffix))?;
     Some(format!("https://sts.{region}{domain}"))
 }
 
@@ -105,9 +109,9 @@ fn with_encryption(
     environment: Environment<'_>,
 ) -> Result<AmazonS3Builder, BackupError> {
     let kind = environment(ENCRYPTION);
-    let refused = |variable, rule| Err(BackupError::Variable(variable, rule));
-    let bucket_key = switch(environment, BUCKET_KEY)?.map(|is_on| is_on.to_string());
-    let given = [
+    let invalid = |variable, rule| Err(BackupError::Variable(variable, rule));
+    let bucket_key = read_bool(environment, BUCKET_KEY)?.map(|is_on| is_on.to_string());
+    let variables = [
         (ENCRYPTION, kind.clone()),
         (KMS_KEY, environment(KMS_KEY)),
         (BUCKET_KEY, bucket_key),
@@ -115,17 +119,18 @@ fn with_encryption(
     let has_kms = match kind.as_deref() {
         None | Some("AES256") => false,
         Some("aws:kms" | "aws:kms:dsse") => true,
-        Some(_) => return refused(ENCRYPTION, "must be AES256, aws:kms or aws:kms:dsse"),
+        Some(_) => return invalid(ENCRYPTION, "must be AES256, aws:kms or aws:kms:dsse"),
     };
-    let mut given = (given.into_iter()).filter_map(|(variable, value)| Some((variable, value?)));
-    given.try_fold(builder, |builder, (variable, value)| {
+    let mut variables =
+        (variables.into_iter()).filter_map(|(variable, value)| Some((variable, value?)));
+    variables.try_fold(builder, |builder, (variable, value)| {
         if variable != ENCRYPTION && !has_kms {
-            return refused(variable, "needs AWS_SERVER_SIDE_ENCRYPTION=aws:kms");
+            return invalid(variable, "needs AWS_SERVER_SIDE_ENCRYPTION=aws:kms");
         }
         // `object_store` does not export the type of these configuration keys, so parse them from strings.
         match variable.to_ascii_lowercase().parse() {
-            Ok(key) => Ok(builder.with_config(key, printable(variable, value)?)),
-            Err(_) => refused(variable, "is not supported"),
+            Ok(key) => Ok(builder.with_config(key, check_header_value(variable, value)?)),
+            Err(_) => invalid(variable, "is not supported"),
         }
     })
 }

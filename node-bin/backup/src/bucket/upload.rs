@@ -97,9 +97,9 @@ impl Write for Upload<'_> {
             self.send_part()?;
         }
         // Some services require parts of equal size.
-        let taken = bytes.len().min(self.part_bytes - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+        let len = bytes.len().min(self.part_bytes - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..len]);
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -2,14 +2,14 @@
 
 use super::{
     Environment,
-    http::{default_port, with_port},
+    http::{default_port, parse_origin},
 };
 use crate::error::BackupError;
 
 /// Normalises an endpoint for signing: lower case, and without a default port.
-pub(super) fn origin(variable: &'static str, text: &str) -> Result<String, BackupError> {
+pub(super) fn normalize_origin(variable: &'static str, text: &str) -> Result<String, BackupError> {
     let text = text.trim_end_matches('/').to_ascii_lowercase();
-    let port = with_port(&text).and(default_port(&text));
+    let port = parse_origin(&text).and(default_port(&text));
     let port = port.ok_or(BackupError::Variable(
         variable,
         "must be http:// or https://, a host, and an optional port",
@@ -17,13 +17,16 @@ pub(super) fn origin(variable: &'static str, text: &str) -> Result<String, Backu
     Ok(text.strip_suffix(port).unwrap_or(&text).into())
 }
 
-/// Normalises an endpoint like [`origin`], but allows a path, which is kept as it is.
-pub(super) fn origin_and_path(variable: &'static str, text: &str) -> Result<String, BackupError> {
+/// Normalises an endpoint like [`normalize_origin`], but allows a path, which is kept as it is.
+pub(super) fn normalize_origin_and_path(
+    variable: &'static str,
+    text: &str,
+) -> Result<String, BackupError> {
     let path_start = text.match_indices('/').nth(2);
-    let (start, path) = text.split_at(path_start.map_or(text.len(), |(at, _)| at));
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%:".contains(&byte);
-    match origin(variable, start) {
-        Ok(origin) if path.bytes().all(is_plain) => Ok(origin + path),
+    let (start, path) = text.split_at(path_start.map_or(text.len(), |(index, _)| index));
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~%:".contains(&byte);
+    match normalize_origin(variable, start) {
+        Ok(origin) if path.bytes().all(is_allowed) => Ok(origin + path),
         _ => Err(BackupError::Variable(
             variable,
             "must have the form http[s]://HOST[:PORT][/PATH]",
@@ -31,7 +34,7 @@ pub(super) fn origin_and_path(variable: &'static str, text: &str) -> Result<Stri
     }
 }
 
-pub(super) fn switch(
+pub(super) fn read_bool(
     environment: Environment<'_>,
     variable: &'static str,
 ) -> Result<Option<bool>, BackupError> {
@@ -43,9 +46,9 @@ pub(super) fn switch(
 }
 
 /// Checks that a value is valid in an HTTP header, because `object_store` panics if it is not.
-pub(super) fn printable(name: &'static str, value: String) -> Result<String, BackupError> {
+pub(super) fn check_header_value(name: &'static str, value: String) -> Result<String, BackupError> {
     match value.bytes().all(|byte| byte.is_ascii_graphic()) {
         true => Ok(value),
-        false => Err(BackupError::Unprintable(name)),
+        false => Err(BackupError::InvalidHeaderValue(name)),
     }
 }

@@ -18,69 +18,70 @@ use kvstore::{Image, ImageError, Reader, Store, pb::etcdserverpb::AlarmType};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
-    INTERVAL, Sender, coverage::Sent, failures::Reason, is_lost, local_base::LocalBase, queue::Run,
+    Sender, UPLOAD_INTERVAL, coverage::UploadProgress, failures::Reason, is_lost,
+    local_base::LocalBase, queue::Run,
 };
 use crate::name::{BaseName, Name};
 
 /// Interval after which a new base is due, which keeps replays short and lets `prune` delete old objects.
-const AGE_MAX: Duration = Duration::from_secs(6 * 3600);
+const MAX_BASE_AGE: Duration = Duration::from_secs(6 * 3600);
 /// Minimum interval between database copies, and maximum backoff between attempts to upload one.
-const PAUSE: Duration = Duration::from_secs(600);
-const POLL: Duration = Duration::from_secs(1);
-const COMMIT_POLL: Duration = Duration::from_millis(10);
-const COMMIT_DEADLINE: Duration = Duration::from_secs(60);
+const MIN_COPY_INTERVAL: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Describes the last copy of the database.
 #[derive(Clone, Copy)]
-struct Copied {
+struct LastCopy {
     time: Instant,
     /// The total size of the history's segments at that time.
     bytes: u64,
     /// The earliest time for the next copy.
-    next: Instant,
+    next_copy_at: Instant,
     /// Whether the copy was discarded because its run ended before the bucket had a history for it. Such a copy must
     /// not delay the backup once the bucket is back.
     is_discarded: bool,
 }
 
 /// An image that is to be stored as a base.
-struct Due {
+struct DueBase {
     image: Image,
     run: Run,
     /// Whether the history of `run` has no base yet.
     is_first: bool,
     /// Whether the image was taken at startup.
-    is_start: bool,
+    is_startup_image: bool,
     /// The number of confirmations that had failed before the image was taken.
-    doubts: u64,
+    failed_confirmations: u64,
 }
 
-/// What the earlier bases of this process mean for the next one.
+/// The state left by this process's earlier bases, which determines when the next one is due.
 #[derive(Default)]
 struct Schedule {
-    last: Option<Copied>,
+    last: Option<LastCopy>,
     /// The number of confirmations that had failed when the last stored base was taken. Those failures may have hidden
     /// a loss of objects, but that base makes up for any such loss.
-    settled: u64,
-    displaced: Option<Displaced>,
+    resolved_failures: u64,
+    deferred: Option<DeferredBase>,
 }
 
-/// A first base that gave way to that of a later history. It is retried on its own schedule, because its local copy may
-/// occupy the disk space that the later base needs.
-struct Displaced {
-    sent: Sent,
+/// A first base that was postponed in favour of the first base of a later history. It is retried on its own schedule,
+/// because its local copy may occupy the disk space that the later base needs.
+struct DeferredBase {
+    progress: UploadProgress,
     base: LocalBase,
     retry_at: Instant,
     /// The backoff after the next failure.
-    pause: Duration,
+    backoff: Duration,
 }
 
-enum Upload {
+enum UploadOutcome {
     Stored,
     /// The history was lost, or the local copy is corrupt.
-    Hopeless,
+    Unrecoverable,
     /// The upload keeps failing, and a later history needs its first base.
-    Displaced(LocalBase),
+    Deferred(LocalBase),
 }
 
 /// Returns an image of the database before `store` applies any further entries, if that image is usable as a base. A
@@ -96,12 +97,12 @@ impl Sender {
     pub(super) async fn send_bases(&self, start: Option<Image>) {
         let mut schedule = Schedule::default();
         if let Some(image) = start {
-            let due = Due {
+            let due = DueBase {
                 image,
                 run: self.start.0,
                 is_first: true,
-                is_start: true,
-                doubts: 0,
+                is_startup_image: true,
+                failed_confirmations: 0,
             };
             self.send_base(due, &mut schedule).await;
         }
@@ -118,55 +119,59 @@ impl Sender {
                 self.draining.run_until_cancelled(send).await;
             }
         }
-        self.retry_displaced(&mut schedule).await;
+        self.retry_deferred(&mut schedule).await;
     }
 
-    /// Makes one attempt to upload the displaced base, if its backoff has elapsed or the member is stopping.
-    async fn retry_displaced(&self, schedule: &mut Schedule) {
+    /// Makes one attempt to upload the deferred base, if its backoff has elapsed or the member is stopping.
+    async fn retry_deferred(&self, schedule: &mut Schedule) {
         let now = Instant::now();
-        let is_due = |it: &&mut Displaced| now >= it.retry_at || self.draining.is_cancelled();
-        let Some(displaced) = schedule.displaced.as_mut().filter(is_due) else {
+        let is_due =
+            |base: &&mut DeferredBase| now >= base.retry_at || self.draining.is_cancelled();
+        let Some(deferred) = schedule.deferred.as_mut().filter(is_due) else {
             return;
         };
         match self
-            .upload(displaced.sent, displaced.base.clone(), now)
+            .upload(deferred.progress, deferred.base.clone(), now)
             .await
         {
-            Upload::Displaced(base) => {
-                displaced.base = base;
-                displaced.retry_at = Instant::now() + self.scaled(displaced.pause);
-                displaced.pause = PAUSE.min(2 * displaced.pause);
+            UploadOutcome::Deferred(base) => {
+                deferred.base = base;
+                deferred.retry_at = Instant::now() + self.scaled(deferred.backoff);
+                deferred.backoff = MIN_COPY_INTERVAL.min(2 * deferred.backoff);
             }
-            Upload::Stored | Upload::Hopeless => schedule.displaced = None,
+            UploadOutcome::Stored | UploadOutcome::Unrecoverable => schedule.deferred = None,
         }
     }
 
     /// Waits until a base is due and its image is available.
-    async fn next_due(&self, schedule: &mut Schedule) -> Due {
+    async fn next_due(&self, schedule: &mut Schedule) -> DueBase {
         loop {
             let run = self.queue.run();
-            let sent = self.coverage.lock().history_of(run);
-            let is_first = sent.is_none_or(|sent| !sent.has_base);
+            let progress = self.coverage.lock().history_for_run(run);
+            let is_first = progress.is_none_or(|progress| !progress.has_base);
             let is_due = schedule.last.is_none_or(|last| {
-                let is_stale = sent.is_some_and(|sent| self.is_stale(sent, last, schedule.settled));
-                let may_copy = Instant::now() >= last.next || (last.is_discarded && sent.is_some());
+                let is_stale = progress.is_some_and(|progress| {
+                    self.is_stale(progress, last, schedule.resolved_failures)
+                });
+                let may_copy = Instant::now() >= last.next_copy_at
+                    || (last.is_discarded && progress.is_some());
                 (is_first || is_stale) && may_copy
             });
             if !is_due || !self.queue.has_applied() {
-                self.retry_displaced(schedule).await;
+                self.retry_deferred(schedule).await;
                 self.next_event().await;
                 continue;
             }
-            let doubts = self.destination.doubts.load(Relaxed);
+            let failed_confirmations = self.destination.failed_confirmations.load(Relaxed);
             match self.image(run, is_first).await {
                 _ if self.queue.run() != run => {}
                 Ok(image) => {
-                    return Due {
+                    return DueBase {
                         image,
                         run,
                         is_first,
-                        is_start: false,
-                        doubts,
+                        is_startup_image: false,
+                        failed_confirmations,
                     };
                 }
                 Err((reason, error)) => {
@@ -174,54 +179,56 @@ impl Sender {
                         reason,
                         &format!("cannot take a snapshot for the backup: {error}"),
                     );
-                    self.retry_displaced(schedule).await;
-                    sleep(self.scaled(INTERVAL)).await;
+                    self.retry_deferred(schedule).await;
+                    sleep(self.scaled(UPLOAD_INTERVAL)).await;
                 }
             }
         }
     }
 
     /// Whether a history that already has a base needs another one.
-    fn is_stale(&self, sent: Sent, last: Copied, settled: u64) -> bool {
-        let has_outgrown = sent.bytes.saturating_sub(last.bytes) > self.reader.size();
-        let is_old = last.time.elapsed() >= self.scaled(AGE_MAX);
-        let is_in_doubt = sent.doubts > settled;
-        self.coverage.lock().has_caught_up() && (is_in_doubt || has_outgrown || is_old)
+    fn is_stale(&self, progress: UploadProgress, last: LastCopy, resolved_failures: u64) -> bool {
+        let has_outgrown = progress.bytes.saturating_sub(last.bytes) > self.reader.size();
+        let is_old = last.time.elapsed() >= self.scaled(MAX_BASE_AGE);
+        let may_have_lost_objects = progress.failed_confirmations > resolved_failures;
+        self.coverage.lock().has_caught_up() && (may_have_lost_objects || has_outgrown || is_old)
     }
 
     /// Waits until a run or a history starts, or until it is time to check the other conditions again.
     async fn next_event(&self) {
         tokio::select! {
-            () = self.queue.started() => {}
-            () = self.history_began.notified() => {}
-            () = sleep(self.scaled(POLL)) => {}
+            () = self.queue.wait_for_start() => {}
+            () = self.history_started.notified() => {}
+            () = sleep(self.scaled(POLL_INTERVAL)) => {}
         }
     }
 
     /// Copies an image, and uploads it once the bucket has a history for it.
-    async fn send_base(&self, due: Due, schedule: &mut Schedule) {
-        let Due {
+    async fn send_base(&self, due: DueBase, schedule: &mut Schedule) {
+        let DueBase {
             image,
             run,
-            is_start,
-            doubts,
+            is_startup_image,
+            failed_confirmations,
             ..
         } = due;
         let time = Instant::now();
-        // Other images are only taken if there is room. The next attempt will report the error.
-        if is_start && self.check_room().await.is_err() {
+        // Other images are taken only if there is enough free space. The next attempt will report the error.
+        if is_startup_image && self.check_free_space().await.is_err() {
             return;
         }
         let (bytes, has_caught_up) = {
             let coverage = self.coverage.lock();
-            let bytes = coverage.history_of(run).map_or(0, |sent| sent.bytes);
+            let bytes = coverage
+                .history_for_run(run)
+                .map_or(0, |progress| progress.bytes);
             (bytes, coverage.has_caught_up())
         };
         // Watch for the history during the copy, because the next one may have replaced it by the end.
         let mut copy = pin!(self.copy(image));
-        let mut history = pin!(self.history_for(run, is_start));
-        let (base, sent) = tokio::select! {
-            sent = &mut history => (copy.await, sent),
+        let mut history = pin!(self.history_for(run, is_startup_image));
+        let (base, progress) = tokio::select! {
+            progress = &mut history => (copy.await, progress),
             base = &mut copy => match base {
                 Some(base) => (Some(base), history.await),
                 None => (None, None),
@@ -229,41 +236,41 @@ impl Sender {
         };
         // A starting member often receives a snapshot from the leader, and the resulting history needs a base
         // immediately.
-        let is_starting = is_start || (!has_caught_up && base.is_some());
-        let next = if is_starting {
+        let is_starting = is_startup_image || (!has_caught_up && base.is_some());
+        let next_copy_at = if is_starting {
             time
         } else {
-            time + self.scaled(PAUSE)
+            time + self.scaled(MIN_COPY_INTERVAL)
         };
-        schedule.last = Some(Copied {
+        schedule.last = Some(LastCopy {
             time,
             bytes,
-            next,
-            is_discarded: base.is_some() && sent.is_none(),
+            next_copy_at,
+            is_discarded: base.is_some() && progress.is_none(),
         });
-        let Some((base, sent)) = base.zip(sent) else {
+        let Some((base, progress)) = base.zip(progress) else {
             return;
         };
-        match self.upload(sent, base, next).await {
-            Upload::Stored => {
-                schedule.settled = doubts;
-                if let Some(displaced) = &mut schedule.displaced {
-                    displaced.retry_at = Instant::now();
+        match self.upload(progress, base, next_copy_at).await {
+            UploadOutcome::Stored => {
+                schedule.resolved_failures = failed_confirmations;
+                if let Some(deferred) = &mut schedule.deferred {
+                    deferred.retry_at = Instant::now();
                 }
             }
             // Only a first base is worth the disk space, because its history's segments are useless without it.
-            Upload::Displaced(base) if !sent.has_base => {
-                let displaced = Displaced {
-                    sent,
+            UploadOutcome::Deferred(base) if !progress.has_base => {
+                let deferred = DeferredBase {
+                    progress,
                     base,
-                    retry_at: Instant::now() + self.scaled(INTERVAL),
-                    pause: INTERVAL,
+                    retry_at: Instant::now() + self.scaled(UPLOAD_INTERVAL),
+                    backoff: UPLOAD_INTERVAL,
                 };
-                if let Some(Displaced { sent, .. }) = schedule.displaced.replace(displaced) {
-                    tracing::warn!(history = %sent.history, "gave up uploading the first snapshot of a backup history; that history cannot be exported");
+                if let Some(DeferredBase { progress, .. }) = schedule.deferred.replace(deferred) {
+                    tracing::warn!(history = %progress.history, "gave up uploading the first snapshot of a backup history; that history cannot be exported");
                 }
             }
-            Upload::Displaced(_) | Upload::Hopeless => {}
+            UploadOutcome::Deferred(_) | UploadOutcome::Unrecoverable => {}
         }
     }
 
@@ -271,15 +278,15 @@ impl Sender {
     ///
     /// Except for the image taken at startup, this also waits until the member has caught up with the cluster. Before
     /// that, one snapshot from the leader may follow another, and each would cause an upload.
-    async fn history_for(&self, run: Run, is_start: bool) -> Option<Sent> {
+    async fn history_for(&self, run: Run, is_startup_image: bool) -> Option<UploadProgress> {
         loop {
-            let (sent, has_caught_up) = {
+            let (progress, has_caught_up) = {
                 let coverage = self.coverage.lock();
-                (coverage.history_of(run), coverage.has_caught_up())
+                (coverage.history_for_run(run), coverage.has_caught_up())
             };
-            let is_ready = is_start || has_caught_up || self.draining.is_cancelled();
-            if (is_ready && sent.is_some()) || self.queue.run() != run {
-                return sent.filter(|_| is_ready);
+            let is_ready = is_startup_image || has_caught_up || self.draining.is_cancelled();
+            if (is_ready && progress.is_some()) || self.queue.run() != run {
+                return progress.filter(|_| is_ready);
             }
             self.next_event().await;
         }
@@ -291,16 +298,16 @@ impl Sender {
         if is_corrupt(&self.reader) {
             return Err((Reason::Database, "the CORRUPT alarm is active".into()));
         }
-        let room = self.check_room().await;
-        room.map_err(|error| (Reason::Disk, error.to_string()))?;
-        let committed = timeout(COMMIT_DEADLINE, async {
+        let space_check = self.check_free_space().await;
+        space_check.map_err(|error| (Reason::Disk, error.to_string()))?;
+        let committed = timeout(COMMIT_TIMEOUT, async {
             let mut needs_commit = !is_first;
             loop {
                 if needs_commit {
-                    let commit = self.reader.begin_flush();
-                    sleep(COMMIT_POLL).await;
+                    let commit = self.reader.start_flush();
+                    sleep(COMMIT_POLL_INTERVAL).await;
                     while !commit.is_done().map_err(|error| error.to_string())? {
-                        sleep(COMMIT_POLL).await;
+                        sleep(COMMIT_POLL_INTERVAL).await;
                     }
                 }
                 match self.reader.image() {
@@ -317,18 +324,19 @@ impl Sender {
         image.map_err(|error| (Reason::Database, error))
     }
 
-    async fn check_room(&self) -> io::Result<()> {
-        let dir = self.options.scratch.clone();
+    async fn check_free_space(&self) -> io::Result<()> {
+        let dir = self.options.scratch_dir.clone();
         let bytes = self.reader.size();
-        self.blocking(move || check_room(&dir, 2 * bytes)).await
+        self.run_blocking(move || check_free_space(&dir, 2 * bytes))
+            .await
     }
 
     /// Copies the image to a local file. On failure, reports the error and returns `None`.
     async fn copy(&self, image: Image) -> Option<LocalBase> {
-        let dir = self.options.scratch.clone();
+        let dir = self.options.scratch_dir.clone();
         let abort = self.destination.abort.clone();
         let time_ms = self.now_ms();
-        let copied = self.blocking(move || LocalBase::copy(image, time_ms, &dir, abort));
+        let copied = self.run_blocking(move || LocalBase::copy(image, time_ms, &dir, abort));
         let report = |error: &io::Error| {
             let reason = match error.kind() {
                 ErrorKind::InvalidData => Reason::Database,
@@ -341,43 +349,52 @@ impl Sender {
 
     /// Uploads a base. Keeps trying after the history has ended, because a base is a usable backup by itself, but only
     /// until the next history's first base may be copied at `next_copy`.
-    async fn upload(&self, sent: Sent, mut base: LocalBase, next_copy: Instant) -> Upload {
-        let mut pause = INTERVAL;
+    async fn upload(
+        &self,
+        progress: UploadProgress,
+        mut base: LocalBase,
+        next_copy: Instant,
+    ) -> UploadOutcome {
+        let mut backoff = UPLOAD_INTERVAL;
         loop {
-            let name = Name::Base(sent.history, base.name);
-            let to = self.destination.clone();
+            let name = Name::Base(progress.history, base.name);
+            let destination = self.destination.clone();
             let local = base.clone();
-            let info = self.info(sent.began_ms);
-            let uploaded = self.blocking(move || {
-                to.confirm(sent.history, &info)?;
-                to.sink.create_large(name, local.bytes, &mut |object| {
-                    to.recipients.seal(name, &mut local.content(), object)
-                })
+            let info = self.info(progress.started_ms);
+            let uploaded = self.run_blocking(move || {
+                destination.confirm(progress.history, &info)?;
+                destination
+                    .sink
+                    .create_large(name, local.bytes, &mut |object| {
+                        destination
+                            .recipients
+                            .seal(name, &mut local.content(), object)
+                    })
             });
             let Err(error) = uploaded.await else {
                 let BaseName {
                     index, revision, ..
                 } = base.name;
-                self.coverage.lock().stored_base(sent.history, index);
-                tracing::info!(history = %sent.history, index, revision, "stored a backup base");
-                return Upload::Stored;
+                self.coverage.lock().record_base(progress.history, index);
+                tracing::info!(history = %progress.history, index, revision, "stored a backup base");
+                return UploadOutcome::Stored;
             };
-            let is_hopeless = is_lost(&error) || error.kind() == ErrorKind::InvalidData;
-            self.upload_failed(sent.run, name, error);
-            if is_hopeless {
-                return Upload::Hopeless;
+            let is_unrecoverable = is_lost(&error) || error.kind() == ErrorKind::InvalidData;
+            self.on_upload_failure(progress.run, name, error);
+            if is_unrecoverable {
+                return UploadOutcome::Unrecoverable;
             }
             // Use a new name, because the failed attempt may have been stored and a multipart upload would overwrite
             // it.
             base.name.time_ms += 1;
-            let retry = Instant::now() + self.scaled(pause);
-            while Instant::now() < retry {
-                if self.queue.run() != sent.run && Instant::now() >= next_copy {
-                    return Upload::Displaced(base);
+            let retry_at = Instant::now() + self.scaled(backoff);
+            while Instant::now() < retry_at {
+                if self.queue.run() != progress.run && Instant::now() >= next_copy {
+                    return UploadOutcome::Deferred(base);
                 }
-                let _ = timeout_at(retry, self.next_event()).await;
+                let _ = timeout_at(retry_at, self.next_event()).await;
             }
-            pause = PAUSE.min(2 * pause);
+            backoff = MIN_COPY_INTERVAL.min(2 * backoff);
         }
     }
 }
@@ -387,11 +404,11 @@ fn is_corrupt(reader: &Reader) -> bool {
     reader.alarms().iter().any(|alarm| alarm.alarm == corrupt)
 }
 
-fn check_room(dir: &Path, needed: u64) -> io::Result<()> {
-    let sizes = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
-    let free = sizes.f_bavail.saturating_mul(sizes.f_frsize);
+fn check_free_space(dir: &Path, needed: u64) -> io::Result<()> {
+    let stats = rustix::io::retry_on_intr(|| rustix::fs::statvfs(dir))?;
+    let free = stats.f_bavail.saturating_mul(stats.f_frsize);
     // Some file systems do not report their size.
-    if free < needed && sizes.f_blocks > 0 {
+    if free < needed && stats.f_blocks > 0 {
         let dir = dir.display();
         let error = format!(
             "{dir} has {free} bytes free, but needs {needed}, twice the size of the database"

@@ -32,24 +32,24 @@ pub(super) enum Reason {
 
 pub(super) struct Failures {
     counters: [Counter; LABELS.len()],
-    logged: Mutex<[Option<Instant>; LABELS.len()]>,
+    last_logged_at: Mutex<[Option<Instant>; LABELS.len()]>,
 }
 
 impl Failures {
     pub(super) fn new(recorder: &SharedRecorder) -> Failures {
         Failures {
             counters: LABELS.map(|label| BACKUP_FAILURES.counter(recorder, &[("reason", label)])),
-            logged: Mutex::default(),
+            last_logged_at: Mutex::default(),
         }
     }
 
     pub(super) fn report(&self, reason: Reason, error: &dyn Display) {
-        let at = reason as usize;
-        self.counters[at].increment(1);
-        let logged = &mut self.logged.lock()[at];
-        if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-            *logged = Some(Instant::now());
-            tracing::warn!(reason = LABELS[at], %error, "the backup falls behind");
+        let index = reason as usize;
+        self.counters[index].increment(1);
+        let last_logged_at = &mut self.last_logged_at.lock()[index];
+        if last_logged_at.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) {
+            *last_logged_at = Some(Instant::now());
+            tracing::warn!(reason = LABELS[index], %error, "the backup falls behind");
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     name::BaseName,
-    scratch::{Checksum, Scratch},
+    scratch::{Checksum, ScratchFile},
 };
 
 const CHUNK_BYTES: usize = 1 << 20;
@@ -24,7 +24,7 @@ pub(super) struct LocalBase {
     pub name: BaseName,
     /// The size of the database, before compression.
     pub bytes: u64,
-    file: Scratch,
+    file: ScratchFile,
     checksum: Checksum,
 }
 
@@ -36,14 +36,14 @@ impl LocalBase {
         dir: &Path,
         abort: CancellationToken,
     ) -> io::Result<LocalBase> {
-        let file = Scratch::create(dir, abort)?;
+        let file = ScratchFile::create(dir, abort)?;
         let mut buffer = vec![0; CHUNK_BYTES];
-        let mut sum = Context::new(&SHA256);
-        for at in (0..image.bytes()).step_by(buffer.len()) {
-            let bytes = image.read(at, &mut buffer)?;
-            sum.update(&buffer[..bytes]);
-            file.write(at, &buffer[..bytes])?;
-            if at > 0 && at.is_multiple_of(SYNC_BYTES) {
+        let mut hasher = Context::new(&SHA256);
+        for offset in (0..image.bytes()).step_by(buffer.len()) {
+            let bytes = image.read(offset, &mut buffer)?;
+            hasher.update(&buffer[..bytes]);
+            file.write(offset, &buffer[..bytes])?;
+            if offset > 0 && offset.is_multiple_of(SYNC_BYTES) {
                 file.write_back()?;
             }
         }
@@ -53,7 +53,7 @@ impl LocalBase {
         let revision = check_copy(file.clone());
         let revision = revision.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
         let mut checksum = Checksum::default();
-        checksum.copy_from_slice(sum.finish().as_ref());
+        checksum.copy_from_slice(hasher.finish().as_ref());
         Ok(LocalBase {
             name: BaseName {
                 index,
@@ -69,6 +69,8 @@ impl LocalBase {
 
     /// Returns the content of the object. Reading fails if the local file has been corrupted.
     pub(super) fn content(&self) -> impl Read {
-        self.file.checked(self.checksum).chain(&self.checksum[..])
+        self.file
+            .checked_reader(self.checksum)
+            .chain(&self.checksum[..])
     }
 }

@@ -13,7 +13,7 @@ use transport_core::{metrics::Gauge, raftpb::Entry};
 use super::failures::{Failures, Reason};
 use crate::{
     name::{SegmentName, unix_ms},
-    segment::{BYTES_MAX, Record},
+    segment::{MAX_SEGMENT_BYTES, Record},
 };
 
 /// A segment of this size is sent immediately.
@@ -51,12 +51,12 @@ pub struct Queue {
 struct State {
     run: Run,
     /// Index of the last entry applied.
-    last: u64,
+    last_index: u64,
     /// Queued segments. All but the last are full.
     segments: VecDeque<(SegmentName, Vec<u8>)>,
     bytes: usize,
     /// Entries up to this index are uploaded even if their segment is not full.
-    due: u64,
+    due_index: u64,
     is_closed: bool,
 }
 
@@ -83,25 +83,26 @@ impl Queue {
     pub fn push(&self, entry: &Entry, outcome: &EntryOutcome) {
         let record = Record::new(entry, outcome, unix_ms((self.clock)()));
         let state = &mut *self.state.lock();
-        debug_assert_eq!(entry.index, state.last + 1);
-        if state.bytes + record.encoded_len() + PREFIX_BYTES_MAX > BYTES_MAX {
-            self.begin_run(state, entry.index);
+        debug_assert_eq!(entry.index, state.last_index + 1);
+        if state.bytes + record.encoded_len() + PREFIX_BYTES_MAX > MAX_SEGMENT_BYTES {
+            self.start_run(state, entry.index);
             let error = "the upload queue is full; dropping the queued entries and restarting the backup from a new snapshot";
             return self.failures.report(Reason::Overflow, &error);
         }
-        if state.last == 0 {
+        if state.last_index == 0 {
             self.started.notify_one();
         }
-        let open = state
+        let open_segment = state
             .segments
             .pop_back_if(|(_, content)| content.len() < SEGMENT_BYTES);
-        let (first, mut content) = open.map_or((entry.index, Vec::new()), |(name, content)| {
-            (name.first, content)
-        });
+        let (first, mut content) = open_segment
+            .map_or((entry.index, Vec::new()), |(name, content)| {
+                (name.first, content)
+            });
         let before = content.len();
         // Encoding into a `Vec` cannot fail.
         let _ = record.encode_length_delimited(&mut content);
-        state.last = entry.index;
+        state.last_index = entry.index;
         state.bytes = state.bytes + content.len() - before;
         if content.len() >= SEGMENT_BYTES {
             content.shrink_to_fit();
@@ -119,21 +120,21 @@ impl Queue {
 
     /// Starts a new run after a snapshot has replaced the entries up to `index`.
     pub fn skip_to(&self, index: u64) {
-        self.begin_run(&mut self.state.lock(), index);
+        self.start_run(&mut self.state.lock(), index);
     }
 
     /// Ends `run` unless it has ended already, so that later entries go into a new history.
-    pub(super) fn end(&self, run: Run) {
+    pub(super) fn end_run(&self, run: Run) {
         let state = &mut *self.state.lock();
         if state.run == run {
-            self.begin_run(state, state.last);
+            self.start_run(state, state.last_index);
         }
     }
 
-    fn begin_run(&self, state: &mut State, after: u64) {
+    fn start_run(&self, state: &mut State, after: u64) {
         let number = state.run.number + 1;
         state.run = Run { number, after };
-        state.last = after;
+        state.last_index = after;
         state.bytes = 0;
         state.segments.clear();
         self.bytes.set(0.0);
@@ -142,13 +143,13 @@ impl Queue {
     }
 
     /// Waits until a run starts, or a new member applies its first entry. Only one task may call this.
-    pub(super) async fn started(&self) {
+    pub(super) async fn wait_for_start(&self) {
         self.started.notified().await;
     }
 
     /// Whether the member has ever applied an entry or a snapshot.
     pub(super) fn has_applied(&self) -> bool {
-        self.state.lock().last > 0
+        self.state.lock().last_index > 0
     }
 
     pub(super) fn run(&self) -> Run {
@@ -156,15 +157,15 @@ impl Queue {
     }
 
     /// Marks all queued entries as due for upload.
-    pub(super) fn make_due(&self) {
+    pub(super) fn mark_due(&self) {
         let state = &mut *self.state.lock();
-        state.due = state.last;
+        state.due_index = state.last_index;
         self.changed.notify_one();
     }
 
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
-        self.make_due();
+        self.mark_due();
     }
 
     /// Waits for the next segment of `run`. Only one task may call this.
@@ -182,9 +183,10 @@ impl Queue {
         if state.run != run {
             return Some(Next::Gap);
         }
-        let due = state.due;
-        let ready = (state.segments)
-            .pop_front_if(|(name, content)| name.first <= due || content.len() >= SEGMENT_BYTES);
+        let due_index = state.due_index;
+        let ready = (state.segments).pop_front_if(|(name, content)| {
+            name.first <= due_index || content.len() >= SEGMENT_BYTES
+        });
         let Some((name, content)) = ready else {
             return state.is_closed.then_some(Next::Closed);
         };

@@ -1,4 +1,4 @@
-//! Buckets that no test can get for real.
+//! Tests with mock buckets, for behaviour that a real bucket cannot be made to show in a test.
 
 use std::sync::mpsc;
 
@@ -12,27 +12,28 @@ use transport_core::{ClusterId, MemberId};
 use super::*;
 use crate::bucket::Content;
 
-/// A folder on a lost NFS server: no call returns while the channel is open. After that, each object counts as new.
-struct Hanging(Mutex<mpsc::Receiver<()>>);
+/// Simulates a directory on an unreachable NFS server: no call returns while the channel is open. After that, every
+/// object is reported as new.
+struct HangingSink(Mutex<mpsc::Receiver<()>>);
 
-impl Sink for Hanging {
+impl Sink for HangingSink {
     fn create(&self, _: Name, _: Content<'_>) -> io::Result<bool> {
         let _ = self.0.lock().recv();
         Ok(true)
     }
 }
 
-fn hanging() -> (mpsc::Sender<()>, Destination) {
-    let (hangs, released) = mpsc::channel();
+fn hanging_destination() -> (mpsc::Sender<()>, Destination) {
+    let (hang_guard, release_rx) = mpsc::channel();
     let destination = Destination {
         url: "file:///lost".into(),
-        sink: Arc::new(Hanging(Mutex::new(released))),
+        sink: Arc::new(HangingSink(Mutex::new(release_rx))),
         recipients: Recipients::default(),
         abort: CancellationToken::new(),
         overwrites: AtomicBool::new(false),
-        doubts: AtomicU64::new(0),
+        failed_confirmations: AtomicU64::new(0),
     };
-    (hangs, destination)
+    (hang_guard, destination)
 }
 
 fn info() -> Info {
@@ -44,7 +45,7 @@ fn info() -> Info {
     Info::new(ClusterId(1), MemberId(1), "m", rules)
 }
 
-/// Fails if `work` takes over a minute. A paused clock does not advance by itself beside a blocked thread.
+/// Fails if `work` takes over a minute. A paused clock does not advance automatically while a thread is blocked.
 async fn within_a_minute<T>(work: impl Future<Output = T>) -> T {
     let minute = async {
         for _ in 0..60 {
@@ -59,16 +60,16 @@ async fn within_a_minute<T>(work: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hanging_bucket_is_reported_and_does_not_hold_up_the_stop() {
-    let (_hangs, destination) = hanging();
-    let backend = BoltBackend::on(MemoryDisk::default(), 1 << 20).unwrap();
+async fn a_hanging_bucket_is_reported_and_does_not_block_shutdown() {
+    let (_hang_guard, destination) = hanging_destination();
+    let backend = BoltBackend::with_disk(MemoryDisk::default(), 1 << 20).unwrap();
     let store = Store::open_on(StoreConfig::new("member"), Arc::new(backend)).unwrap();
     let recorder = PrometheusBuilder::new().build_recorder();
     let metrics = recorder.handle();
     let options = SenderOptions {
         info: info(),
-        scratch: PathBuf::new(),
-        speed: 1,
+        scratch_dir: PathBuf::new(),
+        speedup: 1,
         clock: SystemTime::now,
         recorder: SharedRecorder::new(recorder),
     };
@@ -76,24 +77,27 @@ async fn a_hanging_bucket_is_reported_and_does_not_hold_up_the_stop() {
     let stop = CancellationToken::new();
     let read_index = || async { Ok::<_, io::Error>(1) };
     let observe = async {
-        sleep(STALLED + INTERVAL).await;
-        let shown = metrics.render();
+        sleep(STALL_TIMEOUT + UPLOAD_INTERVAL).await;
+        let rendered = metrics.render();
         assert!(
-            shown.contains("failures_total{reason=\"bucket\"} 1\n"),
-            "{shown}"
+            rendered.contains("failures_total{reason=\"bucket\"} 1\n"),
+            "{rendered}"
         );
-        assert!(shown.contains("covered_timestamp_seconds 0\n"), "{shown}");
+        assert!(
+            rendered.contains("covered_timestamp_seconds 0\n"),
+            "{rendered}"
+        );
         stop.cancel();
     };
     within_a_minute(async { tokio::join!(sender.run(read_index, stop.clone()), observe) }).await;
 }
 
 #[test]
-fn a_bucket_that_overwrites_objects_proves_no_loss() {
-    let (hangs, destination) = hanging();
+fn a_bucket_that_overwrites_objects_is_not_reported_as_lost() {
+    let (hang_guard, destination) = hanging_destination();
     let history = HistoryId(1);
-    drop(hangs);
+    drop(hang_guard);
     assert!(is_lost(&destination.confirm(history, &info()).unwrap_err()));
-    destination.begin(history, &info()).unwrap();
+    destination.create_history(history, &info()).unwrap();
     destination.confirm(history, &info()).unwrap();
 }

@@ -5,16 +5,18 @@
 
 use std::{fs, path::Path, process::Command, sync::Arc};
 
-use node_backup::{Agreement, Archive, BackupError, Destination, History, HistoryId, Name, Target};
+use node_backup::{
+    Archive, BackupError, ComparisonResult, Destination, History, HistoryId, Name, Target,
+};
 use tempfile::TempDir;
 use transport_http::net::TcpConnector;
 
-use crate::rig::{Member, NOW_MS, archive, collect_warnings, export};
+use crate::harness::{Member, NOW_MS, collect_warnings, export, open_archive};
 
 /// A cutoff that is after every history.
-const FUTURE: u64 = u64::MAX;
+const FUTURE_CUTOFF: u64 = u64::MAX;
 /// The position of the history that holds the parent.
-const PARENT: usize = 1;
+const PARENT_POSITION: usize = 1;
 
 /// Opens a copy of the fixture.
 fn fixture() -> (TempDir, Archive, Vec<History>) {
@@ -25,7 +27,7 @@ fn fixture() -> (TempDir, Archive, Vec<History>) {
         .args([&*source, dir.path()])
         .status();
     assert!(copied.unwrap().success());
-    let archive = archive(dir.path(), &dir.path().join("test-key.txt"));
+    let archive = open_archive(dir.path(), &dir.path().join("test-key.txt"));
     let histories = archive.histories().unwrap();
     (dir, archive, histories)
 }
@@ -40,7 +42,7 @@ fn assert_exports(archive: &Archive, history: &History, target: Target, value: u
 
 /// Prunes the backup, and returns the histories that remain.
 fn prune(archive: &Archive) -> Vec<HistoryId> {
-    for removal in archive.plan_removals(FUTURE).unwrap() {
+    for removal in archive.plan_removals(FUTURE_CUTOFF).unwrap() {
         archive.remove(&removal).unwrap();
     }
     archive
@@ -54,9 +56,9 @@ fn prune(archive: &Archive) -> Vec<HistoryId> {
 #[test]
 fn a_delta_exports_and_matches_the_history_before_it() {
     let (_dir, archive, histories) = fixture();
-    for (number, history) in histories.iter().enumerate().skip(PARENT + 1) {
+    for (number, history) in histories.iter().enumerate().skip(PARENT_POSITION + 1) {
         let (base, _) = history.bases[0];
-        assert_eq!(base.parent.unwrap().history, histories[PARENT].id);
+        assert_eq!(base.parent.unwrap().history, histories[PARENT_POSITION].id);
         assert_exports(
             &archive,
             history,
@@ -68,7 +70,7 @@ fn a_delta_exports_and_matches_the_history_before_it() {
     let comparisons = archive.compare_histories(None).unwrap();
     let matching = comparisons
         .iter()
-        .filter(|own| matches!(own.agreement, Agreement::SameState(_)));
+        .filter(|comparison| matches!(comparison.result, ComparisonResult::SameState(_)));
     assert_eq!(matching.count(), 4, "{comparisons:?}");
 }
 
@@ -76,7 +78,7 @@ fn a_delta_exports_and_matches_the_history_before_it() {
 fn a_truncated_or_missing_parent_fails_its_deltas_and_stops_prune() {
     for is_missing in [false, true] {
         let (dir, archive, histories) = fixture();
-        let parent = &histories[PARENT];
+        let parent = &histories[PARENT_POSITION];
         let newest = &histories[4];
         let path = dir
             .path()
@@ -90,10 +92,10 @@ fn a_truncated_or_missing_parent_fails_its_deltas_and_stops_prune() {
         for error in [
             archive.verify(newest).err(),
             export(&archive, newest, Target::End).err(),
-            archive.plan_removals(FUTURE).err(),
+            archive.plan_removals(FUTURE_CUTOFF).err(),
         ] {
             let error = error.unwrap();
-            assert!(matches!(error, BackupError::Damaged { .. }), "{error}");
+            assert!(matches!(error, BackupError::Corrupt { .. }), "{error}");
             assert!(
                 error.to_string().contains(&parent.id.to_string()),
                 "{error}"
@@ -106,7 +108,7 @@ fn a_truncated_or_missing_parent_fails_its_deltas_and_stops_prune() {
 fn prune_keeps_a_parent_and_does_not_advise_deleting_it() {
     let (_dir, mut archive, histories) = fixture();
     let warnings = collect_warnings(&mut archive);
-    let parent = histories[PARENT].id;
+    let parent = histories[PARENT_POSITION].id;
     let newest = &histories[4];
     // The first run deletes the histories in between, so the second cannot compare the two that remain.
     for _ in 0..2 {
@@ -129,21 +131,24 @@ async fn prune_deletes_a_parent_after_its_deltas_once_a_full_base_replaces_them(
     let (dir, archive, histories) = fixture();
     let newest = &histories[4];
     NOW_MS.set(newest.end().time_ms + 1000);
-    let mut member = Member::resuming(&archive, newest);
+    let mut member = Member::from_history(&archive, newest);
     let url = format!("file://{}", dir.path().display());
     let destination = Destination::open(&url, &[], &|_| None, Arc::new(TcpConnector::default()));
     member.start_with(destination.unwrap(), dir.path());
     member.put("upgraded");
-    member.covered().await;
+    member.wait_until_covered().await;
     member.stop().await;
 
-    let removals = archive.plan_removals(FUTURE).unwrap();
-    let whole = removals.iter().filter(|removal| removal.is_whole);
-    let order: Vec<_> = whole.map(|removal| removal.history).collect();
-    assert_eq!(order, [4, 3, 2, PARENT, 0].map(|at| histories[at].id));
-    let kept = archive.history(prune(&archive)[0]).unwrap();
+    let removals = archive.plan_removals(FUTURE_CUTOFF).unwrap();
+    let entire_histories = removals.iter().filter(|removal| removal.is_entire_history);
+    let order: Vec<_> = entire_histories.map(|removal| removal.history).collect();
     assert_eq!(
-        export(&archive, &kept, Target::End).unwrap(),
+        order,
+        [4, 3, 2, PARENT_POSITION, 0].map(|position| histories[position].id)
+    );
+    let retained = archive.history(prune(&archive)[0]).unwrap();
+    assert_eq!(
+        export(&archive, &retained, Target::End).unwrap(),
         member.states[0]
     );
 }

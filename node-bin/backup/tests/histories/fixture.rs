@@ -8,32 +8,32 @@ use node_backup::Target;
 use rand::{SeedableRng, rngs::SmallRng};
 
 use crate::{
-    replay::step,
-    rig::{Folder, Member, RULES, archive, export},
+    harness::{Member, RULES, TestBucket, export, open_archive},
+    replay::apply_random_entry,
 };
 
-async fn write(dir: &Path) {
-    let folder = Folder::new(true);
+async fn write_fixture(dir: &Path) {
+    let bucket = TestBucket::new(true);
     let mut rng = SmallRng::seed_from_u64(1);
     let mut member = Member::new(1, RULES, 0);
-    member.start(&folder);
-    member.covered().await;
-    for at in 1..400 {
-        step(&mut member, &mut rng);
-        match at {
-            300 => member.next_base(&folder).await,
-            150 => member.covered().await,
+    member.start(&bucket);
+    member.wait_until_covered().await;
+    for round in 1..400 {
+        apply_random_entry(&mut member, &mut rng);
+        match round {
+            300 => member.force_next_base(&bucket).await,
+            150 => member.wait_until_covered().await,
             _ => {}
         }
     }
     member.stop().await;
     fs::create_dir(dir).unwrap();
-    fs::write(dir.join("state.txt"), member.now().1).unwrap();
-    fs::copy(folder.key(), dir.join("test-key.txt")).unwrap();
+    fs::write(dir.join("state.txt"), member.current_state().1).unwrap();
+    fs::copy(bucket.key_path(), dir.join("test-key.txt")).unwrap();
     let mut copy = std::process::Command::new("cp");
     assert!(
         copy.arg("-R")
-            .arg(folder.path(folder.newest().id))
+            .arg(bucket.path(bucket.newest_history().id))
             .arg(dir)
             .status()
             .unwrap()
@@ -45,11 +45,11 @@ async fn write(dir: &Path) {
 async fn the_fixture_of_each_release_verifies_and_exports() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     if let Some(name) = env::var_os("NEW_FIXTURE") {
-        write(&fixtures.join(name)).await;
+        write_fixture(&fixtures.join(name)).await;
     }
     for dir in fs::read_dir(fixtures).unwrap() {
         let dir = dir.unwrap().path();
-        let archive = archive(&dir, &dir.join("test-key.txt"));
+        let archive = open_archive(&dir, &dir.join("test-key.txt"));
         let histories = archive.histories().unwrap();
         for history in &histories {
             assert_eq!(archive.verify(history).unwrap().uncompared.len(), 1);

@@ -1,12 +1,12 @@
-//! A real store and a sender write histories to a folder, and the tests read them back.
+//! A real store and a sender write histories to a directory, and the tests read them back.
 
 mod comparisons;
-mod damage;
+mod corruption;
 mod deltas;
 mod fixture;
+mod harness;
 mod prune;
 mod replay;
 mod restarts;
-mod rig;
 mod s3;
 mod sender;

@@ -16,39 +16,43 @@ use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 use testkit::request;
 use transport_core::raftpb::{ConfChangeType, EntryType};
 
-use crate::rig::{Folder, Member, NAMES, RULES, export};
+use crate::harness::{AUTH_NAMES, Member, RULES, TestBucket, export};
 
-fn key(rng: &mut SmallRng) -> Bytes {
+fn random_key(rng: &mut SmallRng) -> Bytes {
     format!("k{}", rng.random_range(0..10)).into()
 }
 
-fn operation(rng: &mut SmallRng, revision: i64, depth: u32) -> Op {
+fn random_op(rng: &mut SmallRng, revision: i64, depth: u32) -> Op {
     match rng.random_range(0..8) {
         0 => Op::RequestDeleteRange(DeleteRangeRequest {
-            key: key(rng),
-            range_end: if rng.random() { key(rng) } else { Bytes::new() },
+            key: random_key(rng),
+            range_end: if rng.random() {
+                random_key(rng)
+            } else {
+                Bytes::new()
+            },
             prev_kv: rng.random(),
         }),
         1 => Op::RequestRange(RangeRequest {
-            key: key(rng),
+            key: random_key(rng),
             revision: rng.random_range(0..revision + 2),
             ..Default::default()
         }),
         2 | 3 if depth < 2 => {
             let compare = Compare {
-                key: key(rng),
+                key: random_key(rng),
                 target_union: Some(compare::TargetUnion::Version(rng.random_range(0..2))),
                 ..Default::default()
             };
-            // The server refuses a transaction that writes a key twice, so a branch has one write at most.
+            // The server rejects a transaction that writes a key twice, so a branch has at most one write.
             let mut branch = || {
                 let read = Op::RequestRange(RangeRequest {
-                    key: key(rng),
+                    key: random_key(rng),
                     revision: rng.random_range(revision / 2..revision + 1),
                     ..Default::default()
                 });
-                [read, operation(rng, revision, depth + 1)]
-                    .map(|own| RequestOp { request: Some(own) })
+                [read, random_op(rng, revision, depth + 1)]
+                    .map(|op| RequestOp { request: Some(op) })
                     .into()
             };
             Op::RequestTxn(TxnRequest {
@@ -58,7 +62,7 @@ fn operation(rng: &mut SmallRng, revision: i64, depth: u32) -> Op {
             })
         }
         _ => Op::RequestPut(PutRequest {
-            key: key(rng),
+            key: random_key(rng),
             value: rng.random::<u32>().to_string().into(),
             lease: rng.random_range(-4..4).max(0),
             ..Default::default()
@@ -66,14 +70,14 @@ fn operation(rng: &mut SmallRng, revision: i64, depth: u32) -> Op {
     }
 }
 
-/// Applies a random entry. Many of them are refused.
-pub(crate) fn step(member: &mut Member, rng: &mut SmallRng) {
+/// Applies a random entry. Many of them are rejected.
+pub(crate) fn apply_random_entry(member: &mut Member, rng: &mut SmallRng) {
     let revision = member.store.reader().revision();
-    let [name, role] = [(); 2].map(|()| Bytes::from(*NAMES.choose(rng).unwrap()));
+    let [name, role] = [(); 2].map(|()| Bytes::from(*AUTH_NAMES.choose(rng).unwrap()));
     let id = rng.random_range(1..4);
     let request = match rng.random_range(0..40) {
         0 => return member.apply(EntryType::Normal, Bytes::new()),
-        1 => return member.change(ConfChangeType::AddLearnerNode, rng.random_range(3..30)),
+        1 => return member.conf_change(ConfChangeType::AddLearnerNode, rng.random_range(3..30)),
         2..=4 => Request::LeaseGrant(LeaseGrantRequest {
             id,
             ttl: rng.random_range(1..9),
@@ -109,20 +113,20 @@ pub(crate) fn step(member: &mut Member, rng: &mut SmallRng) {
             name: role,
             perm: Some(Permission {
                 perm_type: 2,
-                key: key(rng),
+                key: random_key(rng),
                 range_end: "l".into(),
             }),
         }),
         17 => Request::AuthEnable(AuthEnableRequest {}),
         18 => Request::AuthDisable(AuthDisableRequest {}),
-        _ => match operation(rng, revision, 0) {
+        _ => match random_op(rng, revision, 0) {
             Op::RequestPut(put) => Request::Put(put),
             Op::RequestRange(range) => Request::Range(range),
             Op::RequestDeleteRange(delete) => Request::DeleteRange(delete),
             Op::RequestTxn(txn) => Request::Txn(txn),
         },
     };
-    member.request(NAMES.choose(rng).unwrap(), request);
+    member.request(AUTH_NAMES.choose(rng).unwrap(), request);
 }
 
 #[tokio::test]
@@ -134,44 +138,47 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
     };
     // With a quota of one byte, the member executes each put but responds "no space".
     for (seed, rules, quota) in [(1, RULES, 0), (2, unusual, 1)] {
-        let folder = Folder::new(seed == 1);
+        let bucket = TestBucket::new(seed == 1);
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut member = Member::new(1, rules, quota);
-        member.start(&folder);
-        member.covered().await;
-        for at in 1..500 {
-            step(&mut member, &mut rng);
-            match at {
-                _ if at % 200 == 0 => member.next_base(&folder).await,
-                _ if at % 25 == 0 => member.covered().await,
+        member.start(&bucket);
+        member.wait_until_covered().await;
+        for round in 1..500 {
+            apply_random_entry(&mut member, &mut rng);
+            match round {
+                _ if round % 200 == 0 => member.force_next_base(&bucket).await,
+                _ if round % 25 == 0 => member.wait_until_covered().await,
                 _ => {}
             }
         }
         member.stop().await;
-        let archive = folder.archive();
-        let history = folder.newest();
-        let last = member.now().0;
+        let archive = bucket.archive();
+        let history = bucket.newest_history();
+        let last = member.current_state().0;
         let export = |target| export(&archive, &history, target);
-        assert_eq!(export(Target::End).unwrap(), member.now());
+        assert_eq!(export(Target::End).unwrap(), member.current_state());
         for _ in 0..45 {
             let index = rng.random_range(2..=last);
             assert_eq!(
                 export(Target::Before(index + 1)).unwrap(),
-                member.after(index),
+                member.state_after(index),
                 "seed {seed}"
             );
         }
-        let revision_of = |state: &str| state.split(' ').next().unwrap().parse::<i64>().unwrap();
-        let last_with: BTreeMap<_, _> = member
+        let parse_revision = |state: &str| state.split(' ').next().unwrap().parse::<i64>().unwrap();
+        let last_state_by_revision: BTreeMap<_, _> = member
             .states
             .iter()
-            .map(|own| (revision_of(&own.1), own))
+            .map(|state| (parse_revision(&state.1), state))
             .collect();
-        assert!(last_with.len() > 50, "the load writes");
-        for (revision, state) in last_with.iter().step_by(last_with.len() / 6) {
+        assert!(last_state_by_revision.len() > 50, "the load writes");
+        for (revision, state) in last_state_by_revision
+            .iter()
+            .step_by(last_state_by_revision.len() / 6)
+        {
             assert_eq!(export(Target::Revision(*revision)).unwrap(), **state);
         }
-        for outside in [
+        for out_of_range in [
             Target::Before(0),
             Target::Before(2),
             Target::Before(last + 2),
@@ -179,8 +186,8 @@ async fn exports_equal_the_recorded_states_under_any_settings() {
             Target::Revision(9999),
         ] {
             assert!(
-                matches!(export(outside), Err(BackupError::OutOfRange { .. })),
-                "{outside:?}"
+                matches!(export(out_of_range), Err(BackupError::OutOfRange { .. })),
+                "{out_of_range:?}"
             );
         }
         assert!(history.bases.len() >= 3);
@@ -197,14 +204,14 @@ fn put(value: &'static str) -> Bytes {
 }
 
 #[tokio::test]
-async fn an_entry_with_another_outcome_ends_the_replay() {
-    let folder = Folder::new(false);
+async fn an_entry_with_a_different_outcome_stops_the_replay() {
+    let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
-    member.start(&folder);
-    member.covered().await;
-    member.apply_as(EntryType::Normal, Bytes::new(), put("never applied"));
+    member.start(&bucket);
+    member.wait_until_covered().await;
+    member.apply_and_log(EntryType::Normal, Bytes::new(), put("never applied"));
     member.stop().await;
-    let error = export(&folder.archive(), &folder.newest(), Target::End)
+    let error = export(&bucket.archive(), &bucket.newest_history(), Target::End)
         .unwrap_err()
         .to_string();
     assert!(
@@ -217,16 +224,16 @@ async fn an_entry_with_another_outcome_ends_the_replay() {
 
 #[tokio::test]
 async fn verify_finds_a_member_whose_data_differs_from_its_log() {
-    let folder = Folder::new(false);
+    let bucket = TestBucket::new(false);
     let mut member = Member::new(1, RULES, 0);
-    member.start(&folder);
-    member.covered().await;
-    member.apply_as(EntryType::Normal, put("damaged"), put("written"));
-    member.next_base(&folder).await;
+    member.start(&bucket);
+    member.wait_until_covered().await;
+    member.apply_and_log(EntryType::Normal, put("damaged"), put("written"));
+    member.force_next_base(&bucket).await;
     member.stop().await;
-    let verified = folder.archive().verify(&folder.newest());
+    let verified = bucket.archive().verify(&bucket.newest_history());
     assert!(matches!(
         verified,
-        Err(BackupError::Differs { part: "keys", .. })
+        Err(BackupError::BaseMismatch { part: "keys", .. })
     ));
 }

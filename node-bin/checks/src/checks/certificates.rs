@@ -5,8 +5,8 @@
 
 use crate::{
     cluster::{Cluster, Member},
-    details::Lifetime,
-    finding::{Level, Notes},
+    details::Validity,
+    finding::{Collector, Level},
     limits,
     text::time,
 };
@@ -16,23 +16,26 @@ const METRIC: &str = "seconds until the certificate ends";
 /// when the validity period began.
 const YEAR: f64 = 365.0 * 86_400.0;
 
-/// Checks the validity period at the time `at`. Returns `None` if the certificate is valid and does not expire soon.
+/// Checks the validity period at the time `now`. Returns `None` if the certificate is valid and does not expire soon.
 /// Otherwise returns the level, a text such as "expires in 3 days", and `[seconds left, warning threshold]`.
-fn judge(lifetime: Lifetime, at: f64) -> Option<(Level, String, [f64; 2])> {
-    let left = lifetime.end - at;
-    let life = lifetime.end - lifetime.begin;
-    let limit = (life * limits::LIFE_SHARE).min(YEAR);
-    let urgent = (life * limits::LIFE_SHARE_PROBLEM).min(limits::CERTIFICATE);
-    let (is_problem, state) = match left {
-        _ if at < lifetime.begin => (
+fn check_validity(lifetime: Validity, now: f64) -> Option<(Level, String, [f64; 2])> {
+    let remaining = lifetime.end - now;
+    let validity = lifetime.end - lifetime.begin;
+    let limit = (validity * limits::CERTIFICATE_FRACTION).min(YEAR);
+    let urgent_limit = (validity * limits::CERTIFICATE_FRACTION_PROBLEM).min(limits::CERTIFICATE);
+    let (is_problem, state) = match remaining {
+        _ if now < lifetime.begin => (
             true,
-            format!("is not valid for another {}", time(lifetime.begin - at)),
+            format!("is not valid for another {}", time(lifetime.begin - now)),
         ),
-        ..0.0 => (true, format!("expired {} ago", time(-left))),
-        _ if left < limit => (left < urgent, format!("expires in {}", time(left))),
+        ..0.0 => (true, format!("expired {} ago", time(-remaining))),
+        _ if remaining < limit => (
+            remaining < urgent_limit,
+            format!("expires in {}", time(remaining)),
+        ),
         _ => return None,
     };
-    Some((Level::problem_if(is_problem), state, [left, limit]))
+    Some((Level::problem_if(is_problem), state, [remaining, limit]))
 }
 
 /// Returns what fails when the certificate given by `flag` is invalid, and how to renew it.
@@ -44,12 +47,12 @@ fn explain(flag: &str, member: &Member) -> (&'static str, String) {
         false => "Every new client connection needs it.",
     };
     let step = match flag.strip_suffix("cert-file") {
-        Some(begin) => format!(
-            "Renew the files given by `--{flag}` and `--{begin}key-file`; no restart is needed. With kubeadm, run \
+        Some(prefix) => format!(
+            "Renew the files given by `--{flag}` and `--{prefix}key-file`; no restart is needed. With kubeadm, run \
              `kubeadm certs renew all`."
         ),
         None => {
-            let restart = match member.is_ours() {
+            let restart = match member.is_node_bin() {
                 true => "",
                 false => " Upstream etcd only reads this file at startup.",
             };
@@ -61,23 +64,28 @@ fn explain(flag: &str, member: &Member) -> (&'static str, String) {
     (effect, step)
 }
 
-pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
+pub(super) fn certificate(cluster: &Cluster, notes: &mut Collector) {
     let context = notes.context;
-    notes.each(cluster, |notes, member| {
-        let details = context.of(member);
-        let mut all = details.now.certificates.clone();
-        all.extend(details.shown.clone());
-        if let Some(left) = member.certificate_left.filter(|left| left.is_finite()) {
-            let begin = context.at + left.min(YEAR) - YEAR;
-            let end = context.at + left;
-            all.entry("cert-file".into())
-                .or_insert(Lifetime { begin, end });
+    notes.for_each_member(cluster, |notes, member| {
+        let details = context.details(member);
+        let mut certificates = details.now.certificates.clone();
+        certificates.extend(details.presented_certificates.clone());
+        if let Some(remaining) = member
+            .certificate_left
+            .filter(|remaining| remaining.is_finite())
+        {
+            let begin = context.at + remaining.min(YEAR) - YEAR;
+            let end = context.at + remaining;
+            certificates
+                .entry("cert-file".into())
+                .or_insert(Validity { begin, end });
         }
-        for (flag, lifetime) in &all {
-            let Some((level, state, [left, limit])) = judge(*lifetime, context.at) else {
+        for (flag, lifetime) in &certificates {
+            let Some((level, state, [remaining, limit])) = check_validity(*lifetime, context.at)
+            else {
                 continue;
             };
-            let what = match &**flag {
+            let description = match &**flag {
                 "trusted-ca-file" => "a client CA certificate",
                 "peer-trusted-ca-file" => "a peer CA certificate",
                 _ if flag.starts_with("peer-") => "a peer certificate",
@@ -85,25 +93,25 @@ pub(super) fn certificate(cluster: &Cluster, notes: &mut Notes) {
             };
             let (effect, step) = explain(flag, member);
             notes
-                .blame(level, member, &format!("has {what} that {state}"))
-                .because(format!(
+                .add_member_finding(level, member, &format!("has {description} that {state}"))
+                .explain(format!(
                     "This is the certificate in `--{flag}` or one of its issuers. {effect}"
                 ))
-                .measured(METRIC, left, limit)
-                .step(step);
+                .add_evidence(METRIC, remaining, limit)
+                .add_step(step);
         }
         // The check is complete only if this field is set, which means that the observer has collected all the
         // certificates it can.
         member.certificate_left.map(drop)
     });
     for (option, lifetime) in &context.certificates {
-        if let Some((level, state, [left, limit])) = judge(*lifetime, context.at) {
+        if let Some((level, state, [remaining, limit])) = check_validity(*lifetime, context.at) {
             notes
-                .found(level, format!("the certificate given by `--{option}` {state}"))
-                .because("This command uses the certificate. Other clients that use the same file, or a certificate \
+                .add_finding(level, format!("the certificate given by `--{option}` {state}"))
+                .explain("This command uses the certificate. Other clients that use the same file, or a certificate \
                  of the same age, are affected too.")
-                .measured(METRIC, left, limit)
-                .step("Renew it, and check the other clients' certificates.");
+                .add_evidence(METRIC, remaining, limit)
+                .add_step("Renew it, and check the other clients' certificates.");
         }
     }
 }

@@ -3,23 +3,23 @@
 use crate::{
     cluster::Cluster,
     finding::{
+        Collector,
         Level::{Hint, Warning},
-        Notes,
     },
 };
 
-pub(super) fn differs(cluster: &Cluster, notes: &mut Notes) {
+pub(super) fn mismatch(cluster: &Cluster, notes: &mut Collector) {
     let context = notes.context;
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     for member in cluster.started() {
-        let Some(blocker @ [reason, name]) = &context.of(member).now.list_blocker else {
+        let Some(blocker @ [reason, name]) = &context.details(member).now.list_blocker else {
             continue;
         };
-        // Several members can report the same obstacle, but each has its own file.
-        if told.contains(&blocker) && reason != "unusable_file" {
+        // Several members can report the same blocker, but each has its own file.
+        if reported.contains(&blocker) && reason != "unusable_file" {
             continue;
         }
-        told.push(blocker);
+        reported.push(blocker);
         let (cause, step) = explain(reason, name);
         let level = if reason == "catching_up" {
             Hint
@@ -27,20 +27,20 @@ pub(super) fn differs(cluster: &Cluster, notes: &mut Notes) {
             Warning
         };
         notes
-            .blame(
+            .add_member_finding(
                 level,
                 member,
                 "reports that the cluster does not match its members file",
             )
-            .because(cause)
-            .step(step);
+            .explain(cause)
+            .add_step(step);
     }
-    let differs = |member| context.of(member).now.list_differs == Some(true);
-    if told.is_empty() && cluster.started().any(differs) {
+    let differs = |member| context.details(member).now.list_differs == Some(true);
+    if reported.is_empty() && cluster.started().any(differs) {
         notes
-            .found(Hint, "the membership is changing to match the members file")
-            .because("No member reports an obstacle.")
-            .step("Wait. If this persists, read the lines in the leader's log that start with `members file`.");
+            .add_finding(Hint, "the membership is changing to match the members file")
+            .explain("No member reports an obstacle.")
+            .add_step("Wait. If this persists, read the lines in the leader's log that start with `members file`.");
     }
 }
 

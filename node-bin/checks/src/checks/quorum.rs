@@ -3,9 +3,8 @@
 use crate::{
     cluster::{Cluster, Member},
     finding::{
-        Finding,
+        Collector, Finding,
         Level::{self, Hint, Problem, Warning},
-        Notes,
     },
     limits,
     reading::Reading,
@@ -13,29 +12,29 @@ use crate::{
 };
 
 /// The period that [`limits::ELECTIONS`] refers to: 15 minutes.
-const QUARTER: f64 = 900.0;
+const QUARTER_HOUR: f64 = 900.0;
 
 /// Adds the recovery steps for a quorum that may be permanently lost. The steps recommend the data of a surviving
 /// member over a backup.
-fn rescue(finding: &mut Finding, cluster: &Cluster) {
+fn add_recovery_steps(finding: &mut Finding, cluster: &Cluster) {
     let applied = |member: &&Member| member.value(|now| now.applied).unwrap_or(0.0);
-    let is_sound = |member: &&Member| {
-        member.now.is_some() && !member.is_alone(cluster) && !cluster.is_corrupt(member)
+    let is_usable = |member: &&Member| {
+        member.now.is_some() && !member.lists_no_peers(cluster) && !cluster.is_corrupt(member)
     };
-    let survivors = cluster.members.iter().filter(is_sound);
+    let survivors = cluster.members.iter().filter(is_usable);
     let rank = |member: &&Member| (applied(member) as u64, !member.is_learner);
     let Some(best) = survivors.max_by_key(rank) else {
-        finding.step("If they are permanently lost, keep their data directories and restore the latest backup.");
+        finding.add_step("If they are permanently lost, keep their data directories and restore the latest backup.");
         return;
     };
     let name = &best.name;
-    finding.step(format!(
+    finding.add_step(format!(
         "Only if they are permanently lost: {name} has the most recent reachable data, up to index {}. First save a \
          snapshot from that member: `etcdctl snapshot save FILE`. Restoring an older backup would lose all later \
          writes.",
         applied(&best)
     ));
-    finding.step(match best.is_learner {
+    finding.add_step(match best.is_learner {
         true => "Then stop all members, move their data directories aside, and restore that file on each member with \
          a new cluster token.".into(),
         false => format!(
@@ -43,96 +42,97 @@ fn rescue(finding: &mut Finding, cluster: &Cluster) {
              data aside and add them back."
         ),
     });
-    finding.step("A surviving member may be missing the latest writes, so keep the other members' disks: `etcdutl \
+    finding.add_step("A surviving member may be missing the latest writes, so keep the other members' disks: `etcdutl \
      repair` can read them.");
 }
 
-pub(super) fn quorum(cluster: &Cluster, notes: &mut Notes) {
+pub(super) fn quorum(cluster: &Cluster, notes: &mut Collector) {
     let voters = cluster.voters().count();
     let majority = cluster.majority();
     let context = notes.context;
-    let works = |voter: &&Member| context.works(cluster, voter);
-    let working = cluster.voters().filter(works).count();
+    let is_working = |voter: &&Member| context.is_participating(cluster, voter);
+    let working = cluster.voters().filter(is_working).count();
     for voter in cluster
         .voters()
-        .filter(works)
+        .filter(is_working)
         .filter(|voter| voter.now.is_none())
     {
-        notes.lacks(voter);
+        notes.mark_missing_data(voter);
     }
     let counts =
         format!("{working} of {voters} voting members are working, and a quorum needs {majority}.");
     if working < majority && cluster.has_leader() {
         // A leader steps down when it loses its quorum. Since there is still a leader, the other members may be running
         // and merely unreachable from the observer.
-        notes.cannot("too few members respond, but there is a leader");
+        notes.mark_incomplete("too few members respond, but there is a leader");
     } else if working < majority {
         let (running, missing): (Vec<&Member>, _) = cluster
             .voters()
-            .partition(|voter| voter.answers() && !voter.is_alone(cluster));
-        let silent = missing
+            .partition(|voter| voter.answers() && !voter.lists_no_peers(cluster));
+        let unresponsive = missing
             .iter()
             .filter(|voter| !voter.is_unstarted && !voter.answers());
-        let may_live = silent.count() >= majority;
+        let quorum_may_be_elsewhere = unresponsive.count() >= majority;
         let missing = list(missing.iter().map(|member| &member.name));
-        let says = match may_live {
+        let summary = match quorum_may_be_elsewhere {
             true => {
                 "no quorum is reachable from here, and the members that respond cannot accept writes"
             }
             false => "the cluster has no quorum and cannot accept writes",
         };
-        let finding = notes.found(Problem, says).because(counts);
+        let finding = notes.add_finding(Problem, summary).explain(counts);
         if running.len() >= majority {
-            finding.step("A majority of the members is running, and no data is lost. Fix the network or disk problems \
+            finding.add_step("A majority of the members is running, and no data is lost. Fix the network or disk problems \
              in the other findings.");
             return;
-        } else if may_live {
-            finding.step(format!(
+        } else if quorum_may_be_elsewhere {
+            finding.add_step(format!(
                 "First run `doctor` on the machines of {missing}. They may still be running on the other side of a \
                  network partition. If so, only fix the network, because a recovery here would cause a split brain."
             ));
         }
-        finding.step(format!(
+        finding.add_step(format!(
             "If they are down, start {missing} with the existing data. No data is lost in that case."
         ));
-        rescue(finding, cluster);
+        add_recovery_steps(finding, cluster);
     } else if working == majority && working < voters {
         notes
-            .found(Warning, "one more failure will stop all writes")
-            .because(counts)
-            .step("Bring the missing member back before you restart another one.");
+            .add_finding(Warning, "one more failure will stop all writes")
+            .explain(counts)
+            .add_step("Bring the missing member back before you restart another one.");
     }
 }
 
-pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
+pub(super) fn leader(cluster: &Cluster, notes: &mut Collector) {
     // An election takes 1 to 2 s, so only report a state that appears in both readings.
-    let always = |member: &Member, state: fn(&Reading) -> Option<bool>, wanted: bool| {
-        let window = member.window()?;
-        Some(state(window.before)? == wanted && state(window.now)? == wanted)
-    };
+    let in_both_readings =
+        |member: &Member, state: fn(&Reading) -> Option<bool>, expected: bool| {
+            let window = member.window()?;
+            Some(state(window.before)? == expected && state(window.now)? == expected)
+        };
     let leader = cluster.leader();
     let mut leaderless = Vec::new();
-    notes.each(cluster, |notes, member| {
-        let has_none = always(member, |at| at.has_leader, false)?;
-        let claims = always(member, |at| at.is_leader, true)?;
+    notes.for_each_member(cluster, |notes, member| {
+        let has_no_leader = in_both_readings(member, |reading| reading.has_leader, false)?;
+        let claims_leadership = in_both_readings(member, |reading| reading.is_leader, true)?;
         match leader.filter(|leader| leader.id != member.id) {
             // The `split` check reports this case.
-            _ if member.is_alone(cluster) => {}
-            Some(leader) if has_none || claims => {
-                let does = if claims {
+            _ if member.lists_no_peers(cluster) => {}
+            Some(leader) if has_no_leader || claims_leadership => {
+                let summary = if claims_leadership {
                     "believes it is the leader"
                 } else {
                     "has no leader"
                 };
                 notes
-                    .blame(Problem, member, does)
-                    .because(format!(
+                    .add_member_finding(Problem, member, summary)
+                    .explain(format!(
                         "The other members follow {}. Writes sent to {} fail.",
                         leader.name, member.name
                     ))
-                    .step("Point clients at the other members, and check this member's network and disk.");
+                    .add_step("Point clients at the other members, and check this member's network and disk.");
             }
-            None if has_none => leaderless.push(member.name.clone()),
+            None if has_no_leader => leaderless.push(member.name.clone()),
             _ => {}
         }
         Some(())
@@ -142,20 +142,20 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
         let others = cluster
             .voters()
             .filter(|voter| !leaderless.contains(&voter.name));
-        let says = if cluster.unlisted.is_none() && others.count() < cluster.majority() {
+        let summary = if cluster.unlisted.is_none() && others.count() < cluster.majority() {
             "there is no leader"
         } else {
             "no leader can be reached from here"
         };
         let finding = notes
-            .found(Problem, says)
-            .because(format!("{} had no leader at both the start and the end of the sample.", list(leaderless)))
-            .measured("etcd_server_has_leader", 0.0, 1.0)
-            .step("Make sure that a majority of the members is running and that they can reach each other's peer URLs.");
+            .add_finding(Problem, summary)
+            .explain(format!("{} had no leader at both the start and the end of the sample.", list(leaderless)))
+            .add_evidence("etcd_server_has_leader", 0.0, 1.0)
+            .add_step("Make sure that a majority of the members is running and that they can reach each other's peer URLs.");
         // Add the recovery advice here if the member list is unavailable, because the `quorum` check cannot run without
         // it.
         if cluster.unlisted.is_some() {
-            finding.step(
+            finding.add_step(
                 "Only if the quorum is permanently lost: stop all members and copy their data directories. Start the \
                  member with the highest `etcd_server_proposals_applied_total` once with `--force-new-cluster`. \
                  Restoring an older backup would lose all later writes.",
@@ -164,9 +164,9 @@ pub(super) fn leader(cluster: &Cluster, notes: &mut Notes) {
     }
 }
 
-pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
+pub(super) fn elections(cluster: &Cluster, notes: &mut Collector) {
     // The first election does not count as a leader change.
-    let changes = |at: &Reading| Some(at.leader_changes?.max(1.0) - 1.0);
+    let changes = |reading: &Reading| Some(reading.leader_changes?.max(1.0) - 1.0);
     let sampled = cluster.members.iter().filter_map(|member| {
         let window = member.window()?;
         Some((member, window.seconds(), window.growth(changes)?))
@@ -177,7 +177,7 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
         Some((member, now.uptime()?, changes(now)?))
     });
     let Some(since_start) = since_start.max_by(|a, b| a.1.total_cmp(&b.1)) else {
-        return notes.cannot("no member's metrics are available");
+        return notes.mark_incomplete("no member's metrics are available");
     };
     // Allow for one leader change per member, which a rolling restart can cause.
     let restarts = cluster.members.len() as f64;
@@ -185,29 +185,29 @@ pub(super) fn elections(cluster: &Cluster, notes: &mut Notes) {
         sampled.filter(|(_, seconds, changes)| *changes > (seconds / 3600.0).max(1.0)),
         Some(since_start).filter(|(_, uptime, changes)| *changes > restarts.max(uptime / 3600.0)),
     ];
-    let in_quarter = |seconds: f64, changes: f64| changes / (seconds / QUARTER).max(1.0);
-    let judged = spans.into_iter().enumerate().filter_map(|(at, span)| {
+    let per_quarter_hour = |seconds: f64, changes: f64| changes / (seconds / QUARTER_HOUR).max(1.0);
+    let rated_spans = spans.into_iter().enumerate().filter_map(|(index, span)| {
         let (witness, seconds, changes) = span?;
-        let level = match at == 0 || seconds <= QUARTER {
-            true => Level::problem_if(in_quarter(seconds, changes) >= limits::ELECTIONS),
+        let level = match index == 0 || seconds <= QUARTER_HOUR {
+            true => Level::problem_if(per_quarter_hour(seconds, changes) >= limits::ELECTIONS),
             false => Hint,
         };
         Some((level, witness, seconds, changes))
     });
-    let Some((level, witness, seconds, changes)) = judged.max_by_key(|judged| judged.0) else {
+    let Some((level, witness, seconds, changes)) = rated_spans.max_by_key(|span| span.0) else {
         return;
     };
-    let says = match level {
+    let summary = match level {
         Hint => {
-            notes.cannot("the metrics do not show when the leader changed");
+            notes.mark_incomplete("the metrics do not show when the leader changed");
             "the leader changed frequently at some point"
         }
         _ => "the leader is changing frequently",
     };
     notes
-        .found(level, says)
-        .because(format!("{} has seen {changes} leader changes in {}.", witness.name, time(seconds)))
-        .measured("etcd_server_leader_changes_seen_total", in_quarter(seconds, changes), limits::ELECTIONS)
-        .step("Look for a slow disk, a slow network or CPU throttling. Raise `--election-timeout` only after ruling \
+        .add_finding(level, summary)
+        .explain(format!("{} has seen {changes} leader changes in {}.", witness.name, time(seconds)))
+        .add_evidence("etcd_server_leader_changes_seen_total", per_quarter_hour(seconds, changes), limits::ELECTIONS)
+        .add_step("Look for a slow disk, a slow network or CPU throttling. Raise `--election-timeout` only after ruling \
          these out.");
 }

@@ -8,7 +8,9 @@
 
 use serde_json::Value as Json;
 
-use super::{CLIENT_SECTION, DISCOVERY_SECTION, PEER_SECTION, SOCKET_SECTION, is_of_v3_discovery};
+use super::{
+    CLIENT_SECTION, DISCOVERY_SECTION, PEER_SECTION, SOCKET_SECTION, is_v3_discovery_flag,
+};
 use crate::{
     flags::{Effect, Flag},
     settings::Settings,
@@ -27,7 +29,7 @@ const TLS_KEYS: [&str; 7] = [
 ];
 
 /// Returns the section and key from which etcd reads a flag. An empty section name means the top level.
-pub(super) fn home(flag: &'static str) -> (&'static str, &'static str) {
+pub(super) fn expected_location(flag: &'static str) -> (&'static str, &'static str) {
     match (flag, flag.split_once('-')) {
         ("client-cert-allowed-cn", _) => (CLIENT_SECTION, "allowed-cn"),
         ("client-cert-allowed-hostname", _) => (CLIENT_SECTION, "allowed-hostname"),
@@ -38,56 +40,59 @@ pub(super) fn home(flag: &'static str) -> (&'static str, &'static str) {
         _ if TLS_KEYS.contains(&flag) => (CLIENT_SECTION, flag),
         (_, Some(("peer", key))) => (PEER_SECTION, key),
         (_, Some(("socket", key))) => (SOCKET_SECTION, key),
-        (_, Some((_, key))) if is_of_v3_discovery(flag) => (DISCOVERY_SECTION, key),
+        (_, Some((_, key))) if is_v3_discovery_flag(flag) => (DISCOVERY_SECTION, key),
         _ => ("", flag),
     }
 }
 
-/// Returns the reason to ignore a misplaced key, if there is one. `placed` holds the correctly placed keys. `has_ca`
+/// Returns the reason to ignore a misplaced key, if there is one. `well_placed` holds the correctly placed keys. `has_ca`
 /// says whether the file specifies a client CA anywhere.
-pub(super) fn objection(
-    placed: &Settings,
+pub(super) fn reason_to_ignore(
+    well_placed: &Settings,
     has_ca: bool,
     flag: &Flag,
     value: &Json,
 ) -> Option<&'static str> {
-    let name = setting_of(flag);
+    let name = canonical_name(flag);
     // Templates use an empty value to mean "not set".
     let is_set = |other: &Flag| {
-        let given = placed
-            .is_given(other.name)
-            .then(|| placed.value(other.name));
-        given.is_some_and(|given| given != "" && given != Json::Array(Vec::new()))
+        let configured = well_placed
+            .is_specified(other.name)
+            .then(|| well_placed.value(other.name));
+        configured
+            .is_some_and(|configured| configured != "" && configured != Json::Array(Vec::new()))
     };
-    if crate::table::flags().any(|other| setting_of(other) == name && is_set(other)) {
+    if crate::table::flags().any(|other| canonical_name(other) == name && is_set(other)) {
         return Some("the setting also appears in the correct place");
     }
-    let demands_certificates = |port: &str| {
-        placed.get(&format!("{port}client-cert-auth"))
-            || placed.path(&format!("{port}trusted-ca-file")).is_some()
+    let requires_certificates = |port: &str| {
+        well_placed.get(&format!("{port}client-cert-auth"))
+            || well_placed
+                .path(&format!("{port}trusted-ca-file"))
+                .is_some()
     };
-    let admits = match name {
+    let widens_access = match name {
         "force-new-cluster" | "unsafe-no-fsync" => {
             return (*value == true).then_some("applying it could cause data loss");
         }
-        "trusted-ca-file" => demands_certificates(""),
-        "peer-trusted-ca-file" => demands_certificates("peer-"),
+        "trusted-ca-file" => requires_certificates(""),
+        "peer-trusted-ca-file" => requires_certificates("peer-"),
         // If a CA is set, client certificates are already required. This key then only adds authentication of users by
         // the name in their certificate.
-        "client-cert-auth" => *value == true && has_ca && placed.path("cert-file").is_some(),
+        "client-cert-auth" => *value == true && has_ca && well_placed.path("cert-file").is_some(),
         "peer-skip-client-san-verification" => *value == true,
         "auth-token" => true,
         "listen-client-urls" | "listen-client-http-urls" | "listen-metrics-urls" => {
-            demands_certificates("") && has_plain_url(value)
+            requires_certificates("") && has_plain_url(value)
         }
-        "listen-peer-urls" => demands_certificates("peer-") && has_plain_url(value),
+        "listen-peer-urls" => requires_certificates("peer-") && has_plain_url(value),
         _ => false,
     };
-    admits.then_some("it could admit clients that upstream etcd rejects")
+    widens_access.then_some("it could admit clients that upstream etcd rejects")
 }
 
 /// Maps mutually exclusive flags to a common name.
-fn setting_of(flag: &Flag) -> &'static str {
+fn canonical_name(flag: &Flag) -> &'static str {
     match (flag.effect, flag.name) {
         (Effect::Alias(name), _) => name,
         (_, "client-cert-allowed-hostname") => "client-cert-allowed-cn",
@@ -115,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_section_wins_key_by_key() {
+    fn a_key_in_its_section_overrides_a_misplaced_one() {
         let file = read(
             "trusted-ca-file: old\ncert-file: top\nkey-file: top\n\
              client-transport-security:\n  trusted-ca-file: ca\n  cert-file: ''\n  data-dir: d\n\
@@ -128,16 +133,16 @@ mod tests {
         );
         assert_eq!(file.settings.list("peer-cert-allowed-cn"), ["a"]);
         assert_eq!(file.warnings.len(), 5, "{:?}", file.warnings);
-        let overruled = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
+        let overridden = "f.yml, line 1: trusted-ca-file belongs in client-transport-security, as trusted-ca-file; \
                          it has no effect here, because the setting also appears in the correct place";
-        assert!(file.warnings.contains(&overruled.to_owned()));
+        assert!(file.warnings.contains(&overridden.to_owned()));
     }
 
     #[test]
-    fn a_misplaced_key_lets_nobody_in_and_risks_no_data() {
+    fn a_misplaced_key_never_widens_access_or_risks_data() {
         let clients = "client-transport-security:\n  client-cert-auth: true\n";
         let peers = "peer-transport-security:\n  trusted-ca-file: ca\n";
-        for (placed, misplaced) in [
+        for (well_placed, misplaced) in [
             (clients, "  force-new-cluster: true"),
             (clients, "  unsafe-no-fsync: true"),
             (clients, "trusted-ca-file: old"),
@@ -159,34 +164,34 @@ mod tests {
                 "peer-cert-allowed-cn: [b]",
             ),
         ] {
-            let file = read(&format!("{placed}{misplaced}"));
-            assert_eq!(file.settings, read(placed).settings, "{misplaced}");
+            let file = read(&format!("{well_placed}{misplaced}"));
+            assert_eq!(file.settings, read(well_placed).settings, "{misplaced}");
             assert!(file.warnings[0].starts_with("f.yml, line 3: "));
         }
         let both = read(
             "client-transport-security:\n  cert-file: c\ntrusted-ca-file: ca\nclient-cert-auth: true",
         );
         assert!(
-            both.settings.is_given("trusted-ca-file")
-                && !both.settings.is_given("client-cert-auth")
+            both.settings.is_specified("trusted-ca-file")
+                && !both.settings.is_specified("client-cert-auth")
         );
         let secure = read(&format!("{clients}  listen-client-urls: https://0.0.0.0:1"));
-        assert!(secure.settings.is_given("listen-client-urls"));
+        assert!(secure.settings.is_specified("listen-client-urls"));
     }
 
     #[test]
-    fn every_setting_has_a_place_without_a_warning() {
+    fn every_setting_has_a_location_that_causes_no_warning() {
         for flag in flags().filter(|flag| flag.effect == Effect::Used) {
             let value = match flag.kind {
                 Kind::Bool if flag.name != "version" => "true",
                 Kind::Text | Kind::List if flag.name != "config-file" => "a",
                 _ => continue,
             };
-            let file = read(&match super::home(flag.name) {
+            let file = read(&match super::expected_location(flag.name) {
                 ("", key) => format!("{key}: {value}"),
                 (section, key) => format!("{section}:\n  {key}: {value}"),
             });
-            assert!(file.settings.is_given(flag.name), "{}", flag.name);
+            assert!(file.settings.is_specified(flag.name), "{}", flag.name);
             assert_eq!(file.warnings, [""; 0]);
         }
     }

@@ -9,7 +9,7 @@ fn read_text(text: &str) -> Result<(Settings, Vec<Note>), LoadError> {
 }
 
 #[test]
-fn texts_of_our_own_settings_need_no_quotes() {
+fn node_bin_string_settings_need_no_quotes() {
     for (name, text) in [
         ("auto-compaction-at-quota", "off"),
         ("self-heal-cluster-id", "14841639068965178418"),
@@ -22,7 +22,7 @@ fn texts_of_our_own_settings_need_no_quotes() {
 }
 
 #[test]
-fn lines_that_are_dropped_are_named() {
+fn ignored_lines_cause_warnings() {
     let warnings = |text: &str| parse("f.yml", text.as_bytes()).unwrap().warnings;
     assert_eq!(
         warnings("name: a\nname: b\n---\nbackup-url: x\n"),
@@ -37,7 +37,7 @@ fn lines_that_are_dropped_are_named() {
 }
 
 #[test]
-fn a_no_break_space_is_named() {
+fn a_non_breaking_space_is_reported() {
     let cause = "f.yml, line 2: the line contains a special space character (U+00A0)";
     for line in ["max-wals:\u{a0}5", "max-wals: \u{a0}5"] {
         let error = read_text(&format!("name: a\n{line}")).unwrap_err();
@@ -91,7 +91,7 @@ fn keys_that_etcd_ignores_have_no_effect() {
 }
 
 #[test]
-fn an_error_names_the_line_and_the_right_value() {
+fn an_error_gives_the_line_and_suggests_a_value() {
     for (text, message) in [
         (
             "name: x\nsnapshot-count: \"5\"",
@@ -119,7 +119,7 @@ fn an_error_names_the_line_and_the_right_value() {
 }
 
 #[test]
-fn wrong_types_are_refused() {
+fn wrong_types_are_rejected() {
     for text in [
         "heartbeat-interval: \"abc\"",
         "snapshot-count: 1.5",
@@ -154,7 +154,7 @@ fn an_empty_list_of_outputs_is_the_default() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn the_error_for_a_missing_file_includes_its_path() {
     let error = read(Path::new("/nonexistent/etcd.yaml")).unwrap_err();
     let LoadError::Invalid(message) = error else {
         panic!("{error:?}")

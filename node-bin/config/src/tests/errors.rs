@@ -1,9 +1,9 @@
-//! Settings that are refused: the error texts and the exit codes.
+//! Tests of invalid settings: their error messages and exit codes.
 
 use super::*;
 
 #[test]
-fn invalid_settings_get_errors_that_begin_as_etcd_s() {
+fn invalid_setting_error_prefixes_match_etcd() {
     let cases = [
         (
             "--heartbeat-interval 300",
@@ -106,25 +106,25 @@ fn invalid_settings_get_errors_that_begin_as_etcd_s() {
             "open /nonexistent: no such file or directory",
         ),
     ];
-    for (words, message) in cases {
-        let (error, code) = refused(words);
-        assert!(error.starts_with(message) && code == 1, "{words}: {error}");
+    for (args, message) in cases {
+        let (error, code) = load_error(args);
+        assert!(error.starts_with(message) && code == 1, "{args}: {error}");
     }
 }
 
 #[test]
 fn a_wrong_command_line_exits_with_2() {
     assert_eq!(
-        refused("--nosuch"),
+        load_error("--nosuch"),
         ("flag provided but not defined: -nosuch".into(), 2)
     );
-    let (message, code) = refused("--log-level=foo");
+    let (message, code) = load_error("--log-level=foo");
     assert!(message.starts_with("unrecognized level: \"foo\"; ") && code == 2);
 }
 
 #[test]
 fn a_variable_that_contradicts_a_flag_is_fatal() {
-    let error = load_words("--name=y", &[("ETCD_NAME", "x")], &mut Vec::new()).unwrap_err();
+    let error = load_args("--name=y", &[("ETCD_NAME", "x")], &mut Vec::new()).unwrap_err();
     assert_eq!(
         error,
         LoadError::Conflict {

@@ -1,4 +1,4 @@
-//! Tests of the table of settings, against etcd's lists of flags and against what each flag does.
+//! Checks the table of settings against etcd's flag lists, and against the actual effect of each flag.
 
 use std::collections::BTreeSet;
 
@@ -32,26 +32,30 @@ fn printed_defaults_are_values_of_their_kind() {
 }
 
 #[test]
-fn every_flag_of_etcd_is_known_with_its_default() {
+fn every_etcd_flag_exists_with_the_same_default() {
     for fixture in ["flags-3.6.16.txt", "flags-3.7.3.txt"] {
         let path = format!("{}/tests/fixtures/{fixture}", env!("CARGO_MANIFEST_DIR"));
         for line in std::fs::read_to_string(path).unwrap().lines() {
             let (name, default) = line.split_once(' ').unwrap_or((line, ""));
             let name = name.strip_prefix("--").unwrap();
             let flag = find(name).unwrap_or_else(|| panic!("{name} of {fixture} is unknown"));
-            let ours = if flag.default.is_empty() && !default.contains('\'') {
+            let node_bin_default = if flag.default.is_empty() && !default.contains('\'') {
                 ""
             } else {
                 flag.default
             };
-            assert_eq!(ours, default.trim_matches('\''), "{name} of {fixture}");
+            assert_eq!(
+                node_bin_default,
+                default.trim_matches('\''),
+                "{name} of {fixture}"
+            );
         }
     }
 }
 
 /// Flags whose type does not suggest a valid value other than the default: name, value, and further flags that the
 /// value requires.
-const OTHERS: &[(&str, &str, &[&str])] = &[
+const NON_DEFAULT_VALUES: &[(&str, &str, &[&str])] = &[
     ("auth-token", "jwt", &[]),
     (
         "auto-compaction-mode",
@@ -100,9 +104,9 @@ const OTHERS: &[(&str, &str, &[&str])] = &[
     ("version", "true", &[]),
 ];
 
-/// Flags without which this one has no effect: those for certificates of clients need a client URL with TLS, those of a
-/// discovery service its endpoints, and those of traces their switch.
-fn required(flag: &str) -> &'static [&'static str] {
+/// Returns the flags that `flag` needs in order to have an effect. Client certificate flags need a client URL with TLS,
+/// discovery flags need the service's endpoints, and tracing flags need tracing to be enabled.
+fn prerequisites(flag: &str) -> &'static [&'static str] {
     match flag {
         "discovery" | "discovery-fallback" | "discovery-proxy" | "discovery-srv" => &[],
         "discovery-srv-name" => &["--discovery-srv=d"],
@@ -119,7 +123,7 @@ fn required(flag: &str) -> &'static [&'static str] {
 
 const CLIENT_TLS: &[&str] = &["--auto-tls", "--listen-metrics-urls=https://127.0.0.1:7"];
 
-fn another(flag: &Flag) -> String {
+fn non_default_value(flag: &Flag) -> String {
     match flag.kind {
         Kind::Bool => (flag.default != "true").to_string(),
         Kind::Uint | Kind::Uint32 | Kind::Int => match flag.default.parse::<i64>() {
@@ -127,8 +131,8 @@ fn another(flag: &Flag) -> String {
             Err(_) => "7".into(),
         },
         Kind::Duration => "7s".into(),
-        Kind::OneOf(words) => {
-            let other = words.iter().find(|word| **word != flag.default);
+        Kind::OneOf(choices) => {
+            let other = choices.iter().find(|choice| **choice != flag.default);
             other.unwrap().to_string()
         }
         Kind::Urls | Kind::Origins => "http://127.0.0.1:7".into(),
@@ -136,31 +140,36 @@ fn another(flag: &Flag) -> String {
     }
 }
 
-/// The configuration or the error as text, and the notes.
-fn outcome(words: &[String]) -> (String, Vec<Note>) {
+/// Loads the arguments. Returns the configuration or the error as text, and the notes.
+fn outcome(args: &[String]) -> (String, Vec<Note>) {
     let mut notes = Vec::new();
-    match load(words, &[], &mut notes) {
+    match load(args, &[], &mut notes) {
         Ok(Outcome::Run(mut config)) => {
-            config.given = Settings::default();
+            config.explicit_settings = Settings::default();
             (format!("{config:?}"), notes)
         }
         other => (format!("{other:?}"), Vec::new()),
     }
 }
 
-fn reports(notes: &[Note], flag: &str) -> bool {
+fn is_reported_as_ignored(notes: &[Note], flag: &str) -> bool {
     (notes.iter()).any(|note| matches!(note, Note::Ignored { name, .. } if *name == flag))
 }
 
 #[test]
-fn no_flag_is_silent_without_the_flags_that_it_needs() {
-    let (usual, _) = outcome(&[]);
+fn a_flag_without_its_prerequisites_is_never_silently_ignored() {
+    let (default_config, _) = outcome(&[]);
     for flag in flags().filter(|flag| flag.effect == Effect::Used) {
-        let special = OTHERS.iter().find(|(name, ..)| *name == flag.name);
-        let value = special.map_or_else(|| another(flag), |(_, value, _)| value.to_string());
+        let special = NON_DEFAULT_VALUES
+            .iter()
+            .find(|(name, ..)| *name == flag.name);
+        let value = special.map_or_else(
+            || non_default_value(flag),
+            |(_, value, _)| value.to_string(),
+        );
         let (config, notes) = outcome(&[format!("--{}={value}", flag.name)]);
         assert!(
-            config != usual || reports(&notes, flag.name),
+            config != default_config || is_reported_as_ignored(&notes, flag.name),
             "{}",
             flag.name
         );
@@ -171,17 +180,17 @@ fn no_flag_is_silent_without_the_flags_that_it_needs() {
 fn a_flag_with_its_default_is_not_reported() {
     for flag in flags().filter(|flag| flag.kind != Kind::Anything) {
         let (_, notes) = outcome(&[format!("--{}={}", flag.name, flag.default)]);
-        assert!(!reports(&notes, flag.name), "{}", flag.name);
+        assert!(!is_reported_as_ignored(&notes, flag.name), "{}", flag.name);
     }
 }
 
 #[test]
-fn flags_and_variables_beside_a_file_are_reported() {
-    let words = ["--config-file=/dev/null", "--client-cert-auth"].map(String::from);
+fn flags_and_variables_ignored_for_a_config_file_are_reported() {
+    let args = ["--config-file=/dev/null", "--client-cert-auth"].map(String::from);
     let variables = ["ETCD_NAME", "ETCD_VERSION"].map(|name| (name.into(), "x".into()));
     let mut notes = Vec::new();
-    load(&words, &variables, &mut notes).unwrap();
-    let reported = flags().filter(|flag| reports(&notes, flag.name));
+    load(&args, &variables, &mut notes).unwrap();
+    let reported = flags().filter(|flag| is_reported_as_ignored(&notes, flag.name));
     assert!(
         reported
             .map(|flag| flag.name)
@@ -193,21 +202,37 @@ fn flags_and_variables_beside_a_file_are_reported() {
 #[test]
 fn a_flag_changes_the_configuration_or_is_reported() {
     for flag in flags() {
-        let special = OTHERS.iter().find(|(name, ..)| *name == flag.name);
-        let value = special.map_or_else(|| another(flag), |(_, value, _)| value.to_string());
-        let with = special.map_or_else(|| required(flag.name), |(.., with)| with);
-        let mut words: Vec<String> = with.iter().map(ToString::to_string).collect();
-        let without = outcome(&words);
-        words.push(format!("--{}={value}", flag.name));
-        let with = outcome(&words);
-        let ignored = reports(&with.1, flag.name);
+        let special = NON_DEFAULT_VALUES
+            .iter()
+            .find(|(name, ..)| *name == flag.name);
+        let value = special.map_or_else(
+            || non_default_value(flag),
+            |(_, value, _)| value.to_string(),
+        );
+        let required_flags = special.map_or_else(
+            || prerequisites(flag.name),
+            |(.., required_flags)| required_flags,
+        );
+        let mut args: Vec<String> = required_flags.iter().map(ToString::to_string).collect();
+        let without_flag = outcome(&args);
+        args.push(format!("--{}={value}", flag.name));
+        let with_flag = outcome(&args);
+        let ignored = is_reported_as_ignored(&with_flag.1, flag.name);
         match flag.effect {
-            Effect::Used => assert_ne!(with.0, without.0, "{}", flag.name),
+            Effect::Used => assert_ne!(with_flag.0, without_flag.0, "{}", flag.name),
             Effect::Ignored(_) => {
-                assert!(ignored && with.0 == without.0, "{}: {with:?}", flag.name);
+                assert!(
+                    ignored && with_flag.0 == without_flag.0,
+                    "{}: {with_flag:?}",
+                    flag.name
+                );
             }
             Effect::Refused(_) => {
-                assert!(ignored && with.0 != without.0, "{}: {with:?}", flag.name);
+                assert!(
+                    ignored && with_flag.0 != without_flag.0,
+                    "{}: {with_flag:?}",
+                    flag.name
+                );
             }
             Effect::Alias(_) | Effect::Gate(_) => {}
         }

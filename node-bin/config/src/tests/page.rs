@@ -8,7 +8,7 @@ use crate::{
 };
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/flags.md");
-const UPDATE: &str = "UPDATE_PAGE=1 cargo xtask test node-config page";
+const UPDATE_COMMAND: &str = "UPDATE_PAGE=1 cargo xtask test node-config page";
 
 fn page() -> String {
     let mut page = format!(
@@ -18,7 +18,7 @@ fn page() -> String {
          You can also set any flag except `--version` through an environment variable: `--data-dir` becomes `ETCD_DATA_DIR`, and so\n\
          on. Setting both is an error. If you use a [configuration file](operations.md#example-configuration-file), all other flags\n\
          and variables are ignored. A flag that shows no default is not set by default.\n\n\
-         This page is generated from the code by `{UPDATE}`.\n"
+         This page is generated from the code by `{UPDATE_COMMAND}`.\n"
     );
     for (heading, flags) in groups() {
         page.push_str(&format!("\n## {heading}\n"));
@@ -63,11 +63,11 @@ fn escaped(text: &str) -> String {
 
 /// Flags, paths and quoted values become code spans, which also protects them from smart punctuation.
 fn escaped_word(word: &str) -> String {
-    let bare = word.trim_end_matches(['.', ',', ';', ':']);
-    let punctuation = &word[bare.len()..];
-    let is_quoted = bare.starts_with('\'') && bare.ends_with('\'');
-    if is_quoted || bare.starts_with("--") || bare.contains(['/', '=', '_', '*']) {
-        return format!("`{}`{punctuation}", bare.trim_matches('\''));
+    let trimmed = word.trim_end_matches(['.', ',', ';', ':']);
+    let punctuation = &word[trimmed.len()..];
+    let is_quoted = trimmed.starts_with('\'') && trimmed.ends_with('\'');
+    if is_quoted || trimmed.starts_with("--") || trimmed.contains(['/', '=', '_', '*']) {
+        return format!("`{}`{punctuation}", trimmed.trim_matches('\''));
     }
     let mut text = String::new();
     for letter in word.chars() {
@@ -86,7 +86,7 @@ fn the_page_is_current() {
         fs::write(FILE, &page).unwrap();
     }
     let is_current = fs::read_to_string(FILE).is_ok_and(|file| file == page);
-    assert!(is_current, "docs/flags.md is stale; run `{UPDATE}`");
+    assert!(is_current, "docs/flags.md is stale; run `{UPDATE_COMMAND}`");
 }
 
 #[test]

@@ -1,12 +1,12 @@
-//! The flags for TLS.
+//! Tests of the TLS flags.
 
 use transport_http::tls::{TlsSettings, TlsVersion};
 
 use super::*;
 
 #[test]
-fn certificates_of_plain_client_urls_are_not_read() {
-    let Loaded { config, notes } = loaded("--cert-file=missing --client-cert-auth");
+fn certificates_are_not_read_for_plaintext_client_urls() {
+    let Loaded { config, notes } = load_ok("--cert-file=missing --client-cert-auth");
     assert!(!config.client_tls.is_wanted());
     let url = || "http://localhost:2379".to_string();
     assert!(notes.contains(&Note::CertificateUnused(Audience::Clients, url())));
@@ -14,8 +14,8 @@ fn certificates_of_plain_client_urls_are_not_read() {
 }
 
 #[test]
-fn flags_of_peer_tls_reach_the_transport() {
-    let Loaded { config, notes } = loaded(
+fn peer_tls_flags_reach_the_transport() {
+    let Loaded { config, notes } = load_ok(
         "--listen-peer-urls https://127.0.0.1:1,http://127.0.0.1:2 --peer-cert-file=c --peer-key-file=k \
          --peer-client-cert-auth --peer-trusted-ca-file=ca --peer-cert-allowed-cn=a,b --peer-auto-tls \
          --experimental-peer-skip-client-san-verification --tls-max-version=TLS1.2",
@@ -33,20 +33,20 @@ fn flags_of_peer_tls_reach_the_transport() {
     ] {
         assert!(notes.contains(&note), "{note:?} is not in {notes:?}");
     }
-    let own = loaded(
+    let auto_tls = load_ok(
         "--listen-peer-urls https://127.0.0.1:1 --peer-auto-tls --self-signed-cert-validity=3",
     )
     .config;
     assert_eq!(
-        (own.peer_tls.auto, own.peer_tls.self_signed_years),
+        (auto_tls.peer_tls.auto, auto_tls.peer_tls.self_signed_years),
         (true, 3)
     );
-    assert!(!loaded("").config.peer_tls.is_wanted());
+    assert!(!load_ok("").config.peer_tls.is_wanted());
 }
 
 #[test]
-fn flags_of_client_tls_reach_the_listeners() {
-    let Loaded { config, notes } = loaded(
+fn client_tls_flags_reach_the_listeners() {
+    let Loaded { config, notes } = load_ok(
         "--listen-client-urls https://127.0.0.1:1,http://127.0.0.1:2 --advertise-client-urls https://h:1 \
          --cert-file=c --key-file=k --client-cert-file=cc --client-key-file=ck --client-cert-auth --auto-tls \
          --trusted-ca-file=ca --client-crl-file=r --client-cert-allowed-hostname=a,b --tls-min-version=TLS1.3",
@@ -75,39 +75,40 @@ fn flags_of_client_tls_reach_the_listeners() {
     ] {
         assert!(notes.contains(&note), "{note:?} is not in {notes:?}");
     }
-    let own = loaded("--listen-metrics-urls https://127.0.0.1:1 --auto-tls").config;
-    assert!(own.client_tls.auto && own.client_tls.has_certificate());
+    let auto_tls = load_ok("--listen-metrics-urls https://127.0.0.1:1 --auto-tls").config;
+    assert!(auto_tls.client_tls.auto && auto_tls.client_tls.has_certificate());
 }
 
 #[test]
-fn a_restriction_of_a_tls_port_is_enforced_or_refused() {
+fn a_tls_port_restriction_is_enforced_or_rejected() {
     let clients = "--listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://h:1";
     let peers = "--listen-peer-urls=https://127.0.0.1:1";
-    for (urls, own, names) in [(clients, "", "client-"), (peers, "peer-", "peer-")] {
-        let files = format!("{urls} --{own}cert-file=c --{own}key-file=k");
-        let demands = [
-            format!("--{own}client-cert-auth"),
-            format!("--{own}trusted-ca-file=ca"),
+    for (urls, prefix, name_prefix) in [(clients, "", "client-"), (peers, "peer-", "peer-")] {
+        let files = format!("{urls} --{prefix}cert-file=c --{prefix}key-file=k");
+        let cert_auth_flags = [
+            format!("--{prefix}client-cert-auth"),
+            format!("--{prefix}trusted-ca-file=ca"),
         ];
-        let names = ["cn", "hostname"].map(|kind| format!("--{names}cert-allowed-{kind}=a"));
-        for flag in demands.iter().chain(&names) {
-            let (error, _) = refused(&format!("{urls} --{own}auto-tls {flag}"));
+        let name_flags =
+            ["cn", "hostname"].map(|kind| format!("--{name_prefix}cert-allowed-{kind}=a"));
+        for flag in cert_auth_flags.iter().chain(&name_flags) {
+            let (error, _) = load_error(&format!("{urls} --{prefix}auto-tls {flag}"));
             assert!(
                 error.contains("auto-tls does not verify certificates"),
                 "{error}"
             );
-            loaded(&format!("{files} {} {flag}", demands[1]));
+            load_ok(&format!("{files} {} {flag}", cert_auth_flags[1]));
         }
-        for flag in &names {
-            let (error, _) = refused(&format!("{files} {flag}"));
+        for flag in &name_flags {
+            let (error, _) = load_error(&format!("{files} {flag}"));
             assert!(
                 error.contains("client certificates are not required"),
                 "{error}"
             );
         }
-        loaded(&format!(
-            "{urls} --{own}auto-tls {}=false --{own}trusted-ca-file=",
-            demands[0]
+        load_ok(&format!(
+            "{urls} --{prefix}auto-tls {}=false --{prefix}trusted-ca-file=",
+            cert_auth_flags[0]
         ));
     }
 }

@@ -13,7 +13,7 @@ use transport_http::net::TcpConnector;
 use super::{
     Running,
     storage::{Recovered, Storage},
-    store::rules,
+    store::apply_rules,
 };
 
 /// Validates the backup flags and environment variables. Returns `None` if `--backup-url` is not set.
@@ -24,9 +24,9 @@ pub(super) fn destination(config: &Config) -> Result<Option<Destination>, Backup
     let Some(backup) = &config.backup else {
         return Ok(None);
     };
-    let variable = |name: &str| env::var(name).ok();
+    let env_var = |name: &str| env::var(name).ok();
     let network = Arc::new(TcpConnector::default());
-    Destination::open(&backup.url, &backup.recipients, &variable, network).map(Some)
+    Destination::open(&backup.url, &backup.recipients, &env_var, network).map(Some)
 }
 
 /// Creates the backup sender. Must be called before the store applies any entry.
@@ -41,9 +41,14 @@ pub(super) fn sender(
         let _ = fs::remove_file(config.member_dir().join(name));
     }
     let options = SenderOptions {
-        info: Info::new(ids.cluster_id, ids.node_id, &config.name, rules(config)),
-        scratch: config.snap_dir(),
-        speed: config.upkeep_speed,
+        info: Info::new(
+            ids.cluster_id,
+            ids.node_id,
+            &config.name,
+            apply_rules(config),
+        ),
+        scratch_dir: config.snap_dir(),
+        speedup: config.upkeep_speed,
         clock: SystemTime::now,
         recorder: recorder.clone(),
     };
@@ -83,7 +88,8 @@ pub(super) fn spawn(sender: Sender, running: &Running) {
     let stop = running.stop_peers.clone();
     let gate = running.gate.clone();
     running.tasks.spawn(async move {
-        // Do not start a history while the listed members object to this volume. A missing quorum is no objection.
+        // Do not start a backup history while the listed members reject this volume. A missing quorum does not count as
+        // a rejection.
         tokio::select! {
             biased;
             () = gate.unblocked() => sender.run(read_index, stop.clone()).await,

@@ -12,13 +12,13 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const POLLS_PER_REMINDER: u64 = 12;
 
 /// Updates the metrics until the future is dropped. `prefix` is the common prefix of the files' flag names.
-pub(super) async fn show(tls: Tls, prefix: &str, recorder: SharedRecorder) {
+pub(super) async fn export_validity(tls: Tls, prefix: &str, recorder: SharedRecorder) {
     for poll in 1_u64.. {
-        for (file, lifetime) in tls.lifetimes().await {
+        for (file, validity) in tls.validity_periods().await {
             let flag = format!("{prefix}{file}");
             for (metric, time) in [
-                (declared::CERTIFICATE_BEGIN, lifetime.begin),
-                (declared::CERTIFICATE_END, lifetime.end),
+                (declared::CERTIFICATE_NOT_BEFORE, validity.not_before),
+                (declared::CERTIFICATE_NOT_AFTER, validity.not_after),
             ] {
                 metric.gauge(&recorder, &[("flag", &flag)]).set(time as f64);
             }

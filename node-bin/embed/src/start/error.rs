@@ -7,7 +7,7 @@ use metrics_exporter_prometheus::BuildError;
 use node_auth::TokenError;
 use node_config::{LoadError, version::advice_for_newer_cluster};
 use node_host::{listen::ListenError, open_files::TooFewFiles};
-use node_lifecycle::{Data, HealError};
+use node_lifecycle::{DataState, HealError};
 use node_member_core::bootstrap::boot::BootError;
 use node_upkeep::corruption::Inconsistent;
 use transport_http::tls::TlsError;
@@ -84,7 +84,7 @@ pub enum StartError {
 
 impl StartError {
     /// Converts a boot error. Earlier releases reported a rescued snapshot as [`StartError::Log`].
-    pub(super) fn of_boot(error: BootError) -> StartError {
+    pub(super) fn from_boot_error(error: BootError) -> StartError {
         match error {
             BootError::Log(error @ raft_node::DurableLogError::Rescued(_)) => error.into(),
             error => error.into(),
@@ -118,20 +118,20 @@ pub(crate) enum LaunchError {
     Start(StartError),
     /// The settings of `--backup-url` cannot be used.
     #[cfg(feature = "backup")]
-    #[error("{BACKUP_FAILS}: {0}")]
+    #[error("{BACKUP_START_FAILED}: {0}")]
     Backup(#[source] node_backup::BackupError),
     /// The files are intact, but the listed members must be asked before Raft starts on them.
     #[error(
         "the members in --members-file have not confirmed that this data directory belongs to their cluster"
     )]
-    Unconfirmed(Data),
-    /// The mode rejects the data, or cannot read its own files.
+    Unconfirmed(DataState),
+    /// The membership mode rejects the data, or cannot read its own files.
     #[error(transparent)]
     Lifecycle(HealError),
 }
 
 #[cfg(feature = "backup")]
-const BACKUP_FAILS: &str = "cannot start the backup";
+const BACKUP_START_FAILED: &str = "cannot start the backup";
 
 impl<E: Into<StartError>> From<E> for LaunchError {
     fn from(error: E) -> Self {
@@ -141,16 +141,19 @@ impl<E: Into<StartError>> From<E> for LaunchError {
 
 impl LaunchError {
     /// Converts to the error type of the public API.
-    pub(crate) fn into_released(self) -> StartError {
-        let (doing, source) = match self {
+    pub(crate) fn into_public(self) -> StartError {
+        let (operation, source) = match self {
             LaunchError::Start(error) => return error,
             #[cfg(feature = "backup")]
-            LaunchError::Backup(error) => (BACKUP_FAILS.into(), io::Error::other(error)),
+            LaunchError::Backup(error) => (BACKUP_START_FAILED.into(), io::Error::other(error)),
             other => (
                 "checking the data directory".into(),
                 io::Error::other(other),
             ),
         };
-        StartError::Store(kvstore::OpenError::Io { doing, source })
+        StartError::Store(kvstore::OpenError::Io {
+            doing: operation,
+            source,
+        })
     }
 }

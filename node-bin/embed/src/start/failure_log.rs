@@ -8,7 +8,7 @@ use node_config::{Audience, Config, cluster::ClusterError, discovery::Discovery,
 use node_member_core::bootstrap::boot::BootError;
 use raft_node::{
     DurableLogError,
-    wal::{WAY_OUT, WalError},
+    wal::{RECOVERY_ADVICE, WalError},
 };
 use transport_http::tls::TlsError;
 
@@ -16,7 +16,7 @@ use super::StartError;
 
 /// Logs that the certificates of a port cannot be loaded or generated. This is a separate function because
 /// [`StartError`] does not say which port is affected.
-pub(super) fn tls(config: &Config, audience: Audience, error: &TlsError) {
+pub(super) fn tls_failed(config: &Config, audience: Audience, error: &TlsError) {
     match audience {
         Audience::Peers if config.peer_tls.auto => {
             tracing::error!(fatal = true, %error, "failed to get peer self-signed certs");
@@ -42,7 +42,7 @@ pub(super) fn database_ahead_of_wal(applied: u64, last_index: u64, error: &Durab
 
 /// Logs the messages that etcd would log before exiting with the same error. Logs nothing if etcd would instead start,
 /// hang or panic.
-pub(crate) fn exiting(config: &Config, error: &StartError) {
+pub(crate) fn startup_failed(config: &Config, error: &StartError) {
     // etcd first checks that it can list the data directory. In node-bin, an unreadable directory only surfaces as an
     // error in a later step.
     if let Err(error) = fs::read_dir(&config.data_dir)
@@ -70,13 +70,13 @@ pub(crate) fn exiting(config: &Config, error: &StartError) {
             discovery_failed(error);
         }
         StartError::Tls(_) | StartError::Inconsistent(_) => discovery_failed(error),
-        StartError::Boot(cause) => boot(config, cause, error),
-        StartError::Log(DurableLogError::Wal(cause)) => wal(cause, error),
+        StartError::Boot(cause) => log_boot_error(config, cause, error),
+        StartError::Log(DurableLogError::Wal(cause)) => log_wal_error(cause, error),
         _ => {}
     }
 }
 
-fn boot(config: &Config, cause: &BootError, error: &StartError) {
+fn log_boot_error(config: &Config, cause: &BootError, error: &StartError) {
     match cause {
         BootError::Srv(SrvError::Lookup(_)) => {
             tracing::warn!(%error, "failed to resolve during SRV discovery");
@@ -105,14 +105,16 @@ fn boot(config: &Config, cause: &BootError, error: &StartError) {
         | BootError::Bootstrapped(_)
         | BootError::Directory { .. }
         | BootError::V2Data(_) => bootstrap_failed(error),
-        BootError::Log(DurableLogError::Wal(cause)) => wal(cause, error),
+        BootError::Log(DurableLogError::Wal(cause)) => log_wal_error(cause, error),
         _ => {}
     }
 }
 
-fn wal(cause: &WalError, error: &StartError) {
+fn log_wal_error(cause: &WalError, error: &StartError) {
     // The library's generic advice is destructive. The last line of the log gives a safe next step instead.
-    let error = &error.to_string().replace(&format!("; {WAY_OUT}"), "");
+    let error = &error
+        .to_string()
+        .replace(&format!("; {RECOVERY_ADVICE}"), "");
     match cause {
         // etcd finds these while it scans the whole WAL for snapshot records, before it opens the WAL.
         WalError::Corrupt { .. } | WalError::SegmentMissing { .. } | WalError::Io { .. } => {

@@ -23,7 +23,7 @@ pub(crate) enum EarlyProbes {
     /// Requests wait until the member is running, as in etcd.
     Wait,
     /// `/livez` succeeds, and the readiness probes fail.
-    Answer,
+    Respond,
 }
 
 /// What a member advertises for a URL with port 0.
@@ -38,11 +38,14 @@ pub(crate) enum PortZero {
 impl LaunchOptions {
     /// Returns the options for a start that only follows the configuration.
     pub(crate) fn unsupervised(config: &Config) -> LaunchOptions {
-        let promotes = config.healing.as_ref().is_some_and(|it| it.promotes);
+        let auto_promote = config
+            .healing
+            .as_ref()
+            .is_some_and(|healing| healing.promotes);
         LaunchOptions {
             mode: MembershipMode::Static,
-            plan: BootPlan::of(config),
-            gate: ReadinessGate::open(promotes).into(),
+            plan: BootPlan::from_config(config),
+            gate: ReadinessGate::open(auto_promote).into(),
             early_probes: EarlyProbes::Wait,
             port_zero: PortZero::Keep,
         }

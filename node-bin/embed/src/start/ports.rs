@@ -19,7 +19,7 @@ pub(super) struct Ports {
     /// The thread with which the peer sockets are registered.
     pub raft_thread: RaftThread,
     pub listeners: Listeners,
-    pub shares: ConnectionShares,
+    pub connection_limits: ConnectionShares,
     pub security: PeerSecurity,
     pub client_tls: Option<Tls>,
     /// Whether members that ran before this start can know where to connect. They cannot if there is no peer listener,
@@ -35,7 +35,7 @@ impl Ports {
         network: PeerNetwork,
         port_zero: PortZero,
     ) -> Result<Ports, StartError> {
-        let shares = ConnectionShares::current()?;
+        let connection_limits = ConnectionShares::current()?;
         starting::configuring(config, config.member_dir().exists());
         let has_fixed_url = config
             .listen_peer_urls
@@ -48,13 +48,13 @@ impl Ports {
             listeners.record_ports(config);
         }
         let security = PeerSecurity::load(config, recorder, network.connector)
-            .inspect_err(|error| failure_log::tls(config, Audience::Peers, error))?;
+            .inspect_err(|error| failure_log::tls_failed(config, Audience::Peers, error))?;
         let client_tls = tls::load(config, Audience::Clients, recorder)
-            .inspect_err(|error| failure_log::tls(config, Audience::Clients, error))?;
+            .inspect_err(|error| failure_log::tls_failed(config, Audience::Clients, error))?;
         Ok(Ports {
             raft_thread,
             listeners,
-            shares,
+            connection_limits,
             security,
             client_tls,
             is_known_to_peers,

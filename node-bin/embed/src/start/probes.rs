@@ -16,15 +16,15 @@ use super::{EarlyProbes, ports::Ports};
 
 /// Returns a future that serves the TCP metrics URLs until it is dropped. The sockets in `ports` stay open afterwards.
 pub(super) fn serve(
-    early: EarlyProbes,
+    early_probes: EarlyProbes,
     config: &Config,
     ports: &Ports,
     metrics: &Metrics,
 ) -> impl Future<Output = Infallible> + use<> {
     let stop = CancellationToken::new();
-    let serving = (early == EarlyProbes::Answer).then(|| {
+    let serving = (early_probes == EarlyProbes::Respond).then(|| {
         let listeners = ports.listeners.metrics.iter().filter_map(|listener| {
-            duplicate(listener).unwrap_or_else(|error| {
+            try_clone_listener(listener).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot answer probes until the member has started");
                 None
             })
@@ -46,7 +46,7 @@ pub(super) fn serve(
     }
 }
 
-fn duplicate(listener: &ClientListener) -> io::Result<Option<ClientListener>> {
+fn try_clone_listener(listener: &ClientListener) -> io::Result<Option<ClientListener>> {
     let ListeningSocket::Tcp(socket) = &listener.socket else {
         return Ok(None);
     };

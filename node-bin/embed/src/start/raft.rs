@@ -38,7 +38,7 @@ use super::{
 
 /// Maximum number of idle HTTP connections to other members. Followers use them to forward every lease renewal to the
 /// leader.
-const KEPT_CONNECTIONS_MAX: usize = 16;
+const MAX_IDLE_CONNECTIONS: usize = 16;
 
 /// A member whose Raft node is running, but which does not serve its ports yet.
 pub(super) struct Raft {
@@ -123,7 +123,7 @@ impl Raft {
         let server_metrics =
             ServerMetrics::register(recorder, config.server_version, &config.features);
         server_metrics.identify(ids.node_id);
-        let peer_client = transport.client().keeping(KEPT_CONNECTIONS_MAX);
+        let peer_client = transport.client().with_pool(MAX_IDLE_CONNECTIONS);
         let member = Arc::new(RunningMember {
             metrics: Arc::new(server_metrics),
             ids: *ids,
@@ -158,12 +158,12 @@ impl Raft {
 /// Deletes the databases that were received with snapshots, except for one that has yet to be installed.
 fn received_databases(storage: &Storage) -> Arc<ReceivedDatabases> {
     let databases = ReceivedDatabases::new(storage.recovered.config.snap_dir());
-    let recorded = storage
+    let snapshot_metadata = storage
         .log
         .snapshot()
         .and_then(|snapshot| snapshot.metadata.as_ref());
-    let recorded = recorded.map(|metadata| metadata.index);
-    databases.tidy(recorded.filter(|index| *index > storage.store.applied().0));
+    let snapshot_index = snapshot_metadata.map(|metadata| metadata.index);
+    databases.remove_stale(snapshot_index.filter(|index| *index > storage.store.applied().0));
     Arc::new(databases)
 }
 
@@ -180,10 +180,10 @@ fn start_transport(
         &metrics.recorder(),
         &inbound,
         ports.security.connector(),
-        ports.shares.peers,
+        ports.connection_limits.peers,
     );
     let transport = ports.raft_thread.start_transport(settings, inbound)?;
-    metrics.leave_out(transport.ended_series());
+    metrics.leave_out(transport.stale_series());
     for (remote, urls) in &storage.remotes {
         transport.add_remote(*remote, urls)?;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use node_api::{client_urls::ClientUrls, local_client::LocalClient};
 use node_member_core::{bootstrap::lost_data, readiness::ReadinessGate, server::RunningMember};
 use node_telemetry::metrics::Metrics;
-use node_upkeep::{founder, tasks::Ended};
+use node_upkeep::{bootstrap_guard, tasks::ShutdownReason};
 use raft_node::{FatalError, MemberId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -13,9 +13,9 @@ use transport_http::net::Accepted;
 
 /// What a member's files showed when it started.
 #[derive(Clone, Copy)]
-pub(super) struct Origin {
+pub(super) struct StartupState {
     /// Whether it bootstrapped its cluster alone, and has never added a member.
-    pub founded_alone: bool,
+    pub bootstrapped_alone: bool,
     /// Whether the WAL has client requests that the database is missing.
     pub has_unapplied_requests: bool,
     /// Whether the database has just been restored from a snapshot.
@@ -33,21 +33,24 @@ pub struct Running {
     pub(super) stop_peers: CancellationToken,
     /// Tasks that are stopped after the Raft node. Tasks that serve clients are stopped before it.
     pub(super) tasks: TaskTracker,
-    pub(super) ended: Arc<watch::Sender<Option<Ended>>>,
+    pub(super) shutdown_reason: Arc<watch::Sender<Option<ShutdownReason>>>,
 }
 
 /// Records why the member is terminating. Only the first reason is kept, because later ones are its consequences.
-pub(super) fn report_end(ended: &watch::Sender<Option<Ended>>, end: Ended) {
-    ended.send_if_modified(|first| {
+pub(super) fn report_shutdown(
+    shutdown_reason: &watch::Sender<Option<ShutdownReason>>,
+    reason: ShutdownReason,
+) {
+    shutdown_reason.send_if_modified(|first| {
         let is_first = first.is_none();
-        first.get_or_insert(end);
+        first.get_or_insert(reason);
         is_first
     });
 }
 
 /// Returns another member that leads before this one is ready. If this member bootstrapped its cluster alone, no client
 /// can have added that leader yet. This catches an old cluster that replicates its member list faster than
-/// [`founder::watch`] polls for unknown peers.
+/// [`bootstrap_guard::watch`] polls for unknown peers.
 async fn early_leader(
     member: &RunningMember,
     mut ready: watch::Receiver<bool>,
@@ -56,7 +59,7 @@ async fn early_leader(
     tokio::select! {
         biased;
         _ = ready.wait_for(|ready| *ready) => None,
-        other = leadership.wait_for(|now| now.leader.is_some() && !now.is_self) => other.ok()?.leader,
+        other = leadership.wait_for(|state| state.leader.is_some() && !state.is_self) => other.ok()?.leader,
     }
 }
 
@@ -64,15 +67,15 @@ async fn early_leader(
 pub(super) async fn failure_or_removal(
     member: &RunningMember,
     gate: &ReadinessGate,
-    origin: Origin,
+    startup_state: StartupState,
     ready: watch::Receiver<bool>,
-) -> Ended {
+) -> ShutdownReason {
     let old_member = async {
-        // A member that is known to be outdated serves nobody, and may still catch up.
+        // A member that is known to be outdated serves no clients, and may still catch up.
         gate.unblocked().await;
         tokio::select! {
-            old = founder::watch(member, gate.has_bootstrapped(), origin.has_unapplied_requests) => old,
-            Some(old) = early_leader(member, ready), if !member.config.has_members_file() => old,
+            old_id = bootstrap_guard::watch(member, gate.has_bootstrapped(), startup_state.has_unapplied_requests) => old_id,
+            Some(old_id) = early_leader(member, ready), if !member.config.has_members_file() => old_id,
         }
     };
     // A members file never bootstraps the same cluster ID twice.
@@ -81,29 +84,29 @@ pub(super) async fn failure_or_removal(
     } else {
         "it started empty"
     };
-    let loss = tokio::select! {
+    let loss_reason = tokio::select! {
         failure = member.node.failure() => match failure {
-            FatalError::LogLost(reason) if origin.founded_alone && member.reader.members().len() <= 1 => {
+            FatalError::LogLost(reason) if startup_state.bootstrapped_alone && member.reader.members().len() <= 1 => {
                 format!("{reason}; {cause}")
             }
             FatalError::LogLost(reason) => reason,
-            other => return Ended::Fatal(other.to_string()),
+            other => return ShutdownReason::Fatal(other.to_string()),
         },
-        old = old_member, if origin.founded_alone => {
-            format!("this member has lost data: {cause}, but member {old} of its cluster is running")
+        old_id = old_member, if startup_state.bootstrapped_alone => {
+            format!("this member has lost data: {cause}, but member {old_id} of its cluster is running")
         }
         error = member.transport.critical_error() => {
             tracing::warn!(%error, "a peer reports that this member was removed from the cluster");
             member.node.finish_removal().await;
-            return Ended::Removed;
+            return ShutdownReason::Removed;
         }
     };
-    let lost = if origin.is_restored {
-        lost_data::fence_restored(&member.config, member.id(), loss).await
+    let lost_error = if startup_state.is_restored {
+        lost_data::fence_restored(&member.config, member.id(), loss_reason).await
     } else {
-        lost_data::fence(&member.config, member.id(), loss).await
+        lost_data::fence(&member.config, member.id(), loss_reason).await
     };
-    Ended::Fatal(lost.to_string())
+    ShutdownReason::Fatal(lost_error.to_string())
 }
 
 impl Running {
@@ -133,12 +136,12 @@ impl Running {
     ///
     /// # Errors
     /// Returns the reason if the member terminates first.
-    pub async fn ready(&self) -> Result<(), Ended> {
+    pub async fn ready(&self) -> Result<(), ShutdownReason> {
         let mut ready = self.clients.ready.subscribe();
         tokio::select! {
             // Cannot fail: `self` holds a sender.
             Ok(_) = ready.wait_for(|ready| *ready) => Ok(()),
-            ended = self.ended() => Err(ended),
+            reason = self.wait_for_shutdown() => Err(reason),
         }
     }
 
@@ -147,12 +150,12 @@ impl Running {
     }
 
     /// Waits until the member terminates on its own, and returns the reason. Call [`stop`](Self::stop) afterwards.
-    pub async fn ended(&self) -> Ended {
-        let mut ended = self.ended.subscribe();
+    pub async fn wait_for_shutdown(&self) -> ShutdownReason {
+        let mut reason_rx = self.shutdown_reason.subscribe();
         // Cannot fail: `self` holds a sender.
-        let end = ended.wait_for(Option::is_some).await;
-        let end = end.ok().and_then(|end| end.clone());
-        end.unwrap_or(Ended::Removed)
+        let reason = reason_rx.wait_for(Option::is_some).await;
+        let reason = reason.ok().and_then(|reason| reason.clone());
+        reason.unwrap_or(ShutdownReason::Removed)
     }
 }
 
@@ -161,15 +164,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_cause_of_an_end_is_kept() {
-        let ended = watch::Sender::new(None);
-        let fatal = |reason: &str| Ended::Fatal(reason.into());
-        report_end(&ended, fatal("the disk has failed"));
-        let mut seen = ended.subscribe();
-        report_end(&ended, fatal("the store is closed"));
-        report_end(&ended, Ended::Removed);
+    fn only_the_first_shutdown_reason_is_kept() {
+        let reason_tx = watch::Sender::new(None);
+        let fatal = |reason: &str| ShutdownReason::Fatal(reason.into());
+        report_shutdown(&reason_tx, fatal("the disk has failed"));
+        let mut reason_rx = reason_tx.subscribe();
+        report_shutdown(&reason_tx, fatal("the store is closed"));
+        report_shutdown(&reason_tx, ShutdownReason::Removed);
         assert_eq!(
-            *seen.borrow_and_update(),
+            *reason_rx.borrow_and_update(),
             Some(fatal("the disk has failed"))
         );
     }

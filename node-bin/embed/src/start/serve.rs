@@ -11,7 +11,7 @@ use node_member_core::{
 use node_telemetry::{log::starting, metrics::Metrics};
 use node_upkeep::{
     files, space,
-    tasks::{self, Ended},
+    tasks::{self, ShutdownReason},
     watchers,
 };
 use tokio::sync::{mpsc, watch};
@@ -23,7 +23,7 @@ use super::{
     extensions::Extensions,
     ports::Ports,
     raft::Raft,
-    running::{Origin, Running, failure_or_removal, report_end},
+    running::{Running, StartupState, failure_or_removal, report_shutdown},
     settings,
 };
 
@@ -35,7 +35,7 @@ pub(super) fn start(
     options: LaunchOptions,
 ) -> Running {
     let member = raft.member;
-    let origin = raft.recovered.origin;
+    let startup_state = raft.recovered.startup_state;
     let stop = CancellationToken::new();
     let console = member.config.enable_console.then(|| {
         let tls = ports.client_tls.as_ref().map(|tls| tls.settings().clone());
@@ -54,13 +54,13 @@ pub(super) fn start(
         services,
         member: member.clone(),
         metrics,
-        shares: ports.shares,
+        shares: ports.connection_limits,
         tls: ports.client_tls,
         tasks: TaskTracker::new(),
         stop,
         // Listening for members of an older cluster delays the start, so do it only if they could connect.
-        founded_alone: origin.founded_alone
-            && !origin.has_unapplied_requests
+        founded_alone: startup_state.bootstrapped_alone
+            && !startup_state.has_unapplied_requests
             && ports.is_known_to_peers,
         ready: watch::Sender::new(false),
     };
@@ -70,7 +70,7 @@ pub(super) fn start(
         clients: Arc::new(clients),
         stop_peers: CancellationToken::new(),
         tasks: TaskTracker::new(),
-        ended: raft.recovered.ended,
+        shutdown_reason: raft.recovered.shutdown_reason,
     };
 
     let console_endpoints = console.as_ref().map(Console::peer_endpoints);
@@ -85,7 +85,7 @@ pub(super) fn start(
     );
     running.spawn_monitoring(console, ports.security.tls());
     running.spawn_maintenance();
-    running.spawn_failure_detection(raft.followups, origin);
+    running.spawn_failure_detection(raft.followups, startup_state);
     running.clients.serve_metrics(ports.listeners.metrics);
     running.serve_clients(ports.listeners.clients, ports.listeners.client_http);
     if let Some(exporter) = span_exporter {
@@ -113,7 +113,7 @@ impl Running {
             .spawn(clients.metrics.clone().upkeep(self.stop_peers.clone()));
         for (tls, prefix) in [(clients.tls.as_ref(), ""), (peer_tls, "peer-")] {
             if let Some(tls) = tls.cloned() {
-                self.spawn_until_stopped(certificates::show(
+                self.spawn_until_stopped(certificates::export_validity(
                     tls,
                     prefix,
                     clients.metrics.recorder(),
@@ -132,7 +132,7 @@ impl Running {
             let limits = services.prefix_limits.get_or_init(|| limits);
             self.spawn_until_stopped(limits.clone().measure(member.clone()));
         }
-        self.spawn_until_stopped(space::keep(member.clone(), recorder.clone()));
+        self.spawn_until_stopped(space::run(member.clone(), recorder.clone()));
         if let Some(metrics) = PrefixMetrics::new(&member.config, &recorder) {
             let metrics = services.prefix_metrics.get_or_init(|| metrics);
             self.spawn_until_stopped(metrics.clone().measure(member.clone()));
@@ -141,18 +141,24 @@ impl Running {
     }
 
     /// Spawns the tasks that can terminate the member, and the one that reports its health to clients.
-    fn spawn_failure_detection(&self, followups: mpsc::Receiver<Followup>, origin: Origin) {
+    fn spawn_failure_detection(
+        &self,
+        followups: mpsc::Receiver<Followup>,
+        startup_state: StartupState,
+    ) {
         let member = self.member.clone();
         let stop = self.clients.stop.clone();
-        let watching = watchers::drive(member.clone(), stop.clone());
-        self.spawn_critical(async { Some(Ended::Fatal(watching.await?.to_string())) });
+        let watch_task = watchers::drive(member.clone(), stop.clone());
+        self.spawn_critical(async { Some(ShutdownReason::Fatal(watch_task.await?.to_string())) });
         self.spawn_critical(tasks::follow_up(member.clone(), followups, stop.clone()));
         let gate = self.gate.clone();
         let ready = self.clients.ready.subscribe();
         self.spawn_critical(async move {
-            let end = failure_or_removal(&member, &gate, origin, ready);
-            Some(match stop.run_until_cancelled(end).await? {
-                Ended::Fatal(reason) => Ended::Fatal(files::rescue(&member, reason).await),
+            let termination = failure_or_removal(&member, &gate, startup_state, ready);
+            Some(match stop.run_until_cancelled(termination).await? {
+                ShutdownReason::Fatal(reason) => {
+                    ShutdownReason::Fatal(files::rescue(&member, reason).await)
+                }
                 removed => removed,
             })
         });
@@ -161,10 +167,10 @@ impl Running {
 
     fn serve_clients(&self, listeners: Vec<ClientListener>, http_only: Vec<ClientListener>) {
         let serving = self.clients.clone().serve_clients(listeners, http_only);
-        let ended = self.ended.clone();
+        let shutdown_reason = self.shutdown_reason.clone();
         self.clients.tasks.spawn(async move {
             if let Err(error) = serving.await {
-                report_end(&ended, Ended::Fatal(error.to_string()));
+                report_shutdown(&shutdown_reason, ShutdownReason::Fatal(error.to_string()));
             }
         });
     }
@@ -176,18 +182,21 @@ impl Running {
     }
 
     /// Spawns a task whose result can terminate the member.
-    fn spawn_critical(&self, task: impl Future<Output = Option<Ended>> + Send + 'static) {
-        let ended = self.ended.clone();
+    fn spawn_critical(&self, task: impl Future<Output = Option<ShutdownReason>> + Send + 'static) {
+        let shutdown_reason = self.shutdown_reason.clone();
         // With a members file, a removed member can rejoin without help.
         let can_rejoin = self.member.config.has_members_file();
         self.tasks.spawn(async move {
-            if let Some(end) = task.await {
-                if end == Ended::Removed && !can_rejoin && ended.borrow().is_none() {
+            if let Some(reason) = task.await {
+                if reason == ShutdownReason::Removed
+                    && !can_rejoin
+                    && shutdown_reason.borrow().is_none()
+                {
                     let error = "the member has been permanently removed from the cluster";
                     tracing::warn!(error, "server error");
                     tracing::warn!("data-dir used by this member must be removed");
                 }
-                report_end(&ended, end);
+                report_shutdown(&shutdown_reason, reason);
             }
         });
     }

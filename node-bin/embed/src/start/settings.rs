@@ -7,7 +7,7 @@ use node_admission::in_flight::{InFlight, InFlightOptions};
 use node_api::grpc::{
     methods::METHODS,
     metrics::GrpcMetrics,
-    record::SlowAfter,
+    record::SlowThresholds,
     services::{ServiceOptions, Services},
 };
 use node_config::Config;
@@ -33,15 +33,15 @@ use transport_http::{SnapDir, TransportConfig, net::Connector};
 /// Lower bound for the disk stall threshold. A healthy disk may need this long for a write, however short the election
 /// timeout is.
 const DISK_STALL_MIN: Duration = Duration::from_secs(1);
-/// Each Raft buffer is limited to `1 / RAFT_SHARES` of the container's memory, but never to less than `RAFT_SHARE_MIN`
-/// bytes.
-const RAFT_SHARES: u64 = 16;
-const RAFT_SHARE_MIN: u64 = 16 << 20;
-/// Watcher queues may hold an additional `1 / WATCH_SHARES` of the in-flight budget.
-const WATCH_SHARES: usize = 8;
-/// The watched events of one revision may use `1 / REVISION_SHARES` of the memory limit. The rest must hold the key index
-/// and the delete that caused them.
-const REVISION_SHARES: u64 = 3;
+/// Each Raft buffer is limited to `1 / RAFT_BUFFER_DIVISOR` of the container's memory, but never to less than
+/// `MIN_RAFT_BUFFER_BYTES`.
+const RAFT_BUFFER_DIVISOR: u64 = 16;
+const MIN_RAFT_BUFFER_BYTES: u64 = 16 << 20;
+/// Watcher queues may hold an additional `1 / WATCH_QUEUE_DIVISOR` of the in-flight budget.
+const WATCH_QUEUE_DIVISOR: usize = 8;
+/// The watched events of one revision may use `1 / REVISION_EVENTS_DIVISOR` of the memory limit. The rest must hold the
+/// key index and the delete that caused them.
+const REVISION_EVENTS_DIVISOR: u64 = 3;
 
 /// Builds the WAL settings.
 pub(super) fn log_options(config: &Config, recorder: SharedRecorder) -> DurableLogOptions {
@@ -85,17 +85,17 @@ pub(super) fn transport_config(
     settings.compresses_snapshots = config.snapshot_compression;
     settings.limits.connections = connections;
     settings.limits.snapshot_bytes_per_second = config.snapshot_bytes_per_second;
-    if let Some(share) = raft_share() {
+    if let Some(buffer_bytes) = raft_buffer_bytes() {
         // An etcd leader, or one with more memory, sends more than this member could hold.
         let bytes = &mut settings.limits.receive.bulk_bytes;
-        *bytes = usize::try_from(share / 2).map_or(*bytes, |half| half.min(*bytes));
+        *bytes = usize::try_from(buffer_bytes / 2).map_or(*bytes, |half| half.min(*bytes));
     }
     settings
 }
 
 /// Returns the size of each Raft buffer under a memory limit.
-fn raft_share() -> Option<u64> {
-    Some((memory::limit()? / RAFT_SHARES).max(RAFT_SHARE_MIN))
+fn raft_buffer_bytes() -> Option<u64> {
+    Some((memory::limit()? / RAFT_BUFFER_DIVISOR).max(MIN_RAFT_BUFFER_BYTES))
 }
 
 /// The Raft node's settings.
@@ -111,17 +111,18 @@ pub(super) fn node_config(config: &Config, ids: Metadata, recorder: SharedRecord
     node.commit_gap_max = limits::URGENT_APPLY_GAP_MAX;
     node.request_timeout = config.request_timeout();
     node.disk_stall_max = config.election_timeout().max(DISK_STALL_MIN);
-    if let Some(share) = raft_share() {
+    if let Some(buffer_bytes) = raft_buffer_bytes() {
         // All entries since the last snapshot are held in memory, so scale the snapshot threshold and the buffers to
         // the memory limit.
-        node.snapshot_bytes = share.min(node.snapshot_bytes);
-        node.catch_up_bytes = (share / 2).min(node.catch_up_bytes);
+        node.snapshot_bytes = buffer_bytes.min(node.snapshot_bytes);
+        node.catch_up_bytes = (buffer_bytes / 2).min(node.catch_up_bytes);
         for bytes in [
             &mut node.inbox_bytes_max,
             &mut node.wal_backlog_bytes_max,
             &mut node.apply_backlog_bytes_max,
         ] {
-            *bytes = usize::try_from(share).map_or(*bytes, |share| share.min(*bytes));
+            *bytes = usize::try_from(buffer_bytes)
+                .map_or(*bytes, |buffer_bytes| buffer_bytes.min(*bytes));
         }
     }
     node
@@ -137,7 +138,7 @@ pub(super) fn services(
     let config = &member.config;
     let options = ServiceOptions {
         receive_max: limits::receive_max(config.max_request_bytes),
-        slow: SlowAfter {
+        slow: SlowThresholds {
             call: config.warning_unary_request_duration,
             read: config.warning_apply_duration,
         },
@@ -153,9 +154,9 @@ pub(super) fn services(
     in_flight.bytes = usize::try_from(memory::in_flight_bytes(config)).unwrap_or(usize::MAX);
     member
         .watch_hub
-        .limit_queues(in_flight.bytes / WATCH_SHARES);
+        .limit_queues(in_flight.bytes / WATCH_QUEUE_DIVISOR);
     if let Some(limit) = memory::limit() {
-        let bytes = usize::try_from(limit / REVISION_SHARES).unwrap_or(usize::MAX);
+        let bytes = usize::try_from(limit / REVISION_EVENTS_DIVISOR).unwrap_or(usize::MAX);
         member.watch_hub.limit_revisions(bytes);
     }
     in_flight.patience = config.request_timeout();

@@ -5,14 +5,14 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 use node_go::url;
 use node_member_core::{backend::ServerBackend, error::MemberError};
-use node_upkeep::tasks::Ended;
+use node_upkeep::tasks::ShutdownReason;
 use tokio::time::{Instant, timeout, timeout_at};
 use transport_core::MemberId;
 
 use super::{EmbedError, Running};
 
 /// Timeout for transferring leadership before shutdown.
-const HAND_OVER_MAX: Duration = Duration::from_secs(5);
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Running {
     /// Stops the member and all its tasks. A leader first transfers its leadership, and in-flight requests are allowed
@@ -32,15 +32,15 @@ impl Running {
             );
         };
         log("closing etcd server");
-        let stopped = self.stop_all().await;
+        let result = self.stop_all().await;
         log("closed etcd server");
-        stopped
+        result
     }
 
     async fn stop_all(self) -> Result<(), EmbedError> {
         tokio::select! {
             biased;
-            () = self.hand_over() => {}
+            () = self.transfer_leadership() => {}
             // Stop waiting if this member has been removed. Peers reject a removed member, so it would never learn
             // about the new leader.
             _ = self.member.transport.critical_error() => {}
@@ -56,7 +56,7 @@ impl Running {
         for url in &self.member.config.listen_peer_urls {
             tracing::info!(address = url.address(), "stopped serving peer traffic");
         }
-        if let Some(Ended::Fatal(reason)) = &*self.ended.borrow() {
+        if let Some(ShutdownReason::Fatal(reason)) = &*self.shutdown_reason.borrow() {
             return Err(EmbedError::Failed(reason.clone()));
         }
         // The task that monitored the Raft node has exited, so check for a failure directly.
@@ -66,7 +66,7 @@ impl Running {
         }
     }
 
-    async fn hand_over(&self) {
+    async fn transfer_leadership(&self) {
         let member = &self.member;
         if !member.is_leader() {
             return;
@@ -75,13 +75,13 @@ impl Running {
             tracing::info!(local_member_id = %member.id(), current_leader_member_id = %member.id(), "skipped leadership transfer for single voting member cluster");
             return;
         }
-        let deadline = Instant::now() + HAND_OVER_MAX;
-        let moved = timeout_at(deadline, self.move_to_successor()).await;
-        match moved.unwrap_or(Err(MemberError::TimeoutLeaderTransfer)) {
+        let deadline = Instant::now() + LEADERSHIP_TRANSFER_TIMEOUT;
+        let result = timeout_at(deadline, self.transfer_to_successor()).await;
+        match result.unwrap_or(Err(MemberError::TimeoutLeaderTransfer)) {
             Ok(None) => {
                 tracing::warn!(local_member_id = %member.id(), "no connected voter to transfer leadership to")
             }
-            Ok(Some(to)) => {
+            Ok(Some(transferee)) => {
                 // A new leader only learns the full commit index once it has committed an entry in its own term. In a
                 // two-member cluster, that commit needs this member's acknowledgement, so wait for it with a
                 // linearizable read.
@@ -89,7 +89,7 @@ impl Running {
                     timeout_at(deadline, member.try_linearizable()).await,
                     Ok(Ok(()))
                 ) {
-                    tracing::warn!(local_member_id = %member.id(), new_leader_member_id = %to, "the new leader has not committed an entry yet");
+                    tracing::warn!(local_member_id = %member.id(), new_leader_member_id = %transferee, "the new leader has not committed an entry yet");
                 }
             }
             Err(error) => tracing::warn!(%error, "leadership transfer failed"),
@@ -98,27 +98,28 @@ impl Running {
 
     /// Tries to transfer leadership to each voter in turn, best candidate first. Returns the new leader, or `None` if
     /// no voter is connected.
-    async fn move_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
+    async fn transfer_to_successor(&self) -> Result<Option<MemberId>, MemberError> {
         let member = &self.member;
         let mut declined = Vec::new();
-        while let Some(to) = member.node.successor(&declined).await {
-            let mut moving = pin!(async {
+        while let Some(transferee) = member.node.successor(&declined).await {
+            let mut transfer = pin!(async {
                 // If the target fails during the election, another member wins it.
                 let mut leadership = member.node.leadership();
-                let elected = leadership
-                    .wait_for(|now| !now.is_self && now.leader.is_some_and(|id| id != to));
+                let elected = leadership.wait_for(|state| {
+                    !state.is_self && state.leader.is_some_and(|id| id != transferee)
+                });
                 tokio::select! {
                     biased;
-                    moved = member.move_leader(to) => moved.map(|()| Some(to)),
-                    Ok(now) = elected => Ok(now.leader),
+                    result = member.move_leader(transferee) => result.map(|()| Some(transferee)),
+                    Ok(state) = elected => Ok(state.leader),
                 }
             });
             // Raft abandons a transfer after one election timeout, unless the election has already started. The
             // announcement before it can take half as long again.
-            match timeout(member.config.election_timeout() * 3 / 2, &mut moving).await {
-                Err(_) if member.is_leader() => declined.push(to),
-                Err(_) => return moving.await,
-                Ok(moved) => return moved,
+            match timeout(member.config.election_timeout() * 3 / 2, &mut transfer).await {
+                Err(_) if member.is_leader() => declined.push(transferee),
+                Err(_) => return transfer.await,
+                Ok(result) => return result,
             }
         }
         match declined.is_empty() {

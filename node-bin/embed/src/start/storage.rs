@@ -15,14 +15,15 @@ use node_member_core::{
     peers::peer_client::PeerClient,
 };
 use node_telemetry::{log::starting, metrics::SharedRecorder};
-use node_upkeep::{corruption, tasks::Ended, versions};
+use node_upkeep::{corruption, tasks::ShutdownReason, versions};
 use raft_node::{DurableLog, DurableLogError, wal::Metadata};
 use tokio::sync::watch;
 use transport_core::{MemberId, handshake::Version};
 use transport_http::client::Client;
 
 use super::{
-    LaunchError, LaunchOptions, StartError, ports::Ports, running::Origin, settings, store, version,
+    LaunchError, LaunchOptions, StartError, ports::Ports, running::StartupState, settings, store,
+    version,
 };
 
 /// A member's WAL and store, ready for Raft.
@@ -39,17 +40,17 @@ pub(super) struct Recovered {
     /// The configuration, with a server version that fits the cluster's.
     pub config: Arc<Config>,
     pub ids: Metadata,
-    pub origin: Origin,
+    pub startup_state: StartupState,
     pub data_version: Option<Version>,
     /// Holds the reason why the member terminates. The store reports its failures here as soon as it is open.
-    pub ended: Arc<watch::Sender<Option<Ended>>>,
+    pub shutdown_reason: Arc<watch::Sender<Option<ShutdownReason>>>,
 }
 
 /// A WAL and a database that belong together.
-struct Checked {
+struct CheckedFiles {
     log: DurableLog,
     stored: Stored,
-    origin: Origin,
+    startup_state: StartupState,
 }
 
 impl Storage {
@@ -59,7 +60,7 @@ impl Storage {
         ports: &Ports,
         options: &LaunchOptions,
     ) -> Result<Storage, LaunchError> {
-        let client = Client::over(ports.security.connector(), config.peer_dial_timeout());
+        let client = Client::with_connector(ports.security.connector(), config.peer_dial_timeout());
         let peers = PeerClient::new(client.clone(), None);
         let Boot {
             log,
@@ -68,14 +69,17 @@ impl Storage {
         } = open_log(&config, recorder, &options.plan, &peers).await?;
         let ids = log.metadata();
 
-        let opening = Instant::now();
+        let open_started = Instant::now();
         let checked = check(&config, log, options).await?;
-        let origin = checked.origin;
-        let ended = Arc::new(watch::Sender::new(None));
-        let (log, store) = open_store(&config, recorder, &ended, checked, restarted).await?;
+        let startup_state = checked.startup_state;
+        let shutdown_reason = Arc::new(watch::Sender::new(None));
+        let (log, store) =
+            open_store(&config, recorder, &shutdown_reason, checked, restarted).await?;
         let reader = store.reader();
-        let config = version::fitted(config, reader.cluster_version(), &peers, &remotes).await;
-        let elapsed = opening.elapsed();
+        let config =
+            version::match_cluster_version(config, reader.cluster_version(), &peers, &remotes)
+                .await;
+        let elapsed = open_started.elapsed();
         starting::restored(
             &config,
             (ids.node_id, ids.cluster_id),
@@ -99,9 +103,9 @@ impl Storage {
             recovered: Recovered {
                 config,
                 ids,
-                origin,
+                startup_state,
                 data_version,
-                ended,
+                shutdown_reason,
             },
         })
     }
@@ -118,14 +122,14 @@ async fn open_log(
     let is_initialized = DurableLog::exists(&log_options)?;
     if let Some(Discovery::Unusable(flag, reason)) = config.discovery
         && !is_initialized
-        && *plan == BootPlan::ByFlags
+        && *plan == BootPlan::FromFlags
     {
         return Err(StartError::Discovery(flag, reason));
     }
     starting::starting(config, is_initialized);
     store::check_log(config, plan, &log_options)?;
     let boot = boot::boot_with(config, plan, &log_options, peers).await;
-    boot.map_err(StartError::of_boot)
+    boot.map_err(StartError::from_boot_error)
 }
 
 /// Checks that the database fits the WAL, and that both still belong to this member's cluster.
@@ -133,7 +137,7 @@ async fn check(
     config: &Arc<Config>,
     log: DurableLog,
     options: &LaunchOptions,
-) -> Result<Checked, LaunchError> {
+) -> Result<CheckedFiles, LaunchError> {
     let id = log.metadata().node_id;
     let check_marker = || {
         lost_data::check(config, id)
@@ -149,10 +153,11 @@ async fn check(
     let owned_config = config.clone();
     let (checked, log) = boot::blocking(move || (store::check(&owned_config, &log), log)).await?;
     let (stored, stored_member) = checked?;
-    let origin = Origin {
-        founded_alone: lost_data::has_founded_alone(&log),
+    let startup_state = StartupState {
+        bootstrapped_alone: lost_data::has_bootstrapped_alone(&log),
         // The first entry adds the first member.
-        has_unapplied_requests: stored.lacks_requests(log.entries().get(1..).unwrap_or_default()),
+        has_unapplied_requests: stored
+            .has_unapplied_requests(log.entries().get(1..).unwrap_or_default()),
         is_restored: stored.is_restored(),
     };
     let unconfirmed = options
@@ -165,10 +170,10 @@ async fn check(
     if config.force_new_cluster {
         check_marker()?;
     }
-    Ok(Checked {
+    Ok(CheckedFiles {
         log,
         stored,
-        origin,
+        startup_state,
     })
 }
 
@@ -176,18 +181,25 @@ async fn check(
 async fn open_store(
     config: &Arc<Config>,
     recorder: &SharedRecorder,
-    ended: &Arc<watch::Sender<Option<Ended>>>,
-    checked: Checked,
+    shutdown_reason: &Arc<watch::Sender<Option<ShutdownReason>>>,
+    checked: CheckedFiles,
     restarted: bool,
 ) -> Result<(DurableLog, Store), StartError> {
     let config = config.clone();
     let recorder = recorder.clone();
-    let ended = ended.clone();
-    let Checked {
+    let shutdown_reason = shutdown_reason.clone();
+    let CheckedFiles {
         mut log, stored, ..
     } = checked;
     boot::blocking(move || {
-        let store = store::open(&config, &mut log, stored, restarted, recorder, ended)?;
+        let store = store::open(
+            &config,
+            &mut log,
+            stored,
+            restarted,
+            recorder,
+            shutdown_reason,
+        )?;
         Ok((log, store))
     })
     .await?

@@ -9,7 +9,7 @@ use std::{
 use kvstore::{
     OpenError, Reader, SharedRecorder, Store, StoreConfig, Stored,
     backend::BackendError,
-    bolt::{disk::DatabaseFile, salvage::Remains},
+    bolt::{disk::DatabaseFile, salvage::SalvageFile},
     convert_store,
     quota::Quota,
     salvage::ApplyRules,
@@ -19,17 +19,17 @@ use node_config::{Config, features};
 use node_host::memory;
 use node_lifecycle::StoredMember;
 use node_member_core::{
-    bootstrap::{boot, forced, history, plan::BootPlan},
+    bootstrap::{boot, dropped_members, history, plan::BootPlan},
     peers::received_databases::ReceivedDatabases,
     request::id::RequestIds,
 };
-use node_upkeep::tasks::Ended;
+use node_upkeep::tasks::ShutdownReason;
 use raft_node::{DurableLog, DurableLogOptions};
 use tokio::sync::watch;
 use transport_core::raftpb::{Snapshot, SnapshotMetadata};
 use transport_http::SnapDir;
 
-use super::{StartError, failure_log, running::report_end};
+use super::{StartError, failure_log, running::report_shutdown};
 
 /// Hashing reads the whole database at every compaction. Above this size, it is only done for `CompactHashCheck`.
 const HASHED_BYTES_MAX: u64 = 256 << 20;
@@ -42,9 +42,9 @@ pub(super) fn open(
     stored: Stored,
     restarted: bool,
     recorder: SharedRecorder,
-    ended: Arc<watch::Sender<Option<Ended>>>,
+    shutdown_reason: Arc<watch::Sender<Option<ShutdownReason>>>,
 ) -> Result<Store, StartError> {
-    let mut settings = settings(config, recorder, ended);
+    let mut settings = store_config(config, recorder, shutdown_reason);
     settings.member_id = log.metadata().node_id;
     log_quota(config.quota_backend_bytes);
     // Opening the store is the final check, because it reads the whole file before writing to it.
@@ -58,7 +58,7 @@ pub(super) fn open(
         doing: format!("writing to {}", config.snap_dir().display()),
         source,
     })?;
-    history::note_place_of_log(config);
+    history::record_wal_location(config);
     match config.bootstrap_defrag_threshold_megabytes {
         0 => {}
         megabytes => defragment(&store.reader(), megabytes.saturating_mul(1 << 20)),
@@ -79,20 +79,20 @@ pub(super) fn check(
     log: &DurableLog,
 ) -> Result<(Stored, StoredMember), StartError> {
     check_exists(config, log.snapshot())?;
-    convert_store(&earlier_store(config), &config.database_path())
+    convert_store(&legacy_store_path(config), &config.database_path())
         .map_err(StartError::Conversion)?;
     let stored = Stored::read(&config.database_path())?;
-    let fits = history::check(config, log, &stored);
-    if fits.is_err() && stored.applied().0 < log.snapshot().map_or(0, Snapshot::index) {
+    let consistency = history::check(config, log, &stored);
+    if consistency.is_err() && stored.applied().0 < log.snapshot().map_or(0, Snapshot::index) {
         check_meta_pages(config.database_path())?;
     }
-    if let Err(error) = &fits
+    if let Err(error) = &consistency
         && config.force_new_cluster
         && stored.applied().0 > log.last_index()
     {
         failure_log::database_ahead_of_wal(stored.applied().0, log.last_index(), error);
     }
-    fits?;
+    consistency?;
     let membership = stored.corrected_membership(log.snapshot(), log.entries())?;
     let members: Vec<_> = membership.members().cloned().collect();
     boot::check_owner(config, log.metadata().node_id, &members)?;
@@ -103,8 +103,11 @@ pub(super) fn check(
         );
     }
     detect_downgrade(config.highest_version(), membership.cluster_version())?;
-    let (membership, applied) = match to_install(config, log, stored.applied().0)? {
-        Some((received, at)) => (Stored::read(&received)?.membership().clone(), at.index),
+    let (membership, applied) = match database_to_install(config, log, stored.applied().0)? {
+        Some((received, metadata)) => (
+            Stored::read(&received)?.membership().clone(),
+            metadata.index,
+        ),
         None => (membership, stored.applied().0),
     };
     Ok((
@@ -116,8 +119,8 @@ pub(super) fn check(
 /// Fails if one of the database's two meta pages is invalid. The database would then open at an earlier commit, and the
 /// corruption would look like stale data.
 fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
-    let remains = DatabaseFile::open_to_read(&path).and_then(Remains::on);
-    if remains.is_ok_and(|remains| remains.lists().len() == 1) {
+    let remains = DatabaseFile::open_read_only(&path).and_then(SalvageFile::with_disk);
+    if remains.is_ok_and(|remains| remains.bucket_list_roots().len() == 1) {
         let reason = "a meta page is invalid, and the other one is older than the WAL's snapshot";
         let source = BackendError::Damaged(reason.into());
         return Err(OpenError::Backend { path, source });
@@ -127,7 +130,7 @@ fn check_meta_pages(path: PathBuf) -> Result<(), OpenError> {
 
 /// Validates and returns the database received with a snapshot, if it must replace the current database. `applied` is
 /// the current database's applied index.
-fn to_install(
+fn database_to_install(
     config: &Config,
     log: &DurableLog,
     applied: u64,
@@ -136,8 +139,8 @@ fn to_install(
         return Ok(None);
     };
     let database = ReceivedDatabases::new(config.snap_dir())
-        .recorded(snapshot)
-        .map_err(|(error, damage)| raft_node::StartError::of_snapshot(error, damage))?;
+        .locate_verified(snapshot)
+        .map_err(|(error, damage)| raft_node::StartError::from_snapshot_error(error, damage))?;
     Ok(Some((
         database,
         snapshot.metadata.clone().unwrap_or_default(),
@@ -153,25 +156,27 @@ fn force_new_cluster(
     let id = log.metadata().node_id;
     let catch_up = |store: &mut Store, log: &DurableLog| {
         let entries = log.committed_entries(store.applied().0);
-        store.apply_alone(id, entries).map_err(OpenError::from)
+        store
+            .apply_without_raft(id, entries)
+            .map_err(OpenError::from)
     };
     // Repair the log first, because the store must only apply entries that are durable in the log.
     log.repair()?;
-    if let Some((database, metadata)) = to_install(config, log, store.applied().0)? {
+    if let Some((database, metadata)) = database_to_install(config, log, store.applied().0)? {
         store.install_prepared(&database, &metadata)?;
     }
     // The last entries may add, promote or remove this member.
     let mut is_readmitted = catch_up(store, log)?;
     if config.has_members_file()
-        && let Err(error) = forced::record(config, id, &store.reader().members())
+        && let Err(error) = dropped_members::record(config, id, &store.reader().members())
     {
         tracing::warn!(%error, "failed to record the removed members; do not start them on their old data");
     }
-    let known = store.reader().member(id);
-    boot::force_new_cluster(config, log, store.applied().0, known.as_ref())?;
+    let stored_member = store.reader().member(id);
+    boot::force_new_cluster(config, log, store.applied().0, stored_member.as_ref())?;
     is_readmitted |= catch_up(store, log)?;
     if let Some(snapshot) = store.snapshot().filter(|_| is_readmitted) {
-        log.begin_with(snapshot)?;
+        log.reset_to_snapshot(snapshot)?;
     }
     let cluster_version = store.reader().cluster_version();
     Ok(detect_downgrade(config.highest_version(), cluster_version)?)
@@ -190,7 +195,7 @@ fn check_exists(config: &Config, snapshot: Option<&Snapshot>) -> Result<(), Star
         Ok(file) => file.len() > 0,
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     };
-    if [&path, &earlier_store(config), &received]
+    if [&path, &legacy_store_path(config), &received]
         .into_iter()
         .any(exists)
     {
@@ -208,7 +213,7 @@ pub(super) fn check_log(
     if DurableLog::exists(options)? {
         return Ok(());
     }
-    if let Some(index) = history::beyond_planned_log(config, plan)? {
+    if let Some(index) = history::index_beyond_planned_log(config, plan)? {
         let wal_dir = config.wal_dir();
         return Err(StartError::LogLost { index, wal_dir });
     }
@@ -216,21 +221,21 @@ pub(super) fn check_log(
 }
 
 /// Returns the path of the store file that earlier releases used.
-fn earlier_store(config: &Config) -> PathBuf {
+fn legacy_store_path(config: &Config) -> PathBuf {
     config.member_dir().join("store.redb")
 }
 
-fn settings(
+fn store_config(
     config: &Config,
     recorder: SharedRecorder,
-    ended: Arc<watch::Sender<Option<Ended>>>,
+    shutdown_reason: Arc<watch::Sender<Option<ShutdownReason>>>,
 ) -> StoreConfig {
     let mut store = StoreConfig::new(config.database_path());
     if let Some(bytes) = memory::limit() {
-        store.fit_into(bytes);
+        store.scale_to_memory_limit(bytes);
     }
     store.quota_bytes = config.quota_backend_bytes;
-    rules(config).configure(&mut store);
+    apply_rules(config).configure(&mut store);
     store.slow_apply = config.warning_apply_duration;
     store.recorder = recorder;
     if let Some(interval) = config.backend_batch_interval {
@@ -242,13 +247,13 @@ fn settings(
     store.compaction_batch_rows = config.compaction_batch_limit;
     store.compaction_pause = config.compaction_sleep_interval;
     store.on_fatal = Arc::new(move |error| {
-        report_end(&ended, Ended::Fatal(error.to_string()));
+        report_shutdown(&shutdown_reason, ShutdownReason::Fatal(error.to_string()));
     });
     store
 }
 
 /// Returns the settings that affect the outcome of applying an entry.
-pub(super) fn rules(config: &Config) -> ApplyRules {
+pub(super) fn apply_rules(config: &Config) -> ApplyRules {
     ApplyRules {
         max_learners: config.max_learners,
         min_lease_ttl_s: min_lease_ttl_s(config.election_ticks(), config.heartbeat_ms),
@@ -293,13 +298,13 @@ fn defragment(reader: &Reader, threshold: u64) {
         );
         return;
     }
-    let (ended, end) = mpsc::channel();
+    let (result_tx, result_rx) = mpsc::channel();
     reader.defragment(move |outcome| {
         // Sending cannot fail, because this function waits on the receiver below.
-        let _ = ended.send(outcome);
+        let _ = result_tx.send(outcome);
     });
     // A failure is harmless: the database just stays large.
-    if let Ok(Err(error)) = end.recv() {
+    if let Ok(Err(error)) = result_rx.recv() {
         tracing::warn!(%error, "failed to defragment the database");
     }
 }
@@ -308,9 +313,9 @@ fn defragment(reader: &Reader, threshold: u64) {
 mod tests {
     use super::*;
 
-    // Computed by Go's formula for the same flags.
+    // The expected values were computed with etcd's formula for the same flags.
     #[test]
-    fn the_shortest_lease_is_go_s_to_the_second() {
+    fn min_lease_ttl_matches_etcd() {
         for (election_ticks, heartbeat_ms, seconds) in [
             (10, 100, 2),
             (5, 1000, 7),

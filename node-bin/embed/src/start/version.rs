@@ -12,18 +12,18 @@ use transport_core::MemberId;
 
 /// Returns the configuration with its server version adjusted to match the cluster. `stored` is the cluster version in
 /// the database. A joining member has no stored version, so it queries the other members (`remotes`) instead.
-pub(super) async fn fitted(
+pub(super) async fn match_cluster_version(
     config: Arc<Config>,
     stored: Option<Version>,
     peers: &PeerClient,
     remotes: &[(MemberId, Vec<String>)],
 ) -> Arc<Config> {
-    let asked = remotes.iter().map(async |(id, urls)| {
+    let requests = remotes.iter().map(async |(id, urls)| {
         let versions = join::versions(peers, *id, urls, config.request_timeout()).await;
         versions?.cluster()
     });
-    let answers = FuturesUnordered::from_iter(asked);
-    let first = answers.filter_map(ready).next().await;
+    let responses = FuturesUnordered::from_iter(requests);
+    let first = responses.filter_map(ready).next().await;
     if first.max(stored) <= Some(config.server_version.to_minor()) {
         return config;
     }

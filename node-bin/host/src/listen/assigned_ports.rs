@@ -2,7 +2,7 @@
 
 use node_config::{Config, Url};
 
-use super::{ClientListener, Listeners, ListeningSocket, PeerListener, by_socket};
+use super::{ClientListener, Listeners, ListeningSocket, PeerListener, group_by_socket};
 
 /// A listen URL with port 0, and the port that its socket got.
 struct Assignment {
@@ -41,7 +41,7 @@ impl Listeners {
 }
 
 fn client_assignments(urls: &[Url], listeners: &[ClientListener]) -> Vec<Assignment> {
-    let sockets = by_socket(urls).zip(listeners);
+    let sockets = group_by_socket(urls).zip(listeners);
     assignments(
         sockets.flat_map(|(urls, listener)| urls.into_iter().map(|url| (url, &listener.socket))),
     )
@@ -75,11 +75,11 @@ fn replace(url: &Url, assignments: &[Assignment]) -> Option<Url> {
     if !url.has_port_zero() {
         return None;
     }
-    let same_url = assignments.iter().find(|it| it.url == *url);
+    let same_url = assignments.iter().find(|assignment| assignment.url == *url);
     let same_scheme = || {
         assignments
             .iter()
-            .find(|it| it.url.scheme() == url.scheme())
+            .find(|assignment| assignment.url.scheme() == url.scheme())
     };
     let port = same_url.or_else(same_scheme)?.port;
     let text = url.to_string();
@@ -124,22 +124,30 @@ mod tests {
         );
         assert_eq!(config.initial_cluster, format!("m=http://m.example:{peer}"));
 
-        let shared = listeners.clients.iter().find(|it| it.is_secure).unwrap();
+        let shared = listeners
+            .clients
+            .iter()
+            .find(|listener| listener.is_secure)
+            .unwrap();
         let shared = port(&shared.socket);
-        let plain = listeners.clients.iter().find(|it| !it.is_secure).unwrap();
+        let plain = listeners
+            .clients
+            .iter()
+            .find(|listener| !listener.is_secure)
+            .unwrap();
         let plain = port(&plain.socket);
-        let listening = [
+        let listen_urls = [
             format!("http://127.0.0.1:{shared}"),
             format!("http://localhost:{plain}"),
             format!("https://127.0.0.1:{shared}"),
         ];
-        assert_eq!(strings(&config.listen_client_urls), listening);
-        let advertised = [
+        assert_eq!(strings(&config.listen_client_urls), listen_urls);
+        let advertise_urls = [
             format!("http://localhost:{plain}"),
             "http://proxy.example:2379".to_owned(),
             format!("https://m.example:{shared}"),
         ];
-        assert_eq!(strings(&config.advertise_client_urls), advertised);
+        assert_eq!(strings(&config.advertise_client_urls), advertise_urls);
         let metrics = port(&listeners.metrics[0].socket);
         assert_eq!(
             strings(&config.listen_metrics_urls),

@@ -1,26 +1,41 @@
 //! Shims that keep the API of earlier releases working. The server does not call them.
 
+use crate::in_flight::Account;
+use crate::in_flight::Acquire;
+use crate::in_flight::Kind;
+use crate::in_flight::Permit;
+use crate::in_flight::ProposalPermit;
 use kvstore::{ApplyError, Reader};
 use node_member_error::Result;
 
+#[doc(hidden)]
+pub use crate::in_flight::Acquire as Taking;
+#[doc(hidden)]
+pub use crate::in_flight::CHUNK_BYTES as PIECE_BYTES;
+#[doc(hidden)]
+pub use crate::in_flight::Permit as Share;
+#[doc(hidden)]
+pub use crate::in_flight::ProposalPermit as ProposalTurn;
 use crate::{
     in_flight::Stall,
     offload::{DiskThreads, Offload},
 };
 
 impl Offload {
-    /// Like [`read`](Self::read), but a long read first awaits `turn`, and holds the resulting permit until it
+    /// Like [`read`](Self::read), but a long read first awaits `acquire_permit`, and holds the resulting permit until it
     /// finishes.
     ///
     /// # Errors
-    /// Returns any error from `turn` or [`read`](Self::read).
-    pub async fn read_in_turn<T: Send + 'static, Turn: Send>(
+    /// Returns any error from `acquire_permit` or [`read`](Self::read).
+    pub async fn read_in_turn<T: Send + 'static, Permit: Send>(
         &self,
         reader: &Reader,
-        turn: impl Future<Output = Result<Turn>> + Send + 'static,
+        acquire_permit: impl Future<Output = Result<Permit>> + Send + 'static,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
-        Ok(self.try_read_in_turn(reader, turn, read).await?)
+        Ok(self
+            .try_read_with_permit(reader, acquire_permit, read)
+            .await?)
     }
 }
 
@@ -44,5 +59,32 @@ impl Stall {
     #[deprecated = "requests and answers stall after the same time; use `Stall::default`"]
     pub fn of_request() -> Stall {
         Stall::default()
+    }
+}
+
+impl Account {
+    #[doc(hidden)]
+    pub async fn has_read_answers(&self) -> Result<()> {
+        self.wait_for_capacity().await
+    }
+
+    #[doc(hidden)]
+    pub async fn proposal_turn(&self, bytes: usize, is_urgent: bool) -> Result<ProposalPermit> {
+        self.acquire_proposal_permit(bytes, is_urgent).await
+    }
+
+    #[doc(hidden)]
+    pub fn refused(&self, kind: Kind) {
+        self.record_rejection(kind)
+    }
+
+    #[doc(hidden)]
+    pub fn take(&self, kind: Kind, bytes: usize) -> Acquire {
+        self.acquire(kind, bytes)
+    }
+
+    #[doc(hidden)]
+    pub fn try_take(&self, kind: Kind, bytes: usize) -> Option<Permit> {
+        self.try_acquire(kind, bytes)
     }
 }

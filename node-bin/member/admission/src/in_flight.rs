@@ -1,6 +1,6 @@
 //! Admission control and load shedding: a single budget for everything in flight between clients and this member.
 //!
-//! Each connection has an [`Account`], and its requests hold permits ([`Share`]) for several kinds of resource
+//! Each connection has an [`Account`], and its requests hold permits ([`Permit`]) for several kinds of resource
 //! ([`Kind`]). Four kinds represent memory. Each memory kind has a small reserve of its own, and may also use any free
 //! memory in the budget. The remaining kinds limit concurrent proposals and reads. A request that cannot get a permit
 //! waits in a fair queue, in which each connection's small requests form a separate flow.
@@ -33,20 +33,22 @@ use tokio::time::Instant;
 use transport_core::metrics::{Counter, SharedRecorder};
 
 use self::{
-    metrics::OnceAMinute,
+    metrics::LogRateLimiter,
     semaphore::{Limits, Semaphore},
     stall::BlocksOthers,
     window::Window,
 };
 pub use self::{
-    semaphore::{Share, Taking},
-    stall::{Stall, Transfer},
+    semaphore::{Acquire, Permit},
+    stall::{Stall, TransferProgress},
 };
+#[doc(hidden)]
+pub use crate::compat::{PIECE_BYTES, ProposalTurn, Share, Taking};
 
 /// Bytes of each kind of memory that an account may hold without being counted against the budget.
 pub const QUIET_BYTES: usize = 64 << 10;
 /// The default chunk size for large responses.
-pub const PIECE_BYTES: usize = 256 << 10;
+pub const CHUNK_BYTES: usize = 256 << 10;
 /// Maximum size of a request or response that counts as small. Small requests are not queued behind large ones.
 #[doc(hidden)]
 pub const SMALL_BYTES: usize = 16 << 10;
@@ -57,12 +59,12 @@ const PROPOSAL_BYTES: usize = 4 << 10;
 /// Total cost of the proposals that an account may have in flight without being counted against the budget. This allows
 /// for three small proposals, or one of 12 KiB.
 #[doc(hidden)]
-pub const QUIET_PROPOSAL_BYTES: usize = 16 << 10;
+pub const UNCOUNTED_PROPOSAL_BYTES: usize = 16 << 10;
 /// An account may hold at most this many times the memory that is still free. If there is only one account, it can
 /// therefore use eight ninths of the total.
 const FREE_FACTOR: usize = 8;
 /// The budget divided by this number is reserved for urgent requests, and the same amount for small responses.
-const HEADROOM_PARTS: usize = 32;
+const HEADROOM_DIVISOR: usize = 32;
 /// If a connection has more unsent bytes than this, its large responses are sent in smaller chunks. This reduces the
 /// delay for its small responses, which queue behind one chunk from each stream.
 const QUEUED_BYTES: usize = 4 << 20;
@@ -111,7 +113,7 @@ const KINDS: [Kind; 9] = [
 ];
 
 /// The kinds that share the memory budget. A proposal's memory is accounted to its request.
-const MEMORY: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answer];
+const MEMORY_KINDS: [Kind; 4] = [Kind::Arrived, Kind::Request, Kind::Whole, Kind::Answer];
 
 /// Admission control settings.
 #[derive(Clone, Copy, Debug)]
@@ -139,24 +141,24 @@ impl Default for InFlightOptions {
 
 impl InFlightOptions {
     fn limits(&self, kind: Kind) -> Limits {
-        let long = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
+        let long_timeout = self.patience.saturating_mul(LONG_TIMEOUT_FACTOR);
         let cores = node_host::threads::cores();
         let (limit, timeout) = match kind {
             // Requests are charged to `Arrived` while they wait for permits of the other kinds.
-            Kind::Arrived => (self.bytes / 4, long),
-            Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long),
+            Kind::Arrived => (self.bytes / 4, long_timeout),
+            Kind::Request | Kind::Whole | Kind::Answer => (self.bytes / 16, long_timeout),
             Kind::Proposal => (self.window().bytes(), self.patience),
             Kind::UrgentProposal => (window::BYTES_MIN, self.patience),
-            Kind::Scan => (cores.div_ceil(2) * PIECE_BYTES, long),
-            _ => (cores * PIECE_BYTES, long),
+            Kind::Scan => (cores.div_ceil(2) * CHUNK_BYTES, long_timeout),
+            _ => (cores * CHUNK_BYTES, long_timeout),
         };
         let step = match kind {
-            Kind::Proposal | Kind::UrgentProposal => QUIET_PROPOSAL_BYTES,
+            Kind::Proposal | Kind::UrgentProposal => UNCOUNTED_PROPOSAL_BYTES,
             _ => QUIET_BYTES,
         };
         Limits {
             limit,
-            shared: MEMORY.contains(&kind).then(|| self.most(kind)),
+            shared: MEMORY_KINDS.contains(&kind).then(|| self.max_bytes(kind)),
             step,
             timeout,
         }
@@ -164,7 +166,7 @@ impl InFlightOptions {
 
     /// Returns the upper limit for one kind of memory. Large requests are limited to a third of the budget. They have
     /// to queue for Raft anyway, so admitting more of them would only use up the memory that waiting requests need.
-    fn most(&self, kind: Kind) -> usize {
+    fn max_bytes(&self, kind: Kind) -> usize {
         self.bytes / if kind == Kind::Request { 3 } else { 1 }
     }
 
@@ -182,9 +184,9 @@ struct Budget {
     options: InFlightOptions,
     semaphores: [Semaphore; KINDS.len()],
     window: Mutex<Window>,
-    accounts: AtomicU64,
+    next_account_id: AtomicU64,
     stalls: Counter,
-    stall_logged: OnceAMinute,
+    stall_log_limiter: LogRateLimiter,
 }
 
 impl Budget {
@@ -194,17 +196,17 @@ impl Budget {
 
     /// The current limit for `kind`, across all accounts.
     fn limit(&self, kind: Kind) -> usize {
-        let own = self.semaphore(kind).limit();
-        if !MEMORY.contains(&kind) {
-            return own;
+        let reserve = self.semaphore(kind).limit();
+        if !MEMORY_KINDS.contains(&kind) {
+            return reserve;
         }
-        let others = MEMORY.iter().filter(|other| **other != kind);
+        let others = MEMORY_KINDS.iter().filter(|other| **other != kind);
         let others = others.map(|other| self.semaphore(*other));
-        let taken: usize = others
+        let used_by_others: usize = others
             .map(|semaphore| semaphore.used().max(semaphore.limit()))
             .sum();
-        let free = (self.options.bytes - 2 * self.headroom()).saturating_sub(taken);
-        own.max(free).min(self.options.most(kind))
+        let free = (self.options.bytes - 2 * self.headroom()).saturating_sub(used_by_others);
+        reserve.max(free).min(self.options.max_bytes(kind))
     }
 
     fn free(&self, kind: Kind) -> usize {
@@ -212,7 +214,7 @@ impl Budget {
     }
 
     fn headroom(&self) -> usize {
-        self.options.bytes / HEADROOM_PARTS
+        self.options.bytes / HEADROOM_DIVISOR
     }
 
     fn has_headroom(&self, kind: Kind) -> bool {
@@ -224,13 +226,13 @@ impl InFlight {
     /// Creates a budget and registers its metrics.
     pub fn new(options: InFlightOptions, recorder: &SharedRecorder) -> InFlight {
         let semaphore =
-            |kind| Semaphore::new(options.limits(kind), metrics::of_kind(recorder, kind));
+            |kind| Semaphore::new(options.limits(kind), metrics::register_kind(recorder, kind));
         InFlight(Arc::new(Budget {
-            stalls: metrics::register(recorder),
-            stall_logged: OnceAMinute::default(),
+            stalls: metrics::register_stalls(recorder),
+            stall_log_limiter: LogRateLimiter::default(),
             semaphores: KINDS.map(semaphore),
             window: Mutex::new(options.window()),
-            accounts: AtomicU64::new(0),
+            next_account_id: AtomicU64::new(0),
             options,
         }))
     }
@@ -239,11 +241,11 @@ impl InFlight {
     pub fn account(&self, remote: SocketAddr) -> Account {
         Account(Arc::new(AccountState {
             budget: Arc::clone(&self.0),
-            id: self.0.accounts.fetch_add(1, Relaxed),
+            id: self.0.next_account_id.fetch_add(1, Relaxed),
             remote,
             held: Default::default(),
             start_tags: Default::default(),
-            transfer: Transfer::default(),
+            progress: TransferProgress::default(),
             holders: Mutex::default(),
         }))
     }
@@ -280,7 +282,7 @@ struct AccountState {
     /// The fair-queuing start tags that this account uses when it next joins each kind's queue: one for small requests
     /// and one for large requests.
     start_tags: [[AtomicU64; 2]; KINDS.len()],
-    transfer: Transfer,
+    progress: TransferProgress,
     /// See [`Account::add_holder`].
     holders: Mutex<Vec<Weak<BlocksOthers>>>,
 }
@@ -294,22 +296,20 @@ impl Account {
 
     /// Acquires a permit, waiting if necessary. Dropping the future removes the request from the queue. Fails with
     /// `TooManyRequests` if the queue makes no progress for too long.
-    #[doc(alias = "acquire")]
-    pub fn take(&self, kind: Kind, bytes: usize) -> Taking {
-        Taking::new(self, kind, bytes)
+    pub fn acquire(&self, kind: Kind, bytes: usize) -> Acquire {
+        Acquire::new(self, kind, bytes)
     }
 
     /// Acquires a permit if one is available immediately.
-    #[doc(alias = "try_acquire")]
-    pub fn try_take(&self, kind: Kind, bytes: usize) -> Option<Share> {
-        self.semaphore(kind).try_take(self, kind, bytes)
+    pub fn try_acquire(&self, kind: Kind, bytes: usize) -> Option<Permit> {
+        self.semaphore(kind).try_acquire(self, kind, bytes)
     }
 
     /// Accounts for bytes that are already in memory, even if this exceeds the limit. Other requests then wait longer.
-    pub fn charge(&self, kind: Kind, bytes: usize) -> Share {
-        let mut share = Share::counted(self, kind, 0);
-        share.resize(bytes);
-        share
+    pub fn charge(&self, kind: Kind, bytes: usize) -> Permit {
+        let mut permit = Permit::counted(self, kind, 0);
+        permit.resize(bytes);
+        permit
     }
 
     /// Whether the account's usage of `kind` is small enough not to be counted against the budget.
@@ -319,9 +319,9 @@ impl Account {
 
     /// Whether the account would immediately be granted a permit of any size.
     #[doc(hidden)]
-    pub fn has_room(&self, kind: Kind) -> bool {
+    pub fn has_capacity(&self, kind: Kind) -> bool {
         let free = self.0.budget.free(kind);
-        match MEMORY.contains(&kind) {
+        match MEMORY_KINDS.contains(&kind) {
             true => self.held(kind).load(Relaxed) / FREE_FACTOR < free,
             false => free > 0,
         }
@@ -329,7 +329,7 @@ impl Account {
 
     /// Whether the account has used up its free allowance of `kind`, and the budget has no room to grant it more.
     pub fn is_full(&self, kind: Kind) -> bool {
-        !self.is_quiet(kind) && !self.has_room(kind)
+        !self.is_quiet(kind) && !self.has_capacity(kind)
     }
 
     /// Whether more than a quarter of the budget is in use, in which case smaller buffers are used.
@@ -346,23 +346,26 @@ impl Account {
     }
 
     fn memory_used(&self) -> usize {
-        MEMORY.iter().map(|kind| self.semaphore(*kind).used()).sum()
+        MEMORY_KINDS
+            .iter()
+            .map(|kind| self.semaphore(*kind).used())
+            .sum()
     }
 
     /// The size of the next chunk of a large response. This is how much memory a stream holds if its client stops
     /// reading.
     #[doc(hidden)]
-    pub fn piece_bytes(&self) -> usize {
+    pub fn chunk_bytes(&self) -> usize {
         match self.held(Kind::Answer).load(Relaxed) > QUEUED_BYTES || self.is_under_pressure() {
             true => 2 * SMALL_BYTES,
-            false => PIECE_BYTES,
+            false => CHUNK_BYTES,
         }
     }
 
     /// The connection's progress counters.
     #[doc(hidden)]
-    pub fn transfer(&self) -> &Transfer {
-        &self.0.transfer
+    pub fn progress(&self) -> &TransferProgress {
+        &self.0.progress
     }
 
     /// Whether a newly arrived request may be queued rather than shed. Requests from the connections that hold the most
@@ -373,26 +376,25 @@ impl Account {
 
     /// Whether the account may be sent a small response, or a response to a write, without a permit.
     #[doc(hidden)]
-    pub fn may_answer(&self) -> bool {
+    pub fn may_respond(&self) -> bool {
         self.is_quiet(Kind::Answer) || self.0.budget.has_headroom(Kind::Answer)
     }
 
-    /// Waits until there is room for a response, unless [`may_answer`](Self::may_answer) is true. Call this before
+    /// Waits until there is room for a response, unless [`may_respond`](Self::may_respond) is true. Call this before
     /// starting work whose response cannot be delayed.
     ///
     /// # Errors
     /// Returns `TooManyRequests` if the queue makes no progress for too long.
-    #[doc(alias = "wait_for_room")]
-    pub async fn has_read_answers(&self) -> Result<()> {
-        match self.may_answer() {
+    pub async fn wait_for_capacity(&self) -> Result<()> {
+        match self.may_respond() {
             true => Ok(()),
-            false => Taking::of_room(self, Kind::Answer).await.map(drop),
+            false => Acquire::for_capacity(self, Kind::Answer).await.map(drop),
         }
     }
 
     /// Records a request that was rejected immediately, because there was no room to queue it.
-    pub fn refused(&self, kind: Kind) {
-        self.semaphore(kind).refused(self, Duration::ZERO);
+    pub fn record_rejection(&self, kind: Kind) {
+        self.semaphore(kind).record_rejection(self, Duration::ZERO);
     }
 
     /// Waits until a proposal of `bytes` may be submitted to Raft. Hold the returned permit until the proposal
@@ -400,7 +402,11 @@ impl Account {
     ///
     /// # Errors
     /// Returns `TooManyRequests` if Raft makes no progress for too long.
-    pub async fn proposal_turn(&self, bytes: usize, is_urgent: bool) -> Result<ProposalTurn> {
+    pub async fn acquire_proposal_permit(
+        &self,
+        bytes: usize,
+        is_urgent: bool,
+    ) -> Result<ProposalPermit> {
         let kind = if is_urgent {
             Kind::UrgentProposal
         } else {
@@ -408,18 +414,18 @@ impl Account {
         };
         loop {
             let is_alone = self.semaphore(kind).used() == 0;
-            let share = self.take(kind, bytes + PROPOSAL_BYTES).await?;
+            let permit = self.acquire(kind, bytes + PROPOSAL_BYTES).await?;
             // Check for room for the response while holding the permit. Write responses can then exceed the budget by
             // no more than the responses to one full proposal window.
-            if is_urgent || self.may_answer() {
-                return Ok(ProposalTurn {
-                    begun: (!self.is_quiet(kind)).then(Instant::now),
+            if is_urgent || self.may_respond() {
+                return Ok(ProposalPermit {
+                    admitted_at: (!self.is_quiet(kind)).then(Instant::now),
                     is_alone,
-                    share,
+                    permit,
                 });
             }
-            drop(share);
-            self.has_read_answers().await?;
+            drop(permit);
+            self.wait_for_capacity().await?;
         }
     }
 
@@ -433,38 +439,37 @@ impl Account {
 }
 
 /// A permit for one in-flight Raft proposal.
-#[doc(alias = "ProposalPermit")]
-pub struct ProposalTurn {
-    share: Share,
+pub struct ProposalPermit {
+    permit: Permit,
     /// When the proposal was admitted, or `None` if it is not counted against the budget.
-    begun: Option<Instant>,
+    admitted_at: Option<Instant>,
     /// Whether no other counted proposal was in flight when this one was admitted.
     is_alone: bool,
 }
 
-impl ProposalTurn {
+impl ProposalPermit {
     /// Whether the proposal fits within its client's free allowance. Such a proposal is not counted against the budget,
     /// and so does not make others wait.
     pub fn is_quiet(&self) -> bool {
-        self.begun.is_none()
+        self.admitted_at.is_none()
     }
 
     /// Releases the permit once the proposal is applied. The proposal's latency is used to adjust the window size.
     pub fn applied(self) {
-        let (Some(begun), Kind::Proposal) = (self.begun, self.share.kind) else {
+        let (Some(admitted_at), Kind::Proposal) = (self.admitted_at, self.permit.kind) else {
             return;
         };
-        let account = &self.share.account;
+        let account = &self.permit.account;
         // Skip this latency sample if another thread is currently recording one.
         let Some(mut window) = account.0.budget.window.try_lock() else {
             return;
         };
         let semaphore = account.semaphore(Kind::Proposal);
-        window.applied(window::Sample {
-            bytes: self.share.bytes(),
-            took: begun.elapsed(),
+        window.record_sample(window::Sample {
+            bytes: self.permit.bytes(),
+            latency: admitted_at.elapsed(),
             was_alone: self.is_alone,
-            others_wait: semaphore.has_waiters(),
+            has_waiters: semaphore.has_waiters(),
         });
         semaphore.set_limit(window.bytes());
     }

@@ -18,9 +18,9 @@ use std::{
     time::Duration,
 };
 
-use kvstore::{ApplyError, Pace, Reader};
-use node_member_error::{CallError, MemberError, Result};
-use raft_node::Trouble;
+use kvstore::{ApplyError, Cancellation, Reader};
+use node_member_error::{MemberError, RequestError, Result};
+use raft_node::Fault;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -39,7 +39,7 @@ const DISK_THREADS_PER_CORE: usize = 3;
 /// Blocking threads for delivering new and historical watch events. These may also wait for the disk.
 const WATCH_THREADS: usize = 2;
 /// Timeout for obtaining a thread that may read from the disk.
-const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
+const DISK_THREAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes that a read may scan before it counts as long; about 1 ms of work.
 const SHORT_READ_BYTES: usize = 1 << 20;
 
@@ -75,7 +75,7 @@ impl Offload {
             .max_blocking_threads(cores)
             .on_thread_start(node_host::threads::lower_priority)
             .build()?;
-        Ok(Offload::on(
+        Ok(Offload::with_handles(
             runtime.handle().clone(),
             bulk.handle().clone(),
             vec![runtime, bulk],
@@ -86,10 +86,10 @@ impl Offload {
     /// because tokio's paused clock only waits for the threads of its own runtime.
     #[doc(hidden)]
     pub fn on_current_runtime() -> Offload {
-        Offload::on(Handle::current(), Handle::current(), Vec::new())
+        Offload::with_handles(Handle::current(), Handle::current(), Vec::new())
     }
 
-    fn on(handle: Handle, bulk: Handle, runtimes: Vec<Runtime>) -> Offload {
+    fn with_handles(handle: Handle, bulk: Handle, runtimes: Vec<Runtime>) -> Offload {
         let cores = node_host::threads::cores();
         Offload {
             converters: Converters::new(handle.clone(), cores.div_ceil(2)),
@@ -114,9 +114,9 @@ impl Offload {
     /// Returns `Other` if the future panicked, and `Stopped` if the runtime has shut down.
     pub async fn serve<T: Send + 'static>(
         &self,
-        call: impl Future<Output = T> + Send + 'static,
+        future: impl Future<Output = T> + Send + 'static,
     ) -> Result<T> {
-        joined(self.disk.runtime.spawn(call)).await
+        joined(self.disk.runtime.spawn(future)).await
     }
 
     /// Runs a blocking computation. Use [`disk`](Self::disk) for one that reads the database.
@@ -158,36 +158,36 @@ impl Offload {
         reader: &Reader,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
     ) -> Result<T> {
-        let read = self.try_read_in_turn(reader, async { Ok(()) }, read);
+        let read = self.try_read_with_permit(reader, async { Ok(()) }, read);
         Ok(read.await?)
     }
 
-    /// Like [`read`](Self::read), but a long read first awaits `turn`, and holds the resulting permit until it
+    /// Like [`read`](Self::read), but a long read first awaits `acquire_permit`, and holds the resulting permit until it
     /// finishes.
     ///
     /// # Errors
-    /// Returns any error from `turn` or [`read`](Self::read).
+    /// Returns any error from `acquire_permit` or [`read`](Self::read).
     #[doc(hidden)]
-    pub async fn try_read_in_turn<T: Send + 'static, Turn: Send>(
+    pub async fn try_read_with_permit<T: Send + 'static, Permit: Send>(
         &self,
         reader: &Reader,
-        turn: impl Future<Output = Result<Turn>> + Send + 'static,
+        acquire_permit: impl Future<Output = Result<Permit>> + Send + 'static,
         read: impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static,
-    ) -> Result<T, CallError> {
+    ) -> Result<T, RequestError> {
         let read = Arc::new(read);
         let short = self
             .disk
             .read_within(SHORT_READ_BYTES, reader, Arc::clone(&read));
         match short.await {
-            Err(CallError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
+            Err(RequestError::Member(MemberError::Apply(ApplyError::Interrupted))) => {}
             outcome => return outcome,
         }
         let disk = self.disk.clone();
         let reader = reader.clone();
-        let places = Arc::clone(&self.long_reads);
+        let permits = Arc::clone(&self.long_reads);
         let long = self.serve(async move {
-            let _turn = turn.await?;
-            let _place = places.acquire().await.map_err(|_| MemberError::Stopped)?;
+            let _permit = acquire_permit.await?;
+            let _long_read_permit = permits.acquire().await.map_err(|_| MemberError::Stopped)?;
             disk.read_within(usize::MAX, &reader, read).await
         });
         long.await?
@@ -215,7 +215,7 @@ impl DiskThreads {
     pub async fn try_run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, CallError> {
+    ) -> Result<T, RequestError> {
         let pool = self.pool.clone();
         let permits = Arc::clone(&self.permits);
         // The thread owns the permit, because it may stay blocked after the request is cancelled.
@@ -229,10 +229,10 @@ impl DiskThreads {
             return Ok(start(permit).await?);
         }
         let waiting = self.runtime.spawn(async move {
-            let permit = timeout(DISK_WAIT_MAX, permits.acquire_owned());
+            let permit = timeout(DISK_THREAD_TIMEOUT, permits.acquire_owned());
             let permit = permit
                 .await
-                .map_err(|_| CallError::Unwell(Trouble::DiskStalled))?;
+                .map_err(|_| RequestError::Unhealthy(Fault::DiskStalled))?;
             Ok(start(permit.map_err(|_| MemberError::Stopped)?).await?)
         });
         joined(waiting).await?
@@ -244,16 +244,16 @@ impl DiskThreads {
         bytes_max: usize,
         reader: &Reader,
         read: Arc<impl Fn(&Reader) -> Result<T, ApplyError> + Send + Sync + 'static>,
-    ) -> Result<T, CallError> {
-        let caller = Arc::new(());
-        let waits = Arc::downgrade(&caller);
-        let seen = AtomicUsize::new(0);
-        let reader = reader.paced(Pace::new(move |bytes| {
-            let seen = seen.fetch_add(bytes, Relaxed).saturating_add(bytes);
-            waits.strong_count() > 0 && seen <= bytes_max
+    ) -> Result<T, RequestError> {
+        let alive = Arc::new(());
+        let weak_alive = Arc::downgrade(&alive);
+        let scanned = AtomicUsize::new(0);
+        let reader = reader.with_cancellation(Cancellation::new(move |bytes| {
+            let scanned = scanned.fetch_add(bytes, Relaxed).saturating_add(bytes);
+            weak_alive.strong_count() > 0 && scanned <= bytes_max
         }));
         let outcome = self.try_run(move || read(&reader)).await?;
-        drop(caller);
+        drop(alive);
         Ok(outcome?)
     }
 }
@@ -329,26 +329,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cancelled_read_ends_at_once() {
+    async fn a_cancelled_read_stops_immediately() {
         let offload = Offload::start().unwrap();
         let (store, range) = store(1000);
-        let (begun, has_begun) = mpsc::channel();
-        let (ended, has_ended) = mpsc::channel();
+        let (started_tx, started_rx) = mpsc::channel();
+        let (finished_tx, finished_rx) = mpsc::channel();
         let reader = store.reader();
         let reading = offload.read(&reader, move |reader| {
-            begun.send(()).unwrap();
+            started_tx.send(()).unwrap();
             let outcome = loop {
                 if let Err(error) = reader.range(&range) {
                     break error;
                 }
             };
-            ended.send(outcome.clone()).unwrap();
+            finished_tx.send(outcome.clone()).unwrap();
             Err::<(), _>(outcome)
         });
         // The read runs twice: the first run is stopped because it is long.
         let second_run = async {
             for _ in 0..2 {
-                while has_begun.try_recv().is_err() {
+                while started_rx.try_recv().is_err() {
                     tokio::task::yield_now().await;
                 }
             }
@@ -358,46 +358,46 @@ mod tests {
             () = second_run => {}
         }
         for _ in 0..2 {
-            let ended = has_ended.recv_timeout(DEADLINE);
-            assert_eq!(ended, Ok(ApplyError::Interrupted));
+            let result = finished_rx.recv_timeout(DEADLINE);
+            assert_eq!(result, Ok(ApplyError::Interrupted));
         }
     }
 
     #[tokio::test]
     async fn concurrent_long_reads_are_limited_and_do_not_delay_short_ones() {
         let offload = Offload::start().unwrap();
-        let places = offload.long_reads.available_permits();
+        let permits = offload.long_reads.available_permits();
         let (large, large_range) = store(2 * SHORT_READ_BYTES);
         let (small, small_range) = store(1000);
-        let (running, runs) = mpsc::channel();
-        let (release, released) = mpsc::channel::<()>();
-        let released = Arc::new(parking_lot::Mutex::new(released));
+        let (running_tx, running_rx) = mpsc::channel();
+        let (release_tx, release_rx) = mpsc::channel::<()>();
+        let release_rx = Arc::new(parking_lot::Mutex::new(release_rx));
         let reader = large.reader();
         let long = || {
-            let running = running.clone();
-            let released = Arc::clone(&released);
+            let running_tx = running_tx.clone();
+            let release_rx = Arc::clone(&release_rx);
             let range = large_range.clone();
             offload.read(&reader, move |reader| {
-                let found = reader.range(&range)?;
-                running.send(()).unwrap();
+                let response = reader.range(&range)?;
+                running_tx.send(()).unwrap();
                 // Returns when the channel is closed.
-                let _ = released.lock().recv();
-                Ok(found.count)
+                let _ = release_rx.lock().recv();
+                Ok(response.count)
             })
         };
-        let all = join_all((0..places + 2).map(|_| long()));
+        let long_reads = join_all((0..permits + 2).map(|_| long()));
         let short = async {
-            while runs.try_recv().is_err() {
+            while running_rx.try_recv().is_err() {
                 tokio::task::yield_now().await;
             }
             let reader = small.reader();
             let read = offload.read(&reader, move |reader| reader.range(&small_range));
-            let found = tokio::time::timeout(DEADLINE, read).await.unwrap();
-            assert_eq!(found.unwrap().count, 4);
-            assert!(runs.try_iter().count() < places);
-            drop(release);
+            let response = tokio::time::timeout(DEADLINE, read).await.unwrap();
+            assert_eq!(response.unwrap().count, 4);
+            assert!(running_rx.try_iter().count() < permits);
+            drop(release_tx);
         };
-        let (counts, ()) = tokio::join!(all, short);
+        let (counts, ()) = tokio::join!(long_reads, short);
         assert!(counts.iter().all(|count| *count == Ok(4)));
     }
 
@@ -406,49 +406,49 @@ mod tests {
         let offload = Offload::start().unwrap();
         let threads = offload.disk.permits.available_permits();
         let disk = Arc::new(parking_lot::RwLock::new(()));
-        let begun = Arc::new(AtomicUsize::new(0));
-        let (release, released) = mpsc::channel::<()>();
-        let (locked, is_locked) = mpsc::channel();
-        let hanging = Arc::clone(&disk);
+        let started = Arc::new(AtomicUsize::new(0));
+        let (release_tx, release_rx) = mpsc::channel::<()>();
+        let (locked_tx, locked_rx) = mpsc::channel();
+        let hung_disk = Arc::clone(&disk);
         let fault = thread::spawn(move || {
-            let _hangs = hanging.write();
-            locked.send(()).unwrap();
+            let _guard = hung_disk.write();
+            locked_tx.send(()).unwrap();
             // Returns when the channel is closed.
-            let _ = released.recv();
+            let _ = release_rx.recv();
         });
-        is_locked.recv().unwrap();
-        // Each caller gives up, as clients with a deadline do.
-        for caller in 1..=10 * threads {
+        locked_rx.recv().unwrap();
+        // Each request is cancelled, as happens when a client's deadline expires.
+        for client in 1..=10 * threads {
             let disk = Arc::clone(&disk);
-            let count = Arc::clone(&begun);
+            let count = Arc::clone(&started);
             let read = offload.disk().try_run(move || {
                 count.fetch_add(1, Relaxed);
                 drop(disk.read());
             });
-            let has_begun = async {
-                while begun.load(Relaxed) < caller.min(threads) {
+            let wait_for_start = async {
+                while started.load(Relaxed) < client.min(threads) {
                     tokio::task::yield_now().await;
                 }
             };
             tokio::select! {
                 biased;
                 _ = read => panic!("the disk hangs"),
-                () = has_begun => {}
+                () = wait_for_start => {}
             }
         }
         assert_eq!(timeout(DEADLINE, offload.compute(|| 7)).await, Ok(Ok(7)));
-        // The tasks of the callers that gave up end in the background.
+        // The tasks of the cancelled requests finish in the background.
         while offload.disk.runtime.metrics().num_alive_tasks() > 0 {
             tokio::task::yield_now().await;
         }
-        drop(release);
+        drop(release_tx);
         fault.join().unwrap();
         assert_eq!(offload.disk().try_run(|| 7).await, Ok(7));
-        assert_eq!(begun.load(Relaxed), threads);
+        assert_eq!(started.load(Relaxed), threads);
     }
 
     #[tokio::test]
-    async fn reads_that_are_not_polled_keep_no_permit() {
+    async fn reads_that_are_not_polled_hold_no_permit() {
         let offload = Offload::start().unwrap();
         let (store, range) = store(2 * SHORT_READ_BYTES);
         let reader = store.reader();
@@ -456,20 +456,24 @@ mod tests {
             let range = range.clone();
             Box::pin(offload.read(&reader, move |reader| Ok(reader.range(&range)?.count)))
         };
-        let pause = Duration::from_millis(50);
-        let places = offload.long_reads.available_permits();
-        let taken = offload.long_reads.acquire_many(places as u32).await;
-        let mut paused_long: Vec<_> = (0..places).map(|_| long()).collect();
-        assert!(timeout(pause, join_all(&mut paused_long)).await.is_err());
+        let poll_time = Duration::from_millis(50);
+        let permits = offload.long_reads.available_permits();
+        let held_permits = offload.long_reads.acquire_many(permits as u32).await;
+        let mut paused_long: Vec<_> = (0..permits).map(|_| long()).collect();
+        assert!(
+            timeout(poll_time, join_all(&mut paused_long))
+                .await
+                .is_err()
+        );
         let threads = offload.disk.permits.available_permits();
-        let taken = (
-            taken,
+        let held_permits = (
+            held_permits,
             offload.disk.permits.acquire_many(threads as u32).await,
         );
         let short = |_| Box::pin(offload.disk().try_run(|| ()));
         let mut paused_short: Vec<_> = (0..threads).map(short).collect();
-        let _ = timeout(pause, join_all(&mut paused_short)).await;
-        drop(taken);
+        let _ = timeout(poll_time, join_all(&mut paused_short)).await;
+        drop(held_permits);
         assert_eq!(timeout(DEADLINE, long()).await, Ok(Ok(4)));
     }
 
@@ -483,12 +487,12 @@ mod tests {
         };
         let offload = Offload::start().unwrap();
         let normal = niceness();
-        let both = |_| async {
+        let measure_both = |_| async {
             let bulk = offload.bulk().try_run(niceness).await.unwrap();
             (bulk, offload.disk().try_run(niceness).await.unwrap())
         };
         assert_eq!(
-            join_all((0..50).map(both)).await,
+            join_all((0..50).map(measure_both)).await,
             [((normal + 5).min(19), normal); 50]
         );
     }
@@ -499,8 +503,8 @@ mod tests {
         let failed = offload.compute(|| panic!("on purpose")).await;
         let text = "etcdserver: the request handler panicked".into();
         assert_eq!(failed, Err::<(), _>(MemberError::Other(text)));
-        let here = thread::current().id();
-        let there = offload.serve(async { thread::current().id() }).await;
-        assert_ne!(there, Ok(here));
+        let test_thread = thread::current().id();
+        let offload_thread = offload.serve(async { thread::current().id() }).await;
+        assert_ne!(offload_thread, Ok(test_thread));
     }
 }

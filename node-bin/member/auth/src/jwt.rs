@@ -25,7 +25,7 @@ use self::keys::{Keys, SigningMethod};
 const OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 /// The token TTL if the `ttl` option is not set.
-const TTL_DEFAULT: Duration = Duration::from_secs(300);
+const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
@@ -66,8 +66,8 @@ impl JwtTokens {
     /// Returns a one-line message if an option or a key file is invalid.
     pub fn from_options(options: &[(String, String)]) -> Result<JwtTokens, String> {
         let option = |name| {
-            let given = options.iter().find(|(given, _)| given == name);
-            given
+            let candidate = options.iter().find(|(candidate, _)| candidate == name);
+            candidate
                 .map(|(_, value)| &value[..])
                 .filter(|value| !value.is_empty())
         };
@@ -76,7 +76,7 @@ impl JwtTokens {
         if !unknown.is_empty() {
             tracing::warn!(keys = ?unknown, "unknown JWT options");
         }
-        let file = |name| {
+        let read_key_file = |name| {
             let read =
                 |path: &str| fs::read(path).map_err(|error| format!("{name} {path}: {error}"));
             // An empty file is treated as missing: with an empty secret, anyone could sign tokens.
@@ -85,10 +85,10 @@ impl JwtTokens {
         };
         let ttl = match option("ttl") {
             Some(text) => duration::parse(text).ok_or(format!("invalid ttl {text:?}"))?,
-            None => TTL_DEFAULT,
+            None => DEFAULT_TTL,
         };
-        let private = file("priv-key")?;
-        let public = file("pub-key")?;
+        let private = read_key_file("priv-key")?;
+        let public = read_key_file("pub-key")?;
         let name = option("sign-method").ok_or("sign-method is missing")?;
         let method =
             SigningMethod::find(name).ok_or(format!("sign-method {name:?} is not supported"))?;
@@ -111,12 +111,12 @@ impl JwtTokens {
         // The fields are in alphabetical order, as in etcd's tokens.
         let header = json!({"alg": self.method, "typ": "JWT"});
         let claims = json!({
-            "exp": seconds(now + self.ttl) as u64,
+            "exp": unix_seconds(now + self.ttl) as u64,
             "revision": claims.revision,
             "username": claims.username,
         });
-        let part = |json: Value| BASE64.encode(json.to_string());
-        let message = format!("{}.{}", part(header), part(claims));
+        let encode_segment = |json: Value| BASE64.encode(json.to_string());
+        let message = format!("{}.{}", encode_segment(header), encode_segment(claims));
         let signature = BASE64.encode(self.keys.sign(message.as_bytes())?);
         Some(format!("{message}.{signature}"))
     }
@@ -126,16 +126,16 @@ impl JwtTokens {
         let token = std::str::from_utf8(token).ok()?;
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
-        let header: JwtHeader = object(header)?;
+        let header: JwtHeader = decode_segment(header)?;
         let signature = BASE64.decode(signature).ok()?;
         if header.alg != self.method || !self.keys.verify(message.as_bytes(), &signature) {
             return None;
         }
-        let claims: StoredClaims = object(claims)?;
-        let now = seconds(now);
-        let begun = claims.nbf.is_none_or(|begins| begins <= now);
-        let ended = claims.exp.is_some_and(|ends| ends <= now);
-        (begun && !ended).then_some(Claims {
+        let claims: StoredClaims = decode_segment(claims)?;
+        let now = unix_seconds(now);
+        let is_active = claims.nbf.is_none_or(|not_before| not_before <= now);
+        let is_expired = claims.exp.is_some_and(|expires_at| expires_at <= now);
+        (is_active && !is_expired).then_some(Claims {
             username: claims.username,
             revision: claims.revision as u64,
         })
@@ -143,13 +143,13 @@ impl JwtTokens {
 }
 
 /// Decodes one segment of a token. It must be a JSON object: serde would also accept an array, which etcd rejects.
-fn object<T: DeserializeOwned>(part: &str) -> Option<T> {
-    let json = BASE64.decode(part).ok()?;
+fn decode_segment<T: DeserializeOwned>(segment: &str) -> Option<T> {
+    let json = BASE64.decode(segment).ok()?;
     json.trim_ascii_start().strip_prefix(b"{")?;
     serde_json::from_slice(&json).ok()
 }
 
-fn seconds(time: SystemTime) -> f64 {
+fn unix_seconds(time: SystemTime) -> f64 {
     time.duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs_f64()

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod compat;
 pub mod jwt;
 pub mod passwords;
 pub mod simple;
@@ -18,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kvstore::Duty;
+use kvstore::SideEffect;
 use node_config::AuthToken;
 
 use self::{jwt::JwtTokens, passwords::Passwords, simple::SimpleTokens};
@@ -61,23 +62,23 @@ impl Tokens {
 
     /// Adds or revokes tokens after an entry is applied. `duty` is the follow-up action that the store requested for
     /// the entry, and is ignored if it does not concern tokens.
-    pub fn apply(&self, duty: &Duty) {
+    pub fn apply(&self, duty: &SideEffect) {
         let Tokens::Simple(tokens) = self else {
             return;
         };
         match duty {
-            Duty::RememberToken { token, username } => {
+            SideEffect::RememberToken { token, username } => {
                 tokens.add(token.clone(), username.clone(), Instant::now());
             }
-            Duty::ForgetTokens(Some(username)) => tokens.revoke(username),
-            Duty::ForgetTokens(None) => tokens.revoke_all(),
+            SideEffect::ForgetTokens(Some(username)) => tokens.revoke(username),
+            SideEffect::ForgetTokens(None) => tokens.revoke_all(),
             _ => {}
         }
     }
 
     /// Revokes all tokens. This is needed after installing a snapshot, because the log entries that the snapshot
     /// replaces may have revoked some tokens.
-    pub fn forget_all(&self) {
-        self.apply(&Duty::ForgetTokens(None));
+    pub fn revoke_all(&self) {
+        self.apply(&SideEffect::ForgetTokens(None));
     }
 }

@@ -19,7 +19,7 @@ const WAITING_MAX: usize = 1000;
 pub struct Passwords {
     cost: u32,
     timeout: Duration,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
 }
 
@@ -31,7 +31,7 @@ impl Passwords {
         Passwords {
             cost,
             timeout,
-            places: Arc::new(Semaphore::new((cores / 2).max(1))),
+            permits: Arc::new(Semaphore::new((cores / 2).max(1))),
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),
         }
     }
@@ -61,15 +61,15 @@ impl Passwords {
     ) -> Result<T> {
         let waiting = self.waiting.try_acquire();
         let waiting = waiting.map_err(|_| MemberError::TooManyRequests)?;
-        let place = Arc::clone(&self.places).acquire_owned();
-        let place = tokio::time::timeout(self.timeout, place).await;
-        let place = place.map_err(|_| MemberError::TooManyRequests)?;
+        let permit = Arc::clone(&self.permits).acquire_owned();
+        let permit = tokio::time::timeout(self.timeout, permit).await;
+        let permit = permit.map_err(|_| MemberError::TooManyRequests)?;
         drop(waiting);
-        let holding = move || {
-            let _place = place;
+        let work_with_permit = move || {
+            let _permit = permit;
             work()
         };
-        offload.compute(holding).await
+        offload.compute(work_with_permit).await
     }
 }
 
@@ -120,11 +120,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_number_of_waiting_callers_and_their_time_are_limited() {
+    async fn queue_length_and_wait_time_are_limited() {
         let offload = Arc::new(Offload::start().unwrap());
         let passwords = Arc::new(passwords());
-        let places = passwords.places.available_permits();
-        let all = passwords.places.acquire_many(places as u32).await.unwrap();
+        let permits = passwords.permits.available_permits();
+        let all_permits = passwords
+            .permits
+            .acquire_many(permits as u32)
+            .await
+            .unwrap();
         let wait = |_| {
             let offload = Arc::clone(&offload);
             let passwords = Arc::clone(&passwords);
@@ -134,12 +138,12 @@ mod tests {
         while passwords.waiting.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
-        let refused = Err(MemberError::TooManyRequests);
-        assert_eq!(passwords.hash(&offload, "x".into()).await, refused);
-        for waits in waiting {
-            assert_eq!(waits.await.unwrap(), refused);
+        let rejection = Err(MemberError::TooManyRequests);
+        assert_eq!(passwords.hash(&offload, "x".into()).await, rejection);
+        for waiter in waiting {
+            assert_eq!(waiter.await.unwrap(), rejection);
         }
-        drop(all);
+        drop(all_permits);
         assert!(passwords.hash(&offload, "x".into()).await.is_ok());
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::RwLock;
 use rand::{Rng, distr::Alphabetic};
 
 /// The token TTL if `--auth-token-ttl` is 0.
-const TTL_DEFAULT: Duration = Duration::from_secs(300);
+const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
 /// Number of random letters before the dot.
 const PREFIX_LETTERS: usize = 16;
@@ -29,7 +29,7 @@ const SWEEP_MIN: usize = 1024;
 
 /// The tokens that this member accepts.
 pub struct SimpleTokens {
-    begun: Instant,
+    created_at: Instant,
     ttl: Duration,
     tokens_max: usize,
     tokens: RwLock<TokenTable>,
@@ -37,23 +37,23 @@ pub struct SimpleTokens {
 
 #[derive(Default)]
 struct TokenTable {
-    by_text: HashMap<Bytes, Token>,
+    by_token: HashMap<Bytes, Token>,
     /// Number of tokens that remained after the last sweep.
-    left: usize,
+    len_after_sweep: usize,
 }
 
 struct Token {
     user: Bytes,
-    /// The expiry time, in milliseconds since `begun`.
-    ends_ms: AtomicU64,
+    /// The expiry time, in milliseconds since `created_at`.
+    expires_at_ms: AtomicU64,
 }
 
 impl SimpleTokens {
     /// Creates an empty token store. `ttl` is `--auth-token-ttl`.
     pub fn new(ttl: Duration, now: Instant) -> SimpleTokens {
         SimpleTokens {
-            begun: now,
-            ttl: if ttl.is_zero() { TTL_DEFAULT } else { ttl },
+            created_at: now,
+            ttl: if ttl.is_zero() { DEFAULT_TTL } else { ttl },
             tokens_max: TOKENS_MAX,
             tokens: RwLock::default(),
         }
@@ -67,32 +67,38 @@ impl SimpleTokens {
 
     /// Stores a token.
     pub fn add(&self, text: Bytes, user: Bytes, now: Instant) {
-        let ends_ms = AtomicU64::new(self.end(now));
+        let expires_at_ms = AtomicU64::new(self.expiry_ms(now));
         let mut tokens = self.tokens.write();
-        if tokens.by_text.len() >= SWEEP_MIN.max(2 * tokens.left) {
-            tokens.sweep(self.since(now));
+        if tokens.by_token.len() >= SWEEP_MIN.max(2 * tokens.len_after_sweep) {
+            tokens.sweep(self.elapsed_ms(now));
         }
-        if tokens.by_text.len() >= self.tokens_max {
-            tokens.make_room();
+        if tokens.by_token.len() >= self.tokens_max {
+            tokens.evict_oldest();
         }
-        tokens.by_text.insert(text, Token { user, ends_ms });
+        tokens.by_token.insert(
+            text,
+            Token {
+                user,
+                expires_at_ms,
+            },
+        );
     }
 
     /// Returns the user that a token belongs to. Each use resets the token's TTL.
     pub fn user_of(&self, text: &[u8], now: Instant) -> Option<Bytes> {
         let tokens = self.tokens.read();
-        let token = tokens.by_text.get(text)?;
-        if token.ends_ms.load(Relaxed) <= self.since(now) {
+        let token = tokens.by_token.get(text)?;
+        if token.expires_at_ms.load(Relaxed) <= self.elapsed_ms(now) {
             return None;
         }
-        token.ends_ms.store(self.end(now), Relaxed);
+        token.expires_at_ms.store(self.expiry_ms(now), Relaxed);
         Some(token.user.clone())
     }
 
     /// Removes the tokens of a user.
     pub fn revoke(&self, user: &[u8]) {
         let mut tokens = self.tokens.write();
-        tokens.by_text.retain(|_, token| token.user != user);
+        tokens.by_token.retain(|_, token| token.user != user);
     }
 
     /// Removes all tokens.
@@ -100,40 +106,40 @@ impl SimpleTokens {
         *self.tokens.write() = TokenTable::default();
     }
 
-    fn since(&self, now: Instant) -> u64 {
-        now.saturating_duration_since(self.begun).as_millis() as u64
+    fn elapsed_ms(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.created_at).as_millis() as u64
     }
 
-    fn end(&self, now: Instant) -> u64 {
-        self.since(now) + self.ttl.as_millis() as u64
+    fn expiry_ms(&self, now: Instant) -> u64 {
+        self.elapsed_ms(now) + self.ttl.as_millis() as u64
     }
 }
 
 impl TokenTable {
     fn sweep(&mut self, now_ms: u64) {
-        self.by_text
-            .retain(|_, token| token.ends_ms.load(Relaxed) > now_ms);
-        self.left = self.by_text.len();
+        self.by_token
+            .retain(|_, token| token.expires_at_ms.load(Relaxed) > now_ms);
+        self.len_after_sweep = self.by_token.len();
     }
 
-    fn make_room(&mut self) {
-        let ends = self
-            .by_text
+    fn evict_oldest(&mut self) {
+        let expiries = self
+            .by_token
             .values()
-            .map(|token| token.ends_ms.load(Relaxed));
-        let mut ends: Vec<u64> = ends.collect();
-        let place = ends.len() / 8;
-        let (_, last_to_go, _) = ends.select_nth_unstable(place);
-        let last_to_go = *last_to_go;
-        self.sweep(last_to_go);
+            .map(|token| token.expires_at_ms.load(Relaxed));
+        let mut expiries: Vec<u64> = expiries.collect();
+        let cutoff_index = expiries.len() / 8;
+        let (_, cutoff_ms, _) = expiries.select_nth_unstable(cutoff_index);
+        let cutoff_ms = *cutoff_ms;
+        self.sweep(cutoff_ms);
     }
 }
 
 /// Parses the Raft index in a token. Once a member has applied an entry beyond that index, it has stored the token.
 pub fn index_of(text: &[u8]) -> Option<u64> {
     let (_, index) = std::str::from_utf8(text).ok()?.split_once('.')?;
-    let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
-    index.parse().ok().filter(|_| digits)
+    let is_numeric = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
+    index.parse().ok().filter(|_| is_numeric)
 }
 
 #[cfg(test)]
@@ -160,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_time_to_live_is_five_minutes() {
+    fn the_default_ttl_is_five_minutes() {
         let start = Instant::now();
         let tokens = SimpleTokens::new(Duration::ZERO, start);
         tokens.add("a.1".into(), "ann".into(), start);
@@ -187,7 +193,7 @@ mod tests {
         let start = Instant::now();
         let mut tokens = SimpleTokens::new(TTL, start);
         tokens.tokens_max = 5000;
-        let count = |tokens: &SimpleTokens| tokens.tokens.read().by_text.len();
+        let count = |tokens: &SimpleTokens| tokens.tokens.read().by_token.len();
         let add = |tokens: &SimpleTokens, number: u64, now| {
             tokens.add(format!("t.{number}").into(), "u".into(), now);
         };
@@ -211,7 +217,7 @@ mod tests {
         assert!(prefix.len() == 16 && prefix.iter().all(u8::is_ascii_alphabetic));
         assert_ne!(prefix, SimpleTokens::prefix());
         assert_eq!(index_of(b"njgusPSRcpTsSNcM.22"), Some(22));
-        for wrong in [
+        for invalid in [
             &b"a"[..],
             b"a.",
             b"a.+1",
@@ -220,7 +226,7 @@ mod tests {
             b"a.99999999999999999999",
             b"\xff.1",
         ] {
-            assert_eq!(index_of(wrong), None, "{wrong:?}");
+            assert_eq!(index_of(invalid), None, "{invalid:?}");
         }
     }
 }

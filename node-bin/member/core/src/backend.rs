@@ -28,12 +28,12 @@ use node_auth::{
     simple::{SimpleTokens, index_of},
 };
 use node_config::Url;
-use raft_node::Trouble;
+use raft_node::Fault;
 use transport_core::MemberId;
 
 use super::{
     deadlines::Deadlines,
-    error::{CallError, MemberError, Result},
+    error::{MemberError, RequestError, Result},
 };
 
 pub use crate::compat::identify;
@@ -48,12 +48,12 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Fills in a response header. A revision already set by the state machine is kept, because it identifies the
     /// change that the response describes.
     fn fill(&self, header: &mut Option<ResponseHeader>) {
-        let set = header.map_or(0, |header| header.revision);
+        let existing_revision = header.map_or(0, |header| header.revision);
         *header = Some(ResponseHeader {
-            revision: if set == 0 {
+            revision: if existing_revision == 0 {
                 self.reader().revision()
             } else {
-                set
+                existing_revision
             },
             ..self.header()
         });
@@ -69,14 +69,14 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     }
 
     /// Returns the fault affecting this member, or `None` if it is healthy.
-    fn trouble(&self) -> Option<Trouble> {
+    fn trouble(&self) -> Option<Fault> {
         None
     }
 
     /// Whether new proposals are currently queued instead of being passed to Raft. Dropping the future of a queued
     /// proposal withdraws it.
     #[doc(hidden)]
-    fn holds_proposals(&self) -> bool {
+    fn is_queuing_proposals(&self) -> bool {
         self.status().leader.is_none()
     }
 
@@ -130,8 +130,8 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
         &self,
         user: Identity,
         proposal: Request,
-    ) -> impl Future<Output = Result<Response, CallError>> + Send {
-        typed(self.propose_as(user, proposal))
+    ) -> impl Future<Output = Result<Response, RequestError>> + Send {
+        with_typed_error(self.propose_as(user, proposal))
     }
 
     /// Raises an alarm for a member.
@@ -145,8 +145,8 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
             member_id: member.0,
             alarm: alarm as i32,
         };
-        let raised = self.try_propose_as(Identity::default(), Request::Alarm(request));
-        async { Ok(raised.await?) }
+        let proposal = self.try_propose_as(Identity::default(), Request::Alarm(request));
+        async { Ok(proposal.await?) }
     }
 
     /// Waits until every entry committed before this call has been applied locally.
@@ -155,8 +155,8 @@ pub trait ServerBackend: LeaseBackend + MembershipBackend + Sized + Send + Sync 
     /// Like [`linearizable`](Self::linearizable), but returns a fully typed error.
     #[doc(hidden)]
     #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-    fn try_linearizable(&self) -> impl Future<Output = Result<(), CallError>> + Send {
-        typed(self.linearizable())
+    fn try_linearizable(&self) -> impl Future<Output = Result<(), RequestError>> + Send {
+        with_typed_error(self.linearizable())
     }
 
     /// Transfers leadership from this member to another voter and waits for the result.
@@ -223,8 +223,8 @@ pub trait MembershipBackend {
         &self,
         peer_urls: Vec<Url>,
         is_learner: bool,
-    ) -> impl Future<Output = Result<(Member, Vec<Member>), CallError>> + Send {
-        typed(self.member_add(peer_urls, is_learner))
+    ) -> impl Future<Output = Result<(Member, Vec<Member>), RequestError>> + Send {
+        with_typed_error(self.member_add(peer_urls, is_learner))
     }
 
     #[doc(hidden)]
@@ -232,8 +232,8 @@ pub trait MembershipBackend {
     fn try_member_remove(
         &self,
         id: MemberId,
-    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send {
-        typed(self.member_remove(id))
+    ) -> impl Future<Output = Result<Vec<Member>, RequestError>> + Send {
+        with_typed_error(self.member_remove(id))
     }
 
     #[doc(hidden)]
@@ -242,8 +242,8 @@ pub trait MembershipBackend {
         &self,
         id: MemberId,
         peer_urls: Vec<Url>,
-    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send {
-        typed(self.member_update(id, peer_urls))
+    ) -> impl Future<Output = Result<Vec<Member>, RequestError>> + Send {
+        with_typed_error(self.member_update(id, peer_urls))
     }
 
     #[doc(hidden)]
@@ -252,16 +252,16 @@ pub trait MembershipBackend {
         &self,
         id: MemberId,
         token: Option<&[u8]>,
-    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send {
-        typed(self.member_promote(id, token))
+    ) -> impl Future<Output = Result<Vec<Member>, RequestError>> + Send {
+        with_typed_error(self.member_promote(id, token))
     }
 }
 
-/// Awaits `call` and converts its error to a `CallError`. This serves backends that implement only the stable methods
+/// Awaits `future` and converts its error to a `RequestError`. This serves backends that implement only the stable methods
 /// and not their `try_` variants.
 #[expect(clippy::disallowed_methods, reason = "for backends of other crates")]
-async fn typed<T>(call: impl Future<Output = Result<T>>) -> Result<T, CallError> {
-    call.await.map_err(MemberError::into_typed)
+async fn with_typed_error<T>(future: impl Future<Output = Result<T>>) -> Result<T, RequestError> {
+    future.await.map_err(MemberError::into_typed)
 }
 
 /// Strips the optional `Bearer` prefix from a token.
@@ -283,12 +283,12 @@ pub async fn try_identify(
     backend: &impl ServerBackend,
     token: Option<&[u8]>,
     common_name: Option<&str>,
-) -> Result<Identity, CallError> {
+) -> Result<Identity, RequestError> {
     if !backend.reader().auth_enabled() {
         return Ok(Identity::default());
     }
     let username = match (token, &*backend.authentication().tokens) {
-        (Some(token), Tokens::Simple(tokens)) => user_of(backend, tokens, token).await?,
+        (Some(token), Tokens::Simple(tokens)) => simple_token_user(backend, tokens, token).await?,
         (Some(token), Tokens::Jwt(tokens)) => {
             let claims = tokens.verify(token, SystemTime::now());
             let claims = claims.ok_or(ApplyError::InvalidAuthToken)?;
@@ -310,11 +310,11 @@ pub async fn try_identify(
 }
 
 /// Looks up the user of a simple token. If another member has just issued it, this member may have to catch up first.
-async fn user_of(
+async fn simple_token_user(
     backend: &impl ServerBackend,
     tokens: &SimpleTokens,
     token: &[u8],
-) -> Result<Bytes, CallError> {
+) -> Result<Bytes, RequestError> {
     let user = || tokens.user_of(token, Instant::now());
     if let Some(user) = user() {
         return Ok(user);

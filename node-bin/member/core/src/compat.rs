@@ -3,6 +3,7 @@
 //! Each one wraps a `try_…` function and converts its `CallError` to a `MemberError`, which carries some causes
 //! only as text.
 
+use crate::peers::received_databases::ReceivedDatabases;
 use bytes::Bytes;
 use http::{Response, StatusCode};
 use kvstore::{
@@ -10,12 +11,30 @@ use kvstore::{
 };
 use transport_core::MemberId;
 
+#[doc(hidden)]
+pub use crate::bootstrap::history::mismatch_error as unrelated;
+#[doc(hidden)]
+pub use crate::bootstrap::join::BOOTSTRAP_TIMEOUT as BOOTSTRAP_TIME;
+#[doc(hidden)]
+pub use crate::bootstrap::join::MEMBERS_TIMEOUT as MEMBERS_TIME;
+#[doc(hidden)]
+pub use crate::bootstrap::lost_data::has_bootstrapped_alone as has_founded_alone;
+#[doc(hidden)]
+pub use crate::bootstrap::publish::Encoding as Form;
+#[doc(hidden)]
+pub use crate::bootstrap::publish::encoding_for_cluster as form_by_cluster;
+#[doc(hidden)]
+pub use crate::lease::expiry::expire_leases as end_leases;
+#[doc(hidden)]
+pub use crate::peers::lease::RENEW_PATH as RENEWALS;
+#[doc(hidden)]
+pub use crate::peers::lease::TIME_TO_LIVE_PATH as TIMES_TO_LIVE;
 use crate::{
     backend::{ServerBackend, try_identify},
     error::Result,
     peers::{
-        endpoints::try_read_promotion,
-        lease::{try_read_renewal, try_read_time_to_live},
+        endpoints::try_parse_promotion_response,
+        lease::{try_parse_renewal_response, try_parse_time_to_live_response},
     },
     prefix_limits::PrefixLimits,
     server::RunningMember,
@@ -38,17 +57,17 @@ pub async fn identify(
 
 /// Parses the leader's response to a forwarded promotion.
 pub fn read_promotion(status: StatusCode, body: &[u8]) -> Result<Vec<Member>> {
-    Ok(try_read_promotion(status, body)?)
+    Ok(try_parse_promotion_response(status, body)?)
 }
 
 /// Parses the response to [`renewal_request`](crate::peers::lease::renewal_request): the time to live in seconds.
 pub fn read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64> {
-    Ok(try_read_renewal(id, response)?)
+    Ok(try_parse_renewal_response(id, response)?)
 }
 
 /// Parses the response to [`time_to_live_request`](crate::peers::lease::time_to_live_request).
 pub fn read_time_to_live(id: i64, response: &Response<Bytes>) -> Result<LeaseTimeToLiveResponse> {
-    Ok(try_read_time_to_live(id, response)?)
+    Ok(try_parse_time_to_live_response(id, response)?)
 }
 
 impl RunningMember {
@@ -57,7 +76,7 @@ impl RunningMember {
     /// # Errors
     /// Returns `NotLeader` if this member is not the leader or has only just been elected. The caller should retry.
     pub async fn promote_here(&self, id: MemberId) -> Result<Vec<Member>> {
-        Ok(self.try_promote_here(id).await?)
+        Ok(self.try_promote_locally(id).await?)
     }
 }
 
@@ -72,5 +91,12 @@ impl PrefixLimits {
         operation: Operation<'_>,
     ) -> Result<()> {
         Ok(self.try_admit(backend, operation).await?)
+    }
+}
+
+impl ReceivedDatabases {
+    #[doc(hidden)]
+    pub fn tidy(&self, needed: Option<u64>) {
+        self.remove_stale(needed)
     }
 }

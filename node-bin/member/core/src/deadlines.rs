@@ -24,13 +24,13 @@ use tokio::{
 /// The tick interval. A request that takes 5 ms has a 1% chance of seeing a tick.
 const TICK: Duration = Duration::from_millis(500);
 /// Number of ticks for which the ticker runs after a request has started it.
-const TICKS_IN_A_ROW: usize = 10;
+const TICKS_PER_RUN: usize = 10;
 
 /// Enforces request deadlines using a shared ticker.
 #[derive(Default)]
 pub struct Deadlines {
     is_ticking: AtomicBool,
-    wanted: Notify,
+    start_ticker: Notify,
     ticks: PerThread<Notify>,
 }
 
@@ -38,29 +38,29 @@ impl Deadlines {
     /// Drives the ticker while there are requests. Runs until the future is dropped.
     pub async fn tick(&self) {
         loop {
-            self.wanted.notified().await;
-            let ticking = TickGuard(self);
+            self.start_ticker.notified().await;
+            let guard = TickGuard(self);
             self.is_ticking.store(true, SeqCst);
-            for _ in 0..TICKS_IN_A_ROW {
+            for _ in 0..TICKS_PER_RUN {
                 sleep(TICK).await;
-                ticking.wake_calls();
+                guard.wake_requests();
             }
         }
     }
 
-    /// Awaits `call`, or returns `None` at `deadline`. The caller passes `now` to avoid another clock read.
+    /// Awaits `request`, or returns `None` at `deadline`. The caller passes `now` to avoid another clock read.
     pub async fn wait<F: Future>(
         &self,
         now: Instant,
         deadline: Instant,
-        mut call: Pin<&mut F>,
+        mut request: Pin<&mut F>,
     ) -> Option<F::Output> {
         // Register for the tick before checking whether the ticker is running, so that the final tick cannot be missed.
         let mut tick = pin!(self.ticks.own().notified());
         if !self.is_ticking.load(SeqCst) {
-            self.wanted.notify_one();
+            self.start_ticker.notify_one();
         } else if deadline >= now + 2 * TICK {
-            let until_tick = poll_fn(|cx| match call.as_mut().poll(cx) {
+            let until_tick = poll_fn(|cx| match request.as_mut().poll(cx) {
                 Poll::Ready(output) => Poll::Ready(Some(output)),
                 Poll::Pending => tick.as_mut().poll(cx).map(|()| None),
             });
@@ -69,7 +69,7 @@ impl Deadlines {
             }
         }
         // Boxed so that the timer does not enlarge the future of every request.
-        Box::pin(timeout_at(deadline, call)).await.ok()
+        Box::pin(timeout_at(deadline, request)).await.ok()
     }
 }
 
@@ -77,7 +77,7 @@ impl Deadlines {
 struct TickGuard<'a>(&'a Deadlines);
 
 impl TickGuard<'_> {
-    fn wake_calls(&self) {
+    fn wake_requests(&self) {
         self.0.ticks.all().for_each(Notify::notify_waiters);
     }
 }
@@ -85,7 +85,7 @@ impl TickGuard<'_> {
 impl Drop for TickGuard<'_> {
     fn drop(&mut self) {
         self.0.is_ticking.store(false, SeqCst);
-        self.wake_calls();
+        self.wake_requests();
     }
 }
 
@@ -95,53 +95,59 @@ mod tests {
 
     use super::*;
 
-    /// Runs a call that `takes` some time and has a `limit`. Returns whether it finished, and when the wait ended. The
-    /// ticks start 100 ms before the call and stop after `ticks`. All times are in ms.
-    async fn outcome(ticks: u64, takes: u64, limit: u64) -> (bool, u128) {
+    /// Runs a request that takes `duration_ms` and times out after `timeout_ms`. Returns whether it finished, and when
+    /// the wait ended. The ticker starts 100 ms before the request and stops after `ticker_ms`. All times are in ms.
+    async fn run_request(ticker_ms: u64, duration_ms: u64, timeout_ms: u64) -> (bool, u128) {
         let deadlines = Deadlines::default();
         let ms = Duration::from_millis;
-        deadlines.wanted.notify_one();
-        let call = async {
+        deadlines.start_ticker.notify_one();
+        let request = async {
             sleep(ms(100)).await;
             let now = Instant::now();
-            let call = pin!(sleep(ms(takes)));
-            let ended = deadlines.wait(now, now + ms(limit), call).await;
-            (ended.is_some(), now.elapsed().as_millis())
+            let request = pin!(sleep(ms(duration_ms)));
+            let result = deadlines.wait(now, now + ms(timeout_ms), request).await;
+            (result.is_some(), now.elapsed().as_millis())
         };
-        tokio::join!(timeout(ms(ticks), deadlines.tick()), call).1
+        tokio::join!(timeout(ms(ticker_ms), deadlines.tick()), request).1
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_ends_with_its_result_or_at_its_deadline_whenever_the_ticks_end() {
-        for ticks in [0, 200, 700, 20_000] {
-            for takes in [1, 399, 401, 6000] {
-                assert_eq!(outcome(ticks, takes, 7003).await, (true, takes.into()));
+    async fn a_request_finishes_or_times_out_on_time_whenever_the_ticker_stops() {
+        for ticker_ms in [0, 200, 700, 20_000] {
+            for duration_ms in [1, 399, 401, 6000] {
+                assert_eq!(
+                    run_request(ticker_ms, duration_ms, 7003).await,
+                    (true, duration_ms.into())
+                );
             }
-            for limit in [0, 30, 999, 1000, 7003] {
-                assert_eq!(outcome(ticks, 9000, limit).await, (false, limit.into()));
+            for timeout_ms in [0, 30, 999, 1000, 7003] {
+                assert_eq!(
+                    run_request(ticker_ms, 9000, timeout_ms).await,
+                    (false, timeout_ms.into())
+                );
             }
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ticks_run_only_for_a_while_after_a_call() {
+    async fn the_ticker_runs_only_for_a_while_after_a_request() {
         let deadlines = Deadlines::default();
         let is_ticking_after = async |time| {
             sleep(time).await;
             deadlines.is_ticking.load(SeqCst)
         };
-        let calls = async {
+        let requests = async {
             for _ in 0..2 {
-                assert!(!is_ticking_after(TICK * TICKS_IN_A_ROW as u32).await);
+                assert!(!is_ticking_after(TICK * TICKS_PER_RUN as u32).await);
                 let now = Instant::now();
-                let call = pin!(std::future::ready(()));
-                deadlines.wait(now, now + 9 * TICK, call).await;
+                let request = pin!(std::future::ready(()));
+                deadlines.wait(now, now + 9 * TICK, request).await;
                 assert!(is_ticking_after(TICK).await);
             }
         };
         tokio::select! {
             () = deadlines.tick() => unreachable!(),
-            () = calls => {}
+            () = requests => {}
         }
     }
 }

@@ -22,13 +22,13 @@ pub struct LeaseTimers {
     state: Mutex<State>,
     /// The term in which this member is the leader. Receivers are also notified when the first lease timer is started.
     term: watch::Sender<Option<u64>>,
-    pub(crate) sent: SentChanges,
+    pub(crate) sent_changes: SentChanges,
 }
 
 struct State {
     lessor: Lessor,
     /// When this member was last confirmed as the leader.
-    confirmed: Option<Instant>,
+    confirmed_at: Option<Instant>,
     clock: QuorumClock,
     /// The last term that this member won in an early election.
     early_term: Option<u64>,
@@ -44,7 +44,7 @@ struct QuorumClock {
     /// The real time at which the clock pauses unless there is further contact with a quorum.
     runs_until: Instant,
     /// The total time for which the clock was paused, up to the last contact with a quorum.
-    stood: Duration,
+    paused_for: Duration,
 }
 
 impl QuorumClock {
@@ -52,26 +52,26 @@ impl QuorumClock {
         QuorumClock {
             grace,
             runs_until: now + grace,
-            stood: Duration::ZERO,
+            paused_for: Duration::ZERO,
         }
     }
 
     /// Converts the real time `now` to lease time.
-    fn at(&self, now: Instant) -> Instant {
-        now.min(self.runs_until) - self.stood
+    fn lease_time(&self, now: Instant) -> Instant {
+        now.min(self.runs_until) - self.paused_for
     }
 
     /// Records contact with a quorum at the real time `now`.
-    fn heard(&mut self, now: Instant) {
-        self.stood += now.saturating_duration_since(self.runs_until);
+    fn record_contact(&mut self, now: Instant) {
+        self.paused_for += now.saturating_duration_since(self.runs_until);
         self.runs_until = now + self.grace;
     }
 }
 
 impl State {
     /// Returns the lessor and the current lease time.
-    fn now(&mut self) -> (&mut Lessor, Instant) {
-        (&mut self.lessor, self.clock.at(Instant::now()))
+    fn lessor_and_time(&mut self) -> (&mut Lessor, Instant) {
+        (&mut self.lessor, self.clock.lease_time(Instant::now()))
     }
 }
 
@@ -81,12 +81,12 @@ impl LeaseTimers {
         LeaseTimers {
             state: Mutex::new(State {
                 lessor: Lessor::new(election_timeout, checkpoints),
-                confirmed: None,
+                confirmed_at: None,
                 early_term: None,
                 clock: QuorumClock::new(Instant::now(), election_timeout / 2 + SCAN_INTERVAL),
             }),
             term: watch::Sender::new(None),
-            sent: SentChanges::default(),
+            sent_changes: SentChanges::default(),
         }
     }
 
@@ -97,9 +97,9 @@ impl LeaseTimers {
         if !had_timers {
             // The leader does not confirm its leadership while there are no leases, so the clock may be paused. A
             // quorum has just committed this entry, which counts as contact.
-            state.clock.heard(Instant::now());
+            state.clock.record_contact(Instant::now());
         }
-        let (lessor, now) = state.now();
+        let (lessor, now) = state.lessor_and_time();
         match change {
             LeaseChange::Granted { id, ttl_s } => lessor.granted(now, *id, *ttl_s),
             LeaseChange::Revoked(id) => lessor.revoked(*id),
@@ -110,7 +110,7 @@ impl LeaseTimers {
             }
         }
         let is_first = !had_timers && lessor.has_timers();
-        // Release the lock first, because `running` takes the two locks in the opposite order.
+        // Release the lock first, because `wait_until_running` takes the two locks in the opposite order.
         drop(state);
         if is_first {
             self.term.send_modify(|_| {});
@@ -125,10 +125,10 @@ impl LeaseTimers {
     /// Starts all timers. Call this once the member is the leader in `term` and has applied all earlier entries.
     pub fn promote(&self, term: u64, leases: impl IntoIterator<Item = (i64, LeaseTimes)>) {
         let mut state = self.state.lock();
-        state.confirmed = None;
-        state.clock.heard(Instant::now());
+        state.confirmed_at = None;
+        state.clock.record_contact(Instant::now());
         let is_early = state.early_term == Some(term);
-        let (lessor, now) = state.now();
+        let (lessor, now) = state.lessor_and_time();
         if is_early {
             lessor.promote_early(now, term, leases);
         } else {
@@ -159,39 +159,39 @@ impl LeaseTimers {
     pub(super) fn confirm(&self, term: u64, at: Instant) {
         let mut state = self.state.lock();
         if state.lessor.term() == Some(term) {
-            state.confirmed = state.confirmed.max(Some(at));
-            state.clock.heard(Instant::now());
+            state.confirmed_at = state.confirmed_at.max(Some(at));
+            state.clock.record_contact(Instant::now());
         }
     }
 
-    /// Whether leadership in the current term was confirmed less than `within` ago.
-    pub(super) fn is_confirmed(&self, within: Duration) -> bool {
-        let confirmed = self.state.lock().confirmed;
-        confirmed.is_some_and(|at| at.elapsed() < within)
+    /// Whether leadership in the current term was confirmed less than `max_age` ago.
+    pub(super) fn is_confirmed(&self, max_age: Duration) -> bool {
+        let confirmed_at = self.state.lock().confirmed_at;
+        confirmed_at.is_some_and(|at| at.elapsed() < max_age)
     }
 
     /// Waits until this member is the leader and at least one lease exists.
-    pub(super) async fn running(&self) {
+    pub(super) async fn wait_until_running(&self) {
         let has_timers =
             |term: &Option<u64>| term.is_some() && self.state.lock().lessor.has_timers();
         // Cannot fail: `self` holds the sender.
         let _ = self.term.subscribe().wait_for(has_timers).await;
     }
 
-    /// Runs `call` with the lessor and the current lease time.
-    fn with<T>(&self, call: impl FnOnce(&mut Lessor, Instant) -> T) -> T {
+    /// Runs `f` with the lessor and the current lease time.
+    fn with_lessor<T>(&self, f: impl FnOnce(&mut Lessor, Instant) -> T) -> T {
         let mut state = self.state.lock();
-        let (lessor, now) = state.now();
-        call(lessor, now)
+        let (lessor, now) = state.lessor_and_time();
+        f(lessor, now)
     }
 
     pub(super) fn renew(&self, id: i64) -> Renewal {
-        self.with(|lessor, now| lessor.renew(now, id))
+        self.with_lessor(|lessor, now| lessor.renew(now, id))
     }
 
     /// Returns a lease's remaining TTL, or `None` if this member is not the leader or the lease is unknown.
     pub(super) fn remaining(&self, id: i64) -> Option<Duration> {
-        self.with(|lessor, now| lessor.remaining(now, id))
+        self.with_lessor(|lessor, now| lessor.remaining(now, id))
     }
 
     /// Returns the IDs of all leases in order of expiry, or `None` if this member is not the leader.
@@ -205,15 +205,15 @@ impl LeaseTimers {
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.with(|lessor, now| lessor.is_due(now))
+        self.with_lessor(|lessor, now| lessor.is_due(now))
     }
 
     pub(super) fn take_expired(&self) -> Vec<i64> {
-        self.with(Lessor::take_expired)
+        self.with_lessor(Lessor::take_expired)
     }
 
     pub(super) fn take_checkpoints(&self) -> Vec<LeaseCheckpoint> {
-        self.with(Lessor::take_checkpoints)
+        self.with_lessor(Lessor::take_checkpoints)
     }
 }
 
@@ -226,11 +226,11 @@ mod tests {
         let start = Instant::now();
         let real = |ms| start + Duration::from_millis(ms);
         let mut clock = QuorumClock::new(start, Duration::from_millis(600));
-        clock.heard(real(500));
-        assert_eq!(clock.at(real(1000)), real(1000));
-        assert_eq!(clock.at(real(9000)), real(1100));
-        clock.heard(real(9000));
-        assert_eq!(clock.at(real(9000)), real(1100));
-        assert_eq!(clock.at(real(9200)), real(1300));
+        clock.record_contact(real(500));
+        assert_eq!(clock.lease_time(real(1000)), real(1000));
+        assert_eq!(clock.lease_time(real(9000)), real(1100));
+        clock.record_contact(real(9000));
+        assert_eq!(clock.lease_time(real(9000)), real(1100));
+        assert_eq!(clock.lease_time(real(9200)), real(1300));
     }
 }

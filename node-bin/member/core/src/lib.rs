@@ -17,7 +17,7 @@ pub mod backend;
 pub mod bootstrap {
     pub mod boot;
     pub mod cluster_version;
-    pub mod forced;
+    pub mod dropped_members;
     pub mod history;
     pub mod join;
     pub mod lost_data;
@@ -28,7 +28,7 @@ pub mod bootstrap {
 }
 
 mod compat;
-pub mod damage;
+pub mod data_fault;
 pub mod deadlines;
 
 /// Lease handling: renewal and expiry on the leader, and forwarding from followers.

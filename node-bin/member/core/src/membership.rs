@@ -18,12 +18,12 @@ use transport_core::{
 use self::rules::Voter;
 use super::{
     backend::MembershipBackend,
-    error::{CallError, MemberError, Result},
+    error::{MemberError, RequestError, Result},
     server::RunningMember,
 };
 
 /// Delay before retrying a configuration change that was rejected because another one was pending.
-const CONF_CHANGE_RETRY: Duration = Duration::from_millis(100);
+const CONF_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl RunningMember {
     /// Proposes a configuration change and waits until it is applied locally. Returns all members.
@@ -32,7 +32,7 @@ impl RunningMember {
         kind: ConfChangeType,
         node: MemberId,
         context: Vec<u8>,
-    ) -> Result<Vec<Member>, CallError> {
+    ) -> Result<Vec<Member>, RequestError> {
         let attempts = async {
             loop {
                 let change = ConfChange {
@@ -43,13 +43,13 @@ impl RunningMember {
                 };
                 match self.node.propose_conf_change(change).await {
                     Err(ProposeError::ConfChangePending) => {
-                        tokio::time::sleep(CONF_CHANGE_RETRY).await
+                        tokio::time::sleep(CONF_CHANGE_RETRY_DELAY).await
                     }
                     other => return other,
                 }
             }
         };
-        self.result_of(|| attempts).await?;
+        self.await_proposal(|| attempts).await?;
         Ok(self.reader.members())
     }
 
@@ -104,14 +104,17 @@ impl RunningMember {
     }
 
     /// Promotes a learner to a voter. Returns `NotLeader` unless this member is the established leader.
-    pub(crate) async fn try_promote_here(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+    pub(crate) async fn try_promote_locally(
+        &self,
+        id: MemberId,
+    ) -> Result<Vec<Member>, RequestError> {
         let outcome = self.promote_as_leader(id).await;
         match &outcome {
             Ok(_) => self.metrics.learner_promote_successes.increment(1),
             // Do not count this as a failure here, because the leader records the request in its own metrics.
-            Err(CallError::Member(MemberError::NotLeader)) => {}
+            Err(RequestError::Member(MemberError::NotLeader)) => {}
             // Using arbitrary messages as label values would create an unbounded number of time series.
-            Err(CallError::Member(MemberError::Other(_)) | CallError::Unwell(_)) => {
+            Err(RequestError::Member(MemberError::Other(_)) | RequestError::Unhealthy(_)) => {
                 self.metrics.learner_promote_failed("other")
             }
             Err(error) => self.metrics.learner_promote_failed(&error.to_string()),
@@ -119,7 +122,7 @@ impl RunningMember {
         outcome
     }
 
-    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+    async fn promote_as_leader(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
         if !self.is_leader() {
             return Err(MemberError::NotLeader.into());
         }
@@ -158,7 +161,7 @@ impl MembershipBackend for RunningMember {
         &self,
         peer_urls: Vec<Url>,
         is_learner: bool,
-    ) -> Result<(Member, Vec<Member>), CallError> {
+    ) -> Result<(Member, Vec<Member>), RequestError> {
         self.check_reconfig(|voters| rules::may_add(voters, is_learner))?;
         let peer_urls: Vec<String> = peer_urls.iter().map(ToString::to_string).collect();
         let now = SystemTime::now()
@@ -181,12 +184,12 @@ impl MembershipBackend for RunningMember {
         Ok((member, members))
     }
 
-    async fn try_member_remove(&self, id: MemberId) -> Result<Vec<Member>, CallError> {
+    async fn try_member_remove(&self, id: MemberId) -> Result<Vec<Member>, RequestError> {
         let is_learner = self
             .reader
             .member(id)
             .is_some_and(|member| member.is_learner);
-        rules::leaves_a_voter(&self.voters(), id)?;
+        rules::check_voter_remains(&self.voters(), id)?;
         self.check_reconfig(|voters| rules::may_remove(voters, self.id(), id, is_learner))?;
         self.configure(ConfChangeType::RemoveNode, id, Vec::new())
             .await
@@ -196,7 +199,7 @@ impl MembershipBackend for RunningMember {
         &self,
         id: MemberId,
         peer_urls: Vec<Url>,
-    ) -> Result<Vec<Member>, CallError> {
+    ) -> Result<Vec<Member>, RequestError> {
         let peer_urls = peer_urls.iter().map(ToString::to_string).collect();
         let member = Member {
             id,
@@ -211,12 +214,12 @@ impl MembershipBackend for RunningMember {
         &self,
         id: MemberId,
         token: Option<&[u8]>,
-    ) -> Result<Vec<Member>, CallError> {
-        let begun = Instant::now();
+    ) -> Result<Vec<Member>, RequestError> {
+        let started = Instant::now();
         let forwarding = async {
             loop {
-                match self.try_promote_here(id).await {
-                    Err(CallError::Member(MemberError::NotLeader)) => {}
+                match self.try_promote_locally(id).await {
+                    Err(RequestError::Member(MemberError::NotLeader)) => {}
                     outcome => return outcome,
                 }
                 let leader = self.node.status().leader.filter(|id| *id != self.id());
@@ -231,12 +234,12 @@ impl MembershipBackend for RunningMember {
                         return Ok(outcome?);
                     }
                 }
-                tokio::time::sleep(CONF_CHANGE_RETRY).await;
+                tokio::time::sleep(CONF_CHANGE_RETRY_DELAY).await;
             }
         };
         match timeout(self.config.request_timeout(), forwarding).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(self.timed_out(begun)),
+            Err(_) => Err(self.timeout_error(started)),
         }
     }
 }

@@ -81,39 +81,40 @@ impl PeerSecurity {
     pub(crate) fn serve_on(
         &self,
         runtime: &Handle,
-        (member, more): (&Arc<RunningMember>, Option<MoreEndpoints>),
+        (member, extra_endpoints): (&Arc<RunningMember>, Option<MoreEndpoints>),
         listeners: Vec<PeerListener>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) {
         let urls = &member.config.listen_peer_urls;
         for (listener, url) in listeners.into_iter().zip(urls) {
-            let answering = member.clone();
-            let callers = Handle::current();
-            let calls = tasks.clone();
-            let more = more.clone();
+            let serving_member = member.clone();
+            let client_runtime = Handle::current();
+            let request_tasks = tasks.clone();
+            let extra_endpoints = extra_endpoints.clone();
             let fallback = move |request: Request<_>| {
-                let is_brief = endpoints::is_brief(request.uri().path());
-                let member = answering.clone();
-                let callers = callers.clone();
-                let calls = calls.clone();
-                let added = more
-                    .as_ref()
-                    .and_then(|more| more(request.method(), request.uri().path()));
-                let answer = async move {
-                    match added {
-                        Some(answer) => answer.await,
+                let is_non_blocking = endpoints::is_non_blocking(request.uri().path());
+                let member = serving_member.clone();
+                let client_runtime = client_runtime.clone();
+                let request_tasks = request_tasks.clone();
+                let extra_response = extra_endpoints.as_ref().and_then(|extra_endpoints| {
+                    extra_endpoints(request.method(), request.uri().path())
+                });
+                let respond = async move {
+                    match extra_response {
+                        Some(respond) => respond.await,
                         None => endpoints::handle(&*member, request).await,
                     }
                 };
                 async move {
-                    let response = match is_brief {
-                        true => Ok(answer.await),
-                        false => joined(calls.spawn_on(answer, &callers)).await,
+                    let response = match is_non_blocking {
+                        true => Ok(respond.await),
+                        false => joined(request_tasks.spawn_on(respond, &client_runtime)).await,
                     };
-                    let failed =
-                        |why: MemberError| error(StatusCode::SERVICE_UNAVAILABLE, &why.to_string());
-                    response.unwrap_or_else(failed).map(PeerBody::from)
+                    let unavailable = |cause: MemberError| {
+                        error(StatusCode::SERVICE_UNAVAILABLE, &cause.to_string())
+                    };
+                    response.unwrap_or_else(unavailable).map(PeerBody::from)
                 }
             };
             let transport = member.transport.clone();
@@ -151,7 +152,7 @@ impl PeerState for RunningMember {
     async fn promote(&self, id: MemberId, authorization: Option<&[u8]>) -> Result<Vec<Member>> {
         let user = try_identify(self, authorization.map(bare_token), None).await?;
         self.reader.auth().check_admin(&user)?;
-        Ok(self.try_promote_here(id).await?)
+        Ok(self.try_promote_locally(id).await?)
     }
 
     async fn hash_kv(&self, revision: i64) -> Result<HashKv, String> {

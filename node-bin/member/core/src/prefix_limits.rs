@@ -22,12 +22,12 @@ use node_telemetry::metrics::{SharedRecorder, chores};
 use tokio::time::{Instant, sleep};
 use transport_core::metrics::{Counter, Gauge};
 
-use crate::{backend::ServerBackend, error::CallError};
+use crate::{backend::ServerBackend, error::RequestError};
 
 /// Minimum delay between two measurements.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_DELAY: Duration = Duration::from_secs(1);
 /// The delay between two measurements is at least this many times the duration of the last measurement.
-const PAUSE_FACTOR: u32 = 20;
+const DELAY_FACTOR: u32 = 20;
 /// Approximate size of a key's record in addition to the key and value.
 const RECORD_BYTES: u64 = 16;
 
@@ -36,31 +36,31 @@ pub struct PrefixLimits(Vec<Limit>);
 
 struct Limit {
     prefix: String,
-    bytes_max: u64,
+    max_bytes: u64,
     /// The last measured size, plus all growth that this member has admitted since that measurement started.
     bytes: AtomicU64,
     gauge: Gauge,
-    refusals: Counter,
+    rejections: Counter,
 }
 
 impl PrefixLimits {
     /// Creates the limits from the flags, or returns `None` if none are configured.
     pub fn new(config: &Config, recorder: &SharedRecorder) -> Option<Arc<PrefixLimits>> {
-        let limit = |(prefix, bytes_max): &(String, u64)| {
+        let limit = |(prefix, max_bytes): &(String, u64)| {
             tracing::warn!(
                 prefix,
-                limit_bytes = bytes_max,
+                limit_bytes = max_bytes,
                 "enforcing a prefix quota; it does not apply to writes through upstream etcd members or members \
                  without --quota-prefix"
             );
-            chores::show_prefix_limit(recorder, prefix, *bytes_max);
-            let (gauge, refusals) = chores::of_prefix(recorder, prefix);
+            chores::set_prefix_limit(recorder, prefix, *max_bytes);
+            let (gauge, rejections) = chores::of_prefix(recorder, prefix);
             Limit {
                 prefix: prefix.clone(),
-                bytes_max: *bytes_max,
+                max_bytes: *max_bytes,
                 bytes: AtomicU64::new(0),
                 gauge,
-                refusals,
+                rejections,
             }
         };
         let limits: Vec<Limit> = config.space.prefixes.iter().map(limit).collect();
@@ -76,39 +76,39 @@ impl PrefixLimits {
         &self,
         backend: &impl ServerBackend,
         operation: Operation<'_>,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), RequestError> {
         let mut puts = Vec::new();
         match operation {
             Operation::Put(put) => puts.push(put),
             Operation::Txn(txn) => collect_puts(txn, &mut puts),
             _ => {}
         }
-        if self.count(backend.reader(), &puts).is_none() {
+        if self.charge(backend.reader(), &puts).is_none() {
             return Ok(());
         }
         // The key may have been created by an entry that this member has not applied yet.
         backend.try_linearizable().await?;
-        self.count(backend.reader(), &puts).map_or(Ok(()), |full| {
-            full.refusals.increment(1);
+        self.charge(backend.reader(), &puts).map_or(Ok(()), |full| {
+            full.rejections.increment(1);
             Err(ApplyError::NoSpace.into())
         })
     }
 
     /// Adds the growth caused by the puts to their prefixes' usage. If a put would create a key under a full prefix,
     /// adds nothing and returns that prefix's limit.
-    fn count(&self, reader: &Reader, puts: &[&PutRequest]) -> Option<&Limit> {
+    fn charge(&self, reader: &Reader, puts: &[&PutRequest]) -> Option<&Limit> {
         let mut growths = Vec::new();
         for limit in &self.0 {
-            let below = puts
+            let matching_puts = puts
                 .iter()
                 .filter(|put| put.key.starts_with(limit.prefix.as_bytes()));
-            for put in below {
+            for put in matching_puts {
                 let mut before = None;
                 // This can only fail through cancellation, and this reader cannot be cancelled.
-                let _ = reader.each_size(KeyInterval::One(&put.key), &mut |_, bytes| {
+                let _ = reader.for_each_size(KeyInterval::One(&put.key), &mut |_, bytes| {
                     before = Some(bytes);
                 });
-                if before.is_none() && limit.bytes.load(Relaxed) >= limit.bytes_max {
+                if before.is_none() && limit.bytes.load(Relaxed) >= limit.max_bytes {
                     return Some(limit);
                 }
                 let after = (put.key.len() + put.value.len()) as u64 + RECORD_BYTES;
@@ -124,7 +124,7 @@ impl PrefixLimits {
     /// Measures the prefixes periodically until the future is dropped.
     pub async fn measure(self: Arc<Self>, backend: Arc<impl ServerBackend>) {
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             for limit in &self.0 {
                 let counted = limit.bytes.load(Relaxed);
                 let prefix = limit.prefix.clone().into_bytes();
@@ -132,7 +132,7 @@ impl PrefixLimits {
                     let mut sum = 0;
                     let end = prefix_end(&prefix);
                     let keys = KeyInterval::new(&prefix, &end);
-                    reader.each_size(keys, &mut |_, bytes| sum += bytes)?;
+                    reader.for_each_size(keys, &mut |_, bytes| sum += bytes)?;
                     Ok::<u64, _>(sum)
                 });
                 // On failure, keep the previous estimate, which continues to grow.
@@ -142,7 +142,7 @@ impl PrefixLimits {
                     limit.gauge.set(sum as f64);
                 }
             }
-            sleep(PAUSE.max(PAUSE_FACTOR * begun.elapsed())).await;
+            sleep(MIN_DELAY.max(DELAY_FACTOR * started.elapsed())).await;
         }
     }
 }

@@ -16,9 +16,9 @@ use transport_core::metrics::{Counter, Gauge};
 use crate::backend::ServerBackend;
 
 /// Minimum delay between two measurements.
-const PAUSE: Duration = Duration::from_secs(5);
+const MIN_DELAY: Duration = Duration::from_secs(5);
 /// The delay is also at least this many times the duration of the last measurement, which caps its CPU usage.
-const PAUSE_FACTOR: u32 = 50;
+const DELAY_FACTOR: u32 = 50;
 
 /// The metrics of the configured prefixes, in key order.
 pub struct PrefixMetrics(Vec<Series>);
@@ -38,11 +38,11 @@ impl PrefixMetrics {
     /// Registers the metrics, or returns `None` if no prefix is configured.
     pub fn new(config: &Config, recorder: &SharedRecorder) -> Option<Arc<PrefixMetrics>> {
         let prefixes = &config.space.metrics_prefixes;
-        let series = prefixes.iter().enumerate().map(|(at, prefix)| {
+        let series = prefixes.iter().enumerate().map(|(index, prefix)| {
             let labels = [("prefix", prefix.as_str())];
             Series {
                 prefix: prefix.as_bytes().into(),
-                parent: prefixes[..at]
+                parent: prefixes[..index]
                     .iter()
                     .rposition(|other| prefix.starts_with(other)),
                 recorder: recorder.clone(),
@@ -54,13 +54,13 @@ impl PrefixMetrics {
     }
 
     /// Counts a request for each prefix of `key`.
-    pub fn requested(&self, key: &[u8]) {
+    pub fn count_request(&self, key: &[u8]) {
         // Every prefix of the key is also a prefix of the last entry that does not sort after the key.
         let mut next = self
             .0
             .partition_point(|series| *series.prefix <= *key)
             .checked_sub(1);
-        while let Some(series) = next.map(|at| &self.0[at]) {
+        while let Some(series) = next.map(|index| &self.0[index]) {
             if key.starts_with(&series.prefix) {
                 series.requests.increment(1);
             }
@@ -71,21 +71,24 @@ impl PrefixMetrics {
     /// Measures the prefixes periodically until the future is dropped.
     pub async fn measure(self: Arc<Self>, backend: Arc<impl ServerBackend>) {
         loop {
-            let mut spent = Duration::ZERO;
+            let mut scan_time = Duration::ZERO;
             for series in &self.0 {
                 let prefix = Arc::clone(&series.prefix);
                 // Time only the scan. Counting the wait for a thread would make the gauges stale under overload.
                 let measured = backend.offload().read(backend.reader(), move |reader| {
-                    let begun = Instant::now();
-                    Ok((usage::of_store(reader, &prefix, 0)?.total, begun.elapsed()))
+                    let started = Instant::now();
+                    Ok((
+                        usage::report_store(reader, &prefix, 0)?.total,
+                        started.elapsed(),
+                    ))
                 });
                 // On failure, keep the previous values.
-                if let Ok((Some(sizes), took)) = measured.await {
+                if let Ok((Some(sizes), elapsed)) = measured.await {
                     series.publish(sizes);
-                    spent += took;
+                    scan_time += elapsed;
                 }
             }
-            sleep(PAUSE.max(PAUSE_FACTOR * spent)).await;
+            sleep(MIN_DELAY.max(DELAY_FACTOR * scan_time)).await;
         }
     }
 }

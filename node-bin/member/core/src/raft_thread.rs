@@ -66,7 +66,7 @@ impl RaftThread {
         config: TransportConfig,
         inbound: Inbound,
     ) -> Result<PeerTransport, transport_http::StartError> {
-        let _here = self.runtime.handle().enter();
+        let _runtime_guard = self.runtime.handle().enter();
         Transport::start(config, Arc::new(inbound))
     }
 
@@ -96,7 +96,7 @@ impl RaftThread {
         leases: Arc<LeaseTimers>,
         gate: Arc<ReadinessGate>,
     ) -> Result<Node<ProposalResult>, raft_node::StartError> {
-        let _here = self.runtime.handle().enter();
+        let _runtime_guard = self.runtime.handle().enter();
         let may_campaign_alone = Box::new(move || gate.may_campaign_alone());
         let transport = Arc::new(LeaseTrackingTransport {
             transport,
@@ -105,7 +105,7 @@ impl RaftThread {
         });
         // Many clients know only one member and cannot fail over. If the disk stalls for a few seconds, their requests
         // should therefore be delayed rather than fail, as in etcd.
-        Node::start(config, log, machine, transport).inspect(Node::let_callers_wait)
+        Node::start(config, log, machine, transport).inspect(Node::wait_while_behind)
     }
 
     /// Serves peer requests until `stop` is cancelled, then stops the thread. Stop the node and the transport first.
@@ -113,26 +113,26 @@ impl RaftThread {
     pub fn serve(
         self,
         (member, security): (&Arc<RunningMember>, &PeerSecurity),
-        more: Option<MoreEndpoints>,
+        extra_endpoints: Option<MoreEndpoints>,
         listeners: Vec<PeerListener>,
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) {
-        let port = TaskTracker::new();
+        let port_tasks = TaskTracker::new();
         security.serve_on(
             self.runtime.handle(),
-            (member, more),
+            (member, extra_endpoints),
             listeners,
-            &port,
+            &port_tasks,
             stop,
         );
         let stop = stop.clone();
         // Spawn this on the current runtime, so that the thread does not outlive that runtime.
         tasks.spawn(async move {
             stop.cancelled().await;
-            port.close();
-            port.wait().await;
-            self.runtime.end().await;
+            port_tasks.close();
+            port_tasks.wait().await;
+            self.runtime.shutdown().await;
         });
     }
 }

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 
 use crate::server::RunningMember;
 
-/// How far a starting member has come.
+/// The progress of a starting member towards serving clients.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Admission {
     /// It must not serve any client, for this reason.
@@ -46,13 +46,13 @@ impl ReadinessGate {
         gate
     }
 
-    /// Records how far the member has come, and wakes the tasks that wait for it.
+    /// Sets the admission state, and wakes the tasks that wait for it.
     pub fn set(&self, admission: Admission) {
         self.admission.send_replace(admission);
     }
 
     /// Returns why the member has not been admitted, or `None` if it has.
-    pub fn obstacle(&self) -> Option<String> {
+    pub fn blocked_reason(&self) -> Option<String> {
         match &*self.admission.borrow() {
             Admission::Blocked(reason) => Some(reason.clone()),
             Admission::AwaitingLeader => Some("waiting to catch up with a leader".into()),
@@ -66,7 +66,7 @@ impl ReadinessGate {
         let _ = self
             .admission
             .subscribe()
-            .wait_for(|it| *it == Admission::Admitted)
+            .wait_for(|state| *state == Admission::Admitted)
             .await;
     }
 
@@ -85,7 +85,7 @@ impl ReadinessGate {
     async fn when_unblocked(&self, action: impl FnOnce()) {
         let mut admission = self.admission.subscribe();
         let _locked = admission
-            .wait_for(|it| !matches!(it, Admission::Blocked(_)))
+            .wait_for(|state| !matches!(state, Admission::Blocked(_)))
             .await;
         action();
     }
@@ -101,8 +101,8 @@ impl ReadinessGate {
     }
 
     /// Allows or forbids a sole voter to elect itself.
-    pub fn set_may_campaign_alone(&self, may: bool) {
-        self.may_be_outdated.store(!may, SeqCst);
+    pub fn set_may_campaign_alone(&self, allowed: bool) {
+        self.may_be_outdated.store(!allowed, SeqCst);
     }
 
     /// Records that the member's log held only the initial membership when it started.
@@ -118,6 +118,6 @@ impl ReadinessGate {
     /// Whether the member is a learner that has yet to be promoted. Until it is, no other member should be taken down.
     pub fn awaits_promotion(&self, member: &RunningMember) -> bool {
         self.requires_promotion
-            && (member.reader.member(member.id())).is_none_or(|own| own.is_learner)
+            && (member.reader.member(member.id())).is_none_or(|local| local.is_learner)
     }
 }

@@ -23,14 +23,14 @@ use node_telemetry::{
     metrics::ServerMetrics,
 };
 use parking_lot::Mutex;
-use raft_node::{Node, ProposeError, ReadError, Status, TransferError, Trouble, wal::Metadata};
+use raft_node::{Fault, Node, ProposeError, ReadError, Status, TransferError, wal::Metadata};
 use tokio::{sync::Notify, time::timeout};
 use transport_core::MemberId;
 
 use super::{
     backend::ServerBackend,
     deadlines::Deadlines,
-    error::{CallError, MemberError, ProposalResult, Result},
+    error::{MemberError, ProposalResult, RequestError, Result},
     lease_timers::LeaseTimers,
     peers::{inbound::PeerTransport, peer_client::PeerClient, versions::Versions},
     request::{id::RequestIds, limits, timeout as timeouts},
@@ -82,18 +82,18 @@ impl RunningMember {
     /// Proposes an entry with request ID `id` and waits until it is applied. On a full disk, the proposal is accepted
     /// as long as the WAL has space; it is up to the services to reject requests that grow the store.
     pub async fn submit(&self, id: u64, data: Bytes) -> ProposalResult {
-        Ok(self.submit_as(id, data, false).await?)
+        Ok(self.submit_with_urgency(id, data, false).await?)
     }
 
     /// Like [`submit`](RunningMember::submit), but an urgent proposal is accepted even when others are rejected.
-    async fn submit_as(
+    async fn submit_with_urgency(
         &self,
         id: u64,
         data: Bytes,
         is_urgent: bool,
-    ) -> Result<Response, CallError> {
+    ) -> Result<Response, RequestError> {
         self.may_propose(data.len(), is_urgent)?;
-        self.result_of(|| self.node.propose_on_full_disk(id, data))
+        self.await_proposal(|| self.node.propose_on_full_disk(id, data))
             .await
     }
 
@@ -102,52 +102,61 @@ impl RunningMember {
     pub async fn submit_in_term(&self, id: u64, data: Bytes, term: u64) -> ProposalResult {
         self.may_propose(data.len(), true)?;
         let propose = || self.node.propose_in_term(id, data, term);
-        Ok(self.result_of(propose).await?)
+        Ok(self.await_proposal(propose).await?)
     }
 
     /// Checks that a proposal of `bytes` may be made now.
     fn may_propose(&self, bytes: usize, is_urgent: bool) -> Result<()> {
         let status = self.node.status();
-        let bytes_max = self.config.max_request_bytes;
+        let max_bytes = self.config.max_request_bytes;
         let check = if is_urgent {
             limits::may_propose_urgent
         } else {
             limits::may_propose
         };
-        check(bytes, bytes_max, self.node.applicable(), status.applied)
+        check(
+            bytes,
+            max_bytes,
+            self.node.applicable_index(),
+            status.applied,
+        )
     }
 
     /// Waits for the result of a proposal, up to the request timeout.
     #[doc(hidden)]
-    pub async fn result_of<F>(&self, propose: impl FnOnce() -> F) -> Result<Response, CallError>
+    pub async fn await_proposal<F>(
+        &self,
+        propose: impl FnOnce() -> F,
+    ) -> Result<Response, RequestError>
     where
         F: Future<Output = Result<ProposalResult, ProposeError>>,
     {
-        let begun = Instant::now();
-        match self.in_time(begun, pin!(propose())).await {
+        let started = Instant::now();
+        match self.with_request_timeout(started, pin!(propose())).await {
             Some(Ok(result)) => Ok(result?),
-            Some(Err(error)) => Err(self.propose_error(&error, begun)),
-            None => Err(self.timed_out(begun)),
+            Some(Err(error)) => Err(self.propose_error(&error, started)),
+            None => Err(self.timeout_error(started)),
         }
     }
 
     /// Awaits a request that has just started, up to the request timeout.
-    fn in_time<F: Future>(
+    fn with_request_timeout<F: Future>(
         &self,
-        begun: Instant,
+        started: Instant,
         request: Pin<&mut F>,
     ) -> impl Future<Output = Option<F::Output>> {
-        let deadline = begun + self.config.request_timeout();
-        self.deadlines.wait(begun.into(), deadline.into(), request)
+        let deadline = started + self.config.request_timeout();
+        self.deadlines
+            .wait(started.into(), deadline.into(), request)
     }
 
-    fn propose_error(&self, error: &ProposeError, begun: Instant) -> CallError {
-        CallError::Member(match error {
+    fn propose_error(&self, error: &ProposeError, started: Instant) -> RequestError {
+        RequestError::Member(match error {
             // etcd also waits for a leader until the timeout and returns the same error.
-            ProposeError::NoLeader | ProposeError::Timeout => return self.timed_out(begun),
+            ProposeError::NoLeader | ProposeError::Timeout => return self.timeout_error(started),
             ProposeError::TooManyRequests => MemberError::TooManyRequests,
             ProposeError::DiskFull => MemberError::DiskFull,
-            ProposeError::Behind(trouble) => return CallError::Unwell(*trouble),
+            ProposeError::Behind(fault) => return RequestError::Unhealthy(*fault),
             ProposeError::LastVoter => MemberError::NotEnoughStartedMembers,
             ProposeError::Superseded | ProposeError::TermOver => MemberError::LeaderChanged,
             ProposeError::LeaderLost => MemberError::TimeoutDueToLeaderFail,
@@ -156,24 +165,21 @@ impl RunningMember {
         })
     }
 
-    /// The error for a request that started at `begun` and timed out.
-    pub(super) fn timed_out(&self, begun: Instant) -> CallError {
-        if let Some(trouble) = self
-            .trouble()
-            .filter(|trouble| *trouble != Trouble::Damaged)
-        {
-            return CallError::Unwell(trouble);
+    /// The error for a request that started at `started` and timed out.
+    pub(super) fn timeout_error(&self, started: Instant) -> RequestError {
+        if let Some(fault) = self.trouble().filter(|fault| *fault != Fault::Damaged) {
+            return RequestError::Unhealthy(fault);
         }
-        let since = begun.elapsed();
+        let elapsed = started.elapsed();
         let connected = |id: MemberId| {
             id == self.id()
                 || self
                     .transport
                     .active_since(id)
-                    .is_some_and(|active| active.elapsed() >= since)
+                    .is_some_and(|active| active.elapsed() >= elapsed)
         };
         let status = self.node.status();
-        let connected_since_begun = match status.leader {
+        let connected_since_start = match status.leader {
             None => true,
             Some(leader) if leader != self.id() => connected(leader),
             Some(_) => {
@@ -182,11 +188,11 @@ impl RunningMember {
                 voters.iter().filter(|voter| connected(voter.id)).count() > voters.len() / 2
             }
         };
-        CallError::Member(timeouts::error(
-            begun,
+        RequestError::Member(timeouts::error(
+            started,
             *self.leader_elected.lock(),
             self.config.election_timeout(),
-            connected_since_begun,
+            connected_since_start,
         ))
     }
 
@@ -220,11 +226,11 @@ impl ServerBackend for RunningMember {
         self.node.status().leader.is_some() || self.node.expects_leader()
     }
 
-    fn trouble(&self) -> Option<Trouble> {
-        self.node.health().borrow().trouble()
+    fn trouble(&self) -> Option<Fault> {
+        self.node.health().borrow().fault()
     }
 
-    fn holds_proposals(&self) -> bool {
+    fn is_queuing_proposals(&self) -> bool {
         self.node.holds_proposals()
     }
 
@@ -273,33 +279,36 @@ impl ServerBackend for RunningMember {
         &self,
         user: Identity,
         proposal: Request,
-    ) -> impl Future<Output = Result<Response, CallError>> + Send {
+    ) -> impl Future<Output = Result<Response, RequestError>> + Send {
         let id = self.request_ids.next();
         let is_urgent = limits::is_urgent(&proposal);
-        self.submit_as(id, proposal.encode(&user.header(id)), is_urgent)
+        self.submit_with_urgency(id, proposal.encode(&user.header(id)), is_urgent)
     }
 
     async fn linearizable(&self) -> Result<()> {
         Ok(self.try_linearizable().await?)
     }
 
-    async fn try_linearizable(&self) -> Result<(), CallError> {
-        let begun = Instant::now();
-        match self.in_time(begun, pin!(self.node.read_index())).await {
+    async fn try_linearizable(&self) -> Result<(), RequestError> {
+        let started = Instant::now();
+        match self
+            .with_request_timeout(started, pin!(self.node.read_index()))
+            .await
+        {
             Some(Ok(index)) => {
-                let spent = begun.elapsed();
+                let elapsed = started.elapsed();
                 static TRACES: Sampler = Sampler::new();
-                if spent > TRACED_AFTER && TRACES.takes(begun + spent) {
+                if elapsed > TRACED_AFTER && TRACES.takes(started + elapsed) {
                     let applied = self.node.status().applied;
                     let detail = format!("readStateIndex:{index}; appliedIndex:{applied}; ");
-                    trace("linearizableReadLoop", &detail, spent);
+                    trace("linearizableReadLoop", &detail, elapsed);
                 }
                 Ok(())
             }
             Some(Err(ReadError::TooManyRequests)) => Err(MemberError::TooManyRequests.into()),
-            Some(Err(ReadError::Behind(trouble))) => Err(CallError::Unwell(trouble)),
+            Some(Err(ReadError::Behind(fault))) => Err(RequestError::Unhealthy(fault)),
             Some(Err(ReadError::Stopped)) => Err(MemberError::Stopped.into()),
-            Some(Err(_)) | None => Err(self.timed_out(begun)),
+            Some(Err(_)) | None => Err(self.timeout_error(started)),
         }
     }
 
@@ -311,14 +320,14 @@ impl ServerBackend for RunningMember {
         if !is_voter {
             return Err(MemberError::BadLeaderTransferee);
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let leader = self.node.status().leader.unwrap_or_default();
         tracing::info!(
             local_member_id = %self.id(), current_leader_member_id = %leader, transferee_member_id = %to,
             "leadership transfer starting"
         );
         let mut leadership = self.node.leadership();
-        let moved = async {
+        let transfer = async {
             match self.node.transfer_leadership(to).await {
                 Ok(()) => {}
                 Err(TransferError::NotLeader) => return Err(MemberError::NotLeader),
@@ -326,7 +335,7 @@ impl ServerBackend for RunningMember {
                 Err(_) => return Err(MemberError::Stopped),
             }
             if leadership
-                .wait_for(|now| now.leader == Some(to))
+                .wait_for(|current| current.leader == Some(to))
                 .await
                 .is_err()
             {
@@ -334,11 +343,11 @@ impl ServerBackend for RunningMember {
             }
             tracing::info!(
                 local_member_id = %self.id(), old_leader_member_id = %leader, new_leader_member_id = %to,
-                took = duration::format(begun.elapsed()), "leadership transfer finished"
+                took = duration::format(started.elapsed()), "leadership transfer finished"
             );
             Ok(())
         };
-        match timeout(self.config.request_timeout(), moved).await {
+        match timeout(self.config.request_timeout(), transfer).await {
             Ok(outcome) => outcome,
             Err(_) => Err(MemberError::TimeoutLeaderTransfer),
         }

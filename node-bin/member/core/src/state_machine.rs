@@ -12,14 +12,14 @@ use std::{
 };
 
 use kvstore::{
-    Duty, Image, Response, Store,
+    Image, Response, SideEffect, Store,
     membership::{MembershipError, MembershipEvent},
     salvage::EntryOutcome,
     version::{Version, detect_downgrade},
 };
 use node_auth::Tokens;
 use node_config::version::advice_for_newer_cluster;
-use raft_node::{ConfChangeVerdict, Damage, SnapshotError, StateMachine};
+use raft_node::{ConfChangeVerdict, Corruption, SnapshotError, StateMachine};
 use tokio::sync::mpsc;
 use transport_core::{
     MemberId, failpoint,
@@ -28,7 +28,7 @@ use transport_core::{
 
 use super::{
     bootstrap::v2_data,
-    damage,
+    data_fault,
     error::{MemberError, ProposalResult},
     lease_timers::LeaseTimers,
     peers::{inbound::PeerTransport, received_databases::ReceivedDatabases},
@@ -43,7 +43,7 @@ pub const FOLLOWUPS_MAX: usize = 1024;
 #[derive(Debug)]
 pub enum Followup {
     /// A follow-up action requested by the store.
-    Duty(Duty),
+    Duty(SideEffect),
     /// This member was removed from the cluster.
     SelfRemoved,
 }
@@ -81,13 +81,13 @@ pub struct KvStateMachine {
     followups: mpsc::Sender<Followup>,
     leases: Arc<LeaseTimers>,
     /// A removed member that stays connected until Raft has processed the removal.
-    leaving: Option<MemberId>,
+    pending_removal: Option<MemberId>,
     /// The slot in the follow-up queue that is reserved for this member's removal. That follow-up must not be dropped,
     /// because no later entry would trigger it again.
-    removal: Option<mpsc::OwnedPermit<Followup>>,
+    removal_permit: Option<mpsc::OwnedPermit<Followup>>,
     log: ApplyLog,
-    /// The damage that caused a snapshot installation to fail, if any.
-    install_damage: Option<Damage>,
+    /// The corruption that caused a snapshot installation to fail, if any.
+    install_corruption: Option<Corruption>,
     observer: Option<Box<dyn EntryObserver>>,
 }
 
@@ -107,12 +107,12 @@ impl KvStateMachine {
             transport,
             databases,
             tokens: Arc::new(Tokens::None),
-            leaving: None,
-            removal: followups.clone().try_reserve_owned().ok(),
+            pending_removal: None,
+            removal_permit: followups.clone().try_reserve_owned().ok(),
             followups,
             leases,
             log: ApplyLog::new(options.warn_after),
-            install_damage: None,
+            install_corruption: None,
             observer: None,
         };
         state_machine.connect_members();
@@ -130,8 +130,8 @@ impl KvStateMachine {
         KvStateMachine { observer, ..self }
     }
 
-    fn observe(&self, entry: &Entry, is_repeated: bool) {
-        if !is_repeated && let Some(observer) = &self.observer {
+    fn observe(&self, entry: &Entry, is_replayed: bool) {
+        if !is_replayed && let Some(observer) = &self.observer {
             observer.applied(entry, self.store.outcome());
         }
     }
@@ -141,36 +141,36 @@ impl KvStateMachine {
     fn connect_members(&self) {
         let members = self.store.reader().members();
         let peers = self.transport.peers();
-        for gone in peers
+        for removed_id in peers
             .iter()
             .filter(|id| members.iter().all(|member| member.id != **id))
         {
-            self.transport.remove_peer(*gone);
+            self.transport.remove_peer(*removed_id);
         }
         for member in members
             .iter()
             .filter(|member| member.id != self.options.local)
         {
             match peers.contains(&member.id) {
-                true => self.update(member.id, &member.peer_urls),
-                false => self.connect(member.id, &member.peer_urls),
+                true => self.update_peer(member.id, &member.peer_urls),
+                false => self.add_peer(member.id, &member.peer_urls),
             }
         }
     }
 
-    fn update(&self, id: MemberId, urls: &[String]) {
+    fn update_peer(&self, id: MemberId, urls: &[String]) {
         if let Err(error) = self.transport.update_peer(id, urls) {
             tracing::error!(remote_peer_id = %id, %error, "a member has invalid peer URLs");
         }
     }
 
-    fn connect(&self, id: MemberId, urls: &[String]) {
+    fn add_peer(&self, id: MemberId, urls: &[String]) {
         if let Err(error) = self.transport.add_peer(id, urls) {
             tracing::error!(remote_peer_id = %id, %error, "a member has invalid peer URLs");
         }
     }
 
-    fn follow_up(&self, followup: Followup) {
+    fn enqueue_followup(&self, followup: Followup) {
         if self.followups.try_send(followup).is_err() {
             tracing::warn!(
                 "dropped a background task triggered by an applied entry, because the task queue is full"
@@ -178,9 +178,9 @@ impl KvStateMachine {
         }
     }
 
-    fn removed(&mut self) {
+    fn notify_self_removed(&mut self) {
         // This follow-up is only sent once, because it makes the member stop.
-        if let Some(permit) = self.removal.take() {
+        if let Some(permit) = self.removal_permit.take() {
             permit.send(Followup::SelfRemoved);
         }
     }
@@ -188,8 +188,8 @@ impl KvStateMachine {
     /// Disconnects a removed member once Raft has completed the removal. Until then, the removed member still needs its
     /// connections, either to learn about the removal or to tell the other members about it.
     fn complete_removal(&mut self) {
-        match self.leaving.take() {
-            Some(id) if id == self.options.local => self.removed(),
+        match self.pending_removal.take() {
+            Some(id) if id == self.options.local => self.notify_self_removed(),
             Some(id) => self.transport.remove_peer(id),
             None => {}
         }
@@ -203,7 +203,7 @@ impl KvStateMachine {
                     added_peer_is_learner = learner, "added member"
                 );
                 if *id != self.options.local {
-                    self.connect(*id, urls);
+                    self.add_peer(*id, urls);
                 }
             }
             MembershipEvent::Promoted { id } => {
@@ -211,12 +211,12 @@ impl KvStateMachine {
             }
             MembershipEvent::Updated { id, urls } => {
                 if *id != self.options.local {
-                    self.update(*id, urls);
+                    self.update_peer(*id, urls);
                 }
             }
             MembershipEvent::Removed { id } => {
                 tracing::info!(local_member_id = %self.options.local, removed_remote_peer_id = %id, "removed member");
-                self.leaving = Some(*id);
+                self.pending_removal = Some(*id);
             }
         }
     }
@@ -230,8 +230,8 @@ fn stop_applying(error: impl Display) -> ! {
 }
 
 /// Fails if the cluster version has risen above this member's.
-fn check_version(own: Version, cluster: Option<Version>) -> Result<(), String> {
-    detect_downgrade(own, cluster)
+fn check_version(local: Version, cluster: Option<Version>) -> Result<(), String> {
+    detect_downgrade(local, cluster)
         .map_err(|error| format!("{error}, or {}", advice_for_newer_cluster(error.cluster)))
 }
 
@@ -253,32 +253,35 @@ impl StateMachine for KvStateMachine {
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, ProposalResult)> {
         failpoint!("beforeApplyOneEntryNormal");
-        let is_repeated = entry.index <= self.store.applied().0;
+        let is_replayed = entry.index <= self.store.applied().0;
         let applied = match self.store.apply(entry.index, entry.term, &entry.data) {
             Ok(applied) => applied,
             Err(error) => stop_applying(error),
         };
-        self.observe(&entry, is_repeated);
+        self.observe(&entry, is_replayed);
         if let Some(change) = &applied.leases {
             self.leases.applied(change);
         }
         match applied.duty {
             None => {}
             // Do this before the entry is reported as applied, which is when the client receives its token.
-            Some(duty @ (Duty::RememberToken { .. } | Duty::ForgetTokens(_))) => {
+            Some(duty @ (SideEffect::RememberToken { .. } | SideEffect::ForgetTokens(_))) => {
                 self.tokens.apply(&duty);
             }
             Some(duty) => {
-                if let Duty::ClusterVersion { current, .. } = duty
+                if let SideEffect::ClusterVersion { current, .. } = duty
                     && let Err(error) = check_version(self.options.version, Some(current))
                 {
                     stop_applying(error);
                 }
-                self.follow_up(Followup::Duty(duty));
+                self.enqueue_followup(Followup::Duty(duty));
             }
         }
-        self.log
-            .applied(&entry.data, &applied.outcome, self.store.took());
+        self.log.applied(
+            &entry.data,
+            &applied.outcome,
+            self.store.last_apply_duration(),
+        );
         Some((
             applied.request_id?,
             applied.outcome.map_err(MemberError::Apply),
@@ -291,7 +294,7 @@ impl StateMachine for KvStateMachine {
         change: &ConfChange,
     ) -> ConfChangeVerdict<ProposalResult> {
         failpoint!("beforeApplyOneConfChange");
-        let is_repeated = entry.index <= self.store.applied().0;
+        let is_replayed = entry.index <= self.store.applied().0;
         let verdict = self.store.conf_change(entry.index, change);
         match &verdict {
             Ok(event) => self.membership_changed(event),
@@ -301,16 +304,16 @@ impl StateMachine for KvStateMachine {
                 tracing::warn!(%error, index = entry.index, "rejected a membership change")
             }
         }
-        self.observe(entry, is_repeated);
-        if is_repeated {
+        self.observe(entry, is_replayed);
+        if is_replayed {
             self.complete_removal();
         }
         ConfChangeVerdict {
             accepted: verdict.is_ok(),
             response: match verdict {
                 Ok(_) => Ok(Response::Empty),
-                Err(error) => Err(match error.refusal() {
-                    Some(refusal) => MemberError::Apply(refusal),
+                Err(error) => Err(match error.to_apply_error() {
+                    Some(rejection) => MemberError::Apply(rejection),
                     None => MemberError::Other(error.to_string()),
                 }),
             },
@@ -328,7 +331,9 @@ impl StateMachine for KvStateMachine {
         if let Err(error) = self.store.publish() {
             stop_applying(error);
         }
-        self.leases.sent.applied(self.store.applied().0);
+        self.leases
+            .sent_changes
+            .mark_applied(self.store.applied().0);
     }
 
     fn image(&mut self) -> Result<(Snapshot, Image), SnapshotError> {
@@ -354,7 +359,7 @@ impl StateMachine for KvStateMachine {
 
     fn durable_snapshot(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
         // The snapshot can only be saved once the database contains its entries.
-        self.store.reader().begin_flush();
+        self.store.reader().start_flush();
         Ok(self.store.snapshot())
     }
 
@@ -364,13 +369,13 @@ impl StateMachine for KvStateMachine {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
         let database = self
             .databases
-            .recorded(snapshot)
+            .locate_verified(snapshot)
             .map_err(|(error, cause)| {
-                self.install_damage = cause;
+                self.install_corruption = cause;
                 error
             })?;
         let action = format!("installing {}", database.display());
-        let failed = |error: &dyn Display| SnapshotError::new(action.clone(), error);
+        let install_error = |error: &dyn Display| SnapshotError::new(action.clone(), error);
         tracing::info!(
             current_applied_index = self.store.applied().0,
             incoming_leader_snapshot_index = metadata.index,
@@ -379,19 +384,19 @@ impl StateMachine for KvStateMachine {
         );
         failpoint!("applyBeforeOpenSnapshot");
         if let Err(error) = self.store.install_prepared(&database, &metadata) {
-            self.install_damage = damage::of_store(&error);
-            return Err(failed(&error));
+            self.install_corruption = data_fault::classify_open_error(&error);
+            return Err(install_error(&error));
         }
         if let Some(observer) = &self.observer {
             observer.installed(metadata.index);
         }
         self.databases.release(metadata.index);
-        self.tokens.forget_all();
+        self.tokens.revoke_all();
         check_version(self.options.version, self.store.reader().cluster_version())
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| install_error(&error))?;
         self.connect_members();
         if self.store.reader().is_removed(self.options.local) {
-            self.removed();
+            self.notify_self_removed();
         }
         tracing::info!(
             snapshot_index = metadata.index,
@@ -401,8 +406,8 @@ impl StateMachine for KvStateMachine {
         Ok(())
     }
 
-    fn install_damage(&self) -> Option<Damage> {
-        self.install_damage
+    fn install_damage(&self) -> Option<Corruption> {
+        self.install_corruption
     }
 
     fn elected_early(&mut self, term: u64) {

@@ -40,7 +40,7 @@ struct Fixture {
     dir: TempDir,
 }
 
-/// `capacity` is that of the queue of follow-ups.
+/// Creates a fixture whose follow-up queue has the given `capacity`.
 fn fixture(capacity: usize) -> Fixture {
     let dir = tempfile::tempdir().expect("directory");
     let store = Store::open(StoreConfig::new(dir.path().join("db"))).expect("open");
@@ -166,22 +166,22 @@ async fn a_full_queue_does_not_drop_the_removal_of_this_member() {
     }
     assert!(fixture.configure(change(ConfChangeType::RemoveNode, 1, Vec::new())));
     let mut removals = Vec::new();
-    while let Ok(duty) = fixture.followups.try_recv() {
-        removals.push(matches!(duty, Followup::SelfRemoved));
+    while let Ok(followup) = fixture.followups.try_recv() {
+        removals.push(matches!(followup, Followup::SelfRemoved));
     }
     assert_eq!(removals, [false, false, true]);
 }
 
 #[tokio::test]
 #[should_panic(expected = "invalid downgrade; server version is lower")]
-async fn a_cluster_version_above_its_own_ends_the_member() {
+async fn a_cluster_version_newer_than_the_server_version_is_fatal() {
     let mut fixture = fixture(3);
     fixture.set_version("3.6.0");
     fixture.set_version("3.7.0");
 }
 
 #[tokio::test]
-async fn a_snapshot_without_this_member_ends_it() {
+async fn installing_a_snapshot_with_a_newer_cluster_version_fails() {
     let mut fixture = fixture(3);
     fixture.set_version("3.6.0");
     let mut newer = Store::open_on(
@@ -190,11 +190,13 @@ async fn a_snapshot_without_this_member_ends_it() {
     )
     .expect("open");
     newer.apply(1, 1, &Bytes::new()).expect("apply");
-    let at = 2;
-    newer.apply(at, 1, &version_entry("3.7.0")).expect("apply");
+    let index = 2;
+    newer
+        .apply(index, 1, &version_entry("3.7.0"))
+        .expect("apply");
     newer.flush().expect("flush");
     let image = newer.image().expect("image");
-    let path = fixture.dir.path().join(SnapDir::file_name(at));
+    let path = fixture.dir.path().join(SnapDir::file_name(index));
     image
         .write_to(&mut File::create(path).expect("create"))
         .expect("write");
@@ -207,18 +209,18 @@ async fn a_snapshot_without_this_member_ends_it() {
 
 #[tokio::test]
 #[should_panic(expected = "malformed configuration change")]
-async fn a_configuration_change_without_json_ends_the_member() {
+async fn a_conf_change_with_invalid_json_is_fatal() {
     fixture(3).configure(change(ConfChangeType::AddNode, 2, b"not JSON".to_vec()));
 }
 
 #[tokio::test]
 #[should_panic(expected = "malformed configuration change")]
-async fn a_contradictory_configuration_change_ends_the_member() {
+async fn a_conf_change_with_mismatched_member_ids_is_fatal() {
     fixture(3).configure(change(ConfChangeType::AddNode, 2, member(3)));
 }
 
 #[tokio::test]
-async fn a_configuration_change_that_is_not_allowed_is_refused() {
+async fn a_conf_change_that_adds_an_existing_member_is_rejected() {
     let mut fixture = fixture(3);
     assert!(fixture.configure(change(ConfChangeType::AddNode, 2, member(2))));
     assert!(!fixture.configure(change(ConfChangeType::AddNode, 2, member(2))));

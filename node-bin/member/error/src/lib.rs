@@ -7,7 +7,7 @@
 mod compat;
 
 use kvstore::{ApplyError, Response};
-use raft_node::Trouble;
+use raft_node::Fault;
 
 /// The result of a request to the running member.
 pub type Result<T, E = MemberError> = std::result::Result<T, E>;
@@ -34,7 +34,7 @@ pub enum MemberError {
     #[error("etcdserver: too many requests")]
     TooManyRequests,
     /// This member's disk is full. etcd has no such error, because it exits instead.
-    #[error("etcdserver: {}", Trouble::DiskFull)]
+    #[error("etcdserver: {}", Fault::DiskFull)]
     DiskFull,
     /// There is no leader.
     #[error("etcdserver: no leader")]
@@ -82,38 +82,38 @@ pub enum MemberError {
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum CallError {
+pub enum RequestError {
     /// This member is unhealthy. Another member may be able to serve the request.
     #[error("etcdserver: {0}")]
-    Unwell(Trouble),
+    Unhealthy(Fault),
     /// A request to another member got no usable response. Retrying with another URL or leader may succeed.
     #[error("{0}")]
-    Unanswered(String),
+    NoResponse(String),
     /// Any other cause.
     #[error(transparent)]
     Member(#[from] MemberError),
 }
 
-impl From<ApplyError> for CallError {
+impl From<ApplyError> for RequestError {
     fn from(error: ApplyError) -> Self {
-        CallError::Member(error.into())
+        RequestError::Member(error.into())
     }
 }
 
-impl From<CallError> for MemberError {
-    fn from(error: CallError) -> Self {
+impl From<RequestError> for MemberError {
+    fn from(error: RequestError) -> Self {
         match error {
-            CallError::Unwell(trouble) => trouble.into(),
-            CallError::Unanswered(text) => MemberError::Other(text),
-            CallError::Member(error) => error,
+            RequestError::Unhealthy(fault) => fault.into(),
+            RequestError::NoResponse(text) => MemberError::Other(text),
+            RequestError::Member(error) => error,
         }
     }
 }
 
-impl From<Trouble> for MemberError {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::DiskFull => MemberError::DiskFull,
+impl From<Fault> for MemberError {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::DiskFull => MemberError::DiskFull,
             // Adding a variant would break exhaustive matches in downstream code.
             other => MemberError::Other(format!("etcdserver: {other}")),
         }

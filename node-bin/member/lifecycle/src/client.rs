@@ -40,11 +40,11 @@ use node_member_core::{
     },
     error::MemberError,
     peers::{
-        endpoints::{CLUSTER_ID, OURS},
+        endpoints::{CLUSTER_ID, NODE_BIN_PATH},
         peer_client::{HttpGet, PeerClient},
     },
 };
-use raft_node::Trouble;
+use raft_node::Fault;
 use transport_core::{ClusterId, MemberId};
 use transport_http::net::Connector;
 
@@ -52,7 +52,7 @@ use super::{
     context::Context,
     data_dir::HealingRecord,
     error::HealError,
-    view::{CallError, ClusterView, MemberStatus, has_started},
+    view::{ClusterView, MemberStatus, RpcError, has_started},
 };
 
 /// Why a request to the cluster has not succeeded yet.
@@ -60,8 +60,8 @@ use super::{
 pub(super) enum ChangeError {
     #[error("waiting for another member to respond on its client URL")]
     NoMember,
-    #[error("retrying the {0} request, which failed at {text}", text = .1.text)]
-    Failed(&'static str, CallError),
+    #[error("retrying the {0} request, which failed at {text}", text = .1.message)]
+    Failed(&'static str, RpcError),
 }
 
 /// A client for the other members.
@@ -76,7 +76,7 @@ pub(super) struct ClusterClient {
 
 /// Checks that the files named by the self-heal flags are usable.
 pub(super) fn check_files(settings: &HealingConfig) -> Result<(), HealError> {
-    user(settings)?;
+    read_user(settings)?;
     if settings.tls.cert_file.is_some() || settings.tls.trusted_ca_file.is_some() {
         let mut client = node_client::Config::new("");
         client.tls = settings.tls.clone();
@@ -86,7 +86,7 @@ pub(super) fn check_files(settings: &HealingConfig) -> Result<(), HealError> {
 }
 
 /// Reads the credentials. This happens on every use, because the password may change while the member runs.
-fn user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
+fn read_user(settings: &HealingConfig) -> Result<Option<User>, HealError> {
     let Some(path) = &settings.user_file else {
         return Ok(None);
     };
@@ -108,7 +108,8 @@ impl ClusterClient {
     /// Creates a client that dials peer ports with `connector`.
     pub(super) fn new(cx: &Context, connector: Arc<dyn Connector>) -> ClusterClient {
         let config = &cx.config;
-        let client = transport_http::client::Client::over(connector, config.peer_dial_timeout());
+        let client =
+            transport_http::client::Client::with_connector(connector, config.peer_dial_timeout());
         ClusterClient {
             peers: PeerClient::new(client, None),
             settings: cx.settings.clone(),
@@ -123,44 +124,44 @@ impl ClusterClient {
     }
 
     /// Fetches the cluster ID and member list from each of these peer URLs that responds.
-    pub(super) async fn lists(
+    pub(super) async fn fetch_member_lists(
         &self,
         urls: &[String],
     ) -> impl Iterator<Item = RemoteCluster> + use<> {
-        let ask = |url| join::described_by(&self.peers, url, self.dial_timeout);
-        let asking: Vec<_> = urls.iter().map(String::as_str).map(ask).collect();
-        join_all(asking).await.into_iter().flatten()
+        let query = |url| join::fetch_cluster(&self.peers, url, self.dial_timeout);
+        let queries: Vec<_> = urls.iter().map(String::as_str).map(query).collect();
+        join_all(queries).await.into_iter().flatten()
     }
 
     /// Returns the peer URLs that did not identify themselves as empty. With a `cluster`, they must also agree to
     /// bootstrap it.
-    pub(super) async fn not_empty(
+    pub(super) async fn non_empty_urls(
         &self,
         urls: &[String],
         cluster: Option<ClusterId>,
     ) -> Vec<String> {
-        let ask = |url: String| async move {
-            let answer = self
+        let query = |url: String| async move {
+            let response = self
                 .peers
-                .get(&format!("{url}{OURS}"), self.dial_timeout)
+                .get(&format!("{url}{NODE_BIN_PATH}"), self.dial_timeout)
                 .await;
-            let is_empty = answer.is_ok_and(|answer| {
+            let is_empty = response.is_ok_and(|response| {
                 // Earlier releases do not send the cluster ID.
-                let id = answer.headers().get(CLUSTER_ID);
+                let id = response.headers().get(CLUSTER_ID);
                 match cluster {
                     Some(cluster) => {
-                        answer.status() == StatusCode::NO_CONTENT
+                        response.status() == StatusCode::NO_CONTENT
                             && id.is_none_or(|id| *id == cluster.to_string())
                     }
                     None => {
-                        [StatusCode::NO_CONTENT, StatusCode::CONFLICT].contains(&answer.status())
+                        [StatusCode::NO_CONTENT, StatusCode::CONFLICT].contains(&response.status())
                     }
                 }
             });
             (!is_empty).then_some(url)
         };
-        let asking: Vec<_> = urls.iter().cloned().map(ask).collect();
-        join_all(asking).await.into_iter().flatten().collect()
+        let queries: Vec<_> = urls.iter().cloned().map(query).collect();
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     /// Fetches the member lists from `urls`, then from the members named in those lists, and merges the results. Some
@@ -170,18 +171,18 @@ impl ClusterClient {
         cluster: ClusterId,
         urls: Vec<String>,
     ) -> (Vec<Member>, Vec<String>) {
-        let ask = |url: String| async move {
-            let list = join::described_by(&self.peers, &url, self.dial_timeout).await?;
+        let query = |url: String| async move {
+            let list = join::fetch_cluster(&self.peers, &url, self.dial_timeout).await?;
             (list.id == cluster).then_some((url, list.members))
         };
         let mut all = BTreeMap::new();
         let mut sources = Vec::new();
-        let mut asked = BTreeSet::new();
+        let mut queried = BTreeSet::new();
         let mut next = urls;
         for _ in 0..2 {
-            next.retain(|url| asked.insert(url.clone()));
-            let asking: Vec<_> = take(&mut next).into_iter().map(ask).collect();
-            for (url, members) in join_all(asking).await.into_iter().flatten() {
+            next.retain(|url| queried.insert(url.clone()));
+            let queries: Vec<_> = take(&mut next).into_iter().map(query).collect();
+            for (url, members) in join_all(queries).await.into_iter().flatten() {
                 sources.push(url);
                 for member in members {
                     next.extend(member.peer_urls.clone());
@@ -196,52 +197,61 @@ impl ClusterClient {
 
     /// Filters `members` down to those that have a WAL and respond, because startup would otherwise wait for each
     /// unresponsive member. The transport learns about the omitted members later.
-    pub(super) async fn responding(&self, members: Vec<Member>) -> Vec<Member> {
-        let ask =
-            |member: Member| async { self.lists(&member.peer_urls).await.next().map(|_| member) };
-        let asking: Vec<_> = members.into_iter().map(ask).collect();
-        join_all(asking).await.into_iter().flatten().collect()
+    pub(super) async fn filter_responsive(&self, members: Vec<Member>) -> Vec<Member> {
+        let query = |member: Member| async {
+            self.fetch_member_lists(&member.peer_urls)
+                .await
+                .next()
+                .map(|_| member)
+        };
+        let queries: Vec<_> = members.into_iter().map(query).collect();
+        join_all(queries).await.into_iter().flatten().collect()
     }
 
     /// Returns the members that match this member's name and peer URLs. An added member has no name until it starts.
-    pub(super) async fn matching(&self, members: &[Member]) -> Result<Vec<Member>, HealError> {
+    pub(super) async fn filter_matching_local(
+        &self,
+        members: &[Member],
+    ) -> Result<Vec<Member>, HealError> {
         let mut members = members.to_vec();
         let config = self.config.clone();
-        let own = url::strings(&config.advertise_peer_urls);
-        let is_own = move |member: &Member| {
+        let local_urls = url::strings(&config.advertise_peer_urls);
+        let is_local = move |member: &Member| {
             (member.name == config.name || (member.name.is_empty() && !has_started(member)))
-                && same_urls(&member.peer_urls, &own, &SystemResolver::once()).is_ok()
+                && same_urls(&member.peer_urls, &local_urls, &SystemResolver::once()).is_ok()
         };
-        Ok(blocking(move || members.extract_if(.., |member| is_own(member)).collect()).await?)
+        Ok(blocking(move || members.extract_if(.., |member| is_local(member)).collect()).await?)
     }
 
     /// Fetches each member's status, and then the current member list from a voter.
-    pub(super) async fn view(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
-        let asking: Vec<_> = members
+    pub(super) async fn fetch_view(&self, cluster: ClusterId, members: Vec<Member>) -> ClusterView {
+        let queries: Vec<_> = members
             .iter()
             .map(|member| self.status(cluster, member))
             .collect();
         let mut view = ClusterView::default();
-        for answer in join_all(asking).await {
-            match answer {
-                Ok(answer) => view.answers.push(answer),
-                Err(refusal) => view.refusal = view.refusal.max(refusal),
+        for response in join_all(queries).await {
+            match response {
+                Ok(response) => view.statuses.push(response),
+                Err(error) => view.error = view.error.max(error),
             }
         }
         // Prefer the leader. A follower would forward the request, and the identity of a user who authenticated with a
         // certificate would be lost on the way.
-        view.answers
-            .sort_by_key(|answer| (answer.leader != answer.id, answer.is_learner));
+        view.statuses
+            .sort_by_key(|response| (response.leader != response.id, response.is_learner));
         view.members = members;
         if view
-            .answers
+            .statuses
             .first()
             .is_some_and(|first| first.leader.0 != 0)
         {
-            let url = &view.answers[0].url;
+            let url = &view.statuses[0].url;
             let request = MemberListRequest { linearizable: true };
-            let listed = self.call(url, request, self.config.request_timeout()).await;
-            if let Ok(listed) = listed.map_err(|refusal| view.refusal = Some(refusal)) {
+            let response = self
+                .send_once(url, request, self.config.request_timeout())
+                .await;
+            if let Ok(response) = response.map_err(|error| view.error = Some(error)) {
                 let member = |member: kvstore::pb::etcdserverpb::Member| Member {
                     id: MemberId(member.id),
                     peer_urls: member.peer_urls,
@@ -249,7 +259,7 @@ impl ClusterClient {
                     name: member.name,
                     client_urls: member.client_urls,
                 };
-                view.members = listed.members.into_iter().map(member).collect();
+                view.members = response.members.into_iter().map(member).collect();
                 view.is_current = true;
             }
         }
@@ -260,13 +270,16 @@ impl ClusterClient {
         &self,
         cluster: ClusterId,
         member: &Member,
-    ) -> Result<MemberStatus, Option<CallError>> {
-        let mut refusal = None;
+    ) -> Result<MemberStatus, Option<RpcError>> {
+        let mut last_error = None;
         for url in &member.client_urls {
-            let status = match self.call(url, StatusRequest {}, self.dial_timeout).await {
+            let status = match self
+                .send_once(url, StatusRequest {}, self.dial_timeout)
+                .await
+            {
                 Ok(status) => status,
                 Err(error) => {
-                    refusal = Some(error);
+                    last_error = Some(error);
                     continue;
                 }
             };
@@ -279,21 +292,21 @@ impl ClusterClient {
                     leader: MemberId(status.leader),
                     is_learner: status.is_learner,
                     has_fault: (status.errors.iter()).any(|text| {
-                        let is_it =
-                            |trouble: &Trouble| MemberError::from(*trouble).to_string() == *text;
-                        Trouble::ALL.iter().any(is_it)
+                        let is_match =
+                            |fault: &Fault| MemberError::from(*fault).to_string() == *text;
+                        Fault::ALL.iter().any(is_match)
                     }),
                     database_bytes: status.db_size.try_into().unwrap_or(0),
                 });
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
     /// Checks that the configured user has the root role, using a read that requires it.
     pub(super) async fn check_root(&self, view: &ClusterView) -> Result<(), ChangeError> {
-        let listed = self.change(view, AuthUserListRequest {}).await;
-        listed.map(drop)
+        let response = self.send_to_leader(view, AuthUserListRequest {}).await;
+        response.map(drop)
     }
 
     pub(super) async fn add_learner(
@@ -305,7 +318,7 @@ impl ClusterClient {
         let peer_urls = record.peer_urls.clone();
         let is_learner = true;
         (self
-            .change(
+            .send_to_leader(
                 view,
                 MemberAddRequest {
                     peer_urls,
@@ -316,68 +329,80 @@ impl ClusterClient {
             .map(drop)
     }
 
-    async fn clear_alarms(&self, view: &ClusterView, of: MemberId) -> Result<(), ChangeError> {
-        let alarms = self.change(view, AlarmRequest::default()).await?.alarms;
-        let own = || alarms.iter().filter(|alarm| alarm.member_id == of.0);
+    async fn clear_alarms(
+        &self,
+        view: &ClusterView,
+        member_id: MemberId,
+    ) -> Result<(), ChangeError> {
+        let alarms = self
+            .send_to_leader(view, AlarmRequest::default())
+            .await?
+            .alarms;
+        let member_alarms = || alarms.iter().filter(|alarm| alarm.member_id == member_id.0);
         // When the last NOSPACE alarm or the last CORRUPT alarm is cleared, etcd 3.5 stops enforcing both types. It
         // would then apply puts that other members reject.
-        if own().any(|own| alarms.iter().any(|other| other.alarm != own.alarm)) {
-            tracing::warn!(old_id = %of, "healing: the old member's alarms were not cleared, because NOSPACE and CORRUPT are both active; \
+        if member_alarms().any(|alarm| alarms.iter().any(|other| other.alarm != alarm.alarm)) {
+            tracing::warn!(old_id = %member_id, "healing: the old member's alarms were not cleared, because NOSPACE and CORRUPT are both active; \
                 resolve them, and run `etcdctl alarm disarm`");
             return Ok(());
         }
-        for alarm in own() {
+        for alarm in member_alarms() {
             let request = AlarmRequest {
                 action: AlarmAction::Deactivate as i32,
                 member_id: alarm.member_id,
                 alarm: alarm.alarm,
             };
-            self.change(view, request).await?;
+            self.send_to_leader(view, request).await?;
         }
         Ok(())
     }
 
     /// Sends a request to the leader or, if the leader did not respond, to another voter.
-    pub(super) async fn change<R: Method>(
+    pub(super) async fn send_to_leader<R: Method>(
         &self,
         view: &ClusterView,
         request: R,
     ) -> Result<R::Response, ChangeError> {
-        let url = &view.answers.first().ok_or(ChangeError::NoMember)?.url;
+        let url = &view.statuses.first().ok_or(ChangeError::NoMember)?.url;
         let method = R::PATH.rsplit('/').next().unwrap_or_default();
-        let response = self.call(url, request, self.config.request_timeout()).await;
+        let response = self
+            .send_once(url, request, self.config.request_timeout())
+            .await;
         response.map_err(|error| ChangeError::Failed(method, error))
     }
 
     /// Sends a request once, without retries.
-    async fn call<R: Method>(
+    async fn send_once<R: Method>(
         &self,
         url: &str,
         request: R,
-        within: Duration,
-    ) -> Result<R::Response, CallError> {
-        let refusal = |is_auth_failure, error: &dyn Display| CallError {
+        timeout: Duration,
+    ) -> Result<R::Response, RpcError> {
+        let make_error = |is_auth_failure, error: &dyn Display| RpcError {
             is_auth_failure,
-            text: format!("{url}: {error}"),
+            message: format!("{url}: {error}"),
         };
         let mut config = node_client::Config::new("");
         config.endpoints = vec![url.into()];
         config.tls = self.settings.tls.clone();
         let flags = InitialCluster::parse(&self.config.initial_cluster).unwrap_or_default();
-        let is_trusted = may_get_password(
+        let is_trusted = may_send_password(
             url,
             config.tls.trusted_ca_file.is_some(),
             &flags.remote_urls(""),
         );
         if is_trusted {
-            config.user = user(&self.settings).map_err(|error| refusal(true, &error))?;
+            config.user = read_user(&self.settings).map_err(|error| make_error(true, &error))?;
         }
         config.connector = self.network.clone();
-        config.timeout = self.dial_timeout + within;
+        config.timeout = self.dial_timeout + timeout;
         config.dial_timeout = self.dial_timeout;
-        let client = Client::new(config).map_err(|error| refusal(false, &error))?;
-        let response = client.with_patience(Duration::ZERO).call(request).await;
-        let way_out = match is_trusted || self.settings.user_file.is_none() {
+        let client = Client::new(config).map_err(|error| make_error(false, &error))?;
+        let response = client
+            .with_retry_timeout(Duration::ZERO)
+            .call(request)
+            .await;
+        let advice = match is_trusted || self.settings.user_file.is_none() {
             true => "--self-heal-user-file or the certificate must name a root user",
             false => {
                 "the password was not sent, because the host is not in --initial-cluster and was not verified by \
@@ -385,14 +410,14 @@ impl ClusterClient {
             }
         };
         response.map_err(|error| match error.cause() {
-            cause if refuses_user(cause) => refusal(true, &format!("{cause}; {way_out}")),
-            cause => refusal(false, cause),
+            cause if is_auth_error(cause) => make_error(true, &format!("{cause}; {advice}")),
+            cause => make_error(false, cause),
         })
     }
 }
 
 /// Whether the error is an authentication or authorization failure. etcd's API identifies errors by their message.
-fn refuses_user(error: &Error) -> bool {
+fn is_auth_error(error: &Error) -> bool {
     let known =
         [ApplyError::UserEmpty, ApplyError::PermissionDenied].map(|known| known.to_string());
     matches!(error, Error::Login(_))
@@ -401,11 +426,15 @@ fn refuses_user(error: &Error) -> bool {
 
 /// Whether the password may be sent to `url`. `has_ca` is true if TLS is verified against a CA from the flags. The
 /// system roots are not enough, because anyone can obtain a publicly trusted certificate.
-fn may_get_password(url: &str, has_ca: bool, flagged: &[String]) -> bool {
+fn may_send_password(url: &str, has_ca: bool, configured_urls: &[String]) -> bool {
     let host = |url: &str| Some(url.parse::<Url>().ok()?.host_port()?.0.to_owned());
     let is_verified = has_ca && url.parse().is_ok_and(|url: Url| url.is_secure());
     is_verified
-        || host(url).is_some_and(|own| flagged.iter().any(|url| host(url) == Some(own.clone())))
+        || host(url).is_some_and(|target_host| {
+            configured_urls
+                .iter()
+                .any(|url| host(url) == Some(target_host.clone()))
+        })
 }
 
 #[cfg(test)]
@@ -413,9 +442,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_goes_only_over_verified_tls_or_to_a_host_of_the_flags() {
-        let flagged = ["http://n1:2380".into()];
-        for (url, has_ca, gets) in [
+    fn a_password_is_only_sent_over_verified_tls_or_to_a_configured_host() {
+        let configured_urls = ["http://n1:2380".into()];
+        for (url, has_ca, expected) in [
             ("http://n1:2379", false, true),
             ("https://n2:2379", true, true),
             ("https://n2:2379", false, false),
@@ -423,7 +452,11 @@ mod tests {
             ("http://n1.example:2379", true, false),
             ("n1", true, false),
         ] {
-            assert_eq!(may_get_password(url, has_ca, &flagged), gets, "{url}");
+            assert_eq!(
+                may_send_password(url, has_ca, &configured_urls),
+                expected,
+                "{url}"
+            );
         }
     }
 }

@@ -10,13 +10,13 @@ use node_member_core::{
     bootstrap::plan::BootPlan, peers::peer_client::PeerClient, server::RunningMember,
 };
 use node_telemetry::metrics::SharedRecorder;
-use node_upkeep::corruption::differing;
+use node_upkeep::corruption::count_mismatches;
 use transport_core::MemberId;
 use transport_http::net::Connector;
 
 use super::{
     context::Context,
-    data::{Data, Finding},
+    data::{DataState, Finding},
     error::HealError,
     mode::MembershipMode,
     self_healing::SelfHealing,
@@ -66,7 +66,7 @@ impl Healer {
 
     /// Whether the WAL is missing or self-healing is already in progress.
     pub fn has_work(&self) -> bool {
-        !self.0.cx.dir.has_log() || self.is_healing()
+        !self.0.cx.dir.has_wal() || self.is_healing()
     }
 
     /// Whether self-healing is in progress.
@@ -82,7 +82,7 @@ impl Healer {
         listeners: Vec<PeerListener>,
     ) -> Result<Config, HealError> {
         let mode = self.mode();
-        let data = finding.map_or(Data::Empty, Data::Damaged);
+        let data = finding.map_or(DataState::Empty, DataState::Corrupt);
         let plan = mode.plan(data, listeners, |_, _| {
             Err("--self-heal cannot restore a snapshot file".into())
         });
@@ -92,12 +92,12 @@ impl Healer {
         let healing = config.healing.insert(self.0.cx.settings.clone());
         healing.promotes = gate.requires_promotion;
         (healing.first_start, healing.joins_as) = match plan {
-            BootPlan::ByFlags => (FirstStart::ByFlags, None),
+            BootPlan::FromFlags => (FirstStart::FromFlags, None),
             BootPlan::Join(ids, members) => (
-                FirstStart::Joins(ids.cluster_id, members),
+                FirstStart::Join(ids.cluster_id, members),
                 Some(ids.node_id.0),
             ),
-            _ => (FirstStart::Refused, None),
+            _ => (FirstStart::Rejected, None),
         };
         Ok(config)
     }
@@ -114,7 +114,7 @@ impl Healer {
 /// Returns a message if a majority of the members has a different hash than this one. That does not prove which side is
 /// correct.
 pub async fn outvoted(peers: &PeerClient, reader: &Reader, id: MemberId) -> Option<String> {
-    let count = differing(peers, reader, id, Duration::from_secs(60))
+    let count = count_mismatches(peers, reader, id, Duration::from_secs(60))
         .await
         .ok()?;
     (count > reader.members().len() / 2)

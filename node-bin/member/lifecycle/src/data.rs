@@ -4,14 +4,14 @@ use raft_node::wal::Metadata;
 
 /// The condition of the member's data, as determined by the last attempt to open or run it.
 #[derive(Clone, Debug, Default)]
-pub enum Data {
+pub enum DataState {
     /// The files have not been opened yet, or may have changed since.
     #[default]
     Unopened,
     /// There is no WAL, or it has no entries.
     Empty,
     /// A file is missing or fails its integrity checks.
-    Damaged(Finding),
+    Corrupt(Finding),
     /// The files belong to a member that the cluster has removed.
     Removed,
     /// The files are intact, but belong to a member with these other peer URLs. It has either moved or been cloned.

@@ -14,7 +14,7 @@ use std::{
 
 use jiff::Timestamp;
 use kvstore::{
-    bolt::files::{beside, create_private, remove_if_there, rename, sync_parent},
+    bolt::files::{create_private, remove_if_exists, rename, sync_parent, with_suffix},
     membership::Member,
 };
 use node_config::Config;
@@ -32,8 +32,8 @@ use super::{
 };
 
 /// Name prefix of a directory with old files. It is followed by a timestamp.
-const KEPT: &str = "damaged-";
-const STAMP: &str = "%Y%m%dT%H%M%S";
+const QUARANTINE_PREFIX: &str = "damaged-";
+const TIMESTAMP_FORMAT: &str = "%Y%m%dT%H%M%S";
 
 /// The persistent record of a member's decision to replace itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -75,13 +75,13 @@ impl HealingRecord {
             reason: finding
                 .map(|finding| finding.reason.clone())
                 .unwrap_or_default(),
-            began: now(),
+            began: unix_now(),
             ..HealingRecord::default()
         }
     }
 }
 
-pub(super) fn now() -> u64 {
+pub(super) fn unix_now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
@@ -93,8 +93,8 @@ pub(super) type FileIdentity = (PathBuf, Option<[u64; 4]>);
 pub(super) type Identities = (Vec<FileIdentity>, FileIdentity);
 
 /// Whether this is a database or a WAL segment whose inode is not among the `earlier` files.
-pub(super) fn has_arrived(file: &FileIdentity, earlier: &[FileIdentity]) -> bool {
-    let inode = |(_, numbers): &FileIdentity| numbers.map(|[device, inode, ..]| (device, inode));
+pub(super) fn is_new_data_file(file: &FileIdentity, earlier: &[FileIdentity]) -> bool {
+    let inode = |(_, stat): &FileIdentity| stat.map(|[device, inode, ..]| (device, inode));
     let has_data = file.0.ends_with("snap/db") || file.0.extension() == Some("wal".as_ref());
     has_data && earlier.iter().all(|old| inode(old) != inode(file))
 }
@@ -112,17 +112,17 @@ pub(super) struct DataDir {
     has_members_file: bool,
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> HealError + use<> {
+fn file_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> HealError + use<> {
     let path = path.to_path_buf();
     move |source| HealError::File {
-        doing,
+        doing: action,
         path: path.clone(),
         source,
     }
 }
 
 impl DataDir {
-    pub(super) fn of(config: &Config) -> DataDir {
+    pub(super) fn from_config(config: &Config) -> DataDir {
         DataDir {
             data_dir: config.data_dir.clone(),
             member_dir: config.member_dir(),
@@ -132,14 +132,14 @@ impl DataDir {
         }
     }
 
-    /// Runs work on a blocking thread, so that probes and signals are still answered.
-    pub(super) async fn run<T: Send + 'static>(
+    /// Runs `work` on a blocking thread, so that probes and signals are still handled.
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&DataDir) -> Result<T, HealError> + Send + 'static,
     ) -> Result<T, HealError> {
         let files = self.clone();
-        let done = spawn_blocking(move || work(&files)).await;
-        done.map_err(|panic| failed("change", &self.data_dir)(io::Error::other(panic)))?
+        let result = spawn_blocking(move || work(&files)).await;
+        result.map_err(|panic| file_error("change", &self.data_dir)(io::Error::other(panic)))?
     }
 
     pub(super) fn record_path(&self) -> PathBuf {
@@ -151,61 +151,60 @@ impl DataDir {
     }
 
     /// Whether a WAL exists. An unreadable directory counts as having one, so that startup reports the error.
-    pub(super) fn has_log(&self) -> bool {
+    pub(super) fn has_wal(&self) -> bool {
         wal::exists(&RealDisk, &self.wal_dir).unwrap_or(true)
     }
 
     /// Returns the IDs stored in the old WAL, if any part of it is readable.
-    pub(super) fn owner(&self) -> Result<Option<Metadata>, HealError> {
+    pub(super) fn wal_metadata(&self) -> Result<Option<Metadata>, HealError> {
         let log = wal::salvage::owner(&RealDisk, &self.wal_dir);
-        log.map_err(|error| failed("read", &self.wal_dir)(io::Error::other(error)))
+        log.map_err(|error| file_error("read", &self.wal_dir)(io::Error::other(error)))
     }
 
     /// Returns the identities of the member's files and of the record file, which are used to detect changes.
     pub(super) fn identity(&self) -> Result<Identities, HealError> {
         let mut log = RealDisk.list(&self.wal_dir).unwrap_or_default();
-        log.retain(|name| is_of_log(name));
+        log.retain(|name| is_wal_file(name));
         let log = log.iter().map(|name| self.wal_dir.join(name));
-        let numbers =
-            |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.mtime() as u64];
-        let facts = |path: PathBuf| (path.clone(), path.metadata().ok().map(numbers));
-        let files = log.chain(files_below(&self.member_dir));
-        Ok((files.map(facts).collect(), facts(self.record_path())))
+        let stat = |file: fs::Metadata| [file.dev(), file.ino(), file.len(), file.mtime() as u64];
+        let identify = |path: PathBuf| (path.clone(), path.metadata().ok().map(stat));
+        let files = log.chain(list_files_recursively(&self.member_dir));
+        Ok((files.map(identify).collect(), identify(self.record_path())))
     }
 
-    pub(super) fn unfinished(&self) -> Result<Option<HealingRecord>, HealError> {
+    pub(super) fn unfinished_record(&self) -> Result<Option<HealingRecord>, HealError> {
         load(&self.record_path())
     }
 
     /// Loads the record, provided that the old files have already been moved aside. Fails if the record is not for the
-    /// `named` cluster, or if there is a WAL that does not belong to the learner that the record added.
-    pub(super) fn resumable(
+    /// `expected_cluster` cluster, or if there is a WAL that does not belong to the learner that the record added.
+    pub(super) fn resumable_record(
         &self,
-        named: Option<ClusterId>,
+        expected_cluster: Option<ClusterId>,
     ) -> Result<Option<HealingRecord>, HealError> {
-        let Some(record) = self.unfinished()?.filter(|record| record.is_moved) else {
+        let Some(record) = self.unfinished_record()?.filter(|record| record.is_moved) else {
             return Ok(None);
         };
         let is_learner = |log: Metadata| {
             (log.cluster_id.0, Some(log.node_id.0)) == (record.cluster_id, record.new_id)
         };
-        match named.is_none_or(|id| id.0 == record.cluster_id)
-            && self.owner()?.is_none_or(is_learner)
+        match expected_cluster.is_none_or(|id| id.0 == record.cluster_id)
+            && self.wal_metadata()?.is_none_or(is_learner)
         {
             true => Ok(Some(record)),
-            false => Err(HealError::Leftover(self.record_path())),
+            false => Err(HealError::StaleRecord(self.record_path())),
         }
     }
 
-    /// Moves the `old` files aside, and saves the record. The new database needs `room` bytes.
-    pub(super) fn begin(
+    /// Moves the `old` files aside, and saves the record. The new database needs `database_bytes` bytes.
+    pub(super) fn start_healing(
         &self,
         mut record: HealingRecord,
-        room: u64,
+        database_bytes: u64,
         old: &[FileIdentity],
     ) -> Result<HealingRecord, HealError> {
-        self.check_room(room)?;
-        match self.unfinished()? {
+        self.check_free_space(database_bytes)?;
+        match self.unfinished_record()? {
             // The member being replaced may be a learner that an earlier attempt added in place of a voter. In that
             // case, its replacement must still be promoted.
             Some(earlier) => record.stays_learner &= earlier.stays_learner,
@@ -217,16 +216,16 @@ impl DataDir {
             let cause = io::Error::other(
                 "the member's files changed in the meantime; start the member again",
             );
-            return Err(failed("move", &self.member_dir)(cause));
+            return Err(file_error("move", &self.member_dir)(cause));
         }
-        if let Some(kept) = self.move_aside(record.began)? {
-            tracing::warn!(kept = %kept.display(), "healing: moved the old files aside");
+        if let Some(quarantine_dir) = self.move_aside(record.began)? {
+            tracing::warn!(kept = %quarantine_dir.display(), "healing: moved the old files aside");
         }
         record.is_moved = true;
         save(&self.record_path(), &record).map(|()| record)
     }
 
-    /// Like [`begin`](Self::begin), for a record whose new member the leader has already added. Only a healing is
+    /// Like [`start_healing`](Self::start_healing), for a record whose new member the leader has already added. Only a healing is
     /// recorded for [`last_healing`](Self::last_healing).
     pub(super) fn replace(
         &self,
@@ -234,9 +233,9 @@ impl DataDir {
         is_healing: bool,
         old: &[FileIdentity],
     ) -> Result<(), HealError> {
-        self.check_room(0)?;
+        self.check_free_space(0)?;
         save(&self.record_path(), &record)?;
-        let record = self.begin(record, 0, old)?;
+        let record = self.start_healing(record, 0, old)?;
         if is_healing {
             self.save(&record)
         } else {
@@ -245,20 +244,22 @@ impl DataDir {
     }
 
     /// Whether [`replace`](Self::replace) was interrupted before it had moved the old member's WAL.
-    pub(super) fn are_replaced(&self) -> Result<bool, HealError> {
-        let record = self.unfinished()?;
+    pub(super) fn is_replace_interrupted(&self) -> Result<bool, HealError> {
+        let record = self.unfinished_record()?;
         let Some(record) = record.filter(|record| !record.is_moved && record.new_id.is_some())
         else {
             return Ok(false);
         };
-        let owner = self.owner()?.map(|log| (log.cluster_id.0, log.node_id.0));
+        let owner = self
+            .wal_metadata()?
+            .map(|log| (log.cluster_id.0, log.node_id.0));
         Ok(owner == Some((record.cluster_id, record.old_id)))
     }
 
     /// Sets aside the empty WAL of an interrupted bootstrap, and removes the empty directories that would block a
     /// restore.
     pub(super) fn clear_for_bootstrap(&self) -> Result<(), HealError> {
-        self.move_aside(now())?;
+        self.move_aside(unix_now())?;
         let inner = RealDisk.list(&self.member_dir).unwrap_or_default();
         for name in inner {
             // This fails for a mount point, which does not get in the way of a plain bootstrap.
@@ -269,8 +270,10 @@ impl DataDir {
 
     /// A restore renames `member.part` last, but writes a separate WAL directory in place.
     pub(super) fn undo_interrupted_restore(&self) -> Result<(), HealError> {
-        if beside(&self.member_dir, ".part").exists() && files_below(&self.member_dir).is_empty() {
-            self.move_aside(now())?;
+        if with_suffix(&self.member_dir, ".part").exists()
+            && list_files_recursively(&self.member_dir).is_empty()
+        {
+            self.move_aside(unix_now())?;
         }
         Ok(())
     }
@@ -305,29 +308,31 @@ impl DataDir {
         }
     }
 
-    /// Returns how long ago the last healing started, and the file that says so.
+    /// Returns how long ago the last healing started, and the file that records it.
     pub(super) fn last_healing(&self) -> Result<Option<(Duration, PathBuf)>, HealError> {
         let path = self.last_healing_path();
-        let ago = load::<HealingRecord>(&path)?
-            .map(|last| Duration::from_secs(now().saturating_sub(last.began)));
-        Ok(ago.map(|ago| (ago, path)))
+        let elapsed = load::<HealingRecord>(&path)?
+            .map(|last| Duration::from_secs(unix_now().saturating_sub(last.began)));
+        Ok(elapsed.map(|elapsed| (elapsed, path)))
     }
 
-    fn has_log_apart(&self) -> bool {
+    fn has_separate_wal_dir(&self) -> bool {
         !self.wal_dir.starts_with(&self.member_dir)
     }
 
     /// Checks that the old files can be moved, and that the disk has room for a new database of `database_bytes` while
     /// they are kept.
-    pub(super) fn check_room(&self, database_bytes: u64) -> Result<(), HealError> {
+    pub(super) fn check_free_space(&self, database_bytes: u64) -> Result<(), HealError> {
         let dir = &self.data_dir;
-        RealDisk.create_dir(dir).map_err(failed("create", dir))?;
-        let device = fs::metadata(dir).map_err(failed("read", dir))?.dev();
+        RealDisk
+            .create_dir(dir)
+            .map_err(file_error("create", dir))?;
+        let device = fs::metadata(dir).map_err(file_error("read", dir))?.dev();
         let inner = [self.member_dir.clone(), self.member_dir.join("snap")].into_iter();
-        let is_foreign = |found: fs::Metadata| found.is_symlink() || found.dev() != device;
-        let mut inner = inner.chain((!self.has_log_apart()).then(|| self.wal_dir.clone()));
+        let is_foreign = |metadata: fs::Metadata| metadata.is_symlink() || metadata.dev() != device;
+        let mut inner = inner.chain((!self.has_separate_wal_dir()).then(|| self.wal_dir.clone()));
         // With a members file, every new member gets here, although it has nothing to move.
-        let is_new = self.has_members_file && files_below(&self.member_dir).is_empty();
+        let is_new = self.has_members_file && list_files_recursively(&self.member_dir).is_empty();
         if !is_new
             && let Some(path) = inner.find(|path| path.symlink_metadata().is_ok_and(is_foreign))
         {
@@ -335,14 +340,15 @@ impl DataDir {
         }
         // The WAL needs its current segment and the preallocated next one.
         let log_bytes = 2 * self.segment_bytes;
-        let is_elsewhere = fs::metadata(&self.wal_dir).is_ok_and(|found| found.dev() != device);
-        let needs = match is_elsewhere {
+        let is_on_other_device =
+            fs::metadata(&self.wal_dir).is_ok_and(|metadata| metadata.dev() != device);
+        let requirements = match is_on_other_device {
             true => vec![(dir, database_bytes), (&self.wal_dir, log_bytes)],
             false => vec![(dir, database_bytes + log_bytes)],
         };
-        for (path, needed) in needs {
-            let sizes =
-                rustix::fs::statvfs(path).map_err(|error| failed("measure", path)(error.into()))?;
+        for (path, needed) in requirements {
+            let sizes = rustix::fs::statvfs(path)
+                .map_err(|error| file_error("measure", path)(error.into()))?;
             let free = sizes.f_bavail.saturating_mul(sizes.f_frsize);
             // Some file systems do not report their size.
             if free < needed && sizes.f_blocks > 0 {
@@ -354,30 +360,40 @@ impl DataDir {
     }
 
     /// Moves the old files into a new directory and returns its path, or `None` if there were no files.
-    fn move_aside(&self, began: u64) -> Result<Option<PathBuf>, HealError> {
-        let time = Timestamp::from_second(began as i64).unwrap_or_default();
-        let stamp = time.strftime(STAMP).to_string();
+    fn move_aside(&self, started_at: u64) -> Result<Option<PathBuf>, HealError> {
+        let time = Timestamp::from_second(started_at as i64).unwrap_or_default();
+        let stamp = time.strftime(TIMESTAMP_FORMAT).to_string();
         // Move the member directory only if it contains files, because a failed start leaves empty directories behind.
-        let names =
-            Vec::from_iter((!files_below(&self.member_dir).is_empty()).then(|| "member".into()));
-        let mut kept = keep(&self.data_dir, &names, &format!("{KEPT}{stamp}"))
-            .map_err(failed("move", &self.member_dir))?;
-        if self.has_log_apart() && self.wal_dir.exists() {
+        let names = Vec::from_iter(
+            (!list_files_recursively(&self.member_dir).is_empty()).then(|| "member".into()),
+        );
+        let mut quarantine_dir = move_into_subdir(
+            &self.data_dir,
+            &names,
+            &format!("{QUARANTINE_PREFIX}{stamp}"),
+        )
+        .map_err(file_error("move", &self.member_dir))?;
+        if self.has_separate_wal_dir() && self.wal_dir.exists() {
             // The WAL directory may be a mount point, so move the old segments into a hidden subdirectory of it. The
             // WAL ignores hidden names.
             let mut names = RealDisk
                 .list(&self.wal_dir)
-                .map_err(failed("list", &self.wal_dir))?;
-            names.retain(|name| is_of_log(name));
-            let moved = keep(&self.wal_dir, &names, &format!(".{KEPT}{stamp}"));
-            kept = kept.or(moved.map_err(failed("move the files of", &self.wal_dir))?);
+                .map_err(file_error("list", &self.wal_dir))?;
+            names.retain(|name| is_wal_file(name));
+            let moved = move_into_subdir(
+                &self.wal_dir,
+                &names,
+                &format!(".{QUARANTINE_PREFIX}{stamp}"),
+            );
+            quarantine_dir =
+                quarantine_dir.or(moved.map_err(file_error("move the files of", &self.wal_dir))?);
         }
-        Ok(kept)
+        Ok(quarantine_dir)
     }
 }
 
 /// Whether this is a WAL segment or a `.broken` remainder of one. Any other files belong to the operator.
-fn is_of_log(name: &str) -> bool {
+fn is_wal_file(name: &str) -> bool {
     name.split_once(".wal").is_some_and(|(numbers, rest)| {
         let is_number = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
         numbers.split('-').all(is_number) && (rest.is_empty() || rest.ends_with(".broken"))
@@ -385,7 +401,7 @@ fn is_of_log(name: &str) -> bool {
 }
 
 fn save(path: &Path, record: &impl Serialize) -> Result<(), HealError> {
-    let part = beside(path, ".part");
+    let part = with_suffix(path, ".part");
     let write = || {
         let mut file = create_private(&part)?;
         file.write_all(&serde_json::to_vec_pretty(record)?)?;
@@ -393,46 +409,49 @@ fn save(path: &Path, record: &impl Serialize) -> Result<(), HealError> {
         rename(&part, path)?;
         sync_parent(path)
     };
-    write().map_err(failed("write", path))
+    write().map_err(file_error("write", path))
 }
 
 fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, HealError> {
     match fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
         // If the data directory is inaccessible or is not a directory, startup reports that.
         Err(_) if !path.exists() => Ok(None),
-        loaded => loaded.map(Some).map_err(failed("read", path)),
+        loaded => loaded.map(Some).map_err(file_error("read", path)),
     }
 }
 
 fn remove(path: &Path) -> Result<(), HealError> {
-    let removed = remove_if_there(path).and_then(|()| sync_parent(path));
-    removed.map_err(failed("remove", path))
+    let removed = remove_if_exists(path).and_then(|()| sync_parent(path));
+    removed.map_err(file_error("remove", path))
 }
 
-fn files_below(path: &Path) -> Vec<PathBuf> {
+fn list_files_recursively(path: &Path) -> Vec<PathBuf> {
     match RealDisk.list(path) {
-        Ok(names) => (names.iter().flat_map(|name| files_below(&path.join(name)))).collect(),
+        Ok(names) => (names
+            .iter()
+            .flat_map(|name| list_files_recursively(&path.join(name))))
+        .collect(),
         Err(_) => Vec::from_iter(path.exists().then(|| path.into())),
     }
 }
 
 /// Moves the entries `names` of `dir` into a new subdirectory whose name starts with `stem`, and returns its path.
-fn keep(dir: &Path, names: &[String], stem: &str) -> io::Result<Option<PathBuf>> {
+fn move_into_subdir(dir: &Path, names: &[String], stem: &str) -> io::Result<Option<PathBuf>> {
     // The timestamp may not be unique.
-    let mut folders = (0..).map(|repeats| dir.join(stem.to_owned() + &"+".repeat(repeats)));
-    let Some(folder) = folders
-        .find(|folder| !folder.exists())
+    let mut candidates = (0..).map(|repeats| dir.join(stem.to_owned() + &"+".repeat(repeats)));
+    let Some(subdir) = candidates
+        .find(|subdir| !subdir.exists())
         .filter(|_| !names.is_empty())
     else {
         return Ok(None);
     };
-    RealDisk.create_dir(&folder)?;
+    RealDisk.create_dir(&subdir)?;
     RealDisk.sync_dir(dir)?;
     for name in names {
-        rename(&dir.join(name), &folder.join(name))?;
+        rename(&dir.join(name), &subdir.join(name))?;
     }
-    RealDisk.sync_dir(&folder)?;
-    RealDisk.sync_dir(dir).map(|()| Some(folder))
+    RealDisk.sync_dir(&subdir)?;
+    RealDisk.sync_dir(dir).map(|()| Some(subdir))
 }
 
 #[cfg(test)]
@@ -440,7 +459,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_old_files_are_kept_even_if_the_clock_repeats() {
+    fn all_old_files_are_preserved_even_if_the_timestamp_repeats() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path().join("data");
         let log = root.path().join("log");
@@ -448,28 +467,31 @@ mod tests {
             format!("--data-dir={}", data.display()),
             format!("--wal-dir={}", log.display()),
         ];
-        let files = DataDir::of(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
+        let files = DataDir::from_config(&Config::from_flags(&[&flags[0], &flags[1]]).unwrap());
         let segment = format!("{0:016x}-{0:016x}.wal", 0);
         fs::create_dir_all(log.join("backup.wal.d")).unwrap();
-        let kept = ["damaged-19700101T000000", "damaged-19700101T000000+"];
-        for name in kept {
+        let quarantine_dirs = ["damaged-19700101T000000", "damaged-19700101T000000+"];
+        for name in quarantine_dirs {
             fs::create_dir_all(data.join("member/snap")).unwrap();
             assert_eq!(files.move_aside(0).unwrap(), None, "nothing to keep");
             fs::write(data.join("member/snap/db"), name).unwrap();
             fs::write(log.join(&segment), "").unwrap();
             assert_eq!(files.move_aside(0).unwrap(), Some(data.join(name)));
         }
-        for name in kept {
+        for name in quarantine_dirs {
             let database = data.join(name).join("member/snap/db");
             assert_eq!(fs::read_to_string(database).unwrap(), name);
             assert!(log.join(format!(".{name}")).join(&segment).exists());
         }
-        assert!(log.join("backup.wal.d").exists() && !files.has_log());
+        assert!(log.join("backup.wal.d").exists() && !files.has_wal());
         assert!(matches!(
-            files.check_room(1 << 62),
+            files.check_free_space(1 << 62),
             Err(HealError::NoRoom { .. })
         ));
         std::os::unix::fs::symlink(&log, data.join("member")).unwrap();
-        assert!(matches!(files.check_room(0), Err(HealError::Immovable(_))));
+        assert!(matches!(
+            files.check_free_space(0),
+            Err(HealError::Immovable(_))
+        ));
     }
 }

@@ -16,7 +16,7 @@ use raft_node::wal::Metadata;
 use transport_core::{ClusterId, MemberId};
 
 use super::{
-    data::{Data, Finding},
+    data::{DataState, Finding},
     data_dir::HealingRecord,
     error::HealError,
     list::MemberList,
@@ -26,20 +26,20 @@ use super::{
 
 /// What is on disk, and what this process remembers about it.
 #[derive(Default)]
-pub(super) struct Local {
-    pub data: Data,
+pub(super) struct LocalState {
+    pub data: DataState,
     /// The IDs in the WAL, if any part of it is readable.
-    pub owner: Option<Metadata>,
+    pub wal_ids: Option<Metadata>,
     /// The IDs of the member that last ran in this process.
-    pub ran_as: Option<Metadata>,
+    pub last_run_ids: Option<Metadata>,
     /// The record of an unfinished healing or join.
     pub record: Option<HealingRecord>,
     /// Whether a healing is under way, and has already passed the limit of one a day.
     pub is_healing: bool,
-    /// How long ago the last healing started, and the file that says so.
+    /// How long ago the last healing started, and the file that records it.
     pub last_healing: Option<(Duration, PathBuf)>,
     /// The snapshot that a member saved when its files were deleted while it ran.
-    pub rescued: Option<PathBuf>,
+    pub rescue_snapshot: Option<PathBuf>,
 }
 
 /// What the other members report, in the form that the mode collects it.
@@ -70,7 +70,7 @@ pub(super) enum NextStep {
 #[derive(Debug)]
 pub(super) enum HealStep {
     /// Ask the leader for a new ID, as every new member of a list does. The number is the size of its database.
-    AskLeader(JoinRequest, u64),
+    RequestNewId(JoinRequest, u64),
     /// Set aside the files of this member, which is about to be replaced.
     SetAside(ClusterId, MemberId, ClusterView),
     RemoveOld(MemberId, ClusterView),
@@ -79,11 +79,11 @@ pub(super) enum HealStep {
     StartOver,
 }
 
-pub(super) fn decide(config: &Config, local: &Local, peers: &Peers<'_>) -> NextStep {
+pub(super) fn decide(config: &Config, local: &LocalState, peers: &Peers<'_>) -> NextStep {
     let step = match peers {
-        _ if matches!(local.data, Data::Unopened) => Ok(NextStep::Restart),
-        Peers::SelfHealing(seen) => self_healing::decide(config, local, seen),
-        Peers::MembersFile(seen) => members_file::decide(config, local, seen),
+        _ if matches!(local.data, DataState::Unopened) => Ok(NextStep::Restart),
+        Peers::SelfHealing(observation) => self_healing::decide(config, local, observation),
+        Peers::MembersFile(observation) => members_file::decide(config, local, observation),
     };
     step.unwrap_or_else(NextStep::Exit)
 }
@@ -96,39 +96,47 @@ fn pinned_cluster(config: &Config) -> Option<ClusterId> {
     config.healing.as_ref()?.cluster_id
 }
 
-impl Local {
+impl LocalState {
     pub(super) fn finding(&self) -> Option<&Finding> {
         match &self.data {
-            Data::Damaged(finding) => Some(finding),
+            DataState::Corrupt(finding) => Some(finding),
             _ => None,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        matches!(self.data, Data::Empty)
+        matches!(self.data, DataState::Empty)
     }
 
     /// Returns the cluster that `--self-heal-cluster-id` or the files name. It takes precedence over any response.
     pub(super) fn cluster(&self, config: &Config) -> Result<Option<ClusterId>, HealError> {
         // An interrupted bootstrap leaves an empty WAL. With a members file, its random cluster ID is never used again.
         let owner = self
-            .owner
+            .wal_ids
             .filter(|_| !(self.is_empty() && config.has_members_file()));
-        let recorded = self.record.as_ref().map(|it| ClusterId(it.cluster_id));
-        let stored = owner.or(self.ran_as).map(|ids| ids.cluster_id).or(recorded);
+        let recorded = self
+            .record
+            .as_ref()
+            .map(|record| ClusterId(record.cluster_id));
+        let stored = owner
+            .or(self.last_run_ids)
+            .map(|ids| ids.cluster_id)
+            .or(recorded);
         match (pinned_cluster(config), stored) {
-            (Some(given), Some(stored)) if given != stored => {
-                Err(HealError::OtherCluster { given, stored })
+            (Some(configured), Some(stored)) if configured != stored => {
+                Err(HealError::OtherCluster { configured, stored })
             }
-            (given, stored) => Ok(given.or(stored)),
+            (configured, stored) => Ok(configured.or(stored)),
         }
     }
 
     /// Refuses to heal twice in a short time, since a faulty disk or a server bug would keep corrupting the data.
     fn check_interval(&self, config: &Config) -> Result<(), HealError> {
         match (self.last_healing.clone(), &config.healing) {
-            (Some((ago, path)), Some(settings)) if ago < settings.interval && !self.is_healing => {
-                Err(HealError::Again { ago, path })
+            (Some((elapsed, path)), Some(settings))
+                if elapsed < settings.interval && !self.is_healing =>
+            {
+                Err(HealError::Again { ago: elapsed, path })
             }
             _ => Ok(()),
         }

@@ -86,12 +86,12 @@ pub enum HealError {
     Removed,
     /// `--self-heal-cluster-id` and the data files name different clusters.
     #[error(
-        "--self-heal-cluster-id is {given}, but the data directory belongs to cluster {stored}; correct one of them"
+        "--self-heal-cluster-id is {configured}, but the data directory belongs to cluster {stored}; correct one of them"
     )]
     #[doc(hidden)]
     OtherCluster {
         /// The cluster ID in the flag.
-        given: ClusterId,
+        configured: ClusterId,
         /// The cluster ID in the data files.
         stored: ClusterId,
     },
@@ -99,7 +99,7 @@ pub enum HealError {
     #[error("{} is the plan of an earlier self-healing, and does not match this data directory or \
         --self-heal-cluster-id; check both, and then delete that file", .0.display())]
     #[doc(hidden)]
-    Leftover(PathBuf),
+    StaleRecord(PathBuf),
     /// This member ID was removed from the cluster, possibly by self-healing rather than by an operator.
     #[error(
         "member {0} was removed from the cluster, possibly because self-healing replaced it and this is an \

@@ -9,9 +9,9 @@ use tokio::time::{Instant, sleep};
 use super::context::Context;
 
 /// How long a learner must keep up with the leader before it is promoted.
-const STABLE: Duration = Duration::from_secs(10);
+const STABLE_PERIOD: Duration = Duration::from_secs(10);
 /// Initial and maximum delay between a learner's checks.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 /// Timeout for hashing an empty database.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -20,15 +20,15 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn catch_up(cx: &Context, member: &RunningMember) -> bool {
     let speed = cx.config.upkeep_speed;
     cx.set_status("learning", "catching up as a learner");
-    let mut since = Instant::now();
-    let mut pause = PAUSES.0;
+    let mut stable_since = Instant::now();
+    let mut delay = BACKOFF_RANGE.0;
     loop {
         if member.try_linearizable().await.is_err() {
-            since = Instant::now();
-        } else if since.elapsed() >= STABLE / speed {
+            stable_since = Instant::now();
+        } else if stable_since.elapsed() >= STABLE_PERIOD / speed {
             break;
         }
-        sleep(pause / speed).await;
+        sleep(delay / speed).await;
     }
     while member.is_learner() {
         cx.set_status(
@@ -46,8 +46,8 @@ pub(super) async fn catch_up(cx: &Context, member: &RunningMember) -> bool {
             }
         };
         cx.set_warning("learning", reason);
-        sleep(pause / speed).await;
-        pause = PAUSES.1.min(2 * pause);
+        sleep(delay / speed).await;
+        delay = BACKOFF_RANGE.1.min(2 * delay);
     }
     false
 }

@@ -31,10 +31,10 @@ mod view;
 
 pub use self::compat::{Healer, outvoted};
 pub use self::{
-    data::{Cause, Data, Finding},
+    data::{Cause, DataState, Finding},
     error::HealError,
     members_file::{Interruption, MembersFile, check_forced_start},
-    mode::{MembershipMode, check_none_unfinished},
+    mode::{MembershipMode, check_no_unfinished_healing},
     restore::RestoreSnapshot,
     self_healing::SelfHealing,
     stored::StoredMember,

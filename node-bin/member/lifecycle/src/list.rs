@@ -23,7 +23,7 @@ use tokio::{
 use transport_http::net::PeerUrl;
 
 /// Interval between reads. Polling works on every file system, and follows the symlinks that a kubelet swaps.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A read that takes longer than this is reported as an error.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -64,7 +64,7 @@ impl MemberList {
     /// Parses `name=URL` entries that are separated by commas or line breaks. `#` starts a comment.
     pub(super) fn parse(text: &str) -> Result<MemberList, String> {
         let mut members = Vec::<ListedMember>::new();
-        let mut seen = BTreeSet::new();
+        let mut urls = BTreeSet::new();
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         for (number, line) in (1..).zip(text.lines()) {
             // If files have been concatenated, each of them may start with a byte order mark.
@@ -76,9 +76,9 @@ impl MemberList {
                         "line {number} has an entry that is not of the form name=http://host:port, without a trailing slash"
                     )
                 })?;
-                if !seen.insert(url.clone()) {
+                if !urls.insert(url.clone()) {
                     return Err(format!("line {number} repeats the URL {url}"));
-                } else if seen.len() > ENTRIES_MAX {
+                } else if urls.len() > ENTRIES_MAX {
                     return Err(format!("the file has more than {ENTRIES_MAX} entries"));
                 }
                 match members.iter_mut().find(|member| member.name == name) {
@@ -97,11 +97,11 @@ impl MemberList {
         Ok(MemberList(members))
     }
 
-    pub(super) fn named(&self, name: &str) -> Option<&ListedMember> {
+    pub(super) fn find_by_name(&self, name: &str) -> Option<&ListedMember> {
         self.0.iter().find(|listed| listed.name == name)
     }
 
-    pub(super) fn entry_of(&self, member: &Member) -> Option<&ListedMember> {
+    pub(super) fn entry_for(&self, member: &Member) -> Option<&ListedMember> {
         self.0.iter().find(|listed| listed.matches(member))
     }
 
@@ -131,32 +131,32 @@ fn parse_entry(entry: &str) -> Option<(&str, String)> {
 }
 
 /// The list, or why the file is unusable.
-pub(super) type Loaded = Result<Arc<MemberList>, String>;
+pub(super) type LoadResult = Result<Arc<MemberList>, String>;
 
 /// The members file and its most recent contents.
 pub(super) struct ListFile {
     path: PathBuf,
     interval: Duration,
     /// `None` until the file has been read.
-    loaded: watch::Sender<Option<Loaded>>,
+    loaded: watch::Sender<Option<LoadResult>>,
 }
 
 impl ListFile {
     pub(super) fn new(path: PathBuf, speed: u32) -> ListFile {
         ListFile {
             path,
-            interval: POLL / speed,
+            interval: POLL_INTERVAL / speed,
             loaded: watch::Sender::new(None),
         }
     }
 
-    pub(super) fn current(&self) -> Loaded {
+    pub(super) fn current(&self) -> LoadResult {
         let loaded = self.loaded.borrow().clone();
-        loaded.unwrap_or_else(|| Err(self.unusable("the file has not been read yet")))
+        loaded.unwrap_or_else(|| Err(self.unusable_message("the file has not been read yet")))
     }
 
     /// Like [`current`](Self::current), but waits for the first read.
-    pub(super) async fn loaded(&self) -> Loaded {
+    pub(super) async fn loaded(&self) -> LoadResult {
         // Cannot fail: `self` holds the sender.
         let _ = self.loaded.subscribe().wait_for(Option::is_some).await;
         self.current()
@@ -166,41 +166,43 @@ impl ListFile {
     /// being written in place can look like a valid, shorter list.
     pub(super) async fn poll(&self) -> Infallible {
         let mut previous = self.read().await;
-        // The first pause is shorter, because it delays every start.
+        // The first delay is shorter, because every startup has to wait for it.
         sleep(self.interval / 4).await;
         loop {
-            let now = self.read().await;
-            if now == previous {
-                self.publish(now.clone());
+            let latest = self.read().await;
+            if latest == previous {
+                self.publish(latest.clone());
             } else if self.loaded.borrow().is_none() {
-                self.publish(Err(self.unusable("the file is being written")));
+                self.publish(Err(self.unusable_message("the file is being written")));
             }
-            previous = now;
+            previous = latest;
             sleep(self.interval).await;
         }
     }
 
-    pub(super) async fn read(&self) -> Loaded {
+    pub(super) async fn read(&self) -> LoadResult {
         let mut reading = pin!(read_file(&self.path, FILE_BYTES_MAX));
         let read = match timeout(READ_TIMEOUT, &mut reading).await {
             Ok(read) => read,
             // Keep waiting for the same read, so that a hung file system blocks only one thread.
             Err(_) => {
-                self.publish(Err(self.unusable("its file system does not respond")));
+                self.publish(Err(
+                    self.unusable_message("its file system does not respond")
+                ));
                 reading.await
             }
         };
-        let bytes = read.map_err(|error| self.unusable(error))?;
+        let bytes = read.map_err(|error| self.unusable_message(error))?;
         if bytes.contains(&0) {
-            return Err(self.unusable("the file is not UTF-8 text"));
+            return Err(self.unusable_message("the file is not UTF-8 text"));
         }
         // Another encoding does no harm in a comment, and is rejected in an entry.
         let list = MemberList::parse(&String::from_utf8_lossy(&bytes))
-            .map_err(|error| self.unusable(error))?;
+            .map_err(|error| self.unusable_message(error))?;
         Ok(Arc::new(list))
     }
 
-    fn publish(&self, loaded: Loaded) {
+    fn publish(&self, loaded: LoadResult) {
         if self.loaded.send_replace(Some(loaded.clone())).as_ref() != Some(&loaded)
             && let Ok(list) = loaded
         {
@@ -208,22 +210,22 @@ impl ListFile {
         }
     }
 
-    fn unusable(&self, reason: impl fmt::Display) -> String {
+    fn unusable_message(&self, reason: impl fmt::Display) -> String {
         format!("cannot use {}: {reason}", self.path.display())
     }
 }
 
 /// Reads a regular file of limited size on a blocking thread.
-pub(super) async fn read_file(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+pub(super) async fn read_file(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
     let read = move || {
         if !fs::metadata(&path)?.is_file() {
             return Err(io::Error::other("it is not a regular file"));
         }
         let mut bytes = Vec::new();
-        (fs::File::open(&path)?.take(bytes_max + 1)).read_to_end(&mut bytes)?;
-        if bytes.len() as u64 > bytes_max {
-            let reason = format!("the file is larger than {bytes_max} bytes");
+        (fs::File::open(&path)?.take(max_bytes + 1)).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > max_bytes {
+            let reason = format!("the file is larger than {max_bytes} bytes");
             return Err(io::Error::other(reason));
         }
         Ok(bytes)
@@ -258,8 +260,8 @@ mod tests {
             ("a=http://a:1,b=http://a:1", "repeats"),
             (&many, "more than 64"),
         ] {
-            let found = MemberList::parse(text).unwrap_err();
-            assert!(found.contains(error), "{text}: {found}");
+            let actual = MemberList::parse(text).unwrap_err();
+            assert!(actual.contains(error), "{text}: {actual}");
         }
     }
 }

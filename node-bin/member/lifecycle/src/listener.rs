@@ -10,7 +10,7 @@ use futures_util::{FutureExt, StreamExt, future::join_all, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use node_config::Url;
 use node_host::listen::PeerListener;
-use node_member_core::peers::endpoints::{CLUSTER_ID, OURS, REPORT};
+use node_member_core::peers::endpoints::{CLUSTER_ID, NODE_BIN_PATH, REPORT_PATH};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -24,17 +24,17 @@ use transport_http::{
 
 /// How long to listen for connections from an existing cluster before bootstrapping. If such a cluster exists, its
 /// members try to connect ten times per second.
-pub(super) const LISTEN: Duration = Duration::from_secs(2);
+pub(super) const LISTEN_DURATION: Duration = Duration::from_secs(2);
 /// Timeout for a peer's handshake and request.
-const DEADLINE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request is remembered.
-const RECENT: Duration = Duration::from_secs(5);
+const REQUEST_TTL: Duration = Duration::from_secs(5);
 /// Delay after a failed accept.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Limits on the size of a request head, on concurrent connections, and on the number of remembered peers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const CONNECTIONS_MAX: usize = 64;
-const CALLERS_MAX: usize = 32;
+const PEERS_MAX: usize = 32;
 
 /// A stream request from another member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,12 +48,12 @@ pub(super) struct StreamRequest {
 #[derive(Default)]
 pub(super) struct PassiveListener {
     /// When each request was last received.
-    calls: Mutex<BTreeMap<StreamRequest, Instant>>,
+    requests: Mutex<BTreeMap<StreamRequest, Instant>>,
     bootstrap_offer: Mutex<Option<ClusterId>>,
     is_empty: Mutex<bool>,
     report: Mutex<Option<Vec<u8>>>,
     /// The last cluster whose member has asked for the report, and when.
-    surveyed: Mutex<Option<(ClusterId, Instant)>>,
+    last_survey: Mutex<Option<(ClusterId, Instant)>>,
 }
 
 impl PassiveListener {
@@ -73,15 +73,15 @@ impl PassiveListener {
     }
 
     /// Returns a running cluster that has recently asked for the report, which means that it lists this process.
-    pub(super) fn surveyor(&self) -> Option<ClusterId> {
-        let (cluster, at) = (*self.surveyed.lock())?;
-        (at.elapsed() < RECENT).then_some(cluster)
+    pub(super) fn surveying_cluster(&self) -> Option<ClusterId> {
+        let (cluster, received_at) = (*self.last_survey.lock())?;
+        (received_at.elapsed() < REQUEST_TTL).then_some(cluster)
     }
 
-    pub(super) fn recent(&self) -> Vec<StreamRequest> {
-        let mut calls = self.calls.lock();
-        calls.retain(|_, at| at.elapsed() < RECENT);
-        calls.keys().cloned().collect()
+    pub(super) fn recent_requests(&self) -> Vec<StreamRequest> {
+        let mut requests = self.requests.lock();
+        requests.retain(|_, received_at| received_at.elapsed() < REQUEST_TTL);
+        requests.keys().cloned().collect()
     }
 
     /// Records incoming requests until the future is dropped. Each listener corresponds to the URL at the same index.
@@ -91,7 +91,7 @@ impl PassiveListener {
         urls: &[Url],
         tls: Option<Tls>,
     ) -> Infallible {
-        let all = listeners
+        let accept_loops = listeners
             .into_iter()
             .zip(urls)
             .map(|(listener, url)| match &tls {
@@ -100,33 +100,38 @@ impl PassiveListener {
                 }
                 _ => self.accept(listener).boxed(),
             });
-        join_all(all.collect::<Vec<_>>()).await;
+        join_all(accept_loops.collect::<Vec<_>>()).await;
         pending().await
     }
 
     async fn accept(&self, acceptor: impl Acceptor) {
         let connections = stream::unfold(acceptor, |mut acceptor| async move {
             loop {
-                match acceptor.accept(DEADLINE).await {
+                match acceptor.accept(REQUEST_TIMEOUT).await {
                     Ok(accepted) => return Some((accepted, acceptor)),
-                    Err(_) => sleep(ACCEPT_PAUSE).await,
+                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
                 }
             }
         });
-        let note = |accepted| async move {
-            let head = timeout(DEADLINE, self.head(accepted)).await.ok().flatten();
-            let Some(caller) = head.and_then(|head| caller(&head)) else {
+        let record_request = |accepted| async move {
+            let head = timeout(REQUEST_TIMEOUT, self.serve_connection(accepted))
+                .await
+                .ok()
+                .flatten();
+            let Some(request) = head.and_then(|head| parse_stream_request(&head)) else {
                 return;
             };
-            let mut callers = self.calls.lock();
-            if callers.len() < CALLERS_MAX || callers.contains_key(&caller) {
-                callers.insert(caller, Instant::now());
+            let mut requests = self.requests.lock();
+            if requests.len() < PEERS_MAX || requests.contains_key(&request) {
+                requests.insert(request, Instant::now());
             }
         };
-        connections.for_each_concurrent(CONNECTIONS_MAX, note).await;
+        connections
+            .for_each_concurrent(CONNECTIONS_MAX, record_request)
+            .await;
     }
 
-    async fn head(&self, accepted: Accepted) -> Option<Vec<u8>> {
+    async fn serve_connection(&self, accepted: Accepted) -> Option<Vec<u8>> {
         let mut io = accepted.handshake.await.ok()?;
         let mut head = Vec::with_capacity(1024);
         while !head.ends_with(b"\r\n\r\n") {
@@ -134,30 +139,31 @@ impl PassiveListener {
                 return None;
             }
         }
-        let is_asked = head.starts_with(format!("GET {OURS} ").as_bytes());
+        let is_empty_probe = head.starts_with(format!("GET {NODE_BIN_PATH} ").as_bytes());
         let bootstrap_offer = *self.bootstrap_offer.lock();
-        if let Some(id) = bootstrap_offer.filter(|_| is_asked) {
-            let empty = format!(
+        if let Some(id) = bootstrap_offer.filter(|_| is_empty_probe) {
+            let response = format!(
                 "HTTP/1.1 204 No Content\r\n{CLUSTER_ID}: {id}\r\nConnection: close\r\n\r\n"
             );
-            io.write_all(empty.as_bytes()).await.ok()?;
+            io.write_all(response.as_bytes()).await.ok()?;
             io.shutdown().await.ok()?;
-        } else if is_asked && *self.is_empty.lock() {
-            let empty = "HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-            io.write_all(empty.as_bytes()).await.ok()?;
+        } else if is_empty_probe && *self.is_empty.lock() {
+            let response =
+                "HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+            io.write_all(response.as_bytes()).await.ok()?;
             io.shutdown().await.ok()?;
-        } else if head.starts_with(format!("GET {REPORT}").as_bytes()) {
-            if let Some(cluster) =
-                headers(&head).and_then(|all| Headers::new(&all).cluster_id()?.parse().ok())
+        } else if head.starts_with(format!("GET {REPORT_PATH}").as_bytes()) {
+            if let Some(cluster) = parse_headers(&head)
+                .and_then(|header_map| Headers::new(&header_map).cluster_id()?.parse().ok())
             {
-                *self.surveyed.lock() = Some((cluster, Instant::now()));
+                *self.last_survey.lock() = Some((cluster, Instant::now()));
             }
             let report = self.report.lock().clone()?;
-            let start = format!(
+            let response_head = format!(
                 "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
                 report.len()
             );
-            let response = [start.into_bytes(), report].concat();
+            let response = [response_head.into_bytes(), report].concat();
             io.write_all(&response).await.ok()?;
             io.shutdown().await.ok()?;
         }
@@ -165,7 +171,7 @@ impl PassiveListener {
     }
 }
 
-fn headers(head: &[u8]) -> Option<HeaderMap> {
+fn parse_headers(head: &[u8]) -> Option<HeaderMap> {
     let mut lines = [httparse::EMPTY_HEADER; 32];
     let mut request = httparse::Request::new(&mut lines);
     request.parse(head).ok()?;
@@ -179,8 +185,8 @@ fn headers(head: &[u8]) -> Option<HeaderMap> {
 }
 
 /// Parses an HTTP request head. Returns `None` if it is not a stream request.
-fn caller(head: &[u8]) -> Option<StreamRequest> {
-    let headers = headers(head)?;
+fn parse_stream_request(head: &[u8]) -> Option<StreamRequest> {
+    let headers = parse_headers(head)?;
     let headers = Headers::new(&headers);
     let urls = Some(headers.peer_urls()).filter(|urls| !urls.is_empty())?;
     let cluster = headers.cluster_id()?.parse().ok()?;

@@ -32,7 +32,7 @@ use node_config::healing::MembersFileConfig;
 use node_go::http::{JSON, build_response};
 use node_member_core::{
     backend::ServerBackend, bootstrap::plan::BootPlan, peer_port::MoreEndpoints,
-    peers::endpoints::REPORT, readiness::ReadinessGate, server::RunningMember,
+    peers::endpoints::REPORT_PATH, readiness::ReadinessGate, server::RunningMember,
 };
 use node_telemetry::metrics::{SharedRecorder, chores::MembersFileMetrics};
 use parking_lot::Mutex;
@@ -43,10 +43,10 @@ pub use self::forced_start::check_forced_start;
 use self::reconcile::Reconciler;
 pub(super) use self::{forced_start::accept_forced_data, observer::Observer};
 use super::{
-    context::{Context, RETRY},
-    data::Data,
+    context::{Context, RETRY_DELAY},
+    data::DataState,
     data_dir::DataDir,
-    decision::{admission::Applicant, members_file::classify},
+    decision::{admission::AdmissionCheck, members_file::classify},
     error::HealError,
     learner,
     list::ListFile,
@@ -55,7 +55,7 @@ use super::{
 };
 
 /// Delay before a member restarts because a peer rejected it, if no other member confirms its removal.
-const UNCONFIRMED_PAUSE: Duration = Duration::from_secs(5);
+const UNCONFIRMED_REMOVAL_DELAY: Duration = Duration::from_secs(5);
 
 /// Why the members file stops a running member, although the process continues.
 #[derive(Clone, Copy, Debug)]
@@ -72,8 +72,8 @@ pub struct MembersFile {
     settings: MembersFileConfig,
     file: ListFile,
     checks: Mutex<Checks>,
-    /// What a member had heard when it was [interrupted](Interruption::NotAdmitted).
-    interrupted: Mutex<Option<(Metadata, Applicant)>>,
+    /// The responses that a member had received when it was [interrupted](Interruption::NotAdmitted).
+    interrupted: Mutex<Option<(Metadata, AdmissionCheck)>>,
 }
 
 impl MembersFile {
@@ -88,19 +88,23 @@ impl MembersFile {
     }
 
     /// Keeps the list up to date until the future is dropped.
-    pub(super) async fn reread(&self) -> Infallible {
+    pub(super) async fn poll_file(&self) -> Infallible {
         self.file.poll().await
     }
 
     /// Accounts for a restore or a replacement that was interrupted, and returns the condition of the data.
-    pub(super) async fn recover(&self, data: Data) -> Result<Data, HealError> {
+    pub(super) async fn recover(&self, data: DataState) -> Result<DataState, HealError> {
         let dir = &self.cx.dir;
         if self.settings.snapshot_file.is_some() {
-            dir.run(DataDir::undo_interrupted_restore).await?;
+            dir.run_blocking(DataDir::undo_interrupted_restore).await?;
         }
-        let is_replaced =
-            !matches!(data, Data::Damaged(_)) && dir.run(DataDir::are_replaced).await?;
-        Ok(if is_replaced { Data::Removed } else { data })
+        let is_replaced = !matches!(data, DataState::Corrupt(_))
+            && dir.run_blocking(DataDir::is_replace_interrupted).await?;
+        Ok(if is_replaced {
+            DataState::Removed
+        } else {
+            data
+        })
     }
 
     /// Returns the condition of intact files if Raft must not start on them. Otherwise, prepares their admission.
@@ -108,16 +112,16 @@ impl MembersFile {
         &self,
         plan: &BootPlan,
         mut stored: StoredMember,
-    ) -> Result<Option<Data>, HealError> {
+    ) -> Result<Option<DataState>, HealError> {
         let dir = &self.cx.dir;
         let id = stored.ids.node_id;
         if stored.peer_urls.is_none() {
-            let record = dir.run(DataDir::unfinished).await?;
+            let record = dir.run_blocking(DataDir::unfinished_record).await?;
             stored.peer_urls = record
-                .filter(|it| it.new_id == Some(id.0))
-                .map(|it| it.peer_urls);
+                .filter(|record| record.new_id == Some(id.0))
+                .map(|record| record.peer_urls);
         }
-        let conflicts = dir.run(move |dir| dir.conflicts(id)).await?;
+        let conflicts = dir.run_blocking(move |dir| dir.conflicts(id)).await?;
         *self.checks.lock() = Checks {
             stored_index: stored.membership_index,
             stored_urls: stored.member_urls.clone(),
@@ -136,9 +140,9 @@ impl MembersFile {
         next: Option<MoreEndpoints>,
     ) -> MoreEndpoints {
         Arc::new(move |method, path| {
-            let asker = path.strip_prefix(REPORT);
-            let asker = asker.and_then(|id| id.parse().ok());
-            let Some(asker) = asker.filter(|_| method == Method::GET) else {
+            let requester = path.strip_prefix(REPORT_PATH);
+            let requester = requester.and_then(|id| id.parse().ok());
+            let Some(requester) = requester.filter(|_| method == Method::GET) else {
                 return next.as_ref()?(method, path);
             };
             let this = self.clone();
@@ -147,14 +151,15 @@ impl MembersFile {
             Some(Box::pin(async move {
                 let list = this.file.current();
                 let report =
-                    Report::of_running(&member, &gate, list.ok(), &this.checks, asker).await;
+                    Report::for_running_member(&member, &gate, list.ok(), &this.checks, requester)
+                        .await;
                 build_response(StatusCode::OK, JSON, report.json())
             }))
         })
     }
 
     /// Runs alongside the member.
-    pub(super) async fn follow(
+    pub(super) async fn supervise(
         &self,
         member: &RunningMember,
         gate: &ReadinessGate,
@@ -181,20 +186,20 @@ impl MembersFile {
     ) -> Result<(), HealError> {
         let cx = &self.cx;
         while !admission::has_published(member) || member.try_linearizable().await.is_err() {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
         if member.is_learner() {
             learner::catch_up(cx, member).await;
             self.checks.lock().is_verified = true;
             cx.set_status("learning", "waiting for the leader to promote this learner");
             while gate.awaits_promotion(member) {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
             tracing::info!(id = %member.id(), "members file: this member is now a voter");
         }
         cx.metrics.lock().enter(None);
-        if let Some(record) = cx.dir.run(DataDir::unfinished).await? {
-            cx.dir.run(DataDir::finish).await?;
+        if let Some(record) = cx.dir.run_blocking(DataDir::unfinished_record).await? {
+            cx.dir.run_blocking(DataDir::finish).await?;
             if record.is_moved {
                 cx.metrics.lock().healed(&record.cause);
             }
@@ -204,7 +209,10 @@ impl MembersFile {
 
     /// Checks whether a member that appears to have been removed really was, in which case it next waits to be added
     /// again. A rejected Raft request alone proves nothing, because a proxy can also respond with status 403.
-    pub(super) async fn confirm_removal(&self, member: &RunningMember) -> Result<Data, HealError> {
+    pub(super) async fn confirm_removal(
+        &self,
+        member: &RunningMember,
+    ) -> Result<DataState, HealError> {
         let survey = self.survey(member).await;
         let cluster = member.ids.cluster_id;
         if let Err(error) = survey.check_not_dropped(cluster) {
@@ -215,13 +223,13 @@ impl MembersFile {
             member.reader.is_removed(member.id()) || survey.confirms_removal(cluster);
         if is_confirmed {
             tracing::warn!(id = %member.id(), "members file: this member was removed; it keeps its files, and rejoins under a new ID if it is listed");
-            Ok(Data::Removed)
+            Ok(DataState::Removed)
         } else {
             tracing::warn!(
                 "members file: a peer has rejected this member, but no member confirms its removal; restarting"
             );
-            sleep(UNCONFIRMED_PAUSE / self.cx.config.upkeep_speed).await;
-            Ok(Data::Unopened)
+            sleep(UNCONFIRMED_REMOVAL_DELAY / self.cx.config.upkeep_speed).await;
+            Ok(DataState::Unopened)
         }
     }
 
@@ -234,6 +242,6 @@ impl MembersFile {
     }
 
     async fn survey(&self, member: &RunningMember) -> Survey {
-        Survey::by_member(member, self.file.current().ok().as_deref()).await
+        Survey::run_from_member(member, self.file.current().ok().as_deref()).await
     }
 }

@@ -9,14 +9,14 @@ use node_member_core::{
     server::RunningMember,
 };
 use node_telemetry::metrics::{SharedRecorder, chores::HealMetrics};
-use raft_node::Trouble;
+use raft_node::Fault;
 use tokio::time::sleep;
 use transport_http::net::Connector;
 
 use super::{
     client,
-    context::{Context, RETRY},
-    data::Data,
+    context::{Context, RETRY_DELAY},
+    data::DataState,
     data_dir::DataDir,
     error::HealError,
     members_file::{Interruption, MembersFile, accept_forced_data},
@@ -29,7 +29,7 @@ use super::{
 /// How the membership of this process is managed.
 ///
 /// For each start, call [`recover`](Self::recover), then [`plan`](Self::plan) unless the data is
-/// [unopened](Data::Unopened), and then [`prepare`](Self::prepare). Once the files are open, and before
+/// [unopened](DataState::Unopened), and then [`prepare`](Self::prepare). Once the files are open, and before
 /// Raft starts, call [`check_stored`](Self::check_stored). While the member runs, poll
 /// [`supervise`](Self::supervise) and [`wait_until_replaceable`](Self::wait_until_replaceable).
 #[derive(Clone)]
@@ -75,7 +75,7 @@ impl MembershipMode {
     /// Runs for the lifetime of the process, and keeps the list of members up to date.
     pub async fn run_in_background(&self) -> Infallible {
         match self {
-            MembershipMode::MembersFile(mode) => mode.reread().await,
+            MembershipMode::MembersFile(mode) => mode.poll_file().await,
             MembershipMode::Static | MembershipMode::SelfHealing(_) => pending().await,
         }
     }
@@ -89,12 +89,12 @@ impl MembershipMode {
 
     /// Describes what the process is waiting for.
     pub fn status(&self) -> String {
-        let status = |cx: &Context| format!("{}: {}", cx.topic(), cx.status.lock());
+        let status = |cx: &Context| format!("{}: {}", cx.log_prefix(), cx.status.lock());
         self.context().map(status).unwrap_or_default()
     }
 
     /// Accounts for file operations that a crash has interrupted, and returns the condition of the data.
-    pub async fn recover(&self, data: Data) -> Result<Data, HealError> {
+    pub async fn recover(&self, data: DataState) -> Result<DataState, HealError> {
         match self {
             MembershipMode::MembersFile(mode) => mode.recover(data).await,
             MembershipMode::Static | MembershipMode::SelfHealing(_) => Ok(data),
@@ -104,12 +104,12 @@ impl MembershipMode {
     /// Queries the other members until a start with this data is proven safe. Serves the peer port meanwhile.
     pub async fn plan(
         &self,
-        data: Data,
+        data: DataState,
         sockets: Vec<PeerListener>,
         restore: RestoreSnapshot,
     ) -> Result<BootPlan, HealError> {
         match self {
-            MembershipMode::Static => Ok(BootPlan::ByFlags),
+            MembershipMode::Static => Ok(BootPlan::FromFlags),
             MembershipMode::SelfHealing(mode) => {
                 startup::run(&mode.cx, None, data, sockets, restore).await
             }
@@ -124,12 +124,15 @@ impl MembershipMode {
         let mut record = None;
         if let Some(cx) = self.context() {
             let pinned = cx.settings.cluster_id;
-            record = cx.dir.run(move |dir| dir.resumable(pinned)).await?;
+            record = cx
+                .dir
+                .run_blocking(move |dir| dir.resumable_record(pinned))
+                .await?;
         }
         Ok(match self {
             MembershipMode::MembersFile(_) => ReadinessGate::closed(),
             MembershipMode::Static | MembershipMode::SelfHealing(_) => {
-                ReadinessGate::open(record.is_some_and(|it| !it.stays_learner))
+                ReadinessGate::open(record.is_some_and(|record| !record.stays_learner))
             }
         })
     }
@@ -140,7 +143,7 @@ impl MembershipMode {
         config: &Config,
         plan: &BootPlan,
         stored: StoredMember,
-    ) -> Result<Option<Data>, HealError> {
+    ) -> Result<Option<DataState>, HealError> {
         match self {
             MembershipMode::MembersFile(mode) => mode.check_stored(plan, stored).await,
             MembershipMode::Static if config.force_new_cluster && config.has_members_file() => {
@@ -152,9 +155,9 @@ impl MembershipMode {
 
     /// Records which files a member is about to open or close, so that a later plan is not applied to other files.
     /// With `detect_writes`, a file that is modified counts as another file.
-    pub async fn remember_files(&self, detect_writes: bool) -> Result<(), HealError> {
+    pub async fn record_files(&self, detect_writes: bool) -> Result<(), HealError> {
         match self.context() {
-            Some(cx) => cx.remember_files(detect_writes).await,
+            Some(cx) => cx.record_files(detect_writes).await,
             None => Ok(()),
         }
     }
@@ -187,7 +190,9 @@ impl MembershipMode {
         match self {
             MembershipMode::Static => {}
             MembershipMode::SelfHealing(mode) => mode.complete(member).await?,
-            MembershipMode::MembersFile(mode) => return mode.follow(member, gate, recorder).await,
+            MembershipMode::MembersFile(mode) => {
+                return mode.supervise(member, gate, recorder).await;
+            }
         }
         pending().await
     }
@@ -200,7 +205,7 @@ impl MembershipMode {
         }
         let mut health = member.node.health();
         let _ = health
-            .wait_for(|now| now.trouble() == Some(Trouble::Damaged))
+            .wait_for(|health| health.fault() == Some(Fault::Damaged))
             .await;
         tracing::warn!(
             "healing: the database is damaged; this member will replace itself once the others have a quorum \
@@ -208,7 +213,7 @@ impl MembershipMode {
         );
         // A snapshot from the leader may replace the corrupt file in the meantime.
         while !(member.reader.has_found_corruption() && self.is_replaceable(member).await) {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -226,7 +231,7 @@ impl MembershipMode {
         &self,
         member: &RunningMember,
         was_ready: bool,
-    ) -> Result<Option<Data>, HealError> {
+    ) -> Result<Option<DataState>, HealError> {
         match self {
             MembershipMode::MembersFile(mode) => mode.confirm_removal(member).await.map(Some),
             // Self-healing on another volume of this machine may have removed this member.
@@ -238,11 +243,11 @@ impl MembershipMode {
 
 /// Refuses to start without `--self-heal` while self-healing is unfinished, because the member could otherwise run
 /// under its old ID with an empty log.
-pub fn check_none_unfinished(config: &Config) -> Result<(), HealError> {
-    let files = DataDir::of(config);
+pub fn check_no_unfinished_healing(config: &Config) -> Result<(), HealError> {
+    let files = DataDir::from_config(config);
     let unfinished = HealError::Unfinished(files.record_path());
-    match files.unfinished()? {
-        Some(_) if !files.has_log() => return Err(unfinished),
+    match files.unfinished_record()? {
+        Some(_) if !files.has_wal() => return Err(unfinished),
         Some(_) => tracing::warn!("{unfinished}"),
         None => {}
     }

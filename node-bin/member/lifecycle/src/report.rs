@@ -16,9 +16,9 @@ use kvstore::membership::Member;
 use node_config::url;
 use node_member_core::{
     backend::ServerBackend,
-    bootstrap::{forced, join},
+    bootstrap::{dropped_members, join},
     peers::{
-        endpoints::REPORT,
+        endpoints::REPORT_PATH,
         peer_client::{HttpGet, PeerClient},
     },
     readiness::ReadinessGate,
@@ -128,12 +128,12 @@ impl Checks {
 }
 
 impl Report {
-    pub(super) async fn of_running(
+    pub(super) async fn for_running_member(
         member: &RunningMember,
         gate: &ReadinessGate,
         list: Option<Arc<MemberList>>,
         checks: &Mutex<Checks>,
-        asker: MemberId,
+        requester: MemberId,
     ) -> Report {
         let config = &member.config;
         let status = member.node.status();
@@ -144,20 +144,21 @@ impl Report {
         };
         let progress = timeout(config.election_timeout(), confirming).await;
         let progress = progress.ok().flatten().unwrap_or_default();
-        let has_removed_asker = member.reader.is_removed(asker);
-        let has_dropped_asker = has_removed_asker && forced::has_dropped(config, asker).await;
+        let has_removed_asker = member.reader.is_removed(requester);
+        let has_dropped_asker =
+            has_removed_asker && dropped_members::has_dropped(config, requester).await;
         let members = member.reader.members();
-        let own = members.iter().filter(|own| own.id == member.id());
+        let local = members.iter().filter(|local| local.id == member.id());
         let mut urls = url::strings(&config.advertise_peer_urls);
-        urls.extend(own.flat_map(|own| own.peer_urls.clone()));
-        let unheard = progress.iter().filter(|(_, matched)| *matched == 0);
+        urls.extend(local.flat_map(|local| local.peer_urls.clone()));
+        let unacknowledged = progress.iter().filter(|(_, matched)| *matched == 0);
         let checks = checks.lock().clone();
         let state = MemberState {
             cluster: member.ids.cluster_id.0,
             id: member.id().0,
             leader: status.leader.map(|id| id.0),
             is_healthy: member.trouble().is_none(),
-            is_admitted: gate.obstacle().is_none(),
+            is_admitted: gate.blocked_reason().is_none(),
             is_verified: checks.is_verified,
             membership_index: checks.membership_index(member),
             is_unopposed: !checks.is_opposed,
@@ -168,7 +169,7 @@ impl Report {
             has_removed_asker,
             has_dropped_asker,
             is_confirmed_leader: !progress.is_empty() && member.node.status().term == status.term,
-            unheard: unheard.map(|(id, _)| id.0).collect(),
+            unheard: unacknowledged.map(|(id, _)| id.0).collect(),
             database_bytes: member.reader.size(),
             members,
         };
@@ -190,7 +191,7 @@ impl Report {
 #[derive(Clone, Debug)]
 pub(super) enum Response {
     /// There was no usable response, for the given reason.
-    Silent(String),
+    NoResponse(String),
     /// A member that runs etcd, an earlier release, or without `--members-file`.
     Unsupported(ClusterId),
     Report(Report),
@@ -211,13 +212,14 @@ impl Response {
         }
     }
 
-    pub(super) fn is_silent(&self) -> bool {
-        matches!(self, Response::Silent(_))
+    pub(super) fn is_missing(&self) -> bool {
+        matches!(self, Response::NoResponse(_))
     }
 
     /// Whether this is a member that may be serving clients.
     pub(super) fn is_admitted(&self) -> bool {
-        matches!(self, Response::Unsupported(_)) || self.running().is_some_and(|it| it.is_admitted)
+        matches!(self, Response::Unsupported(_))
+            || self.running().is_some_and(|state| state.is_admitted)
     }
 
     pub(super) fn cluster(&self) -> Option<ClusterId> {
@@ -234,7 +236,10 @@ pub(super) struct Survey(pub BTreeMap<String, Response>);
 
 impl Survey {
     /// Queries every other member, and every other entry in the list.
-    pub(super) async fn by_member(member: &RunningMember, list: Option<&MemberList>) -> Survey {
+    pub(super) async fn run_from_member(
+        member: &RunningMember,
+        list: Option<&MemberList>,
+    ) -> Survey {
         let config = &member.config;
         let mut survey = Survey::default();
         let listed = list.iter().flat_map(|list| &list.0);
@@ -243,35 +248,37 @@ impl Survey {
         let mut others = member.reader.members();
         others.retain(|other| other.id != member.id());
         urls.extend(others.into_iter().flat_map(|other| other.peer_urls));
-        let within = config.peer_dial_timeout();
-        survey.ask(&member.peers, urls, member.id(), within).await;
+        let request_timeout = config.peer_dial_timeout();
+        survey
+            .query(&member.peers, urls, member.id(), request_timeout)
+            .await;
         survey
     }
 
     /// Queries the URLs that have not been queried yet.
-    pub(super) async fn ask(
+    pub(super) async fn query(
         &mut self,
         peers: &PeerClient,
         mut urls: BTreeSet<String>,
-        asker: MemberId,
-        within: Duration,
+        requester: MemberId,
+        request_timeout: Duration,
     ) {
         urls.retain(|url| !self.0.contains_key(url));
-        let ask = |url: String| async move {
-            let response = request(peers, &url, asker, within).await;
-            (url, response.unwrap_or_else(Response::Silent))
+        let query_url = |url: String| async move {
+            let response = fetch_report(peers, &url, requester, request_timeout).await;
+            (url, response.unwrap_or_else(Response::NoResponse))
         };
-        let asking: Vec<_> = urls.into_iter().map(ask).collect();
-        self.0.extend(join_all(asking).await);
+        let queries: Vec<_> = urls.into_iter().map(query_url).collect();
+        self.0.extend(join_all(queries).await);
     }
 
     /// Returns the best response from a member's URLs.
-    pub(super) fn at(&self, urls: &[String]) -> &Response {
-        static NOT_ASKED: Response = Response::Silent(String::new());
+    pub(super) fn response_for(&self, urls: &[String]) -> &Response {
+        static NOT_QUERIED: Response = Response::NoResponse(String::new());
         let responses = urls.iter().filter_map(|url| self.0.get(url));
         let rank =
             |response: &&Response| (response.cluster().is_some(), response.state().is_some());
-        responses.max_by_key(rank).unwrap_or(&NOT_ASKED)
+        responses.max_by_key(rank).unwrap_or(&NOT_QUERIED)
     }
 
     pub(super) fn running_in(&self, cluster: ClusterId) -> impl Iterator<Item = &MemberState> {
@@ -284,14 +291,16 @@ impl Survey {
             .any(|state| state.has_removed_asker)
     }
 
-    /// Fails if a member has removed the asker with `--force-new-cluster`.
+    /// Fails if a member has removed the requester with `--force-new-cluster`.
     pub(super) fn check_not_dropped(&self, cluster: ClusterId) -> Result<(), HealError> {
-        let forced = self.running_in(cluster).find(|it| it.has_dropped_asker);
-        forced.map_or(Ok(()), |it| Err(HealError::Dropped(MemberId(it.id))))
+        let forced = self
+            .running_in(cluster)
+            .find(|state| state.has_dropped_asker);
+        forced.map_or(Ok(()), |state| Err(HealError::Dropped(MemberId(state.id))))
     }
 
     /// Deletes the conflict at `url` from every report.
-    pub(super) fn forget_conflicts_at(&mut self, url: &str) {
+    pub(super) fn remove_conflicts_at(&mut self, url: &str) {
         for response in self.0.values_mut() {
             if let Response::Report(report) = response
                 && let State::Running(state) = &mut report.state
@@ -303,28 +312,39 @@ impl Survey {
 
     /// Whether a cluster has yielded to another: one of its members has recorded a conflict, and none is admitted.
     pub(super) fn has_yielded(&self, cluster: ClusterId) -> bool {
-        let mut members = self.0.values().filter(|it| it.cluster() == Some(cluster));
-        self.running_in(cluster).any(|it| !it.conflicts.is_empty())
+        let mut members = self
+            .0
+            .values()
+            .filter(|response| response.cluster() == Some(cluster));
+        self.running_in(cluster)
+            .any(|state| !state.conflicts.is_empty())
             && !members.any(Response::is_admitted)
     }
 
     /// Returns the cluster that a process without data finds at the listed URLs, preferring one that has not yielded.
     pub(super) fn listed_cluster(&self, list: &MemberList) -> Option<ClusterId> {
-        let clusters = list.0.iter().filter_map(|it| self.at(&it.urls).cluster());
+        let clusters = list
+            .0
+            .iter()
+            .filter_map(|listed| self.response_for(&listed.urls).cluster());
         clusters.min_by_key(|id| self.has_yielded(*id))
     }
 
-    /// Whether `other` stands in the way of `own`. Two clusters that have both yielded still oppose each other.
-    pub(super) fn opposes(&self, other: ClusterId, own: ClusterId) -> bool {
-        other != own && (!self.has_yielded(other) || self.has_yielded(own))
+    /// Whether `other` stands in the way of `local_cluster`. Two clusters that have both yielded still oppose each other.
+    pub(super) fn opposes(&self, other: ClusterId, local_cluster: ClusterId) -> bool {
+        other != local_cluster && (!self.has_yielded(other) || self.has_yielded(local_cluster))
     }
 
-    /// Describes a listed member of a cluster that opposes `own`, if there is one.
-    pub(super) fn other_cluster(&self, list: &MemberList, own: ClusterId) -> Option<String> {
+    /// Describes a listed member of a cluster that opposes `local_cluster`, if there is one.
+    pub(super) fn describe_other_cluster(
+        &self,
+        list: &MemberList,
+        local_cluster: ClusterId,
+    ) -> Option<String> {
         list.0.iter().find_map(|listed| {
-            let other = self.at(&listed.urls).cluster().filter(|id| self.opposes(*id, own))?;
+            let other = self.response_for(&listed.urls).cluster().filter(|id| self.opposes(*id, local_cluster))?;
             Some(format!(
-                "the listed members belong to two clusters, {own} and {other} ({} at {}). Restart the members of \
+                "the listed members belong to two clusters, {local_cluster} and {other} ({} at {}). Restart the members of \
                  the unwanted cluster with their data and WAL directories moved aside",
                 listed.name,
                 listed.urls.join(",")
@@ -333,21 +353,26 @@ impl Survey {
     }
 }
 
-async fn request(
+async fn fetch_report(
     peers: &PeerClient,
     url: &str,
-    asker: MemberId,
-    within: Duration,
+    requester: MemberId,
+    request_timeout: Duration,
 ) -> Result<Response, String> {
-    let response = peers.get(&format!("{url}{REPORT}{asker}"), within).await?;
+    let response = peers
+        .get(&format!("{url}{REPORT_PATH}{requester}"), request_timeout)
+        .await?;
     let (advertised, response) = if response.status() == StatusCode::OK {
         let report: Report = serde_json::from_slice(response.body())
             .map_err(|_| "the response is not a member's report")?;
         (report.urls.clone(), Response::Report(report))
     } else {
-        let cluster = join::described_by(peers, url, within).await;
+        let cluster = join::fetch_cluster(peers, url, request_timeout).await;
         let cluster = cluster.ok_or_else(|| format!("status {}", response.status()))?;
-        let urls = cluster.members.into_iter().flat_map(|it| it.peer_urls);
+        let urls = cluster
+            .members
+            .into_iter()
+            .flat_map(|member| member.peer_urls);
         (urls.collect(), Response::Unsupported(cluster.id))
     };
     if !advertised.iter().any(|advertised| advertised == url) {
@@ -362,13 +387,18 @@ mod etcd_format {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
     use serde_json::Value;
 
-    pub(super) fn serialize<S: Serializer>(members: &[Member], to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(
+        members: &[Member],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         let value = serde_json::from_slice::<Value>(json::members(members).as_ref());
-        value.map_err(ser::Error::custom)?.serialize(to)
+        value.map_err(ser::Error::custom)?.serialize(serializer)
     }
 
-    pub(super) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<Vec<Member>, D::Error> {
-        let text = Value::deserialize(from)?.to_string();
+    pub(super) fn deserialize<'d, D: Deserializer<'d>>(
+        deserializer: D,
+    ) -> Result<Vec<Member>, D::Error> {
+        let text = Value::deserialize(deserializer)?.to_string();
         json::parse_members(text.as_bytes()).map_err(de::Error::custom)
     }
 }

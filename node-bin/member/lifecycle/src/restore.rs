@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{context::Context, data_dir::DataDir};
 
 /// Delay before a failed restore is repeated with an unchanged file.
-const RESTORE_RETRY: Duration = Duration::from_secs(60);
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Restores a snapshot file into the directories of a configuration, for the members of its `initial_cluster`.
 pub type RestoreSnapshot =
@@ -19,11 +19,11 @@ pub type RestoreSnapshot =
 
 pub(super) struct Restorer {
     restore: RestoreSnapshot,
-    failed: Option<FailedRestore>,
+    last_failure: Option<FailedRestore>,
 }
 
 struct FailedRestore {
-    at: Instant,
+    failed_at: Instant,
     /// The snapshot's size and modification time.
     file: (u64, Option<SystemTime>),
     error: String,
@@ -33,7 +33,7 @@ impl Restorer {
     pub(super) fn new(restore: RestoreSnapshot) -> Restorer {
         Restorer {
             restore,
-            failed: None,
+            last_failure: None,
         }
     }
 
@@ -47,9 +47,9 @@ impl Restorer {
         let file = tokio::fs::metadata(snapshot).await;
         let file = file.map_err(|error| error.to_string())?;
         let file = (file.len(), file.modified().ok());
-        if let Some(failed) = &self.failed
+        if let Some(failed) = &self.last_failure
             && failed.file == file
-            && failed.at.elapsed() < RESTORE_RETRY
+            && failed.failed_at.elapsed() < RESTORE_RETRY_DELAY
         {
             return Err(failed.error.clone());
         }
@@ -60,11 +60,15 @@ impl Restorer {
         let restored = tokio::task::spawn_blocking(move || restore(&path, &config)).await;
         if let Err(error) = restored.unwrap_or_else(|panic| Err(panic.into())) {
             // If this fails, the next start tries again.
-            let _ = cx.dir.run(DataDir::undo_interrupted_restore).await;
-            let at = Instant::now();
+            let _ = cx.dir.run_blocking(DataDir::undo_interrupted_restore).await;
+            let failed_at = Instant::now();
             let error = error.to_string();
-            let failed = FailedRestore { at, file, error };
-            return Err(self.failed.insert(failed).error.clone());
+            let failed = FailedRestore {
+                failed_at,
+                file,
+                error,
+            };
+            return Err(self.last_failure.insert(failed).error.clone());
         }
         tracing::info!(path = %snapshot.display(), "members file: restored the snapshot as a cluster of one");
         Ok(())

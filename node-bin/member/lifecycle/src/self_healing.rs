@@ -22,7 +22,7 @@ use tokio::time::sleep;
 pub(super) use self::observer::Observer;
 use super::{
     client::ClusterClient,
-    context::{Context, RETRY},
+    context::{Context, RETRY_DELAY},
     data_dir::{self, DataDir, HealingRecord},
     decision,
     error::HealError,
@@ -38,12 +38,12 @@ impl SelfHealing {
     /// Completes the healing that has added the running member, if there is one.
     pub(super) async fn complete(&self, member: &RunningMember) -> Result<(), HealError> {
         let dir = &self.cx.dir;
-        match dir.unfinished()? {
+        match dir.unfinished_record()? {
             Some(record) if record.is_moved => promote(&self.cx, member, &record).await,
             Some(_) => {
                 tracing::warn!(plan = %dir.record_path().display(), "healing: the member started normally; cancelling the interrupted self-healing, which had \
                     changed nothing");
-                dir.run(DataDir::finish).await
+                dir.run_blocking(DataDir::finish).await
             }
             None => Ok(()),
         }
@@ -54,7 +54,7 @@ impl SelfHealing {
         let client = ClusterClient::new(&self.cx, self.cx.network.clone());
         let mut members = member.reader.members();
         members.retain(|other| other.id != member.id());
-        let view = client.view(member.ids.cluster_id, members).await;
+        let view = client.fetch_view(member.ids.cluster_id, members).await;
         decision::self_healing::is_replaceable(member.id(), view, self.cx.config.max_learners)
     }
 }
@@ -68,24 +68,24 @@ async fn promote(
     let reader = &member.reader;
     let id = member.id();
     // Only client ports are used here, so peer TLS is not needed.
-    let others = ClusterClient::new(cx, cx.network.clone());
+    let client = ClusterClient::new(cx, cx.network.clone());
     while member.is_learner() && !record.stays_learner {
         let mut members = reader.members();
         members.retain(|other| other.id != id);
-        let view = others.view(member.ids.cluster_id, members).await;
-        match others
-            .change(&view, MemberPromoteRequest { id: id.0 })
+        let view = client.fetch_view(member.ids.cluster_id, members).await;
+        match client
+            .send_to_leader(&view, MemberPromoteRequest { id: id.0 })
             .await
         {
             Ok(_) => break,
             Err(error) => cx.set_status("learning", error.to_string()),
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
-    cx.dir.run(DataDir::finish).await?;
+    cx.dir.run_blocking(DataDir::finish).await?;
     cx.metrics.lock().healed(&record.cause);
     let took = duration::format(Duration::from_secs(
-        data_dir::now().saturating_sub(record.began),
+        data_dir::unix_now().saturating_sub(record.began),
     ));
     let is_voter = !record.stays_learner;
     if !is_voter {

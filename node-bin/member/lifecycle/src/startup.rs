@@ -8,7 +8,7 @@ use kvstore::{membership::Member, pb::etcdserverpb::MemberRemoveRequest};
 use node_config::url;
 use node_host::listen::PeerListener;
 use node_member_core::{
-    bootstrap::{lost_data::rescued, plan::BootPlan},
+    bootstrap::{lost_data::rescued_snapshot, plan::BootPlan},
     peer_port::PeerSecurity,
 };
 use raft_node::wal::Metadata;
@@ -17,10 +17,10 @@ use transport_core::ClusterId;
 
 use super::{
     client::ClusterClient,
-    context::{Context, RETRY},
-    data::Data,
+    context::{Context, RETRY_DELAY},
+    data::DataState,
     data_dir::{DataDir, HealingRecord, Identities},
-    decision::{HealStep, Local, NextStep, Peers, decide},
+    decision::{HealStep, LocalState, NextStep, Peers, decide},
     error::HealError,
     list::MemberList,
     listener::PassiveListener,
@@ -34,7 +34,7 @@ use super::{
 /// copied, startup would mistake the incomplete copy for a torn write.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The cause in the record of a member that joins without having lost any data.
-const JOINED: &str = "joined";
+const JOINED_CAUSE: &str = "joined";
 
 enum Observer<'a> {
     SelfHealing(self_healing::Observer<'a>),
@@ -47,16 +47,16 @@ struct Startup<'a> {
     listener: &'a PassiveListener,
     observer: Observer<'a>,
     restorer: Restorer,
-    local: Local,
+    local: LocalState,
     /// The files that `local` describes.
-    examined: Identities,
+    examined_files: Identities,
 }
 
 /// Serves the peer port, and waits indefinitely until a start is proven safe.
 pub(super) async fn run(
     cx: &Context,
     members_file: Option<&MembersFile>,
-    data: Data,
+    data: DataState,
     sockets: Vec<PeerListener>,
     restore: RestoreSnapshot,
 ) -> Result<BootPlan, HealError> {
@@ -82,11 +82,11 @@ pub(super) async fn run(
             observer,
             restorer,
             local,
-            examined,
+            examined_files: examined,
         };
         loop {
             let step = startup.next_step().await?;
-            if let Some(plan) = startup.carry_out(step).await? {
+            if let Some(plan) = startup.execute(step).await? {
                 return Ok(plan);
             }
         }
@@ -99,19 +99,19 @@ pub(super) async fn run(
     start
 }
 
-async fn read_local(cx: &Context, data: Data) -> Result<Local, HealError> {
-    let record = cx.dir.run(DataDir::unfinished).await?;
-    let owner = cx.dir.run(DataDir::owner).await?;
+async fn read_local(cx: &Context, data: DataState) -> Result<LocalState, HealError> {
+    let record = cx.dir.run_blocking(DataDir::unfinished_record).await?;
+    let owner = cx.dir.run_blocking(DataDir::wal_metadata).await?;
     // With a members file, an interrupted healing is not resumed, because the leader makes the changes.
-    let is_resumable = matches!(data, Data::Empty) && !cx.config.has_members_file();
-    Ok(Local {
+    let is_resumable = matches!(data, DataState::Empty) && !cx.config.has_members_file();
+    Ok(LocalState {
         is_healing: is_resumable && record.as_ref().is_some_and(|record| record.is_moved),
         data,
-        owner,
+        wal_ids: owner,
         record,
-        ran_as: *cx.ran_as.lock(),
+        last_run_ids: *cx.last_run_ids.lock(),
         last_healing: None,
-        rescued: rescued(&cx.config),
+        rescue_snapshot: rescued_snapshot(&cx.config),
     })
 }
 
@@ -122,35 +122,35 @@ impl Startup<'_> {
         let client = &self.client;
         let listener = self.listener;
         let peers = match &mut self.observer {
-            Observer::SelfHealing(it) => {
-                Peers::SelfHealing(it.observe(local, client, listener).await?)
+            Observer::SelfHealing(observer) => {
+                Peers::SelfHealing(observer.observe(local, client, listener).await?)
             }
-            Observer::MembersFile(it) => {
-                Peers::MembersFile(it.observe(local, client, listener).await)
+            Observer::MembersFile(observer) => {
+                Peers::MembersFile(observer.observe(local, client, listener).await)
             }
         };
-        local.last_healing = cx.dir.run(DataDir::last_healing).await?;
+        local.last_healing = cx.dir.run_blocking(DataDir::last_healing).await?;
         // A late mount or an operator can replace the data files at any time, and only opening them validates them.
-        if cx.dir.run(DataDir::identity).await? != self.examined {
+        if cx.dir.run_blocking(DataDir::identity).await? != self.examined_files {
             listener.set_report(None);
             listener.offer_bootstrap(None);
             listener.report_empty(false);
             wait_for_stable_files(cx).await?;
-            local.data = Data::Unopened;
+            local.data = DataState::Unopened;
         }
         Ok(decide(&cx.config, local, &peers))
     }
 
     /// Returns how to start the member, or `None` if another round is needed.
-    async fn carry_out(&mut self, step: NextStep) -> Result<Option<BootPlan>, HealError> {
+    async fn execute(&mut self, step: NextStep) -> Result<Option<BootPlan>, HealError> {
         match step {
             NextStep::Restart => Ok(Some(match self.local.data {
-                Data::OtherUrls(ids, _) => BootPlan::RestartMoved(ids),
+                DataState::OtherUrls(ids, _) => BootPlan::RestartMoved(ids),
                 _ => BootPlan::Restart,
             })),
             NextStep::Bootstrap(None) => {
                 tracing::info!("healing: all initial members are empty; bootstrapping the cluster");
-                Ok(Some(BootPlan::ByFlags))
+                Ok(Some(BootPlan::FromFlags))
             }
             NextStep::Bootstrap(Some(list)) => {
                 let token = self.prepare_new_cluster().await?;
@@ -168,7 +168,7 @@ impl Startup<'_> {
                 Ok(None)
             }
             NextStep::Exit(error) => {
-                if let Some(owner) = self.local.owner {
+                if let Some(owner) = self.local.wal_ids {
                     self.cx.fence_if_dropped(owner.node_id, &error).await;
                 }
                 Err(error)
@@ -181,33 +181,41 @@ impl Startup<'_> {
             let report = Report {
                 name: self.cx.config.name.clone(),
                 urls: url::strings(&self.cx.config.advertise_peer_urls),
-                list: observer.seen.list.as_ref().ok().map(|list| list.digest()),
+                list: observer
+                    .observation
+                    .list
+                    .as_ref()
+                    .ok()
+                    .map(|list| list.digest()),
                 state,
             };
             self.listener.set_report(Some(report.json()));
-            let seen = &observer.seen;
-            if seen.list.is_err()
-                || seen.password_error.is_some()
-                || matches!(self.local.data, Data::OtherUrls(..))
+            let observation = &observer.observation;
+            if observation.list.is_err()
+                || observation.password_error.is_some()
+                || matches!(self.local.data, DataState::OtherUrls(..))
             {
                 self.cx.set_warning(step, &reason);
             }
         }
         self.cx.set_status(step, reason);
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 
     async fn are_files_unchanged(&self) -> Result<bool, HealError> {
-        Ok(self.cx.dir.run(DataDir::identity).await? == self.examined)
+        Ok(self.cx.dir.run_blocking(DataDir::identity).await? == self.examined_files)
     }
 
     /// Clears the data directory, and returns a random cluster token. A cluster that is created again from the same
     /// list therefore has new IDs, and rejects the volumes that are left from the old one.
     async fn prepare_new_cluster(&mut self) -> Result<String, HealError> {
         self.listener.set_report(None);
-        self.cx.dir.run(DataDir::clear_for_bootstrap).await?;
-        self.local.owner = None;
-        self.examined.0 = Vec::new();
+        self.cx
+            .dir
+            .run_blocking(DataDir::clear_for_bootstrap)
+            .await?;
+        self.local.wal_ids = None;
+        self.examined_files.0 = Vec::new();
         Ok(format!(
             "{}-{:x}",
             self.cx.config.initial_cluster_token,
@@ -246,29 +254,29 @@ impl Startup<'_> {
         let cluster_id = ids.cluster_id;
         let is_healing = local.is_healing;
         if let Observer::MembersFile(_) = self.observer {
-            if local.owner != Some(ids) {
-                let old = local.owner.map(|ids| ids.node_id).unwrap_or_default();
+            if local.wal_ids != Some(ids) {
+                let old = local.wal_ids.map(|ids| ids.node_id).unwrap_or_default();
                 let mut record = HealingRecord::new((cluster_id, old), &members, local.finding());
                 record.peer_urls = url::strings(&self.cx.config.advertise_peer_urls);
                 record.new_id = Some(id.0);
                 if !is_healing {
-                    record.cause = JOINED.into();
+                    record.cause = JOINED_CAUSE.into();
                 }
-                let old_files = mem::take(&mut self.examined.0);
-                dir.run(move |dir| dir.replace(record, is_healing, &old_files))
+                let old_files = mem::take(&mut self.examined_files.0);
+                dir.run_blocking(move |dir| dir.replace(record, is_healing, &old_files))
                     .await?;
             }
             tracing::info!(%id, %cluster_id, "members file: joining the cluster");
             return Ok(Some(BootPlan::Join(ids, members)));
         }
-        members = self.client.responding(members).await;
+        members = self.client.filter_responsive(members).await;
         if !self.are_files_unchanged().await? {
             return Ok(None);
         }
         if let Some(mut record) = local.record.clone().filter(|_| is_healing) {
             tracing::info!(new_id = %id, %cluster_id, "healing: joining as a learner");
             record.new_id = Some(id.0);
-            dir.run(move |dir| dir.save(&record)).await?;
+            dir.run_blocking(move |dir| dir.save(&record)).await?;
         } else {
             tracing::info!(%id, %cluster_id, "healing: joining as a member that has never started");
         }
@@ -279,13 +287,14 @@ impl Startup<'_> {
         let dir = &self.cx.dir;
         let client = &self.client;
         let (step, result) = match step {
-            HealStep::AskLeader(request, bytes) => {
+            HealStep::RequestNewId(request, bytes) => {
                 if request.is_healing && !mem::replace(&mut self.local.is_healing, true) {
                     tracing::warn!(
                         "members file: this member has lost its data, and needs a new ID"
                     );
                 }
-                dir.run(move |dir| dir.check_room(bytes)).await?;
+                dir.run_blocking(move |dir| dir.check_free_space(bytes))
+                    .await?;
                 let reason = format!(
                     "waiting for the leader of cluster {} to add this member; if that takes long, `doctor` and the \
                      leader's log say why",
@@ -298,21 +307,21 @@ impl Startup<'_> {
                 // Move nothing unless the membership changes that follow will be permitted.
                 let permitted = client.check_root(&view).await;
                 if permitted.is_ok() && self.are_files_unchanged().await? {
-                    let sizes = view.answers.iter().map(|answer| answer.database_bytes);
+                    let sizes = view.statuses.iter().map(|answer| answer.database_bytes);
                     let bytes = sizes.max().unwrap_or(0);
-                    let old_files = mem::take(&mut self.examined.0);
+                    let old_files = mem::take(&mut self.examined_files.0);
                     let record =
                         HealingRecord::new((cluster, old), &view.members, self.local.finding());
-                    dir.run(move |dir| dir.begin(record, bytes, &old_files))
+                    dir.run_blocking(move |dir| dir.start_healing(record, bytes, &old_files))
                         .await?;
-                    self.examined.1 = dir.run(DataDir::identity).await?.1;
-                    self.local = read_local(self.cx, Data::Empty).await?;
+                    self.examined_files.1 = dir.run_blocking(DataDir::identity).await?.1;
+                    self.local = read_local(self.cx, DataState::Empty).await?;
                 }
                 ("waiting", permitted)
             }
             HealStep::RemoveOld(old, view) => {
                 let removed = client
-                    .change(&view, MemberRemoveRequest { id: old.0 })
+                    .send_to_leader(&view, MemberRemoveRequest { id: old.0 })
                     .await;
                 let log = |_| tracing::warn!(old_id = %old, "healing: removed the old member");
                 ("removing", removed.map(log))
@@ -338,9 +347,12 @@ async fn wait_for_stable_files(cx: &Context) -> Result<(), HealError> {
         "the files in the data directory are changing; waiting until they stop",
     );
     let mut last = None;
-    while last.replace(cx.dir.run(DataDir::identity).await?) != last {
+    while last.replace(cx.dir.run_blocking(DataDir::identity).await?) != last {
         sleep(SETTLE_TIME / cx.config.upkeep_speed).await;
     }
-    tracing::warn!("{}: the files have changed; starting again", cx.topic());
+    tracing::warn!(
+        "{}: the files have changed; starting again",
+        cx.log_prefix()
+    );
     Ok(())
 }

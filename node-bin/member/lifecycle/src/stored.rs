@@ -1,4 +1,4 @@
-//! What intact files say about their member, before Raft has replayed the WAL.
+//! The state of a member according to its intact files, before Raft has replayed the WAL.
 
 use std::collections::BTreeSet;
 
@@ -28,9 +28,10 @@ impl StoredMember {
         max_learners: usize,
     ) -> StoredMember {
         let ids = log.metadata();
-        let own_urls = |it: &Membership| Some(it.member(ids.node_id)?.peer_urls.clone());
+        let local_urls =
+            |membership: &Membership| Some(membership.member(ids.node_id)?.peer_urls.clone());
         let (mut peer_urls, is_removed) =
-            (own_urls(&membership), membership.is_removed(ids.node_id));
+            (local_urls(&membership), membership.is_removed(ids.node_id));
         for entry in log.committed_entries(applied) {
             if entry.index > applied
                 && entry.kind() == Some(EntryType::ConfChange)
@@ -38,7 +39,7 @@ impl StoredMember {
                 && membership.validate(&change, max_learners).is_ok()
                 && membership.apply(&change, &mut Batch::default()).is_ok()
             {
-                peer_urls = own_urls(&membership).or(peer_urls);
+                peer_urls = local_urls(&membership).or(peer_urls);
             }
         }
         StoredMember {
@@ -53,7 +54,9 @@ impl StoredMember {
 
 pub(super) fn member_urls(membership: &Membership) -> BTreeSet<String> {
     let members = membership.members();
-    members.flat_map(|it| it.peer_urls.clone()).collect()
+    members
+        .flat_map(|member| member.peer_urls.clone())
+        .collect()
 }
 
 /// Returns a number that grows with every addition, promotion and removal. An ID only ever advances from learner to
@@ -63,6 +66,6 @@ pub(super) fn member_urls(membership: &Membership) -> BTreeSet<String> {
 pub(super) fn membership_index(membership: &Membership) -> u64 {
     let stages = membership
         .members()
-        .map(|it| if it.is_learner { 1 } else { 2 });
+        .map(|member| if member.is_learner { 1 } else { 2 });
     stages.sum::<u64>() + 3 * membership.removed().len() as u64
 }

@@ -5,9 +5,9 @@ use transport_core::MemberId;
 
 /// Why a request to another member failed. Authentication failures sort last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct CallError {
+pub(super) struct RpcError {
     pub is_auth_failure: bool,
-    pub text: String,
+    pub message: String,
 }
 
 /// The status of another member.
@@ -30,9 +30,9 @@ pub(super) struct ClusterView {
     pub members: Vec<Member>,
     /// Whether the member list was confirmed by a linearizable read.
     pub is_current: bool,
-    pub answers: Vec<MemberStatus>,
+    pub statuses: Vec<MemberStatus>,
     /// The error from a failed request, if there was one.
-    pub refusal: Option<CallError>,
+    pub error: Option<RpcError>,
 }
 
 /// Whether a member has ever started. This checks for client URLs rather than for a name, because initial members have

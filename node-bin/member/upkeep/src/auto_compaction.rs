@@ -25,7 +25,7 @@ const REVISIONS_INTERVAL: Duration = Duration::from_secs(5 * 60);
 pub struct AutoCompactor {
     mode: Mode,
     /// The revision of the last compaction.
-    last: i64,
+    last_revision: i64,
 }
 
 #[derive(Debug)]
@@ -35,12 +35,12 @@ enum Mode {
         interval: Duration,
         /// The sampled revisions, oldest first. The oldest sample is one retention period old.
         samples: VecDeque<i64>,
-        samples_max: usize,
+        max_samples: usize,
         /// Earliest time of the next compaction; `None` for never.
         due: Option<Instant>,
     },
     Revisions {
-        kept: i64,
+        retained: i64,
     },
 }
 
@@ -55,16 +55,19 @@ impl AutoCompactor {
                 Mode::Periodic {
                     interval,
                     samples: VecDeque::from([revision]),
-                    samples_max: usize::try_from(intervals + 1).unwrap_or(usize::MAX),
+                    max_samples: usize::try_from(intervals + 1).unwrap_or(usize::MAX),
                     // The first compaction waits for one whole retention period.
                     due: now.checked_add(period),
                 }
             }
-            AutoCompaction::Revisions(kept) => Mode::Revisions {
-                kept: i64::try_from(kept).unwrap_or(i64::MAX),
+            AutoCompaction::Revisions(retained) => Mode::Revisions {
+                retained: i64::try_from(retained).unwrap_or(i64::MAX),
             },
         };
-        Some(AutoCompactor { mode, last: 0 })
+        Some(AutoCompactor {
+            mode,
+            last_revision: 0,
+        })
     }
 
     /// Time until the next sample.
@@ -76,29 +79,29 @@ impl AutoCompactor {
     }
 
     /// Takes a sample. Returns the revision to compact at if a compaction is due and this member is the leader.
-    pub fn sample(&mut self, now: Instant, revision: i64, leads: bool) -> Option<i64> {
-        let at = match &mut self.mode {
+    pub fn sample(&mut self, now: Instant, revision: i64, is_leader: bool) -> Option<i64> {
+        let target = match &mut self.mode {
             Mode::Periodic {
                 samples,
-                samples_max,
+                max_samples,
                 due,
                 ..
             } => {
                 let oldest = samples.front().copied();
                 samples.push_back(revision);
-                if samples.len() > *samples_max {
+                if samples.len() > *max_samples {
                     samples.pop_front();
                 }
                 oldest.filter(|_| due.is_some_and(|due| now >= due))
             }
-            Mode::Revisions { kept } => Some(revision.saturating_sub(*kept)),
+            Mode::Revisions { retained } => Some(revision.saturating_sub(*retained)),
         };
-        at.filter(|at| leads && *at > 0 && *at != self.last)
+        target.filter(|target| is_leader && *target > 0 && *target != self.last_revision)
     }
 
     /// Records that `revision` is compacted, by this member or by a client.
     pub fn compacted(&mut self, now: Instant, revision: i64) {
-        self.last = revision;
+        self.last_revision = revision;
         if let Mode::Periodic { interval, due, .. } = &mut self.mode {
             *due = Some(now + *interval);
         }
@@ -118,19 +121,19 @@ mod tests {
     /// Simulates a leader for some minutes while the revision equals the minute. Returns (minute, revision) of each
     /// compaction.
     fn compactions(mode: AutoCompaction, minutes: u64) -> Vec<(u64, i64)> {
-        let begun = Instant::now();
-        let mut compactor = AutoCompactor::new(mode, begun, 0).unwrap();
-        let mut done = Vec::new();
+        let started = Instant::now();
+        let mut compactor = AutoCompactor::new(mode, started, 0).unwrap();
+        let mut compacted = Vec::new();
         let mut time = Duration::ZERO;
         loop {
             time += compactor.pause();
             let minute = time.as_secs() / 60;
             if minute > minutes {
-                return done;
+                return compacted;
             }
-            if let Some(at) = compactor.sample(begun + time, minute as i64, true) {
-                compactor.compacted(begun + time, at);
-                done.push((minute, at));
+            if let Some(revision) = compactor.sample(started + time, minute as i64, true) {
+                compactor.compacted(started + time, revision);
+                compacted.push((minute, revision));
             }
         }
     }
@@ -144,47 +147,47 @@ mod tests {
     #[test]
     fn with_a_long_period_compaction_runs_every_hour() {
         let mode = AutoCompaction::Periodic(180 * MINUTE);
-        let done = compactions(mode, 400);
-        assert_eq!(done[0], (192, 6));
-        for (pair, (minute, at)) in done.windows(2).zip(&done[1..]) {
+        let compacted = compactions(mode, 400);
+        assert_eq!(compacted[0], (192, 6));
+        for (pair, (minute, revision)) in compacted.windows(2).zip(&compacted[1..]) {
             assert_eq!(pair[1].0 - pair[0].0, 60);
-            let age = minute - *at as u64;
+            let age = minute - *revision as u64;
             assert!((180..=186).contains(&age), "{age}");
         }
     }
 
     #[test]
-    fn by_revision_the_newest_are_kept_every_five_minutes() {
+    fn revision_mode_compacts_every_five_minutes_and_retains_the_newest_revisions() {
         let mode = AutoCompaction::Revisions(7);
         assert_eq!(compactions(mode, 20), [(10, 3), (15, 8), (20, 13)]);
     }
 
     #[test]
     fn only_the_leader_proposes_and_a_new_leader_knows_earlier_revisions() {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mode = AutoCompaction::Periodic(10 * MINUTE);
-        let mut compactor = AutoCompactor::new(mode, begun, 1).unwrap();
+        let mut compactor = AutoCompactor::new(mode, started, 1).unwrap();
         for minute in 1..=15 {
-            let now = begun + minute * MINUTE;
+            let now = started + minute * MINUTE;
             assert_eq!(compactor.sample(now, 1 + i64::from(minute), false), None);
         }
         // After 16 minutes, the oldest of the eleven samples is from minute 5.
-        assert_eq!(compactor.sample(begun + 16 * MINUTE, 17, true), Some(6));
+        assert_eq!(compactor.sample(started + 16 * MINUTE, 17, true), Some(6));
     }
 
     #[test]
     fn a_failed_compaction_is_retried_and_an_unchanged_revision_is_skipped() {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mode = AutoCompaction::Periodic(10 * MINUTE);
-        let mut compactor = AutoCompactor::new(mode, begun, 5).unwrap();
-        let at = |minute: u32| begun + minute * MINUTE;
-        let tries: Vec<_> = (1..=12)
-            .filter_map(|minute| compactor.sample(at(minute), 5, true))
+        let mut compactor = AutoCompactor::new(mode, started, 5).unwrap();
+        let at_minute = |minute: u32| started + minute * MINUTE;
+        let attempts: Vec<_> = (1..=12)
+            .filter_map(|minute| compactor.sample(at_minute(minute), 5, true))
             .collect();
-        assert_eq!(tries, [5, 5, 5]);
-        compactor.compacted(at(12), 5);
-        assert!((13..60).all(|minute| compactor.sample(at(minute), 5, true).is_none()));
-        assert_eq!(compactor.sample(at(60), 9, true), None);
+        assert_eq!(attempts, [5, 5, 5]);
+        compactor.compacted(at_minute(12), 5);
+        assert!((13..60).all(|minute| compactor.sample(at_minute(minute), 5, true).is_none()));
+        assert_eq!(compactor.sample(at_minute(60), 9, true), None);
     }
 
     #[test]

@@ -28,7 +28,8 @@ use transport_core::MemberId;
 #[doc(hidden)]
 pub use self::rules::Verification;
 use self::rules::{
-    HashComparison, PeerHash, compare_compaction, contradicting, differing_at_start,
+    HashComparison, PeerHash, compare_compaction, count_initial_mismatches,
+    find_inconsistent_member,
 };
 
 /// The hashing rate by which timeouts grow. It allows for random reads from a slow disk.
@@ -45,11 +46,11 @@ async fn peer_hashes(
     members: Vec<Member>,
     local: MemberId,
     revision: i64,
-    within: Duration,
+    timeout: Duration,
 ) -> Vec<PeerHash> {
     let others = members.into_iter().filter(|member| member.id != local);
     let requests = others.map(|member| async move {
-        let response = peer_hash(client, local, &member.peer_urls, revision, within).await;
+        let response = peer_hash(client, local, &member.peer_urls, revision, timeout).await;
         PeerHash {
             id: member.id,
             urls: member.peer_urls,
@@ -65,22 +66,22 @@ async fn peer_hash(
     local: MemberId,
     urls: &[String],
     revision: i64,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<HashKv, HashError> {
-    let mut last = HashError::Other("the member has no peer URL".into());
+    let mut last_error = HashError::Other("the member has no peer URL".into());
     for url in client.by_preference(urls) {
-        match client.hash_kv(url, revision, within).await {
+        match client.hash_kv(url, revision, timeout).await {
             Ok(hash) => return Ok(hash),
             Err(error) => {
                 tracing::warn!(
                     local_member_id = %local, requested_revision = revision, remote_peer_endpoint = url, %error,
                     "failed hash kv request"
                 );
-                last = error;
+                last_error = error;
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// The initial corruption check failed, so this member must not serve clients.
@@ -100,10 +101,10 @@ pub async fn check_at_start(
     client: &PeerClient,
     reader: &Reader,
     local: MemberId,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(), Inconsistent> {
-    tracing::info!(local_member_id = %local, timeout = ?within, "starting initial corruption check");
-    if differing(client, reader, local, within).await? > 0 {
+    tracing::info!(local_member_id = %local, timeout = ?timeout, "starting initial corruption check");
+    if count_mismatches(client, reader, local, timeout).await? > 0 {
         return Err(Inconsistent::Differs(local));
     }
     tracing::info!(local_member_id = %local, "initial corruption checking passed; no corruption");
@@ -112,51 +113,58 @@ pub async fn check_at_start(
 
 /// Counts the members that have a different hash at this member's current revision.
 #[doc(hidden)]
-pub async fn differing(
+pub async fn count_mismatches(
     client: &PeerClient,
     reader: &Reader,
     local: MemberId,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<usize, Inconsistent> {
-    let hashing = reader.clone();
+    let hash_reader = reader.clone();
     let start = Instant::now();
-    let hashed = blocking(move || hashing.hash_kv(0)).await;
-    let (own, _) = hashed
+    let hashed = blocking(move || hash_reader.hash_kv(0)).await;
+    let (local_hash, _) = hashed
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?
         .map_err(|error| Inconsistent::NoHash(local, error.to_string()))?;
-    // A silent member delays startup by the whole timeout, so use the measured time instead of the worst case.
-    let within = within + hashing_time(reader).min(2 * start.elapsed());
-    let peers = peer_hashes(client, reader.members(), local, own.revision, within).await;
-    Ok(differing_at_start(local, &own, &peers))
+    // An unresponsive member delays startup by the full timeout, so use the measured time instead of the worst case.
+    let timeout = timeout + hashing_time(reader).min(2 * start.elapsed());
+    let peers = peer_hashes(
+        client,
+        reader.members(),
+        local,
+        local_hash.revision,
+        timeout,
+    )
+    .await;
+    Ok(count_initial_mismatches(local, &local_hash, &peers))
 }
 
 /// Compares a learner's data with the other members'. All of them hash at the same time, so that a compaction is
 /// unlikely to come between them.
 #[doc(hidden)]
-pub async fn verify(member: &RunningMember, within: Duration) -> Verification {
+pub async fn verify(member: &RunningMember, timeout: Duration) -> Verification {
     let reader = member.reader.clone();
     let members = member.reader.members();
     // At the compaction revision, a member would return the hash that it cached before compacting, or an error. In an
     // idle cluster that would never change, so ask for the current revision instead.
     let revision = Some(reader.revision())
-        .filter(|it| *it > reader.compact_revision())
+        .filter(|revision| *revision > reader.compact_revision())
         .unwrap_or(0);
-    let within = within + hashing_time(&reader);
-    let (own, peers) = tokio::join!(
+    let timeout = timeout + hashing_time(&reader);
+    let (local_hash, peers) = tokio::join!(
         blocking(move || reader.hash_kv(revision)),
         peer_hashes(
             &member.peers,
             members.clone(),
             member.id(),
             revision,
-            within
+            timeout
         ),
     );
-    let Ok(Ok((own, _))) = own else {
+    let Ok(Ok((local_hash, _))) = local_hash else {
         return Verification::Inconclusive;
     };
-    let is_voter = |id| members.iter().any(|it| it.id == id && !it.is_learner);
-    rules::verify(member.id(), &own, revision, peers, is_voter)
+    let is_voter = |id| members.iter().any(|peer| peer.id == id && !peer.is_learner);
+    rules::verify(member.id(), &local_hash, revision, peers, is_voter)
 }
 
 /// While this member is the leader, compares the current data of all members every `--corrupt-check-time`.
@@ -183,11 +191,12 @@ async fn compare_now(member: &RunningMember) -> Result<()> {
     // Another member may have a cold cache, but a hung one should not delay the result for hours.
     let limit = (10 * start.elapsed()).max(Duration::from_secs(600));
     let allowance = hashing_time(&member.reader).min(limit);
-    let peers = hashes_of_others(member, before.revision, allowance).await;
+    let peers = fetch_peer_hashes(member, before.revision, allowance).await;
     // After this read, the store is at least as recent as the other members' hashes.
     member.try_linearizable().await?;
     let (after, current) = hash_now(member).await?;
-    if let Some(corrupt) = contradicting(member.id(), &before, (&after, current), &peers) {
+    if let Some(corrupt) = find_inconsistent_member(member.id(), &before, (&after, current), &peers)
+    {
         raise_corrupt(member, corrupt).await;
     }
     Ok(())
@@ -201,14 +210,14 @@ async fn hash_now(member: &RunningMember) -> Result<(KeyValueHash, i64)> {
 }
 
 /// `allowance` is the time for computing the hash, in addition to the request timeout.
-async fn hashes_of_others(
+async fn fetch_peer_hashes(
     member: &RunningMember,
     revision: i64,
     allowance: Duration,
 ) -> Vec<PeerHash> {
     let members = member.reader.members();
-    let within = member.config.request_timeout() + allowance;
-    peer_hashes(&member.peers, members, member.id(), revision, within).await
+    let timeout = member.config.request_timeout() + allowance;
+    peer_hashes(&member.peers, members, member.id(), revision, timeout).await
 }
 
 /// While this member is the leader, compares the hashes of past compactions every `--compact-hash-check-time`.
@@ -243,7 +252,7 @@ async fn check_compactions(member: &RunningMember, checked: i64) -> i64 {
     for hash in &hashes {
         compared += 1;
         // The members computed these hashes when they compacted.
-        let peers = hashes_of_others(member, hash.revision, Duration::ZERO).await;
+        let peers = fetch_peer_hashes(member, hash.revision, Duration::ZERO).await;
         match compare_compaction(member.id(), hash, &peers) {
             HashComparison::Equal => {
                 checked = hash.revision;

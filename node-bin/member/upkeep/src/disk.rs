@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use node_host::disk::{Space, Volume};
 use node_member_core::server::RunningMember;
-use raft_node::Trouble;
+use raft_node::Fault;
 use tokio::{
     task::{JoinHandle, spawn_blocking},
     time::{Instant, sleep, timeout},
@@ -19,10 +19,10 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks while no entries are applied, and between attempts to reclaim space.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The reserve is one eighth of the file system, capped at what etcd needs for its next WAL segment.
-const RESERVE_SHARE: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
 /// A database commit that takes longer than this indicates a hung disk. A large commit takes seconds on a slow disk.
-const COMMIT_MAX: Duration = Duration::from_secs(10);
+const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// How much space is left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,16 +30,16 @@ enum FreeSpace {
     /// Less than the reserve.
     Full,
     /// Less than twice the reserve. The WAL releases its spare space.
-    Tight,
+    Low,
     Ample,
 }
 
 impl FreeSpace {
-    fn of(space: Space) -> FreeSpace {
-        let reserve = (space.total / RESERVE_SHARE).min(RESERVE_BYTES_MAX);
+    fn classify(space: Space) -> FreeSpace {
+        let reserve = (space.total / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX);
         match space.free {
             free if free < reserve => FreeSpace::Full,
-            free if free < 2 * reserve => FreeSpace::Tight,
+            free if free < 2 * reserve => FreeSpace::Low,
             _ => FreeSpace::Ample,
         }
     }
@@ -47,33 +47,37 @@ impl FreeSpace {
 
 /// Monitors the disk until the future is dropped.
 pub(super) async fn watch(member: Arc<RunningMember>) {
-    let mut room = FreeSpace::Ample;
-    let mut measured = None;
-    let mut checked = None;
-    let mut reclaimed: Option<Instant> = None;
-    let mut gauge = Gauge::default();
+    let mut free_space = FreeSpace::Ample;
+    let mut last_measurement = None;
+    let mut last_applied = None;
+    let mut reclaimed_at: Option<Instant> = None;
+    let mut probe = SpaceProbe::default();
     loop {
         let applied = member.node.status().applied;
-        let is_due =
-            |(index, at): (u64, Instant)| index != applied || at.elapsed() >= IDLE_INTERVAL;
-        if room == FreeSpace::Full || measured.is_none_or(is_due) {
-            room = gauge.measure(&member).await.map_or(room, FreeSpace::of);
-            measured = Some((applied, Instant::now()));
+        let is_due = |(index, measured_at): (u64, Instant)| {
+            index != applied || measured_at.elapsed() >= IDLE_INTERVAL
+        };
+        if free_space == FreeSpace::Full || last_measurement.is_none_or(is_due) {
+            free_space = probe
+                .measure(&member)
+                .await
+                .map_or(free_space, FreeSpace::classify);
+            last_measurement = Some((applied, Instant::now()));
         }
-        let is_full = room == FreeSpace::Full || member.reader.disk_is_full();
-        let is_stalled = member.reader.commit_duration() > COMMIT_MAX;
-        let trouble = is_full.then_some(Trouble::DiskFull);
-        let trouble = trouble.or(is_stalled.then_some(Trouble::DiskStalled));
-        let is_damaged = member.reader.has_found_corruption();
-        let trouble = trouble.or(is_damaged.then_some(Trouble::Damaged));
-        member.node.report_trouble(trouble);
-        if (is_full || room == FreeSpace::Tight)
-            && reclaimed.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
+        let is_full = free_space == FreeSpace::Full || member.reader.disk_is_full();
+        let is_stalled = member.reader.commit_duration() > COMMIT_STALL_THRESHOLD;
+        let fault = is_full.then_some(Fault::DiskFull);
+        let fault = fault.or(is_stalled.then_some(Fault::DiskStalled));
+        let is_corrupt = member.reader.has_found_corruption();
+        let fault = fault.or(is_corrupt.then_some(Fault::Damaged));
+        member.node.report_fault(fault);
+        if (is_full || free_space == FreeSpace::Low)
+            && reclaimed_at.is_none_or(|instant| instant.elapsed() >= IDLE_INTERVAL)
         {
-            reclaimed = Some(Instant::now());
-            member.node.give_back_space();
+            reclaimed_at = Some(Instant::now());
+            member.node.reclaim_space();
         }
-        if checked.replace(applied) == Some(applied) && trouble.is_none() {
+        if last_applied.replace(applied) == Some(applied) && fault.is_none() {
             // Sleep longer while idle, because wakeups account for most of an idle member's CPU time.
             let next = member.node.wait_applied_in_background(applied + 1);
             if timeout(IDLE_INTERVAL, next).await.is_err() {
@@ -86,12 +90,12 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
 
 /// Measures the free space on a blocking thread, because the file system may hang. One measurement runs at a time.
 #[derive(Default)]
-struct Gauge {
+struct SpaceProbe {
     volume: Option<Volume>,
     running: Option<JoinHandle<(Volume, Space)>>,
 }
 
-impl Gauge {
+impl SpaceProbe {
     /// Returns `None` if the measurement is slow, so that the caller can still report a stalled disk. If the file
     /// system reports no sizes, a full disk is detected only when a write fails.
     async fn measure(&mut self, member: &RunningMember) -> Option<Space> {
@@ -99,7 +103,7 @@ impl Gauge {
             let volume = self.volume.take();
             let dir = member.config.snap_dir();
             spawn_blocking(move || {
-                let mut volume = volume.unwrap_or_else(|| Volume::of(dir));
+                let mut volume = volume.unwrap_or_else(|| Volume::new(dir));
                 let space = volume.space(2 * RESERVE_BYTES_MAX).unwrap_or_default();
                 (volume, space)
             })
@@ -121,9 +125,9 @@ mod tests {
 
     #[test]
     fn the_reserve_is_an_eighth_of_a_small_volume_and_64_mib_of_a_large_one() {
-        for (total, free, room) in [
+        for (total, free, expected) in [
             (400, 49, FreeSpace::Full),
-            (400, 50, FreeSpace::Tight),
+            (400, 50, FreeSpace::Low),
             (400, 100, FreeSpace::Ample),
             (100_000, 63, FreeSpace::Full),
             (100_000, 128, FreeSpace::Ample),
@@ -131,8 +135,8 @@ mod tests {
         ] {
             let [total, free] = [total, free].map(|mib: u64| mib << 20);
             assert_eq!(
-                FreeSpace::of(Space { total, free }),
-                room,
+                FreeSpace::classify(Space { total, free }),
+                expected,
                 "{free} of {total}"
             );
         }

@@ -58,8 +58,10 @@ pub fn advance(
 pub fn transferee(connected: &[(MemberId, Option<Duration>)]) -> Option<MemberId> {
     let reachable = connected
         .iter()
-        .filter_map(|(id, since)| since.map(|since| (since, *id)));
-    reachable.max_by_key(|(since, _)| *since).map(|(_, id)| id)
+        .filter_map(|(id, connected_for)| connected_for.map(|connected_for| (connected_for, *id)));
+    reachable
+        .max_by_key(|(connected_for, _)| *connected_for)
+        .map(|(_, id)| id)
 }
 
 #[cfg(test)]

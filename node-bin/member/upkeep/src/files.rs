@@ -16,11 +16,11 @@ use std::{
 
 use kvstore::{Reader, offline::SnapshotFile};
 use node_config::Config;
-use node_member_core::{bootstrap::lost_data::RESCUED, server::RunningMember};
+use node_member_core::{bootstrap::lost_data::RESCUED_PREFIX, server::RunningMember};
 use raft_node::{
-    Damage,
+    Corruption,
     disk::{Disk, RealDisk},
-    wal::WAY_OUT,
+    wal::RECOVERY_ADVICE,
 };
 use ring::digest::{Context, SHA256};
 use tokio::{
@@ -34,9 +34,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// WAL, so no harm is done if the file is quickly moved back.
 const MISSES_MAX: u32 = 5;
 /// Timeout for writing the rescued copy, per GiB of the database.
-const RESCUE_MAX: Duration = Duration::from_secs(600);
+const RESCUE_TIMEOUT_PER_GIB: Duration = Duration::from_secs(600);
 /// Buffer size for copying.
-const COPY_BYTES: usize = 256 << 10;
+const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 /// Stops the Raft node if the database file disappears.
 pub(super) async fn watch(member: Arc<RunningMember>) {
@@ -53,15 +53,15 @@ pub(super) async fn watch(member: Arc<RunningMember>) {
     }
     let reason = format!(
         "{} was deleted, moved or replaced while the member ran; if it was moved, move it back before the next start; \
-         {WAY_OUT}",
+         {RECOVERY_ADVICE}",
         member.config.database_path().display()
     );
-    member.node.fail(Damage::Missing, reason);
+    member.node.fail(Corruption::Missing, reason);
 }
 
 /// Rescues the database of a failed member if its file is gone. Returns `reason` with the outcome appended.
 pub async fn rescue(member: &RunningMember, reason: String) -> String {
-    if member.node.damage() != Some(Damage::Missing) {
+    if member.node.corruption() != Some(Corruption::Missing) {
         return reason;
     }
     let config = member.config.clone();
@@ -72,7 +72,7 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
         spawn_blocking(move || reader.file_is_gone().then(|| save(&config, &reader))).await
     };
     let gibibytes = 1 + (member.reader.size() >> 30) as u32;
-    let failure = match timeout(RESCUE_MAX * gibibytes, saving).await {
+    let failure = match timeout(RESCUE_TIMEOUT_PER_GIB * gibibytes, saving).await {
         Ok(Ok(None)) => return reason,
         Ok(Ok(Some(Ok(path)))) => {
             return format!(
@@ -90,7 +90,9 @@ pub async fn rescue(member: &RunningMember, reason: String) -> String {
 /// Writes the database as a snapshot file, including its checksum.
 fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Send + Sync>> {
     let seconds = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
-    let path = config.data_dir.join(format!("{RESCUED}{seconds}.db"));
+    let path = config
+        .data_dir
+        .join(format!("{RESCUED_PREFIX}{seconds}.db"));
     tracing::warn!(path = %path.display(), "the database file was deleted; saving a snapshot from the open file descriptor");
     RealDisk.create_dir(&config.data_dir)?;
     // If the copy fails, this marker still proves the loss.
@@ -99,14 +101,14 @@ fn save(config: &Config, reader: &Reader) -> Result<PathBuf, Box<dyn Error + Sen
     RealDisk.sync_dir(&config.data_dir)?;
     let image = reader.image()?;
     let mut file = SnapshotFile::create(&path)?;
-    let mut sum = Context::new(&SHA256);
-    let mut buffer = vec![0; COPY_BYTES];
-    for at in (0..image.bytes()).step_by(COPY_BYTES) {
-        let read = image.read(at, &mut buffer)?;
-        sum.update(&buffer[..read]);
+    let mut hasher = Context::new(&SHA256);
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    for offset in (0..image.bytes()).step_by(COPY_BUFFER_BYTES) {
+        let read = image.read(offset, &mut buffer)?;
+        hasher.update(&buffer[..read]);
         file.write(&buffer[..read])?;
     }
-    file.write(sum.finish().as_ref())?;
+    file.write(hasher.finish().as_ref())?;
     file.finish()?;
     RealDisk.remove(&marker)?;
     Ok(path)

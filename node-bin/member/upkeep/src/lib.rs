@@ -6,13 +6,16 @@
 #![forbid(unsafe_code)]
 
 pub mod auto_compaction;
+pub mod bootstrap_guard;
+mod compat;
 pub mod corruption;
 mod disk;
 pub mod election;
 pub mod files;
-pub mod founder;
 pub mod partial_restore;
 pub mod space;
 pub mod tasks;
 pub mod versions;
 pub mod watchers;
+#[doc(hidden)]
+pub use crate::compat::founder;

@@ -14,7 +14,7 @@ use node_member_core::{
     backend::ServerBackend,
     bootstrap::{
         boot::BootError,
-        join::{BOOTSTRAP_TIME, described_by},
+        join::{BOOTSTRAP_TIMEOUT, fetch_cluster},
         lost_data,
     },
     peers::hash::HashError,
@@ -24,12 +24,14 @@ use raft_node::DurableLogError;
 
 /// The revision of an empty store. There is nothing to hash at it, although etcd still scans its keys.
 const FIRST_REVISION: i64 = 1;
-const READ_RETRY: Duration = Duration::from_millis(200);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits for a leader. Then fails, and prevents further starts, if a peer has data that did not come from the Raft log.
 pub async fn check(member: &RunningMember) -> Result<(), BootError> {
     let mut leadership = member.node.leadership();
-    let _ = leadership.wait_for(|now| now.leader.is_some()).await;
+    let _ = leadership
+        .wait_for(|current| current.leader.is_some())
+        .await;
     // The store does not list the peers until it has applied the first entries.
     catch_up(member).await;
     let peers = member.started_peers();
@@ -54,8 +56,8 @@ async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
     // Revision 0 stands for the current one.
     let revision = if is_compacted() { 0 } else { FIRST_REVISION };
     // This is the only peer endpoint at which etcd reports its revision.
-    let within = member.config.request_timeout();
-    let response = member.peers.hash_kv(url, revision, within).await;
+    let timeout = member.config.request_timeout();
+    let response = member.peers.hash_kv(url, revision, timeout).await;
     let is_ahead = || match &response {
         Ok(hash) => hash.header.revision > member.reader.revision(),
         Err(HashError::Compacted) => !is_compacted(),
@@ -75,7 +77,7 @@ async fn has_other_data(member: &RunningMember, peer: &Member) -> bool {
 async fn catch_up(member: &RunningMember) {
     while let Err(error) = member.try_linearizable().await {
         tracing::warn!(%error, "waiting for a quorum in order to compare this member's revision with its peers'");
-        tokio::time::sleep(READ_RETRY).await;
+        tokio::time::sleep(READ_RETRY_DELAY).await;
     }
 }
 
@@ -83,7 +85,7 @@ async fn catch_up(member: &RunningMember) {
 /// to any cluster.
 async fn responding_url<'a>(member: &RunningMember, peer: &'a Member) -> Option<&'a String> {
     for url in member.peers.by_preference(&peer.peer_urls) {
-        let cluster = described_by(&member.peers, url, BOOTSTRAP_TIME).await;
+        let cluster = fetch_cluster(&member.peers, url, BOOTSTRAP_TIMEOUT).await;
         if cluster.is_some_and(|cluster| cluster.id == member.ids.cluster_id) {
             return Some(url);
         }

@@ -14,7 +14,7 @@ use std::{fs, io, path::PathBuf, sync::Arc, time::Duration};
 use kvstore::{
     ApplyError, FatalError, KeyInterval, Request,
     auth::Identity,
-    bolt::files::{remove_if_there, sync_parent},
+    bolt::files::{remove_if_exists, sync_parent},
     pb::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction},
     quota::Quota,
 };
@@ -22,7 +22,7 @@ use node_config::{AutoCompaction, Config, space::CompactionAtQuota};
 use node_go::duration;
 use node_member_core::{
     backend::ServerBackend,
-    error::{CallError, MemberError, Result},
+    error::{MemberError, RequestError, Result},
     server::RunningMember,
 };
 use node_telemetry::metrics::{
@@ -38,24 +38,26 @@ use transport_core::MemberId;
 
 use self::{
     ages::AgesFile,
-    largest::{largest, size},
+    largest::{format_size, largest_prefixes},
     peer_kinds::PeerKinds,
-    rules::{Limits, Rules, SpaceUsage, Step, TIDY_WAIT_MAX},
+    rules::{Limits, ROUTINE_DEFRAG_DELAY_MAX, Rules, SpaceUsage, Step},
 };
+#[doc(hidden)]
+pub use crate::compat::keep;
 
 /// Interval between checks of the database size.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The Kubernetes API server writes this key before each compaction. Its compactions retain the history of the last
-/// `KUBERNETES_KEPT`.
+/// `KUBERNETES_RETENTION`.
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
-const KUBERNETES_KEPT: Duration = Duration::from_secs(5 * 60);
+const KUBERNETES_RETENTION: Duration = Duration::from_secs(5 * 60);
 /// Delay before logging an alarm that this member will not clear, and the interval at which that message is repeated.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(60);
-const OTHERS_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const ALARM_LOG_DELAY: Duration = Duration::from_secs(60);
+const ALARM_LOG_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// A defragmentation in progress, with the file size and free bytes from before it started.
 struct RunningDefrag {
-    end: oneshot::Receiver<Result<(), FatalError>>,
+    result_rx: oneshot::Receiver<Result<(), FatalError>>,
     size: u64,
     free: u64,
 }
@@ -65,87 +67,89 @@ struct SpaceTask {
     metrics: SpaceMetrics,
     limits: Limits,
     rules: Rules,
-    note: AgesFile,
-    shrinking: Option<RunningDefrag>,
+    ages_file: AgesFile,
+    running_defrag: Option<RunningDefrag>,
     peer_kinds: PeerKinds,
     /// Whether the database file was full when this member's NOSPACE alarm was raised. If not, the alarm was raised
-    /// manually. The [`mark`] file persists this flag, so that it survives a restart with a larger quota.
+    /// manually. The [`marker_path`] file persists this flag, so that it survives a restart with a larger quota.
     was_full: bool,
     /// When the database file was last seen full. This is reset once an alarm caused by that state can no longer be
     /// pending.
     full_at: Option<Instant>,
     /// When to next log the alarms that this member will not clear.
-    others_due: Option<Duration>,
-    begun: Instant,
+    alarm_log_due: Option<Duration>,
+    started: Instant,
 }
 
 /// Runs space management until the future is dropped.
-pub async fn keep(member: Arc<RunningMember>, recorder: SharedRecorder) {
+pub async fn run(member: Arc<RunningMember>, recorder: SharedRecorder) {
     let config = &member.config;
     let speed = config.upkeep_speed;
-    let (kept, kept_revisions) = kept_history(config);
+    let (retention, retained_revisions) = history_retention(config);
     let limits = Limits {
         quota: Quota::new(config.quota_backend_bytes).limit(),
         auto_defrag: config.space.auto_defrag,
-        kept,
-        kept_revisions,
+        retention,
+        retained_revisions,
         // Member IDs are hashes, so this spreads the members' delays evenly.
-        tidy_wait: Duration::from_secs(member.id().0 % TIDY_WAIT_MAX.as_secs()),
+        routine_defrag_delay: Duration::from_secs(
+            member.id().0 % ROUTINE_DEFRAG_DELAY_MAX.as_secs(),
+        ),
     };
-    chores::show_auto_defrag(&recorder, limits.auto_defrag);
+    chores::set_auto_defrag(&recorder, limits.auto_defrag);
     let owner = [member.ids.cluster_id.0, member.id().0];
-    let note = AgesFile::new(config.member_dir().join("space.ages"), owner, speed);
+    let ages_file = AgesFile::new(config.member_dir().join("space.ages"), owner, speed);
     let mut rules = Rules::new(limits);
-    rules.ages = note.read(member.reader.revision()).await;
+    rules.ages = ages_file.read(member.reader.revision()).await;
     let mut task = SpaceTask {
         metrics: SpaceMetrics::register(&recorder),
         limits,
         rules,
-        note,
-        shrinking: None,
+        ages_file,
+        running_defrag: None,
         peer_kinds: PeerKinds::default(),
-        was_full: mark(&member).exists(),
+        was_full: marker_path(&member).exists(),
         full_at: None,
-        others_due: None,
-        begun: Instant::now(),
+        alarm_log_due: None,
+        started: Instant::now(),
         member,
     };
     loop {
-        if let Err(error) = task.look().await {
+        if let Err(error) = task.check().await {
             tracing::warn!(%error, "failed to free space; trying again");
         }
-        sleep(LOOK / speed).await;
+        sleep(CHECK_INTERVAL / speed).await;
     }
 }
 
 /// Returns how much history to retain, as a duration (scaled by `upkeep_speed`) and as a number of revisions. In `auto`
 /// mode, all history within the auto-compaction retention is retained.
-fn kept_history(config: &Config) -> (Duration, i64) {
+fn history_retention(config: &Config) -> (Duration, i64) {
     // Configured durations are in real time, whereas the space rules use a clock that is scaled by `upkeep_speed`.
-    let real = |time: Duration| time.saturating_mul(config.upkeep_speed);
+    let scaled = |time: Duration| time.saturating_mul(config.upkeep_speed);
     match (config.space.compaction, config.auto_compaction) {
-        (CompactionAtQuota::After(kept), _) => (real(kept), 0),
-        (_, AutoCompaction::Periodic(period)) => (real(period).max(KUBERNETES_KEPT), 0),
+        (CompactionAtQuota::After(retention), _) => (scaled(retention), 0),
+        (_, AutoCompaction::Periodic(period)) => (scaled(period).max(KUBERNETES_RETENTION), 0),
         (_, AutoCompaction::Revisions(count)) => {
-            (KUBERNETES_KEPT, count.try_into().unwrap_or(i64::MAX))
+            (KUBERNETES_RETENTION, count.try_into().unwrap_or(i64::MAX))
         }
-        (_, AutoCompaction::Off) => (KUBERNETES_KEPT, 0),
+        (_, AutoCompaction::Off) => (KUBERNETES_RETENTION, 0),
     }
 }
 
-fn mark(member: &RunningMember) -> PathBuf {
+fn marker_path(member: &RunningMember) -> PathBuf {
     member.config.member_dir().join("space.full")
 }
 
 impl SpaceTask {
     /// Returns the current time for the space rules: the time since this task started, scaled by `upkeep_speed`.
     fn now(&self) -> Duration {
-        self.begun
+        self.started
             .elapsed()
             .saturating_mul(self.member.config.upkeep_speed)
     }
 
-    async fn look(&mut self) -> Result<()> {
+    async fn check(&mut self) -> Result<()> {
         let member = self.member.clone();
         let reader = &member.reader;
         // A single large request can trigger the alarm, and the file may have shrunk since the last check.
@@ -153,13 +157,14 @@ impl SpaceTask {
         let may_have_been_full = self
             .rules
             .is_full(reader.size().saturating_add(request_bytes))
-            || (self.shrinking.as_ref()).is_some_and(|running| self.rules.is_near(running.size));
-        self.end_shrinking(self.now());
-        self.remember_fullness(may_have_been_full).await;
-        self.follow_alarm().await;
+            || (self.running_defrag.as_ref())
+                .is_some_and(|running| self.rules.is_near(running.size));
+        self.poll_defrag(self.now());
+        self.record_fullness(may_have_been_full).await;
+        self.update_marker().await;
         let may_compact = self.may_compact() && !self.is_corrupt();
         if may_compact && self.rules.may_fill_etcd_peer(reader.size_in_use()) {
-            self.peer_kinds.ask(&member, self.now()).await;
+            self.peer_kinds.refresh(&member, self.now()).await;
         }
         let usage = SpaceUsage {
             size: reader.size(),
@@ -167,10 +172,10 @@ impl SpaceTask {
             revision: reader.revision(),
             compacted: reader.compact_revision(),
             is_compacting: reader.finished_compaction() < reader.compact_revision(),
-            is_defragmenting: self.shrinking.is_some(),
-            has_alarm: self.was_full && self.alarmed().contains(&member.id()),
+            is_defragmenting: self.running_defrag.is_some(),
+            has_alarm: self.was_full && self.alarmed_members().contains(&member.id()),
             may_compact,
-            has_etcd_peers: self.peer_kinds.has_go(&member),
+            has_etcd_peers: self.peer_kinds.has_etcd(&member),
         };
         // Read the clock after the revision, so that the revision's age is never overestimated.
         let now = self.now();
@@ -178,27 +183,30 @@ impl SpaceTask {
         // Revision ages are only persisted when usage is high enough that a compaction may become necessary.
         let is_needed = may_compact && self.rules.may_fill_etcd_peer(usage.in_use);
         let ages = is_needed.then_some(&self.rules.ages);
-        self.note.keep(now, ages, self.limits.kept).await;
+        self.ages_file
+            .save_if_due(now, ages, self.limits.retention)
+            .await;
         match step {
             // Skip routine defragmentation of a corrupt database, because it could hit the corruption and terminate the
             // member. That risk is only worth taking when space is running out.
-            Some(Step::Shrink(rules::TIDY)) if reader.has_found_corruption() => {}
-            Some(Step::Shrink(reason)) => self.shrink(reason, usage),
+            Some(Step::Defrag(rules::ROUTINE_DEFRAG_REASON)) if reader.has_found_corruption() => {}
+            Some(Step::Defrag(reason)) => self.start_defrag(reason, usage),
             Some(Step::Compact(revision)) => self.compact(revision).await?,
-            Some(Step::Disarm(lasted)) if self.disarm(member.id()).await? => {
-                let lasted = Duration::from_secs((lasted / member.config.upkeep_speed).as_secs());
-                let size = size(usage.size);
-                let refused_for = duration::format(lasted);
-                tracing::info!(size, refused_for, "cleared the space alarm");
+            Some(Step::Disarm(alarm_duration)) if self.disarm(member.id()).await? => {
+                let alarm_duration =
+                    Duration::from_secs((alarm_duration / member.config.upkeep_speed).as_secs());
+                let size = format_size(usage.size);
+                let rejected_for = duration::format(alarm_duration);
+                tracing::info!(size, refused_for = rejected_for, "cleared the space alarm");
             }
-            Some(Step::Explain) => self.explain(usage).await?,
+            Some(Step::LogUsage) => self.log_usage(usage).await?,
             Some(Step::Disarm(_)) | None => {}
         }
-        self.look_at_others(now).await
+        self.check_other_alarms(now).await
     }
 
     /// Returns the members with an active NOSPACE alarm.
-    fn alarmed(&self) -> Vec<MemberId> {
+    fn alarmed_members(&self) -> Vec<MemberId> {
         let alarms = self.member.reader.alarms().into_iter();
         let alarms = alarms.filter(|alarm| alarm.alarm() == AlarmType::Nospace);
         alarms.map(|alarm| MemberId(alarm.member_id)).collect()
@@ -228,7 +236,8 @@ impl SpaceTask {
                 true
             }
             CompactionAtQuota::Auto => {
-                let found = (self.member.reader).each_size(key, &mut |_, _| is_kubernetes = true);
+                let found =
+                    (self.member.reader).for_each_size(key, &mut |_, _| is_kubernetes = true);
                 found.is_ok() && is_kubernetes
             }
         }
@@ -236,67 +245,76 @@ impl SpaceTask {
 
     /// Remembers that the database file was full. The entry that raises the alarm may only be applied after the file
     /// has shrunk again, especially after a restart.
-    async fn remember_fullness(&mut self, is_full: bool) {
-        let is_old = |at: Instant| at.elapsed() > 2 * self.member.config.request_timeout();
+    async fn record_fullness(&mut self, is_full: bool) {
+        let is_old =
+            |full_at: Instant| full_at.elapsed() > 2 * self.member.config.request_timeout();
         if is_full {
             self.full_at = Some(Instant::now());
         } else if self.full_at.is_some_and(is_old)
             && self.member.try_linearizable().await.is_ok()
-            && !self.alarmed().contains(&self.member.id())
+            && !self.alarmed_members().contains(&self.member.id())
         {
             self.full_at = None;
         }
     }
 
     /// Creates or removes the marker file that records that this member's NOSPACE alarm was caused by a full database.
-    async fn follow_alarm(&mut self) {
-        let is_on = || self.alarmed().contains(&self.member.id());
+    async fn update_marker(&mut self) {
+        let is_alarm_active = || self.alarmed_members().contains(&self.member.id());
         let was_full = match self.was_full {
-            false => is_on() && self.full_at.is_some(),
+            false => is_alarm_active() && self.full_at.is_some(),
             // After a restart, the alarm entry may not have been applied yet.
-            true => is_on() || self.member.try_linearizable().await.is_err() || is_on(),
+            true => {
+                is_alarm_active()
+                    || self.member.try_linearizable().await.is_err()
+                    || is_alarm_active()
+            }
         };
         if std::mem::replace(&mut self.was_full, was_full) == was_full {
             return;
         }
-        let mark = mark(&self.member);
+        let marker = marker_path(&self.member);
         let written = spawn_blocking(move || {
             match was_full {
-                true => drop(fs::File::create(&mark)?),
-                false => remove_if_there(&mark)?,
+                true => drop(fs::File::create(&marker)?),
+                false => remove_if_exists(&marker)?,
             }
-            sync_parent(&mark)
+            sync_parent(&marker)
         });
         if let Err(error) = written.await.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "failed to record the cause of the NOSPACE alarm");
         }
     }
 
-    fn shrink(&mut self, reason: &str, usage: SpaceUsage) {
-        let quota = self.limits.quota.map(size);
-        let in_use = size(usage.in_use);
+    fn start_defrag(&mut self, reason: &str, usage: SpaceUsage) {
+        let quota = self.limits.quota.map(format_size);
+        let in_use = format_size(usage.in_use);
         let free = usage.size.saturating_sub(usage.in_use);
         tracing::info!(
             reason,
-            size = size(usage.size),
+            size = format_size(usage.size),
             in_use,
             quota,
             "shrinking the database"
         );
-        let (ended, end) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         // Sending only fails during shutdown.
         self.member
             .reader
-            .defragment(|outcome| drop(ended.send(outcome)));
+            .defragment(|outcome| drop(result_tx.send(outcome)));
         let size = usage.size;
-        self.shrinking = Some(RunningDefrag { end, size, free });
+        self.running_defrag = Some(RunningDefrag {
+            result_rx,
+            size,
+            free,
+        });
     }
 
-    fn end_shrinking(&mut self, now: Duration) {
-        let Some(running) = &mut self.shrinking else {
+    fn poll_defrag(&mut self, now: Duration) {
+        let Some(running) = &mut self.running_defrag else {
             return;
         };
-        match running.end.try_recv() {
+        match running.result_rx.try_recv() {
             Err(TryRecvError::Empty) => return,
             Ok(Ok(())) => self.metrics.shrinks.increment(1),
             Ok(Err(error)) => tracing::warn!(%error, "failed to shrink the database"),
@@ -310,14 +328,18 @@ impl SpaceTask {
             .increment(running.size.saturating_sub(size));
         // Compare free space rather than file size, so that concurrent writes do not make the defragmentation look
         // ineffective.
-        let gone = running.free.saturating_sub(size.saturating_sub(in_use));
-        self.rules.shrunk(now, running.free, gone);
-        self.shrinking = None;
+        let reclaimed = running.free.saturating_sub(size.saturating_sub(in_use));
+        self.rules.record_defrag(now, running.free, reclaimed);
+        self.running_defrag = None;
     }
 
     async fn compact(&self, revision: i64) -> Result<()> {
-        let kept = duration::format(self.limits.kept / self.member.config.upkeep_speed);
-        tracing::warn!(revision, kept, "compacting to stay below the quota");
+        let retention = duration::format(self.limits.retention / self.member.config.upkeep_speed);
+        tracing::warn!(
+            revision,
+            kept = retention,
+            "compacting to stay below the quota"
+        );
         let physical = false;
         let request = Request::Compaction(CompactionRequest { revision, physical });
         match self
@@ -327,7 +349,7 @@ impl SpaceTask {
         {
             Ok(_) => self.metrics.compactions.increment(1),
             // Another member compacted first.
-            Err(CallError::Member(MemberError::Apply(ApplyError::Compacted))) => {}
+            Err(RequestError::Member(MemberError::Apply(ApplyError::Compacted))) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(())
@@ -336,7 +358,7 @@ impl SpaceTask {
     /// Clears a member's NOSPACE alarm. Returns false if the alarm turns out to be gone already, or must stay active.
     async fn disarm(&self, member: MemberId) -> Result<bool> {
         self.member.try_linearizable().await?;
-        if !self.alarmed().contains(&member) || self.is_corrupt() {
+        if !self.alarmed_members().contains(&member) || self.is_corrupt() {
             return Ok(false);
         }
         let request = Request::Alarm(AlarmRequest {
@@ -351,17 +373,17 @@ impl SpaceTask {
         Ok(true)
     }
 
-    async fn explain(&self, usage: SpaceUsage) -> Result<()> {
+    async fn log_usage(&self, usage: SpaceUsage) -> Result<()> {
         let offload = &self.member.offload;
         let reader = &self.member.reader;
-        let ranked_by = |rank| offload.read(reader, move |reader| largest(reader, rank));
+        let ranked_by = |rank| offload.read(reader, move |reader| largest_prefixes(reader, rank));
         let (bytes, mut largest) = ranked_by(|sizes| sizes.live_bytes).await?;
         let is_mostly_live = bytes >= usage.in_use / 2;
         if !is_mostly_live {
             (_, largest) = ranked_by(|sizes| sizes.history_bytes).await?;
         }
-        let live = size(bytes);
-        let history = size(usage.in_use.saturating_sub(bytes));
+        let live = format_size(bytes);
+        let history = format_size(usage.in_use.saturating_sub(bytes));
         let hint = "run `etcdctl du` for details";
         if is_mostly_live {
             tracing::error!(live, largest, hint, "live data fills the quota");
@@ -386,28 +408,28 @@ impl SpaceTask {
     }
 
     /// Clears the alarms of removed members, and logs the alarms that this member will not clear.
-    async fn look_at_others(&mut self, now: Duration) -> Result<()> {
+    async fn check_other_alarms(&mut self, now: Duration) -> Result<()> {
         let member = &self.member;
-        let mut staying = Vec::new();
-        for id in self.alarmed() {
+        let mut remaining = Vec::new();
+        for id in self.alarmed_members() {
             if self.limits.auto_defrag && member.reader.is_removed(id) && self.disarm(id).await? {
                 tracing::info!(removed_member_id = %id, "cleared the space alarm of a removed member");
             } else if id != member.id() || !self.was_full || self.is_corrupt() {
-                staying.push(id);
+                remaining.push(id);
             }
         }
-        if staying.is_empty() {
-            self.others_due = None;
-        } else if now >= *self.others_due.get_or_insert(now + OTHERS_TIMEOUT) {
-            self.others_due = Some(now + OTHERS_INTERVAL);
-            staying
+        if remaining.is_empty() {
+            self.alarm_log_due = None;
+        } else if now >= *self.alarm_log_due.get_or_insert(now + ALARM_LOG_DELAY) {
+            self.alarm_log_due = Some(now + ALARM_LOG_INTERVAL);
+            remaining
                 .into_iter()
-                .for_each(|id| self.tell_why_it_stays(id));
+                .for_each(|id| self.log_uncleared_alarm(id));
         }
         Ok(())
     }
 
-    fn tell_why_it_stays(&self, id: MemberId) {
+    fn log_uncleared_alarm(&self, id: MemberId) {
         match self.member.reader.member(id) {
             _ if self.is_corrupt() => {
                 tracing::warn!(member_id = %id, "not clearing the NOSPACE alarm while a CORRUPT alarm is active");

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use kvstore::{
-    ApplyError, Duty, Request,
+    ApplyError, Request, SideEffect,
     auth::Identity,
     pb::etcdserverpb::{AlarmType, CompactionRequest},
 };
@@ -17,14 +17,14 @@ use node_member_core::{
     bootstrap::{
         boot::{self, BootError},
         history::{self, Record},
-        publish::{self, Form},
+        publish::{self, Encoding},
     },
-    error::{CallError, MemberError},
-    lease::expiry::{end_leases, keep_lease_clock},
+    error::{MemberError, RequestError},
+    lease::expiry::{expire_leases, run_lease_clock},
     server::RunningMember,
     state_machine::Followup,
 };
-use raft_node::Trouble;
+use raft_node::Fault;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -34,20 +34,22 @@ use super::{
     election::{self, Advance},
     files, versions,
 };
+#[doc(hidden)]
+pub use crate::compat::{Ended, cannot_get_ready};
 
 /// Delay after a failed attempt to publish.
-const PUBLISH_RETRY: Duration = Duration::from_millis(100);
+const PUBLISH_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a task checks whether the database has committed.
-const COMMIT_POLL: Duration = Duration::from_millis(10);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of election timeouts without a leader after which a starting member counts as isolated. A member that has a
 /// leader waits until it has caught up instead.
-const ALONE_AFTER_TIMEOUTS: u32 = 2;
+const ISOLATED_AFTER_TIMEOUTS: u32 = 2;
 /// How long a removed member keeps running, so that the other members receive its acknowledgement.
 const REMOVED_GRACE: Duration = Duration::from_secs(1);
 
 /// Why a running member exits without having received a signal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Ended {
+pub enum ShutdownReason {
     /// It was removed from the cluster, which is not a failure.
     #[error("the member was removed from the cluster")]
     Removed,
@@ -58,23 +60,23 @@ pub enum Ended {
 
 /// Starts the tasks that run until `stop` is cancelled.
 pub fn spawn(member: &Arc<RunningMember>, tasks: &TaskTracker, stop: &CancellationToken) {
-    let all: [BoxFuture<'static, ()>; 14] = [
+    let futures: [BoxFuture<'static, ()>; 14] = [
         Box::pin(advance_election(member.clone())),
         Box::pin(watch_leader(member.clone())),
         Box::pin(complete_restore(member.clone())),
         Box::pin(tick_deadlines(member.clone())),
         Box::pin(disk::watch(member.clone())),
         Box::pin(files::watch(member.clone())),
-        Box::pin(versions::keep_cluster_version(member.clone())),
-        Box::pin(versions::keep_storage_version(member.clone())),
-        Box::pin(versions::end_downgrades(member.clone())),
+        Box::pin(versions::monitor_cluster_version(member.clone())),
+        Box::pin(versions::monitor_storage_version(member.clone())),
+        Box::pin(versions::monitor_downgrade(member.clone())),
         Box::pin(compact_history(member.clone())),
         Box::pin(corruption::compare_periodically(member.clone())),
         Box::pin(corruption::compare_compactions(member.clone())),
-        Box::pin(end_leases(member.clone())),
-        Box::pin(keep_lease_clock(member.clone())),
+        Box::pin(expire_leases(member.clone())),
+        Box::pin(run_lease_clock(member.clone())),
     ];
-    for task in all {
+    for task in futures {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task));
     }
 }
@@ -91,11 +93,11 @@ async fn complete_restore(member: Arc<RunningMember>) {
     }
     // The read waits until a leader's first entry is applied.
     while member.try_linearizable().await.is_err() {
-        tokio::time::sleep(PUBLISH_RETRY).await;
+        tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
     }
-    let commit = member.reader.begin_flush();
+    let commit = member.reader.start_flush();
     while commit.is_done() == Ok(false) {
-        tokio::time::sleep(COMMIT_POLL).await;
+        tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
     }
     if commit.is_done().is_ok() {
         // After a failure, the next start tries again.
@@ -105,13 +107,17 @@ async fn complete_restore(member: Arc<RunningMember>) {
 
 /// Chooses the encoding for publishing this member's attributes. The running members are only queried while the
 /// cluster version is undecided.
-async fn publish_form(member: &RunningMember) -> Form {
-    let decided = member.reader.cluster_version();
-    if let Some(form) = publish::form_by_cluster(decided) {
+async fn choose_publish_encoding(member: &RunningMember) -> Encoding {
+    let cluster_version = member.reader.cluster_version();
+    if let Some(form) = publish::encoding_for_cluster(cluster_version) {
         return form;
     }
-    let known = versions::of_running_peers(member).await;
-    publish::choose_form(decided, &known, member.config.server_version)
+    let peer_versions = versions::running_peer_versions(member).await;
+    publish::choose_encoding(
+        cluster_version,
+        &peer_versions,
+        member.config.server_version,
+    )
 }
 
 /// Proposes this member's name and client URLs until the entry is committed, unless the cluster already has them.
@@ -130,7 +136,7 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
             if publish_once(member, &client_urls).await? {
                 return Ok::<(), BootError>(());
             }
-            tokio::time::sleep(PUBLISH_RETRY).await;
+            tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
         }
     };
     if let Some(published) = stop.run_until_cancelled(attempts).await {
@@ -146,23 +152,24 @@ pub async fn publish(member: &RunningMember, stop: &CancellationToken) -> Result
 /// Resolves when a member that cannot become ready may serve from its local data instead. The member must have served
 /// clients before, and have applied everything its WAL shows as committed. It must also have had no leader for a while,
 /// or be unable to follow the leader.
-pub async fn cannot_get_ready(member: &RunningMember) {
+pub async fn wait_until_local_fallback(member: &RunningMember) {
     let committed = member.node.status().committed;
-    let alone_after = ALONE_AFTER_TIMEOUTS * member.config.election_timeout();
-    let mut led_at = Instant::now();
+    let isolated_after = ISOLATED_AFTER_TIMEOUTS * member.config.election_timeout();
+    let mut leader_seen_at = Instant::now();
     loop {
-        tokio::time::sleep(PUBLISH_RETRY).await;
+        tokio::time::sleep(PUBLISH_RETRY_DELAY).await;
         let status = member.node.status();
         if status.leader.is_some() {
-            led_at = Instant::now();
+            leader_seen_at = Instant::now();
         }
-        let is_alone = led_at.elapsed() >= alone_after && status.applied >= status.committed;
+        let is_isolated =
+            leader_seen_at.elapsed() >= isolated_after && status.applied >= status.committed;
         let behind = member.node.health().borrow().behind();
         // A member that is only waiting for a snapshot will become ready.
-        let lacks_disk = behind.is_some_and(|trouble| trouble != Trouble::Stuck);
-        let own = member.reader.member(member.id());
-        let has_served = own.is_some_and(|own| !own.client_urls.is_empty());
-        if (is_alone || lacks_disk) && has_served && status.applied >= committed {
+        let has_disk_fault = behind.is_some_and(|fault| fault != Fault::Stuck);
+        let local = member.reader.member(member.id());
+        let has_served = local.is_some_and(|local| !local.client_urls.is_empty());
+        if (is_isolated || has_disk_fault) && has_served && status.applied >= committed {
             return;
         }
     }
@@ -171,28 +178,29 @@ pub async fn cannot_get_ready(member: &RunningMember) {
 /// Makes one attempt to publish, and returns whether the cluster has the attributes. Failures are logged, because the member
 /// is not ready until an attempt succeeds.
 async fn publish_once(member: &RunningMember, client_urls: &[String]) -> Result<bool, BootError> {
-    let failed = |error: MemberError| {
+    let log_failure = |error: MemberError| {
         tracing::warn!(local_member_id = %member.id(), %error, "failed to publish local member to cluster through raft");
         Ok(false)
     };
     if let Err(error) = member.try_linearizable().await {
-        return failed(error.into());
+        return log_failure(error.into());
     }
     boot::check_owner(&member.config, member.id(), &member.reader.members())?;
     // The read has shown that the store is current, so an entry would only cost two more round trips.
-    let own = member.reader.member(member.id());
-    if own.is_some_and(|own| own.name == member.config.name && own.client_urls == client_urls)
+    let local = member.reader.member(member.id());
+    if local
+        .is_some_and(|local| local.name == member.config.name && local.client_urls == client_urls)
         && !client_urls.is_empty()
     {
         return Ok(true);
     }
-    let form = publish_form(member).await;
+    let form = choose_publish_encoding(member).await;
     let id = member.request_ids.next();
     let entry = publish::entry(form, id, member.id(), &member.config.name, client_urls);
     member
         .submit(id, entry)
         .await
-        .map_or_else(failed, |_| Ok(true))
+        .map_or_else(log_failure, |_| Ok(true))
 }
 
 /// While this member is the leader, compacts history according to `--auto-compaction-mode` and
@@ -208,23 +216,27 @@ async fn compact_history(member: Arc<RunningMember>) {
     loop {
         tokio::time::sleep(compactor.pause()).await;
         let revision = member.reader.revision();
-        let Some(at) = compactor.sample(now(), revision, member.is_leader()) else {
+        let Some(compact_revision) = compactor.sample(now(), revision, member.is_leader()) else {
             continue;
         };
-        tracing::info!(revision = at, mode, "starting auto compaction");
+        tracing::info!(
+            revision = compact_revision,
+            mode,
+            "starting auto compaction"
+        );
         let request = CompactionRequest {
-            revision: at,
+            revision: compact_revision,
             physical: false,
         };
         let proposal = Request::Compaction(request);
         match member.try_propose_as(Identity::default(), proposal).await {
             // A client may have compacted further in the meantime.
-            Ok(_) | Err(CallError::Member(MemberError::Apply(ApplyError::Compacted))) => {
-                compactor.compacted(now(), at);
-                tracing::info!(revision = at, "completed auto compaction");
+            Ok(_) | Err(RequestError::Member(MemberError::Apply(ApplyError::Compacted))) => {
+                compactor.compacted(now(), compact_revision);
+                tracing::info!(revision = compact_revision, "completed auto compaction");
             }
             Err(error) => {
-                tracing::warn!(revision = at, %error, "failed auto compaction");
+                tracing::warn!(revision = compact_revision, %error, "failed auto compaction");
             }
         }
     }
@@ -233,7 +245,7 @@ async fn compact_history(member: Arc<RunningMember>) {
 /// Shortens the first election timeout once the connections show that no leader is about to send a heartbeat.
 async fn advance_election(member: Arc<RunningMember>) {
     let config = &member.config;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         let members = member.reader.members().len();
         let connected = member.transport.active_peers();
@@ -243,7 +255,7 @@ async fn advance_election(member: Arc<RunningMember>) {
             config.election_ticks(),
             members,
             connected,
-            begun.elapsed(),
+            started.elapsed(),
         ) {
             Advance::Now(ticks) => return member.node.advance_election(ticks as usize),
             Advance::Never => return,
@@ -255,13 +267,13 @@ async fn advance_election(member: Arc<RunningMember>) {
 /// Records when the current leader became known.
 async fn watch_leader(member: Arc<RunningMember>) {
     let mut leadership = member.node.leadership();
-    let mut known = None;
+    let mut last_leader = None;
     loop {
         let leader = leadership.borrow_and_update().leader;
-        if leader.is_some() && leader != known {
+        if leader.is_some() && leader != last_leader {
             *member.leader_elected.lock() = Some(std::time::Instant::now());
         }
-        known = leader;
+        last_leader = leader;
         if leadership.changed().await.is_err() {
             return;
         }
@@ -273,16 +285,16 @@ pub async fn follow_up(
     member: Arc<RunningMember>,
     mut followups: mpsc::Receiver<Followup>,
     stop: CancellationToken,
-) -> Option<Ended> {
+) -> Option<ShutdownReason> {
     loop {
         let followup = stop.run_until_cancelled(followups.recv()).await??;
         match followup {
             Followup::SelfRemoved => {
                 tracing::warn!(local_member_id = %member.id(), "this member was removed from the cluster");
                 tokio::time::sleep(REMOVED_GRACE).await;
-                return Some(Ended::Removed);
+                return Some(ShutdownReason::Removed);
             }
-            Followup::Duty(Duty::RaiseNoSpace) => {
+            Followup::Duty(SideEffect::RaiseNoSpace) => {
                 match member.raise(AlarmType::Nospace, member.id()).await {
                     Ok(_) => {
                         tracing::warn!(local_member_id = %member.id(), "raised the space alarm: the quota is used up")
@@ -290,13 +302,15 @@ pub async fn follow_up(
                     Err(error) => tracing::warn!(%error, "failed to raise the space alarm"),
                 }
             }
-            Followup::Duty(Duty::ClusterVersion { previous, current }) => {
+            Followup::Duty(SideEffect::ClusterVersion { previous, current }) => {
                 versions::cluster_version_changed(&member, previous, current);
             }
             // Nothing to do here: other tasks learn about compactions from the store, and tokens were updated when the
             // entry was applied.
             Followup::Duty(
-                Duty::Compacted(_) | Duty::RememberToken { .. } | Duty::ForgetTokens(_),
+                SideEffect::Compacted(_)
+                | SideEffect::RememberToken { .. }
+                | SideEffect::ForgetTokens(_),
             ) => {}
         }
     }

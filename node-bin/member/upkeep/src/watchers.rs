@@ -17,13 +17,13 @@ pub async fn drive(
     backend: Arc<impl ServerBackend>,
     stop: CancellationToken,
 ) -> Option<MemberError> {
-    let driving = async {
+    let delivery = async {
         tokio::select! {
             error = deliver(&*backend) => error,
             error = catch_up(&*backend) => error,
         }
     };
-    stop.run_until_cancelled(driving).await
+    stop.run_until_cancelled(delivery).await
 }
 
 /// Delivers newly published events.
@@ -32,34 +32,34 @@ async fn deliver(backend: &impl ServerBackend) -> MemberError {
     loop {
         hub.published().await;
         loop {
-            match deliver_some(hub, backend.offload()).await {
+            match deliver_batch(hub, backend.offload()).await {
                 Ok(false) => break,
-                Err(error) if !is_damage(backend, &error) => return error,
+                Err(error) if !is_corruption(backend, &error) => return error,
                 Ok(true) | Err(_) => tokio::task::yield_now().await,
             }
         }
     }
 }
 
-fn is_damage(backend: &impl ServerBackend, error: &MemberError) -> bool {
+fn is_corruption(backend: &impl ServerBackend, error: &MemberError) -> bool {
     matches!(error, MemberError::Apply(ApplyError::Backend(_)))
         && backend.reader().has_found_corruption()
 }
 
 /// Delivers one batch of events from memory if possible. Otherwise, delivers all pending events on an offload thread.
 /// Returns whether more events are pending.
-async fn deliver_some(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
-    if let Some(more) = hub.try_deliver()? {
-        return Ok(more);
+async fn deliver_batch(hub: &WatchHub, offload: &Offload) -> Result<bool, MemberError> {
+    if let Some(has_more) = hub.try_deliver()? {
+        return Ok(has_more);
     }
     // Deliver all batches in one go. This task shares its thread with client requests, so returning to it after each
     // batch would delay events.
     let hub = hub.clone();
-    let all = move || -> Result<bool, ApplyError> {
+    let deliver_all = move || -> Result<bool, ApplyError> {
         while hub.deliver()? {}
         Ok(false)
     };
-    Ok(offload.compute(all).await??)
+    Ok(offload.compute(deliver_all).await??)
 }
 
 /// Delivers history to watchers that are behind.
@@ -67,14 +67,14 @@ async fn catch_up(backend: &impl ServerBackend) -> MemberError {
     let hub = backend.watch_hub();
     let offload = backend.offload();
     loop {
-        hub.behind().await;
-        let reading = hub.clone();
-        let caught_up = offload.compute(move || -> Result<(), ApplyError> {
-            while reading.catch_up()? {}
+        hub.wait_unsynced().await;
+        let task_hub = hub.clone();
+        let catch_up_task = offload.compute(move || -> Result<(), ApplyError> {
+            while task_hub.catch_up()? {}
             Ok(())
         });
-        if let Err(error) = caught_up.await.and_then(|outcome| Ok(outcome?))
-            && !is_damage(backend, &error)
+        if let Err(error) = catch_up_task.await.and_then(|outcome| Ok(outcome?))
+            && !is_corruption(backend, &error)
         {
             return error;
         }

@@ -20,12 +20,12 @@ use std::{
 };
 
 use kvstore::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
-use node_api::grpc::caller::Caller;
+use node_api::grpc::client_context::ClientContext;
 use node_client::{
     Client, Error, Watch,
     namespace::{Keys, Namespace},
 };
-use node_telemetry::metrics::declared::{JOINED_EVENTS, JOINED_WATCHERS};
+use node_telemetry::metrics::declared::{COALESCED_EVENTS, JOINED_WATCHERS};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::{
@@ -37,15 +37,15 @@ use tonic::Status;
 use transport_core::metrics::{Counter, Gauge, SharedRecorder};
 
 use super::{
-    outbox::{Encoded, Outbox},
-    relay::status,
+    outbox::{EncodedResponse, Outbox},
+    relay::to_status,
 };
 
 /// The watch ID of a progress notification that applies to the whole stream.
 pub(super) const ALL_WATCHERS: i64 = -1;
 /// Interval at which an idle upstream watch requests a progress notification. Without these notifications, a watch that
 /// reconnects would resume from an old revision, which may have been compacted.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the outbox of an upstream watch's only client may stay full before the watch is paused. Pausing stops the
 /// member from sending more events. This applies to watches without an auth token.
 const PAUSE_AFTER: Duration = Duration::from_millis(200);
@@ -60,13 +60,13 @@ pub(super) struct GroupKey {
     /// Identifies the client stream by the memory address of its outbox. Set only if the stream has an auth token.
     owner: Option<usize>,
     requires_leader: bool,
-    in_fragments: bool,
+    allows_fragments: bool,
 }
 
 impl GroupKey {
     pub(super) fn new(
         request: &WatchCreateRequest,
-        caller: &Caller,
+        caller: &ClientContext,
         outbox: &Arc<Outbox>,
     ) -> GroupKey {
         let common = WatchCreateRequest {
@@ -78,12 +78,12 @@ impl GroupKey {
             request: common.encode_to_vec(),
             owner: caller.token().map(|_| Arc::as_ptr(outbox).addr()),
             requires_leader: caller.requires_leader(),
-            in_fragments: request.fragment,
+            allows_fragments: request.fragment,
         }
     }
 
     /// Whether the watchers should remain subscribed after this error on their upstream watch.
-    pub(super) fn outlasts(&self, error: &Error) -> bool {
+    pub(super) fn survives(&self, error: &Error) -> bool {
         error.is_transient() && !(self.requires_leader && error.is_leaderless())
     }
 }
@@ -92,8 +92,8 @@ impl GroupKey {
 pub(super) struct Hub {
     namespace: Namespace,
     state: Mutex<State>,
-    joined_watchers: Gauge,
-    joined_events: Counter,
+    coalesced_watchers: Gauge,
+    coalesced_events: Counter,
 }
 
 #[derive(Default)]
@@ -101,15 +101,15 @@ struct State {
     /// The groups, each keyed by the number of its first watcher.
     groups: HashMap<u64, Group>,
     /// For each `GroupKey`, the up-to-date group that other watchers can join.
-    current: HashMap<GroupKey, u64>,
-    group_of: HashMap<u64, u64>,
-    numbers: u64,
+    joinable: HashMap<GroupKey, u64>,
+    group_by_watcher: HashMap<u64, u64>,
+    last_number: u64,
 }
 
 /// Everything needed to create a group's upstream watch.
 #[derive(Clone)]
 pub(super) struct Source {
-    pub(super) subject: GroupKey,
+    pub(super) key: GroupKey,
     pub(super) cluster: Client,
     pub(super) request: WatchCreateRequest,
 }
@@ -117,9 +117,9 @@ pub(super) struct Source {
 struct Group {
     source: Source,
     /// The next revision to deliver.
-    next: i64,
+    next_revision: i64,
     watchers: HashMap<u64, Watcher>,
-    wants_report: Arc<Notify>,
+    progress_requested: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -127,8 +127,8 @@ struct Watcher {
     id: i64,
     outbox: Arc<Outbox>,
     /// The first revision that this watcher needs. Its group may still be delivering earlier ones.
-    first: i64,
-    wants_report: bool,
+    first_revision: i64,
+    wants_progress: bool,
 }
 
 /// A watcher's registration in the hub. Dropping it removes the watcher.
@@ -142,8 +142,8 @@ impl Hub {
         Arc::new(Hub {
             namespace,
             state: Mutex::default(),
-            joined_watchers: JOINED_WATCHERS.gauge(recorder, &[]),
-            joined_events: JOINED_EVENTS.counter(recorder, &[]),
+            coalesced_watchers: JOINED_WATCHERS.gauge(recorder, &[]),
+            coalesced_events: COALESCED_EVENTS.counter(recorder, &[]),
         })
     }
 
@@ -154,88 +154,92 @@ impl Hub {
         (watch, revision): (Watch, i64),
         (id, outbox): (i64, Arc<Outbox>),
     ) -> Subscription {
-        let next = watch.next_revision();
+        let next_revision = watch.next_revision();
         let state = &mut *self.state.lock();
         let watcher = Watcher {
             id,
             outbox,
-            first: next,
-            wants_report: false,
+            first_revision: next_revision,
+            wants_progress: false,
         };
-        let number = state.numbers + 1;
-        self.found(state, source, watch, [(number, watcher)].into(), None);
-        state.settle(number, next == revision + 1);
-        self.count(state);
+        let number = state.last_number + 1;
+        self.create_group(state, source, watch, [(number, watcher)].into(), None);
+        state.coalesce(number, next_revision == revision + 1);
+        self.update_metrics(state);
         Subscription {
             hub: Arc::clone(self),
             number,
         }
     }
 
-    /// Creates a group with the next unused group number. If `behind` is set, the group does not read from its upstream
-    /// watch until that outbox has room.
-    fn found(
+    /// Creates a group with the next unused group number. If `slow_outbox` is set, the group does not read from its
+    /// upstream watch until that outbox has capacity.
+    fn create_group(
         self: &Arc<Self>,
         state: &mut State,
         source: Source,
         watch: Watch,
         watchers: HashMap<u64, Watcher>,
-        behind: Option<Arc<Outbox>>,
+        slow_outbox: Option<Arc<Outbox>>,
     ) {
-        state.numbers += 1;
-        let number = state.numbers;
-        let next = watch.next_revision();
-        let wants_report = Arc::new(Notify::new());
-        if watchers.values().any(|watcher| watcher.wants_report) {
-            wants_report.notify_one();
+        state.last_number += 1;
+        let number = state.last_number;
+        let next_revision = watch.next_revision();
+        let progress_requested = Arc::new(Notify::new());
+        if watchers.values().any(|watcher| watcher.wants_progress) {
+            progress_requested.notify_one();
         }
-        let may_pause = source.subject.owner.is_none();
-        let follow = Arc::clone(self).follow(number, watch, may_pause, Arc::clone(&wants_report));
+        let may_pause = source.key.owner.is_none();
+        let group_task =
+            Arc::clone(self).run_group(number, watch, may_pause, Arc::clone(&progress_requested));
         let task = tokio::spawn(async move {
-            if let Some(behind) = behind {
-                behind.room().await;
+            if let Some(slow_outbox) = slow_outbox {
+                slow_outbox.wait_for_capacity().await;
             }
-            follow.await;
+            group_task.await;
         });
-        (state.group_of).extend(watchers.keys().map(|watcher| (*watcher, number)));
+        (state.group_by_watcher).extend(watchers.keys().map(|watcher| (*watcher, number)));
         let group = Group {
             source,
-            next,
+            next_revision,
             watchers,
-            wants_report,
+            progress_requested,
             _task: AbortOnDropHandle::new(task),
         };
         state.groups.insert(number, group);
     }
 
     /// Moves each stream that has fallen far behind the rest of its group into a new group.
-    fn split(self: &Arc<Self>, state: &mut State, number: u64) {
+    fn split_off_slow_streams(self: &Arc<Self>, state: &mut State, number: u64) {
         while let Some(group) = state.groups.get_mut(&number)
-            && group.only_stream().is_none()
-            && let Some(full) = group.watchers.values().find(|it| it.outbox.is_full())
-        {
-            let full = Arc::clone(&full.outbox);
-            let source = group.source.clone();
-            let leaving = group
+            && group.sole_outbox().is_none()
+            && let Some(full_outbox) = group
                 .watchers
-                .extract_if(|_, it| Arc::ptr_eq(&it.outbox, &full));
+                .values()
+                .find(|watcher| watcher.outbox.is_full())
+        {
+            let full_outbox = Arc::clone(&full_outbox.outbox);
+            let source = group.source.clone();
+            let slow_watchers = group
+                .watchers
+                .extract_if(|_, watcher| Arc::ptr_eq(&watcher.outbox, &full_outbox));
             let request = WatchCreateRequest {
-                start_revision: group.next,
+                start_revision: group.next_revision,
                 ..source.request.clone()
             };
-            let watch = Watch::without_leader(&source.cluster, request).resume_as_go();
-            let watchers = leaving.collect();
-            self.found(state, source, watch, watchers, Some(full));
+            let watch = Watch::without_leader(&source.cluster, request).resume_like_etcd();
+            let watchers = slow_watchers.collect();
+            self.create_group(state, source, watch, watchers, Some(full_outbox));
         }
     }
 
     /// Delivers responses from a group's upstream watch until the group is removed.
-    async fn follow(
+    async fn run_group(
         self: Arc<Self>,
         number: u64,
         mut watch: Watch,
         may_pause: bool,
-        wants_report: Arc<Notify>,
+        progress_requested: Arc<Notify>,
     ) {
         loop {
             // Await `created` outside the `select!`. Inside it, every progress request would cancel the watch's
@@ -244,34 +248,36 @@ impl Hub {
                 Err(error) => Some(Err(error)),
                 Ok(_) => tokio::select! {
                     next = watch.next() => Some(next),
-                    () = wants_report.notified() => None,
-                    () = sleep(REPORT_INTERVAL) => None,
+                    () = progress_requested.notified() => None,
+                    () = sleep(PROGRESS_INTERVAL) => None,
                 },
             };
             match next {
-                None => watch.report_progress(),
+                None => watch.request_progress(),
                 // Recreating the watch failed, perhaps because its token expired. Only the clients can reauthenticate,
                 // and they ignore a second `created` response, so close their streams.
                 Some(Ok(response)) if response.created => {
-                    let text = format!("the watch cannot go on: {}", response.cancel_reason);
-                    self.end(number, |_| Some(Status::unavailable(text)));
+                    let message = format!("the watch cannot go on: {}", response.cancel_reason);
+                    self.close_streams(number, |_| Some(Status::unavailable(message)));
                 }
                 Some(Ok(response)) => {
-                    if let Some(behind) = self.deliver(number, response, watch.next_revision())
-                        && timeout(PAUSE_AFTER, behind.room()).await.is_err()
+                    if let Some(slow_outbox) = self.deliver(number, response, watch.next_revision())
+                        && timeout(PAUSE_AFTER, slow_outbox.wait_for_capacity())
+                            .await
+                            .is_err()
                     {
-                        let place = (!may_pause)
-                            .then(|| behind.stalled.0.try_acquire().ok())
+                        let permit = (!may_pause)
+                            .then(|| slow_outbox.stall_permits.0.try_acquire().ok())
                             .flatten();
-                        if place.is_none() {
+                        if permit.is_none() {
                             watch.pause();
                         }
-                        behind.room().await;
+                        slow_outbox.wait_for_capacity().await;
                     }
                 }
                 Some(Err(error)) => {
-                    self.end(number, |subject| {
-                        (!subject.outlasts(&error)).then(|| status(error))
+                    self.close_streams(number, |key| {
+                        (!key.survives(&error)).then(|| to_status(error))
                     });
                 }
             }
@@ -285,114 +291,124 @@ impl Hub {
         self: &Arc<Self>,
         number: u64,
         mut response: WatchResponse,
-        next: i64,
+        next_revision: i64,
     ) -> Option<Arc<Outbox>> {
         response.translate(&self.namespace);
         let state = &mut *self.state.lock();
-        self.split(state, number);
+        self.split_off_slow_streams(state, number);
         let group = state.groups.get_mut(&number)?;
         let revision = response.header.unwrap_or_default().revision;
-        let has_ended = response.canceled;
-        let others = group.watchers.len() - 1;
-        (self.joined_events).increment((others * response.events.len()) as u64);
+        let is_canceled = response.canceled;
+        let other_watchers = group.watchers.len() - 1;
+        (self.coalesced_events).increment((other_watchers * response.events.len()) as u64);
         group.deliver(response);
-        group.next = next;
-        let behind = group.only_stream().filter(|only| !only.has_room()).cloned();
-        if has_ended {
+        group.next_revision = next_revision;
+        let slow_outbox = group
+            .sole_outbox()
+            .filter(|outbox| !outbox.has_capacity())
+            .cloned();
+        if is_canceled {
             state.remove(number);
-        } else if behind.is_some() {
-            state.close(number);
+        } else if slow_outbox.is_some() {
+            state.mark_unjoinable(number);
         } else {
-            state.settle(number, next == revision + 1);
+            state.coalesce(number, next_revision == revision + 1);
         }
-        self.count(state);
-        behind
+        self.update_metrics(state);
+        slow_outbox
     }
 
-    /// Closes a group's streams if `why` returns a status.
-    fn end(&self, number: u64, why: impl FnOnce(&GroupKey) -> Option<Status>) {
+    /// Closes a group's streams if `status_for` returns a status.
+    fn close_streams(&self, number: u64, status_for: impl FnOnce(&GroupKey) -> Option<Status>) {
         let state = &mut *self.state.lock();
         if let Some(group) = state.groups.get(&number)
-            && let Some(status) = why(&group.source.subject)
+            && let Some(status) = status_for(&group.source.key)
         {
-            (group.watchers.values()).for_each(|watcher| watcher.outbox.end(status.clone()));
+            (group.watchers.values()).for_each(|watcher| watcher.outbox.close(status.clone()));
             state.remove(number);
-            self.count(state);
+            self.update_metrics(state);
         }
     }
 
-    fn count(&self, state: &State) {
-        (self.joined_watchers).set((state.group_of.len() - state.groups.len()) as f64);
+    fn update_metrics(&self, state: &State) {
+        (self.coalesced_watchers).set((state.group_by_watcher.len() - state.groups.len()) as f64);
     }
 }
 
 impl State {
     /// Merges a group into the joinable group with the same key, if the joinable group can deliver every event that
     /// this group still needs. Otherwise, updates whether other groups may join this one.
-    fn settle(&mut self, number: u64, is_up_to_date: bool) {
+    fn coalesce(&mut self, number: u64, is_up_to_date: bool) {
         let Some(group) = self.groups.get(&number) else {
             return;
         };
-        match self.current.get(&group.source.subject).copied() {
-            None if is_up_to_date => _ = self.current.insert(group.source.subject.clone(), number),
-            Some(own) if own == number && !is_up_to_date => self.close(number),
-            Some(other) if other != number && self.groups[&other].next <= group.next => {
-                self.join(number, other);
+        match self.joinable.get(&group.source.key).copied() {
+            None if is_up_to_date => _ = self.joinable.insert(group.source.key.clone(), number),
+            Some(joinable) if joinable == number && !is_up_to_date => self.mark_unjoinable(number),
+            Some(other)
+                if other != number && self.groups[&other].next_revision <= group.next_revision =>
+            {
+                self.merge(number, other);
             }
             _ => {}
         }
     }
 
-    fn join(&mut self, number: u64, other: u64) {
-        let Some((group, joined)) = self.groups.remove(&number).zip(self.groups.get_mut(&other))
+    fn merge(&mut self, number: u64, target_number: u64) {
+        let Some((group, target)) = self
+            .groups
+            .remove(&number)
+            .zip(self.groups.get_mut(&target_number))
         else {
             return;
         };
         for (watcher_number, mut watcher) in group.watchers {
-            watcher.first = watcher.first.max(group.next);
-            if watcher.wants_report {
-                joined.wants_report.notify_one();
+            watcher.first_revision = watcher.first_revision.max(group.next_revision);
+            if watcher.wants_progress {
+                target.progress_requested.notify_one();
             }
-            joined.watchers.insert(watcher_number, watcher);
-            self.group_of.insert(watcher_number, other);
+            target.watchers.insert(watcher_number, watcher);
+            self.group_by_watcher.insert(watcher_number, target_number);
         }
     }
 
     /// Stops other groups from joining this one.
-    fn close(&mut self, number: u64) {
+    fn mark_unjoinable(&mut self, number: u64) {
         if let Some(group) = self.groups.get(&number)
-            && self.current.get(&group.source.subject) == Some(&number)
+            && self.joinable.get(&group.source.key) == Some(&number)
         {
-            self.current.remove(&group.source.subject);
+            self.joinable.remove(&group.source.key);
         }
     }
 
     fn remove(&mut self, number: u64) {
-        self.close(number);
+        self.mark_unjoinable(number);
         let Some(group) = self.groups.remove(&number) else {
             return;
         };
         for watcher in group.watchers.keys() {
-            self.group_of.remove(watcher);
+            self.group_by_watcher.remove(watcher);
         }
     }
 
     fn group_of(&mut self, watcher: u64) -> Option<(u64, &mut Group)> {
-        let number = *self.group_of.get(&watcher)?;
+        let number = *self.group_by_watcher.get(&watcher)?;
         Some((number, self.groups.get_mut(&number)?))
     }
 }
 
 impl Group {
     /// Returns the watchers' outbox if they all belong to the same stream.
-    fn only_stream(&self) -> Option<&Arc<Outbox>> {
+    fn sole_outbox(&self) -> Option<&Arc<Outbox>> {
         let mut outboxes = self.watchers.values().map(|watcher| &watcher.outbox);
         let first = outboxes.next()?;
-        outboxes.all(|it| Arc::ptr_eq(it, first)).then_some(first)
+        outboxes
+            .all(|outbox| Arc::ptr_eq(outbox, first))
+            .then_some(first)
     }
 
     fn deliver(&mut self, response: WatchResponse) {
-        let in_fragments = self.source.subject.in_fragments;
+        let allows_fragments = self.source.key.allows_fragments;
         let revisions = || {
             response
                 .events
@@ -402,41 +418,44 @@ impl Group {
         };
         let oldest = revisions().next();
         let revision = response.header.unwrap_or_default().revision;
-        let is_report = response.watch_id == ALL_WATCHERS;
-        let whole = encode(response.clone(), in_fragments);
+        let is_progress = response.watch_id == ALL_WATCHERS;
+        let full_response = encode(response.clone(), allows_fragments);
         for watcher in self.watchers.values_mut() {
             let mut id = watcher.id;
-            let own;
+            let trimmed;
             let parts = match oldest {
                 // The revision that the group needed was compacted, but the one that this watcher needs was not. Close
                 // the stream, so that the client retries from its own revision.
-                _ if (1..=watcher.first).contains(&response.compact_revision) => {
-                    let text = "a watch that this one had joined is compacted";
-                    watcher.outbox.end(Status::unavailable(text));
+                _ if (1..=watcher.first_revision).contains(&response.compact_revision) => {
+                    let message = "a watch that this one had joined is compacted";
+                    watcher.outbox.close(Status::unavailable(message));
                     continue;
                 }
-                _ if response.canceled => &whole,
-                Some(oldest) if oldest >= watcher.first => &whole,
+                _ if response.canceled => &full_response,
+                Some(oldest) if oldest >= watcher.first_revision => &full_response,
                 Some(_) => {
                     let mut rest = response.clone();
-                    rest.events
-                        .drain(..revisions().take_while(|at| *at < watcher.first).count());
+                    rest.events.drain(
+                        ..revisions()
+                            .take_while(|mod_revision| *mod_revision < watcher.first_revision)
+                            .count(),
+                    );
                     if rest.events.is_empty() {
                         continue;
                     }
-                    own = encode(rest, in_fragments);
-                    &own
+                    trimmed = encode(rest, allows_fragments);
+                    &trimmed
                 }
                 // A progress notification must not move a client to an earlier revision.
-                None if revision + 1 < watcher.first => continue,
-                None if !is_report => &whole,
-                None if std::mem::take(&mut watcher.wants_report) => {
+                None if revision + 1 < watcher.first_revision => continue,
+                None if !is_progress => &full_response,
+                None if std::mem::take(&mut watcher.wants_progress) => {
                     // Send a stream-wide notification only if this is the stream's only watcher, because other watchers
                     // may be at different revisions.
                     if watcher.outbox.watchers.load(SeqCst) == 1 {
                         id = ALL_WATCHERS;
                     }
-                    &whole
+                    &full_response
                 }
                 None => continue,
             };
@@ -446,15 +465,15 @@ impl Group {
 }
 
 /// Encodes a response, splitting it into fragments if it is large and the client accepts them.
-fn encode(mut response: WatchResponse, in_fragments: bool) -> Vec<Arc<Encoded>> {
+fn encode(mut response: WatchResponse, allows_fragments: bool) -> Vec<Arc<EncodedResponse>> {
     let mut parts = Vec::new();
-    if in_fragments && response.encoded_len() > FRAGMENT_BYTES {
+    if allows_fragments && response.encoded_len() > FRAGMENT_BYTES {
         let mut bytes = 0;
         for event in std::mem::take(&mut response.events) {
             bytes += event.encoded_len();
             if bytes > FRAGMENT_BYTES && !response.events.is_empty() {
                 let events = std::mem::take(&mut response.events);
-                parts.push(Encoded::new(WatchResponse {
+                parts.push(EncodedResponse::new(WatchResponse {
                     events,
                     fragment: true,
                     ..response.clone()
@@ -464,18 +483,18 @@ fn encode(mut response: WatchResponse, in_fragments: bool) -> Vec<Arc<Encoded>> 
             response.events.push(event);
         }
     }
-    parts.push(Encoded::new(response));
+    parts.push(EncodedResponse::new(response));
     parts
 }
 
 impl Subscription {
     /// Requests a progress notification for this watcher.
-    pub(super) fn report_progress(&self) {
+    pub(super) fn request_progress(&self) {
         if let Some((_, group)) = self.hub.state.lock().group_of(self.number)
             && let Some(watcher) = group.watchers.get_mut(&self.number)
         {
-            watcher.wants_report = true;
-            group.wants_report.notify_one();
+            watcher.wants_progress = true;
+            group.progress_requested.notify_one();
         }
     }
 }
@@ -490,7 +509,7 @@ impl Drop for Subscription {
         if group.watchers.is_empty() {
             state.remove(number);
         }
-        state.group_of.remove(&self.number);
-        self.hub.count(state);
+        state.group_by_watcher.remove(&self.number);
+        self.hub.update_metrics(state);
     }
 }

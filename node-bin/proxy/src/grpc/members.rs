@@ -13,18 +13,18 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 /// Timeout for the proxy's own requests, as in etcd.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed registration.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How proxies are advertised to clients.
-pub(super) struct Advertised {
+pub(super) struct Advertisement {
     pub(super) url: String,
     /// The key prefix under which proxies register, and the TTL of a registration in seconds.
     pub(super) resolver: Option<(Bytes, i64)>,
 }
 
-impl Advertised {
+impl Advertisement {
     /// Lists the proxies as if they were cluster members.
     pub(super) async fn list(&self, cluster: &Client) -> Result<MemberListResponse, Error> {
         let member = |name: &str, url: &str| Member {
@@ -32,10 +32,10 @@ impl Advertised {
             client_urls: vec![url.into()],
             ..Member::default()
         };
-        let registered = |value: &[u8]| {
+        let parse_registration = |value: &[u8]| {
             let entry: Value = serde_json::from_slice(value).ok()?;
-            let about: Value = serde_json::from_str(entry["Metadata"].as_str()?).ok()?;
-            Some(member(about["name"].as_str()?, entry["Addr"].as_str()?))
+            let metadata: Value = serde_json::from_str(entry["Metadata"].as_str()?).ok()?;
+            Some(member(metadata["name"].as_str()?, entry["Addr"].as_str()?))
         };
         let members = match &self.resolver {
             None => vec![member(&host_name(), &self.url)],
@@ -47,10 +47,14 @@ impl Advertised {
                     serializable: true,
                     ..RangeRequest::default()
                 };
-                let entries = cluster.with_timeout(DEADLINE).call(request).await?.kvs;
+                let entries = cluster
+                    .with_timeout(REQUEST_TIMEOUT)
+                    .call(request)
+                    .await?
+                    .kvs;
                 entries
                     .iter()
-                    .filter_map(|entry| registered(&entry.value))
+                    .filter_map(|entry| parse_registration(&entry.value))
                     .collect()
             }
         };
@@ -65,11 +69,11 @@ impl Advertised {
         let Some((prefix, ttl)) = &self.resolver else {
             return pending().await;
         };
-        let cluster = cluster.with_timeout(DEADLINE);
-        let about = json!({ "name": host_name() }).to_string();
-        let entry = json!({ "Op": 0, "Addr": self.url, "Metadata": about }).to_string();
+        let cluster = cluster.with_timeout(REQUEST_TIMEOUT);
+        let metadata = json!({ "name": host_name() }).to_string();
+        let entry = json!({ "Op": 0, "Addr": self.url, "Metadata": metadata }).to_string();
         loop {
-            let registered = async {
+            let registration = async {
                 let lease = cluster.lease(*ttl).await?;
                 let put = PutRequest {
                     key: [prefix, self.url.as_bytes()].concat().into(),
@@ -79,21 +83,21 @@ impl Advertised {
                 };
                 cluster.call(put).await.map(|_| lease)
             };
-            match registered.await {
+            match registration.await {
                 Ok(lease) => {
                     tracing::info!(
                         addr = self.url,
                         lease_ttl = ttl,
                         "registered session with lease"
                     );
-                    lease.ended().await;
+                    lease.expired().await;
                     tracing::warn!("this proxy's registration lease expired; registering again");
                 }
                 Err(error) => {
                     tracing::warn!(error = %error.cause(), "failed to register this proxy")
                 }
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -103,13 +107,13 @@ fn host_name() -> String {
 }
 
 /// Periodically refreshes the endpoints from the cluster's member list (etcd: client/v3/client.go, `autoSync`).
-pub(super) async fn follow(cluster: &Client, interval: Duration) {
+pub(super) async fn auto_sync(cluster: &Client, interval: Duration) {
     if interval.is_zero() {
         return pending().await;
     }
     loop {
         sleep(interval).await;
-        if let Err(error) = sync(&cluster.with_timeout(DEADLINE)).await {
+        if let Err(error) = sync(&cluster.with_timeout(REQUEST_TIMEOUT)).await {
             tracing::info!(error = %error.cause(), "Auto sync endpoints failed.");
         }
     }
@@ -121,10 +125,12 @@ async fn sync(cluster: &Client) -> Result<(), Error> {
         .await?
         .members;
     // Skip members that have not started yet (they have no name) and learners, which reject most requests.
-    let ready = members
+    let ready_members = members
         .into_iter()
         .filter(|member| !member.name.is_empty() && !member.is_learner);
-    let endpoints: Vec<String> = ready.flat_map(|member| member.client_urls).collect();
+    let endpoints: Vec<String> = ready_members
+        .flat_map(|member| member.client_urls)
+        .collect();
     if cluster.set_endpoints(&endpoints)? {
         tracing::info!(?endpoints, "set etcd endpoints by autoSync");
     }

@@ -18,40 +18,40 @@ use tonic::Status;
 /// A stream with this many bytes queued stops sharing upstream watches with other streams.
 const BYTES_MAX: usize = 8 << 20;
 /// An unshared upstream watch is not read while this many bytes are queued.
-const BYTES_AHEAD: usize = 1 << 20;
+const READ_AHEAD_BYTES: usize = 1 << 20;
 /// Maximum number of upstream watches with an auth token that stay open while their client is not reading. Any further
 /// watches are paused. If a token has expired by the time its watch resumes, the client's stream is closed.
-const STALLED_MAX: usize = 16;
+const MAX_STALLED_WATCHES: usize = 16;
 /// Memory overhead of one queue entry.
 const ENTRY_BYTES: usize = 24;
 /// Responses are batched into writes of about this size.
 const WRITE_BYTES: usize = 64 << 10;
 /// The protobuf field number of `watch_id` in [`WatchResponse`].
-const WATCH_ID: u32 = 2;
+const WATCH_ID_FIELD: u32 = 2;
 
 /// An encoded response without its watch ID.
-pub(super) struct Encoded(Vec<u8>);
+pub(super) struct EncodedResponse(Vec<u8>);
 
-impl Encoded {
-    pub(super) fn new(mut response: WatchResponse) -> Arc<Encoded> {
+impl EncodedResponse {
+    pub(super) fn new(mut response: WatchResponse) -> Arc<EncodedResponse> {
         response.watch_id = 0;
-        Arc::new(Encoded(response.encode_to_vec()))
+        Arc::new(EncodedResponse(response.encode_to_vec()))
     }
 }
 
 /// Limits how many upstream watches with an auth token stay open while their client is not reading. Each such watch
 /// holds about 4 MB of memory.
-pub(super) struct Stalled(pub(super) Semaphore);
+pub(super) struct StallPermits(pub(super) Semaphore);
 
-impl Default for Stalled {
-    fn default() -> Stalled {
-        Stalled(Semaphore::new(STALLED_MAX))
+impl Default for StallPermits {
+    fn default() -> StallPermits {
+        StallPermits(Semaphore::new(MAX_STALLED_WATCHES))
     }
 }
 
 #[derive(Default)]
 pub(super) struct Outbox {
-    pub(super) stalled: Stalled,
+    pub(super) stall_permits: StallPermits,
     queue: Mutex<Queue>,
     filled: Notify,
     drained: Notify,
@@ -62,17 +62,17 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct Queue {
     /// The queued responses, each with its watch ID and its contribution to `bytes`.
-    responses: VecDeque<(i64, Arc<Encoded>, usize)>,
+    responses: VecDeque<(i64, Arc<EncodedResponse>, usize)>,
     bytes: usize,
     /// The status that closes the stream after the queued responses.
-    end: Option<Status>,
+    final_status: Option<Status>,
 }
 
 impl Outbox {
     /// Queues the fragments of a response atomically, because no other response may be sent between them.
-    pub(super) fn push(&self, watch_id: i64, fragments: &[Arc<Encoded>]) {
+    pub(super) fn push(&self, watch_id: i64, fragments: &[Arc<EncodedResponse>]) {
         let mut queue = self.queue.lock();
-        if queue.end.is_none() {
+        if queue.final_status.is_none() {
             for response in fragments {
                 let last = queue.responses.back();
                 let is_shared = last.is_some_and(|(_, last, _)| Arc::ptr_eq(last, response));
@@ -92,19 +92,19 @@ impl Outbox {
     }
 
     /// Closes the stream once the queued responses have been sent.
-    pub(super) fn end(&self, status: Status) {
-        self.queue.lock().end.get_or_insert(status);
+    pub(super) fn close(&self, status: Status) {
+        self.queue.lock().final_status.get_or_insert(status);
         self.filled.notify_one();
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.queue.lock().bytes < BYTES_AHEAD
+    pub(super) fn has_capacity(&self) -> bool {
+        self.queue.lock().bytes < READ_AHEAD_BYTES
     }
 
-    pub(super) async fn room(&self) {
+    pub(super) async fn wait_for_capacity(&self) {
         loop {
             let drained = self.drained.notified();
-            if self.has_room() {
+            if self.has_capacity() {
                 return;
             }
             drained.await;
@@ -124,26 +124,26 @@ impl Outbox {
     fn take(&self) -> Option<Result<Bytes, Status>> {
         let mut queue = self.queue.lock();
         if queue.responses.is_empty() {
-            return queue.end.clone().map(Err);
+            return queue.final_status.clone().map(Err);
         }
-        let mut taken = Vec::new();
+        let mut batch = Vec::new();
         let mut bytes = 0;
         while bytes < WRITE_BYTES
             && let Some(next) = queue.responses.pop_front()
         {
             bytes += next.1.0.len();
             queue.bytes -= next.2;
-            taken.push(next);
+            batch.push(next);
         }
         drop(queue);
         self.drained.notify_waiters();
-        let mut frames = BytesMut::with_capacity(bytes + 16 * taken.len());
-        for (watch_id, response, _) in taken {
+        let mut frames = BytesMut::with_capacity(bytes + 16 * batch.len());
+        for (watch_id, response, _) in batch {
             // Protobuf fields may appear in any order, so the watch ID can be appended.
-            let length = int64::encoded_len(WATCH_ID, &watch_id) + response.0.len();
-            let encode = |to: &mut BytesMut| {
-                to.put_slice(&response.0);
-                int64::encode(WATCH_ID, &watch_id, to);
+            let length = int64::encoded_len(WATCH_ID_FIELD, &watch_id) + response.0.len();
+            let encode = |buf: &mut BytesMut| {
+                buf.put_slice(&response.0);
+                int64::encode(WATCH_ID_FIELD, &watch_id, buf);
             };
             frames::append(length, encode, &mut frames);
         }

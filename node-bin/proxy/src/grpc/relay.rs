@@ -24,10 +24,10 @@ use kvstore::{
     },
     pb::method_table::{Properties, Reserve},
 };
-use node_admission::in_flight::{Account, InFlightOptions, Kind, SMALL_BYTES, Share};
+use node_admission::in_flight::{Account, InFlightOptions, Kind, Permit, SMALL_BYTES};
 use node_api::grpc::{
-    caller::Caller,
     check,
+    client_context::ClientContext,
     error::ServerError,
     frames::{self, FrameReader},
     response,
@@ -43,30 +43,30 @@ pub(super) static WINDOW_BYTES: LazyLock<usize> =
     LazyLock::new(|| (InFlightOptions::default().bytes / 512).max(512 << 10));
 /// How long the proxy keeps trying to reach a member for a request that has a deadline. The proxy retries because the
 /// client would not retry a failed write.
-const LONG_RETRY_TIME: Duration = Duration::from_secs(60);
+const LONG_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The TTL assumed for lease renewals, since the proxy does not know the real one. With this value, the proxy switches
 /// to another member after 2 s without a response.
 const ASSUMED_TTL: i64 = 8;
 /// Maximum number of in-flight lease renewals per client stream. The first limit applies when each renewal is a
 /// separate RPC, and the second when renewals are pipelined on one upstream stream.
-const RENEWALS_AT_ONCE: usize = 64;
-const RENEWALS_PIPELINED: usize = 1024;
+const MAX_CONCURRENT_RENEWALS: usize = 64;
+const MAX_PIPELINED_RENEWALS: usize = 1024;
 
 /// The responses of an RPC as length-prefixed gRPC messages. An error terminates the stream.
 pub(super) type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// An incoming RPC, with the headers to forward to the member.
-pub(super) struct Incoming {
+pub(super) struct IncomingRpc {
     pub(super) path: String,
     pub(super) metadata: HeaderMap,
     /// The request metadata, parsed as a member would parse it.
-    pub(super) caller: Caller,
+    pub(super) caller: ClientContext,
     pub(super) requests: FrameReader<Body>,
     account: Option<Account>,
 }
 
-impl Incoming {
-    pub(super) fn new(request: Request, bytes_max: usize) -> Result<Incoming, Status> {
+impl IncomingRpc {
+    pub(super) fn new(request: Request, bytes_max: usize) -> Result<IncomingRpc, Status> {
         let (mut head, body) = request.into_parts();
         let requests = FrameReader::of_request(&head, body, bytes_max);
         // The proxy reframes the messages and cannot decode compressed responses.
@@ -75,8 +75,8 @@ impl Incoming {
         }
         // The listener adds this extension to every request.
         let client = head.extensions.remove().ok_or(ServerError::Canceled)?;
-        Ok(Incoming {
-            caller: Caller::new(client, head.headers.clone())?,
+        Ok(IncomingRpc {
+            caller: ClientContext::new(client, head.headers.clone())?,
             path: head.uri.path().into(),
             account: head.extensions.remove(),
             metadata: head.headers,
@@ -89,36 +89,36 @@ impl Incoming {
 pub(super) async fn relay(
     cluster: &Client,
     namespace: &Namespace,
-    call: Incoming,
+    rpc: IncomingRpc,
 ) -> Result<Messages, Status> {
-    let waits = call.caller.deadline().is_some() && !call.caller.requires_leader();
-    let mut cluster = cluster.with_metadata(call.metadata);
-    if waits {
-        cluster = cluster.with_patience(LONG_RETRY_TIME);
+    let should_wait = rpc.caller.deadline().is_some() && !rpc.caller.requires_leader();
+    let mut cluster = cluster.with_metadata(rpc.metadata);
+    if should_wait {
+        cluster = cluster.with_retry_timeout(LONG_RETRY_TIMEOUT);
     }
-    let path = call.path;
-    let mut requests = call.requests;
+    let path = rpc.path;
+    let mut requests = rpc.requests;
     if path == LeaseKeepAliveRequest::PATH {
-        return Ok(renewals(cluster, requests));
+        return Ok(relay_keep_alives(cluster, requests));
     }
     let request = requests.next().await?.unwrap_or_default();
     // Namespacing decodes the request, which could use far more memory than its encoded size.
     if path == TxnRequest::PATH && !namespace.0.is_empty() {
         check::encoded_txn(&request, 0).map_err(ServerError::from)?;
     }
-    let request = namespace.request(&path, request).map_err(status)?;
-    let permit = match call.account.zip(expected_bytes(&path, &request)) {
-        Some((account, bytes)) => Some(account.take(Kind::Whole, bytes).await),
+    let request = namespace.request(&path, request).map_err(to_status)?;
+    let permit = match rpc.account.zip(expected_bytes(&path, &request)) {
+        Some((account, bytes)) => Some(account.acquire(Kind::Whole, bytes).await),
         None => None,
     };
     let permit = permit.transpose().map_err(ServerError::from)?;
-    let responses = cluster.stream(&path, request).await.map_err(status)?;
-    Ok(passed(responses, permit, namespace.clone(), path).boxed())
+    let responses = cluster.stream(&path, request).await.map_err(to_status)?;
+    Ok(relay_responses(responses, permit, namespace.clone(), path).boxed())
 }
 
 /// Runs `work` until the deadline, if any. The proxy must enforce the deadline itself, because a member measures the
 /// timeout from when the request arrives and does not know how long it waited here.
-pub(super) async fn before<T>(
+pub(super) async fn run_until_deadline<T>(
     deadline: Option<Instant>,
     mut work: impl Future<Output = T> + Unpin,
 ) -> Result<T, Status> {
@@ -127,42 +127,42 @@ pub(super) async fn before<T>(
     };
     // Check the deadline before each poll. `timeout_at` polls the future first, so it could send a write after the
     // deadline if this process was suspended.
-    let in_time = poll_fn(|cx| match Instant::now() < deadline {
+    let guarded_work = poll_fn(|cx| match Instant::now() < deadline {
         true => work.poll_unpin(cx),
         false => Poll::Pending,
     });
-    let done = timeout_at(deadline, in_time).await;
-    done.map_err(|_| ServerError::DeadlineExceeded.into())
+    let result = timeout_at(deadline, guarded_work).await;
+    result.map_err(|_| ServerError::DeadlineExceeded.into())
 }
 
 /// Returns the memory to reserve for an RPC before its response size is known. Single-key requests get a small
 /// reservation, so they are not queued behind range scans.
 fn expected_bytes(path: &str, request: &Bytes) -> Option<usize> {
-    let is_long = |op: &RequestOp| match &op.request {
+    let is_large_op = |op: &RequestOp| match &op.request {
         Some(Op::RequestRange(range)) => !range.range_end.is_empty(),
         Some(Op::RequestPut(_)) | None => false,
         Some(Op::RequestDeleteRange(delete)) => delete.prev_kv && !delete.range_end.is_empty(),
         Some(Op::RequestTxn(_)) => true,
     };
-    let is_long = match Properties::of(path)?.reserve {
+    let is_large = match Properties::of(path)?.reserve {
         Reserve::OfRange => {
             RangeRequest::decode(request.clone()).is_ok_and(|range| !range.range_end.is_empty())
         }
         Reserve::OfTxn => {
             check::encoded_txn(request, 0).is_ok()
                 && TxnRequest::decode(request.clone())
-                    .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).any(is_long))
+                    .is_ok_and(|txn| txn.success.iter().chain(&txn.failure).any(is_large_op))
         }
         Reserve::Long => true,
         Reserve::None => return None,
     };
-    Some(if is_long { *WINDOW_BYTES } else { SMALL_BYTES })
+    Some(if is_large { *WINDOW_BYTES } else { SMALL_BYTES })
 }
 
 /// Streams the responses of an RPC as length-prefixed gRPC messages.
-fn passed(
+fn relay_responses(
     responses: Responses,
-    permit: Option<Share>,
+    permit: Option<Permit>,
     namespace: Namespace,
     path: String,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
@@ -171,11 +171,11 @@ fn passed(
     stream::try_unfold(state, async |mut state| {
         let (responses, namespace, path, permit, is_estimate) = &mut state;
         let next = match namespace.changes_responses(path) {
-            false => responses.next_bytes().await.map_err(status)?,
-            true => match responses.next_encoded().await.map_err(status)? {
-                Some(response) => {
-                    Some(framed(&namespace.response(path, response).map_err(status)?))
-                }
+            false => responses.next_bytes().await.map_err(to_status)?,
+            true => match responses.next_encoded().await.map_err(to_status)? {
+                Some(response) => Some(encode_frame(
+                    &namespace.response(path, response).map_err(to_status)?,
+                )),
                 None => None,
             },
         };
@@ -190,7 +190,7 @@ fn passed(
 
 /// Handles a lease keep-alive stream. With multiple endpoints, each renewal is a separate RPC, so that no open stream
 /// delays a member's shutdown.
-fn renewals(cluster: Client, requests: FrameReader<Body>) -> Messages {
+fn relay_keep_alives(cluster: Client, requests: FrameReader<Body>) -> Messages {
     let ids = stream::try_unfold(requests, async |mut requests| {
         let request = requests.next().await?.map(frames::decode).transpose()?;
         Ok(request.map(|LeaseKeepAliveRequest { id }| (id, requests)))
@@ -198,34 +198,39 @@ fn renewals(cluster: Client, requests: FrameReader<Body>) -> Messages {
     if cluster.has_other_members() {
         let renew = move |id| {
             let cluster = cluster.clone();
-            async move { cluster.renew(id, ASSUMED_TTL).await.map_err(status) }
+            async move { cluster.renew(id, ASSUMED_TTL).await.map_err(to_status) }
         };
-        let renewed = ids.map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
-        return renewed.map_ok(|renewed| frames::encode(&renewed)).boxed();
+        let responses = ids.map_ok(renew).try_buffered(MAX_CONCURRENT_RENEWALS);
+        return responses
+            .map_ok(|response| frames::encode(&response))
+            .boxed();
     }
-    let batches = ids.try_ready_chunks(RENEWALS_PIPELINED).boxed();
+    let batches = ids.try_ready_chunks(MAX_PIPELINED_RENEWALS).boxed();
     let state = (cluster, batches, KeepAliveStream::default());
     Box::pin(stream::try_unfold(state, async |mut state| {
         let (cluster, batches, upstream) = &mut state;
         if upstream.is_idle() {
-            match batches.try_next().await.map_err(|failed| failed.1)? {
-                Some(ids) => upstream.begin(ids),
+            match batches.try_next().await.map_err(|error| error.1)? {
+                Some(ids) => upstream.start(ids),
                 None => return Ok(None),
             }
         }
-        let renewed = upstream.next(cluster, ASSUMED_TTL).await.map_err(status)?;
-        Ok(Some((frames::encode(&renewed), state)))
+        let response = upstream
+            .next(cluster, ASSUMED_TTL)
+            .await
+            .map_err(to_status)?;
+        Ok(Some((frames::encode(&response), state)))
     }))
 }
 
-fn framed(message: &[u8]) -> Bytes {
+fn encode_frame(message: &[u8]) -> Bytes {
     let mut frame = BytesMut::new();
-    frames::append(message.len(), |to| to.put_slice(message), &mut frame);
+    frames::append(message.len(), |buf| buf.put_slice(message), &mut frame);
     frame.freeze()
 }
 
 /// Passes a member's status through unchanged. Errors in reaching the member become `Unavailable`.
-pub(super) fn status(error: Error) -> Status {
+pub(super) fn to_status(error: Error) -> Status {
     match error.cause() {
         Error::Status { code, message } => Status::new(*code, message),
         cause => Status::unavailable(cause.to_string()),
@@ -236,7 +241,7 @@ pub(super) fn status(error: Error) -> Status {
 pub(super) fn respond(messages: Messages, deadline: Option<Instant>) -> Response {
     let frames = stream::unfold(Some(messages), move |messages| async move {
         let mut messages = messages?;
-        let status = match before(deadline, messages.next()).await {
+        let status = match run_until_deadline(deadline, messages.next()).await {
             Ok(Some(Ok(bytes))) => return Some((Frame::data(bytes), Some(messages))),
             Ok(Some(Err(status))) | Err(status) => status,
             Ok(None) => Status::ok(""),
@@ -262,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_for_single_keys_are_small() {
+    fn single_key_requests_get_a_small_reservation() {
         for (end, expected) in [("", SMALL_BYTES), ("z", *WINDOW_BYTES)] {
             let range = RangeRequest {
                 key: "a".into(),

@@ -14,7 +14,7 @@ use kvstore::pb::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 use node_api::grpc::{
-    caller::Caller,
+    client_context::ClientContext,
     frames::{self, FrameReader},
 };
 use node_client::{
@@ -25,14 +25,14 @@ use tonic::Status;
 
 use super::{
     hub::{ALL_WATCHERS, GroupKey, Hub, Source, Subscription},
-    outbox::{Encoded, Outbox},
-    relay::{Incoming, Messages, status},
+    outbox::{EncodedResponse, Outbox},
+    relay::{IncomingRpc, Messages, to_status},
 };
 
 struct WatchStream {
     /// A client for the cluster that uses the credentials of the client that opened this stream.
     cluster: Client,
-    caller: Caller,
+    caller: ClientContext,
     hub: Arc<Hub>,
     namespace: Namespace,
     outbox: Arc<Outbox>,
@@ -47,14 +47,14 @@ pub(super) fn serve(
     cluster: &Client,
     hub: &Arc<Hub>,
     namespace: &Namespace,
-    mut call: Incoming,
+    mut rpc: IncomingRpc,
 ) -> Messages {
     // Drop the timeout, because other clients may later share this client's upstream watch.
-    call.metadata.remove("grpc-timeout");
+    rpc.metadata.remove("grpc-timeout");
     let outbox = Arc::new(Outbox::default());
     let stream = WatchStream {
-        cluster: cluster.with_metadata(call.metadata),
-        caller: call.caller,
+        cluster: cluster.with_metadata(rpc.metadata),
+        caller: rpc.caller,
         hub: Arc::clone(hub),
         namespace: namespace.clone(),
         outbox: Arc::clone(&outbox),
@@ -62,7 +62,7 @@ pub(super) fn serve(
         next_id: 0,
         header: None,
     };
-    let requests = stream.run(call.requests).boxed();
+    let requests = stream.run(rpc.requests).boxed();
     stream::try_unfold((requests, outbox), async |(mut requests, outbox)| {
         let responses = tokio::select! {
             biased;
@@ -78,7 +78,7 @@ impl WatchStream {
     /// Handles the requests, then keeps the watchers alive until the outbox closes the stream.
     async fn run(mut self, requests: FrameReader<Body>) {
         if let Err(status) = self.read(requests).await {
-            self.outbox.end(status);
+            self.outbox.close(status);
         }
         pending().await
     }
@@ -91,34 +91,34 @@ impl WatchStream {
                 Some(RequestUnion::ProgressRequest(_)) => {
                     self.watchers
                         .values()
-                        .for_each(Subscription::report_progress);
+                        .for_each(Subscription::request_progress);
                 }
                 None => {}
             }
-            self.outbox.room().await;
+            self.outbox.wait_for_capacity().await;
         }
         Ok(())
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
-        let wanted = std::mem::take(&mut request.watch_id);
-        if wanted != 0 && self.watchers.contains_key(&wanted) {
-            let refusal = WatchResponse {
+        let requested_id = std::mem::take(&mut request.watch_id);
+        if requested_id != 0 && self.watchers.contains_key(&requested_id) {
+            let rejection = WatchResponse {
                 created: true,
                 cancel_reason: "mvcc: duplicate watch ID provided on the WatchStream".into(),
-                ..self.canceled()
+                ..self.canceled_response()
             };
-            self.send(ALL_WATCHERS, refusal);
+            self.send(ALL_WATCHERS, rejection);
             return Ok(());
         }
         request.translate(&self.namespace);
-        let subject = GroupKey::new(&request, &self.caller, &self.outbox);
-        let mut watch = Watch::without_leader(&self.cluster, request.clone()).resume_as_go();
+        let key = GroupKey::new(&request, &self.caller, &self.outbox);
+        let mut watch = Watch::without_leader(&self.cluster, request.clone()).resume_like_etcd();
         let created = loop {
             match watch.created().await {
                 Ok(created) => break created.clone(),
-                Err(error) if subject.outlasts(&error) => {}
-                Err(error) => return Err(status(error)),
+                Err(error) if key.survives(&error) => {}
+                Err(error) => return Err(to_status(error)),
             }
         };
         self.header = created.header;
@@ -126,12 +126,16 @@ impl WatchStream {
             self.send(created.watch_id, created);
             return Ok(());
         }
-        let id = if wanted == 0 { self.free_id() } else { wanted };
+        let id = if requested_id == 0 {
+            self.allocate_id()
+        } else {
+            requested_id
+        };
         self.outbox.watchers.fetch_add(1, SeqCst);
         self.send(id, created);
         let revision = self.header.unwrap_or_default().revision;
         let source = Source {
-            subject,
+            key,
             cluster: self.cluster.clone(),
             request,
         };
@@ -141,7 +145,7 @@ impl WatchStream {
         Ok(())
     }
 
-    fn free_id(&mut self) -> i64 {
+    fn allocate_id(&mut self) -> i64 {
         while self.watchers.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -152,11 +156,11 @@ impl WatchStream {
     fn cancel(&mut self, id: i64) {
         if self.watchers.remove(&id).is_some() {
             self.outbox.watchers.fetch_sub(1, SeqCst);
-            self.send(id, self.canceled());
+            self.send(id, self.canceled_response());
         }
     }
 
-    fn canceled(&self) -> WatchResponse {
+    fn canceled_response(&self) -> WatchResponse {
         WatchResponse {
             header: self.header,
             canceled: true,
@@ -165,6 +169,6 @@ impl WatchStream {
     }
 
     fn send(&self, id: i64, response: WatchResponse) {
-        self.outbox.push(id, &[Encoded::new(response)]);
+        self.outbox.push(id, &[EncodedResponse::new(response)]);
     }
 }

@@ -7,13 +7,13 @@ use crate::secrets;
 /// Logs the messages that were collected while the configuration was read. Call it after the log is set up.
 pub fn announce(notes: &[Note], args: &[String]) {
     notes.iter().for_each(note);
-    let args = secrets::arguments(args);
+    let args = secrets::redact_args(args);
     tracing::info!(?args, "Running: ");
 }
 
 /// Logs warnings about likely mistakes in the configuration file.
 #[doc(hidden)]
-pub fn warn_of_file(config: &Config) {
+pub fn warn_about_config_file(config: &Config) {
     for problem in &config.file_warnings {
         tracing::warn!(problem, "possible mistake in the configuration file");
     }
@@ -52,12 +52,12 @@ pub fn note(note: &Note) {
     match note {
         Note::VariableUsed { name, value } => tracing::info!(
             variable_name = name,
-            variable_value = secrets::value(name, value),
+            variable_value = secrets::redact_value(name, value),
             "recognized and used environment variable"
         ),
         Note::VariableUnknown(variable) => {
             tracing::warn!(
-                environment_variable = secrets::variable(variable),
+                environment_variable = secrets::redact_variable(variable),
                 "unrecognized environment variable"
             );
         }
@@ -101,8 +101,8 @@ pub fn note(note: &Note) {
             }
         }
         Note::Leaving(message) => tracing::warn!("{message}"),
-        Note::BcryptCost(given) => tracing::warn!(
-            given_cost = given,
+        Note::BcryptCost(cost) => tracing::warn!(
+            given_cost = cost,
             "use default bcrypt cost instead of the invalid given cost"
         ),
         Note::Raised(name) => tracing::info!("{name} increased to minimum value: 5s"),

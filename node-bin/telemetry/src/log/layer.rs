@@ -14,16 +14,16 @@ use super::{line::LogLine, writer::Writer};
 
 /// Name prefixes of this workspace's crates. Other crates are logged only at warn level and above, because at debug
 /// level they would log every frame.
-const OWN: [&str; 4] = ["node", "kvstore", "raft", "transport"];
+const WORKSPACE_CRATE_PREFIXES: [&str; 4] = ["node", "kvstore", "raft", "transport"];
 
-/// The thread that has called [`begin_exit`].
-static EXITING: RwLock<Option<ThreadId>> = RwLock::new(None);
+/// The thread that has called [`mark_exiting`].
+static EXITING_THREAD: RwLock<Option<ThreadId>> = RwLock::new(None);
 
 /// Discards all further lines except this thread's fatal ones. The reason for an exit is then the last line of the log,
 /// even though other threads are still running.
 #[doc(hidden)]
-pub fn begin_exit() {
-    *EXITING.write() = Some(thread::current().id());
+pub fn mark_exiting() {
+    *EXITING_THREAD.write() = Some(thread::current().id());
 }
 
 pub(super) struct ZapLayer {
@@ -50,19 +50,20 @@ impl ZapLayer {
         }
     }
 
-    fn is_written(&self, metadata: &Metadata<'_>) -> bool {
-        let family = metadata.target().split([':', '_']).next();
-        let own = OWN.contains(&family.unwrap_or_default());
+    fn should_log(&self, metadata: &Metadata<'_>) -> bool {
+        let crate_prefix = metadata.target().split([':', '_']).next();
+        let is_workspace_crate =
+            WORKSPACE_CRATE_PREFIXES.contains(&crate_prefix.unwrap_or_default());
         // Test for "not a span" instead of "an event", because the `enabled!` macro passes metadata that is neither.
         !metadata.is_span()
             && *metadata.level() <= self.filter()
-            && (own || *metadata.level() <= Level::WARN)
+            && (is_workspace_crate || *metadata.level() <= Level::WARN)
     }
 }
 
 impl<S: Subscriber> Layer<S> for ZapLayer {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        self.is_written(metadata)
+        self.should_log(metadata)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -72,7 +73,7 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = LogLine::new(event, Timestamp::now());
         // Hold the lock until the line is queued, so that it cannot end up after the final one.
-        let exiting = EXITING.read_recursive();
+        let exiting = EXITING_THREAD.read_recursive();
         if exiting.is_some_and(|id| !line.is_fatal() || id != thread::current().id()) {
             return;
         }
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
     use crate::log::output::Output;
 
-    fn logged(level: LogLevel, format: LogFormat, events: fn()) -> String {
+    fn capture_log(level: LogLevel, format: LogFormat, events: fn()) -> String {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let config = LogConfig {
@@ -109,15 +110,15 @@ mod tests {
         fs::read_to_string(path).unwrap()
     }
 
-    fn one(events: fn()) -> Value {
-        let text = logged(LogLevel::Info, LogFormat::Json, events);
+    fn capture_json_line(events: fn()) -> Value {
+        let text = capture_log(LogLevel::Info, LogFormat::Json, events);
         assert_eq!(text.lines().count(), 1, "{text}");
         serde_json::from_str(&text).unwrap()
     }
 
     #[test]
-    fn a_line_has_the_keys_of_zap() {
-        let mut line = one(|| {
+    fn a_line_has_the_same_keys_as_zap() {
+        let mut line = capture_json_line(|| {
             let urls = ["http://a:1".to_string(), "http://b:2".to_string()];
             tracing::info!(local_member_id = "a1", count = 3_u64, on = true, "remote-peer-id" = %"b2", ?urls, "started \"it\"\n");
         });
@@ -140,8 +141,8 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_of_a_start_are_fields_of_their_own() {
-        let line = one(|| {
+    fn startup_settings_are_logged_as_separate_fields() {
+        let line = capture_json_line(|| {
             let settings = r#"{"listen-client-urls":["http://a:1"],"pre-vote":true}"#;
             tracing::info!(settings, "starting an etcd server");
         });
@@ -153,20 +154,20 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_keys_is_zap_s() {
-        let text = logged(LogLevel::Info, LogFormat::Json, || {
+    fn key_order_matches_zap() {
+        let text = capture_log(LogLevel::Info, LogFormat::Json, || {
             tracing::warn!(target: "raft", b = 1, a = 2, "x");
         });
         assert!(text.starts_with("{\"level\":\"warn\",\"ts\":\""), "{text}");
-        let at = text.find(",\"logger\":\"raft\",\"caller\":\"").unwrap();
+        let offset = text.find(",\"logger\":\"raft\",\"caller\":\"").unwrap();
         assert!(
-            text[at..].ends_with(",\"msg\":\"x\",\"b\":1,\"a\":2}\n"),
+            text[offset..].ends_with(",\"msg\":\"x\",\"b\":1,\"a\":2}\n"),
             "{text}"
         );
     }
 
     #[test]
-    fn levels_filter_and_libraries_log_warnings_only() {
+    fn lines_are_filtered_by_level_and_libraries_log_only_warnings() {
         fn events() {
             if tracing::enabled!(Level::WARN) {
                 tracing::warn!("asked first");
@@ -177,7 +178,7 @@ mod tests {
             tracing::warn!(target: "hyper", "their warning");
             tracing::error!(fatal = true, "the end");
         }
-        let count = |level| logged(level, LogFormat::Json, events).lines().count();
+        let count = |level| capture_log(level, LogFormat::Json, events).lines().count();
         let levels = [
             LogLevel::Debug,
             LogLevel::Info,
@@ -186,12 +187,14 @@ mod tests {
             LogLevel::Fatal,
         ];
         assert_eq!(levels.map(count), [4, 3, 3, 1, 1]);
-        assert!(logged(LogLevel::Fatal, LogFormat::Json, events).contains("\"level\":\"fatal\""));
+        assert!(
+            capture_log(LogLevel::Fatal, LogFormat::Json, events).contains("\"level\":\"fatal\"")
+        );
     }
 
     #[test]
-    fn the_console_form_is_tab_separated() {
-        let text = logged(LogLevel::Info, LogFormat::Console, || {
+    fn the_console_format_is_tab_separated() {
+        let text = capture_log(LogLevel::Info, LogFormat::Console, || {
             tracing::info!(name = "n", size = 2_u64, "two\nlines");
             tracing::info!(target: "raft", "plain");
         });

@@ -13,25 +13,25 @@ use tracing::{
 };
 
 /// The `tracing` target of Raft events. Their log lines include a logger name, as the lines from go.etcd.io/raft do.
-const RAFT: &str = "raft";
+const RAFT_TARGET: &str = "raft";
 
 /// The name of a field that holds a JSON object, whose keys become fields of the log line. This is needed because
 /// `tracing` field names are fixed at compile time, whereas the names of settings are read from a table at run time.
-const SETTINGS: &str = "settings";
+const SETTINGS_FIELD: &str = "settings";
 
 /// The contents of a line.
 pub(super) struct LogLine<'a> {
     level: &'static str,
-    at: Timestamp,
+    timestamp: Timestamp,
     target: &'a str,
     /// File and line of the event.
-    place: (&'a str, u32),
+    location: (&'a str, u32),
     message: String,
     fields: Vec<(String, Value)>,
 }
 
 impl<'a> LogLine<'a> {
-    pub(super) fn new(event: &Event<'a>, at: Timestamp) -> LogLine<'a> {
+    pub(super) fn new(event: &Event<'a>, timestamp: Timestamp) -> LogLine<'a> {
         let mut fields = LogFields {
             message: String::new(),
             fatal: false,
@@ -48,9 +48,9 @@ impl<'a> LogLine<'a> {
         };
         LogLine {
             level,
-            at,
+            timestamp,
             target: metadata.target(),
-            place: (
+            location: (
                 metadata.file().unwrap_or("unknown"),
                 metadata.line().unwrap_or(0),
             ),
@@ -63,9 +63,9 @@ impl<'a> LogLine<'a> {
     pub(super) fn dropped(lines: u64) -> LogLine<'static> {
         LogLine {
             level: "warn",
-            at: Timestamp::now(),
+            timestamp: Timestamp::now(),
             target: module_path!(),
-            place: (file!(), line!()),
+            location: (file!(), line!()),
             message: "dropped log lines, because the output was too slow or failed".into(),
             fields: vec![("dropped-lines".into(), lines.into())],
         }
@@ -85,7 +85,7 @@ impl<'a> LogLine<'a> {
 
     fn json(&self) -> String {
         let mut text = format!("{{\"level\":\"{}\",\"ts\":\"{}\"", self.level, self.time());
-        if self.target == RAFT {
+        if self.target == RAFT_TARGET {
             text += ",\"logger\":\"raft\"";
         }
         // Writing to a string cannot fail.
@@ -104,13 +104,13 @@ impl<'a> LogLine<'a> {
 
     fn console(&self) -> String {
         let mut text = format!("{}\t{}\t", self.time(), self.level);
-        if self.target == RAFT {
+        if self.target == RAFT_TARGET {
             text += "raft\t";
         }
-        text += &format!("{}\t{}", self.caller(), one_line(&self.message));
-        for (at, (name, value)) in self.fields.iter().enumerate() {
-            let before = if at == 0 { "\t{" } else { ", " };
-            text += &format!("{before}{}: {value}", quoted(name));
+        text += &format!("{}\t{}", self.caller(), escape_line_breaks(&self.message));
+        for (index, (name, value)) in self.fields.iter().enumerate() {
+            let separator = if index == 0 { "\t{" } else { ", " };
+            text += &format!("{separator}{}: {value}", quoted(name));
         }
         if !self.fields.is_empty() {
             text.push('}');
@@ -120,13 +120,13 @@ impl<'a> LogLine<'a> {
     }
 
     fn time(&self) -> impl fmt::Display {
-        self.at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
+        self.timestamp.strftime("%Y-%m-%dT%H:%M:%S.%6fZ")
     }
 
     /// Returns the event's directory and file, shortened as zap does. For a file directly in `src`, the crate directory
     /// is used.
     fn caller(&self) -> String {
-        let (file, line) = self.place;
+        let (file, line) = self.location;
         let mut parts: Vec<&str> = file.rsplit(['/', '\\']).take(3).collect();
         if parts.get(1) == Some(&"src") {
             parts.remove(1);
@@ -160,8 +160,8 @@ impl Visit for LogFields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
         // The `Debug` form of a string list is valid JSON, so log it as a list, as zap does.
-        let list = text.starts_with('[') && field.name() != "message";
-        let list = if list {
+        let is_list = text.starts_with('[') && field.name() != "message";
+        let list = if is_list {
             serde_json::from_str(&text).ok()
         } else {
             None
@@ -170,7 +170,7 @@ impl Visit for LogFields {
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        if field.name() == SETTINGS
+        if field.name() == SETTINGS_FIELD
             && let Ok(Value::Object(settings)) = serde_json::from_str(value)
         {
             self.fields.extend(settings);
@@ -205,7 +205,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Escapes line breaks, so that untrusted input cannot forge a second log line.
-fn one_line(text: &str) -> String {
+fn escape_line_breaks(text: &str) -> String {
     if text.contains(['\n', '\r']) {
         text.replace('\n', "\\n").replace('\r', "\\r")
     } else {

@@ -14,14 +14,14 @@ use node_config::{LogConfig, LogOutput, LogRotation};
 use super::InitError;
 
 /// Retry delay when a non-blocking pipe is full.
-const FULL_PAUSE: Duration = Duration::from_millis(10);
+const FULL_PIPE_DELAY: Duration = Duration::from_millis(10);
 
 /// One output of a log.
 pub(super) enum Output {
     Stderr,
     Stdout,
     File(File),
-    Rotated(Rotated),
+    Rotated(RotatingFile),
 }
 
 impl Output {
@@ -31,11 +31,11 @@ impl Output {
             (LogOutput::Stderr, _) => Ok(Output::Stderr),
             (LogOutput::Stdout, _) => Ok(Output::Stdout),
             (LogOutput::File(path), rotation) => {
-                let opened = match rotation {
-                    Some(rotation) => Rotated::open(path, rotation).map(Output::Rotated),
-                    None => append(path).map(Output::File),
+                let result = match rotation {
+                    Some(rotation) => RotatingFile::open(path, rotation).map(Output::Rotated),
+                    None => open_for_append(path).map(Output::File),
                 };
-                opened.map_err(|source| InitError::Open {
+                result.map_err(|source| InitError::Open {
                     path: path.clone(),
                     source,
                 })
@@ -47,8 +47,8 @@ impl Output {
     /// Writes a line. Blocks while the output is full.
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         match self {
-            Output::Stderr => write_whole(io::stderr().lock(), line),
-            Output::Stdout => write_whole(io::stdout().lock(), line),
+            Output::Stderr => write_all_blocking(io::stderr().lock(), line),
+            Output::Stdout => write_all_blocking(io::stdout().lock(), line),
             Output::File(file) => file.write_all(line),
             Output::Rotated(file) => file.write(line),
         }
@@ -56,12 +56,14 @@ impl Output {
 }
 
 /// Like `write_all`, but also handles a stream that the parent process has made non-blocking.
-fn write_whole(mut stream: impl Write, mut line: &[u8]) -> io::Result<()> {
+fn write_all_blocking(mut stream: impl Write, mut line: &[u8]) -> io::Result<()> {
     while !line.is_empty() {
         match stream.write(line) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(written) => line = &line[written..],
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(FULL_PAUSE),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                thread::sleep(FULL_PIPE_DELAY)
+            }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -69,27 +71,27 @@ fn write_whole(mut stream: impl Write, mut line: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-fn append(path: &Path) -> io::Result<File> {
+fn open_for_append(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
 /// A log file that is rotated when full. Rotated files have a timestamp inserted before the extension.
-pub(super) struct Rotated {
+pub(super) struct RotatingFile {
     path: PathBuf,
     rotation: LogRotation,
     file: File,
     size: u64,
 }
 
-impl Rotated {
-    fn open(path: &Path, rotation: LogRotation) -> io::Result<Rotated> {
+impl RotatingFile {
+    fn open(path: &Path, rotation: LogRotation) -> io::Result<RotatingFile> {
         // etcd creates the parent directory only when rotation is enabled.
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)?;
         }
-        let file = append(path)?;
+        let file = open_for_append(path)?;
         let size = file.metadata()?.len();
-        Ok(Rotated {
+        Ok(RotatingFile {
             path: path.into(),
             rotation,
             file,
@@ -119,7 +121,7 @@ impl Rotated {
             self.path
                 .with_file_name(format!("{stem}-{time}{extension}")),
         )?;
-        self.file = append(&self.path)?;
+        self.file = open_for_append(&self.path)?;
         self.size = 0;
         self.remove_old()
     }
@@ -144,7 +146,7 @@ impl Rotated {
             return Ok(());
         }
         let (stem, extension) = self.name_parts();
-        let is_old = |path: &PathBuf| {
+        let is_rotated = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let time = name
                 .strip_prefix(&format!("{stem}-"))
@@ -156,21 +158,24 @@ impl Rotated {
         let directory = self.path.parent();
         let directory = directory.filter(|path| !path.as_os_str().is_empty());
         let entries = fs::read_dir(directory.unwrap_or(Path::new(".")))?.flatten();
-        let mut old: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_old).collect();
+        let mut rotated: Vec<PathBuf> = entries
+            .map(|entry| entry.path())
+            .filter(is_rotated)
+            .collect();
         // The names contain the time of the rotation, so this puts the newest first.
-        old.sort_by(|a, b| b.cmp(a));
-        let kept = match files_max {
+        rotated.sort_by(|a, b| b.cmp(a));
+        let max_retained = match files_max {
             0 => usize::MAX,
             files => usize::try_from(files).unwrap_or(usize::MAX),
         };
         let age_max = Duration::from_secs(days_max.saturating_mul(24 * 3600));
         let is_too_old = |path: &PathBuf| {
-            let changed = fs::metadata(path).and_then(|file| file.modified());
-            let age = changed.ok().and_then(|changed| changed.elapsed().ok());
+            let modified = fs::metadata(path).and_then(|file| file.modified());
+            let age = modified.ok().and_then(|modified| modified.elapsed().ok());
             days_max > 0 && age.is_some_and(|age| age > age_max)
         };
-        for (newer, path) in old.iter().enumerate() {
-            if newer >= kept || is_too_old(path) {
+        for (index, path) in rotated.iter().enumerate() {
+            if index >= max_retained || is_too_old(path) {
                 fs::remove_file(path)?;
             }
         }
@@ -192,7 +197,7 @@ mod tests {
             days_max: 0,
             files_max: 2,
         };
-        let mut file = Rotated::open(&path, rotation).unwrap();
+        let mut file = RotatingFile::open(&path, rotation).unwrap();
         for line in [
             "1234567\n",
             "2234567\n",
@@ -215,17 +220,17 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_does_not_block_gets_whole_lines() {
+    fn a_non_blocking_stream_receives_complete_lines() {
         let (writer, reader) = std::os::unix::net::UnixStream::pair().unwrap();
         writer.set_nonblocking(true).unwrap();
         let line = "x".repeat(1 << 20);
-        let read = thread::spawn(|| io::read_to_string(reader).unwrap());
-        write_whole(writer, line.as_bytes()).unwrap();
-        assert!(read.join().unwrap() == line);
+        let reader_thread = thread::spawn(|| io::read_to_string(reader).unwrap());
+        write_all_blocking(writer, line.as_bytes()).unwrap();
+        assert!(reader_thread.join().unwrap() == line);
     }
 
     #[test]
-    fn a_file_that_cannot_be_opened_is_named() {
+    fn an_open_error_includes_the_file_path() {
         let outputs = vec![LogOutput::File("/nonexistent/etcd.log".into())];
         let error = Output::open_all(&LogConfig {
             outputs,

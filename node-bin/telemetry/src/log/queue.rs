@@ -14,7 +14,7 @@ use super::line::LogLine;
 
 /// Queue capacity in bytes, which is about 30 000 lines. The writer thread may hold the same amount again in its
 /// current batch.
-pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;
+pub(super) const MAX_QUEUED_BYTES: usize = 8 << 20;
 
 /// The queue of lines for one log output. Its writer thread is never joined, because a write that hangs cannot be
 /// interrupted.
@@ -29,7 +29,7 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 struct State {
-    waiting: Batch,
+    pending: Batch,
     /// Size of the batch that the thread is writing.
     writing_bytes: usize,
     /// Total numbers of lines queued, processed by the thread, and dropped.
@@ -45,7 +45,7 @@ struct Batch {
     lines: Vec<Box<str>>,
     bytes: usize,
     /// Number of lines dropped because the batch was full.
-    refused: u64,
+    overflowed: u64,
 }
 
 impl Queue {
@@ -61,9 +61,9 @@ impl Queue {
             filled: Condvar::new(),
             written: Condvar::new(),
         });
-        let own = Arc::clone(&queue);
+        let thread_queue = Arc::clone(&queue);
         let builder = thread::Builder::new().name("log".into());
-        builder.spawn(move || own.run(format, write))?;
+        builder.spawn(move || thread_queue.run(format, write))?;
         Ok(queue)
     }
 
@@ -73,14 +73,14 @@ impl Queue {
         let reserve = if is_fatal { self.bytes_max / 8 } else { 0 };
         let line = Box::<str>::from(line);
         let mut state = self.state.lock();
-        if state.waiting.bytes >= self.bytes_max + reserve {
-            state.waiting.refused += 1;
+        if state.pending.bytes >= self.bytes_max + reserve {
+            state.pending.overflowed += 1;
             state.dropped += 1;
             return;
         }
         state.accepted += 1;
-        state.waiting.bytes += line.len();
-        state.waiting.lines.push(line);
+        state.pending.bytes += line.len();
+        state.pending.lines.push(line);
         drop(state);
         self.filled.notify_one();
     }
@@ -91,15 +91,15 @@ impl Queue {
         let mut state = self.state.lock();
         let accepted = state.accepted;
         while state.finished < accepted && !state.is_stuck {
-            let waited = self.written.wait_until(&mut state, deadline);
-            state.is_stuck |= waited.timed_out() && state.finished < accepted;
+            let wait_result = self.written.wait_until(&mut state, deadline);
+            state.is_stuck |= wait_result.timed_out() && state.finished < accepted;
         }
     }
 
     /// Size of the lines in memory.
     pub(super) fn bytes(&self) -> usize {
         let state = self.state.lock();
-        state.waiting.bytes + state.writing_bytes
+        state.pending.bytes + state.writing_bytes
     }
 
     /// Returns the number of lines dropped because the queue was full or the write failed.
@@ -109,30 +109,32 @@ impl Queue {
 
     fn run(&self, format: LogFormat, mut write: impl FnMut(&[u8]) -> io::Result<()>) {
         // Dropped lines that have not been reported in a warning yet.
-        let mut untold = 0;
+        let mut unreported = 0;
         // A failed write may have left a partial line.
         let mut is_torn = false;
         let mut write = |line: &[u8]| {
-            let written = match is_torn {
+            let result = match is_torn {
                 true => write(&[b"\n", line].concat()),
                 false => write(line),
             };
-            is_torn = written.is_err();
-            written
+            is_torn = result.is_err();
+            result
         };
         loop {
-            let Batch { lines, refused, .. } = self.take();
+            let Batch {
+                lines, overflowed, ..
+            } = self.take();
             let count = lines.len() as u64;
             let mut failed = 0;
             for line in lines {
-                tell(&mut untold, format, &mut write);
+                report_dropped(&mut unreported, format, &mut write);
                 if write(line.as_bytes()).is_err() {
                     failed += 1;
-                    untold += 1;
+                    unreported += 1;
                 }
             }
-            untold += refused;
-            tell(&mut untold, format, &mut write);
+            unreported += overflowed;
+            report_dropped(&mut unreported, format, &mut write);
             let mut state = self.state.lock();
             state.finished += count;
             state.dropped += failed;
@@ -146,17 +148,21 @@ impl Queue {
     /// Waits for lines, and takes them all.
     fn take(&self) -> Batch {
         let mut state = self.state.lock();
-        let is_empty = |state: &mut State| state.waiting.lines.is_empty();
+        let is_empty = |state: &mut State| state.pending.lines.is_empty();
         self.filled.wait_while(&mut state, is_empty);
-        state.writing_bytes = state.waiting.bytes;
-        mem::take(&mut state.waiting)
+        state.writing_bytes = state.pending.bytes;
+        mem::take(&mut state.pending)
     }
 }
 
 /// Writes the warning about dropped lines, if there are any.
-fn tell(untold: &mut u64, format: LogFormat, write: &mut impl FnMut(&[u8]) -> io::Result<()>) {
-    if *untold > 0 && write(LogLine::dropped(*untold).encode(format).as_bytes()).is_ok() {
-        *untold = 0;
+fn report_dropped(
+    unreported: &mut u64,
+    format: LogFormat,
+    write: &mut impl FnMut(&[u8]) -> io::Result<()>,
+) {
+    if *unreported > 0 && write(LogLine::dropped(*unreported).encode(format).as_bytes()).is_ok() {
+        *unreported = 0;
     }
 }
 
@@ -171,33 +177,36 @@ mod tests {
 
     use super::*;
 
-    fn far() -> Instant {
+    fn distant_deadline() -> Instant {
         Instant::now() + Duration::from_secs(3600)
     }
 
-    /// A queue whose output shows each line to the test, and then waits for the result of the write.
-    struct Scripted {
+    /// A queue whose output sends each line to the test, and then blocks until the test supplies the result of the
+    /// write.
+    struct ScriptedOutput {
         queue: Arc<Queue>,
         lines: Receiver<String>,
         results: Sender<io::Result<()>>,
     }
 
-    impl Scripted {
-        fn new(bytes_max: usize) -> Scripted {
-            let (show, lines) = mpsc::channel();
-            let (results, result) = mpsc::channel();
+    impl ScriptedOutput {
+        fn new(bytes_max: usize) -> ScriptedOutput {
+            let (line_tx, lines) = mpsc::channel();
+            let (results, result_rx) = mpsc::channel();
             let write = move |line: &[u8]| {
-                show.send(String::from_utf8(line.into()).unwrap()).unwrap();
-                result.recv().unwrap_or(Ok(()))
+                line_tx
+                    .send(String::from_utf8(line.into()).unwrap())
+                    .unwrap();
+                result_rx.recv().unwrap_or(Ok(()))
             };
-            Scripted {
+            ScriptedOutput {
                 queue: Queue::start(bytes_max, LogFormat::Json, write).unwrap(),
                 lines,
                 results,
             }
         }
 
-        /// The line that the output hangs at. A warning is shown as the number in it.
+        /// Returns the line that the output is blocked on. A dropped-lines warning is returned as "N dropped".
         fn next(&self) -> String {
             let line = self.lines.recv_timeout(Duration::from_secs(30)).unwrap();
             match serde_json::from_str::<Value>(&line) {
@@ -206,15 +215,15 @@ mod tests {
             }
         }
 
-        fn answer(&self, line: &str, result: io::Result<()>) {
+        fn complete_write(&self, line: &str, result: io::Result<()>) {
             assert_eq!(self.next(), line);
             self.results.send(result).unwrap();
         }
     }
 
     #[test]
-    fn lines_beyond_the_limit_are_counted_and_told_in_their_place() {
-        let output = Scripted::new(8);
+    fn overflowing_lines_are_counted_and_replaced_by_a_warning() {
+        let output = ScriptedOutput::new(8);
         output.queue.push("hangs", false);
         assert_eq!(output.next(), "hangs");
         for line in ["four", "more", "lost", "x"] {
@@ -223,34 +232,34 @@ mod tests {
         assert_eq!((output.queue.bytes(), output.queue.dropped()), (13, 2));
 
         output.results.send(Ok(())).unwrap();
-        output.answer("four", Ok(()));
+        output.complete_write("four", Ok(()));
         output.queue.push("later", false);
         for line in ["more", "2 dropped", "later"] {
-            output.answer(line, Ok(()));
+            output.complete_write(line, Ok(()));
         }
-        output.queue.flush(far());
+        output.queue.flush(distant_deadline());
         assert_eq!((output.queue.bytes(), output.queue.dropped()), (0, 2));
     }
 
     #[test]
-    fn lines_that_the_output_refuses_are_told_when_it_works_again() {
-        let output = Scripted::new(100);
-        let full = || Err(io::ErrorKind::StorageFull.into());
+    fn failed_writes_are_reported_once_the_output_recovers() {
+        let output = ScriptedOutput::new(100);
+        let disk_full = || Err(io::ErrorKind::StorageFull.into());
         output.queue.push("lost", false);
-        output.answer("lost", full());
-        output.answer("1 dropped", full());
+        output.complete_write("lost", disk_full());
+        output.complete_write("1 dropped", disk_full());
         output.queue.push("kept", false);
         let warning = output.lines.recv().unwrap();
         assert!(warning.starts_with("\n{") && warning.contains(r#""dropped-lines":1"#));
         output.results.send(Ok(())).unwrap();
-        output.answer("kept", Ok(()));
-        output.queue.flush(far());
+        output.complete_write("kept", Ok(()));
+        output.queue.flush(distant_deadline());
         assert_eq!(output.queue.dropped(), 1);
     }
 
     #[test]
-    fn a_fatal_line_finds_room_in_a_full_queue() {
-        let output = Scripted::new(8);
+    fn a_full_queue_still_accepts_a_fatal_line() {
+        let output = ScriptedOutput::new(8);
         output.queue.push("hangs", false);
         assert_eq!(output.next(), "hangs");
         output.queue.push("fills it", false);
@@ -258,28 +267,28 @@ mod tests {
         output.queue.push("another end", true);
         output.results.send(Ok(())).unwrap();
         for line in ["fills it", "the end", "1 dropped"] {
-            output.answer(line, Ok(()));
+            output.complete_write(line, Ok(()));
         }
     }
 
     #[test]
     fn an_output_that_hangs_is_waited_for_only_once() {
-        let output = Scripted::new(100);
+        let output = ScriptedOutput::new(100);
         output.queue.push("hangs", false);
         assert_eq!(output.next(), "hangs");
         output.queue.flush(Instant::now());
-        output.queue.flush(far());
+        output.queue.flush(distant_deadline());
 
         output.queue.push("next", false);
         output.results.send(Ok(())).unwrap();
-        output.answer("next", Ok(()));
-        // The output has moved, so a flush waits again.
-        output.queue.flush(far());
+        output.complete_write("next", Ok(()));
+        // The output has made progress, so a flush waits again.
+        output.queue.flush(distant_deadline());
         assert_eq!(output.queue.bytes(), 0);
     }
 
     #[test]
-    fn a_burst_of_several_threads_is_written_whole_and_in_order() {
+    fn a_burst_from_several_threads_is_written_completely_and_in_order() {
         const LINES: usize = 5000;
         let written = Arc::new(Mutex::new(Vec::new()));
         let output = Arc::clone(&written);
@@ -287,7 +296,7 @@ mod tests {
             output.lock().push(String::from_utf8(line.into()).unwrap());
             Ok(())
         };
-        let queue = &Queue::start(WAITING_BYTES_MAX, LogFormat::Json, write).unwrap();
+        let queue = &Queue::start(MAX_QUEUED_BYTES, LogFormat::Json, write).unwrap();
         let lines = |name| (0..LINES).map(move |number| format!("{name}{number:300}"));
         let names = ['a', 'b', 'c', 'd'];
         thread::scope(|scope| {
@@ -295,11 +304,11 @@ mod tests {
                 scope.spawn(move || lines(name).for_each(|line| queue.push(&line, false)));
             }
         });
-        queue.flush(far());
+        queue.flush(distant_deadline());
         let written = written.lock();
         for name in names {
-            let own = written.iter().filter(|line| line.starts_with(name));
-            assert!(own.cloned().eq(lines(name)), "{name}");
+            let thread_lines = written.iter().filter(|line| line.starts_with(name));
+            assert!(thread_lines.cloned().eq(lines(name)), "{name}");
         }
     }
 }

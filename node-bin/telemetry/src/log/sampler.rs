@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// In each period, the first `LINES` lines are logged, and then one in every `LINES`.
-const LINES: u64 = 100;
+/// In each period, the first `SAMPLE_LINES` lines are logged, and then one in every `SAMPLE_LINES`.
+const SAMPLE_LINES: u64 = 100;
 
 /// Decides which occurrences of one log message are written.
 #[derive(Default)]
@@ -21,10 +21,10 @@ impl Sampler {
     /// Whether an occurrence at `now` should be logged. Call this before formatting the message.
     pub fn takes(&self, now: Instant) -> bool {
         let mut period = self.0.lock();
-        period.take_if(|(begun, _)| now >= *begun + PERIOD);
-        let (_, seen) = period.get_or_insert((now, 0));
-        *seen += 1;
-        *seen <= LINES || seen.is_multiple_of(LINES)
+        period.take_if(|(started, _)| now >= *started + PERIOD);
+        let (_, count) = period.get_or_insert((now, 0));
+        *count += 1;
+        *count <= SAMPLE_LINES || count.is_multiple_of(SAMPLE_LINES)
     }
 }
 
@@ -33,12 +33,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_second_has_its_first_lines_and_a_few_of_the_rest() {
+    fn each_period_logs_its_first_lines_and_samples_the_rest() {
         let sampler = Sampler::new();
         let now = Instant::now();
-        let taken = |now, lines| (0..lines).filter(|_| sampler.takes(now)).count();
-        assert_eq!(taken(now, 10_000), 199);
-        assert_eq!(taken(now + PERIOD / 2, 99), 0);
-        assert_eq!(taken(now + PERIOD, 99), 99);
+        let count_logged = |now, lines| (0..lines).filter(|_| sampler.takes(now)).count();
+        assert_eq!(count_logged(now, 10_000), 199);
+        assert_eq!(count_logged(now + PERIOD / 2, 99), 0);
+        assert_eq!(count_logged(now + PERIOD, 99), 99);
     }
 }

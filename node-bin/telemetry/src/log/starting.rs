@@ -42,11 +42,11 @@ pub fn starting(config: &Config, is_initialized: bool) {
         );
     }
     if !is_initialized {
-        warn_of_overlooked_data(config);
+        warn_about_overlooked_data(config);
     }
     let mut settings = config.logged(is_initialized);
     if let Some(Value::String(user)) = settings.get_mut("discovery-user") {
-        *user = secrets::value("discovery-user", user).into();
+        *user = secrets::redact_value("discovery-user", user).into();
     }
     let settings = Value::Object(settings).to_string();
     tracing::info!(settings, "starting an etcd server");
@@ -59,7 +59,7 @@ pub fn starting(config: &Config, is_initialized: bool) {
     }
 }
 
-fn warn_of_overlooked_data(config: &Config) {
+fn warn_about_overlooked_data(config: &Config) {
     for dir in overlooked_data::find(config) {
         tracing::warn!(
             data_dir = %config.data_dir.display(),

@@ -9,16 +9,16 @@ use node_go::duration;
 pub const TRACED_AFTER: Duration = Duration::from_millis(100);
 
 /// Logs an operation that has just finished.
-pub fn trace(operation: &str, detail: &str, spent: Duration) {
+pub fn trace(operation: &str, detail: &str, elapsed: Duration) {
     let end = Timestamp::now();
-    let number = rand::random::<u32>() >> 1;
+    let trace_id = rand::random::<u32>() >> 1;
     tracing::info!(
         detail = format!("{{{detail}}}"),
-        duration = duration::format(spent),
-        start = %end.saturating_sub(spent).unwrap_or_default(),
+        duration = duration::format(elapsed),
+        start = %end.saturating_sub(elapsed).unwrap_or_default(),
         %end,
         steps = ?[""; 0],
         step_count = 0,
-        "trace[{number}] {operation}"
+        "trace[{trace_id}] {operation}"
     );
 }

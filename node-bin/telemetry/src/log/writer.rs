@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 
 use super::{
     output::Output,
-    queue::{Queue, WAITING_BYTES_MAX},
+    queue::{MAX_QUEUED_BYTES, Queue},
 };
 
 /// Timeout for flushing. The process must be able to exit even if an output hangs.
-const FLUSH_MAX: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delivers log lines to the outputs.
 pub(super) enum Writer {
@@ -49,12 +49,12 @@ impl Writer {
 }
 
 /// Starts the thread of an output.
-pub(super) fn queue(mut output: Output, format: LogFormat) -> std::io::Result<Arc<Queue>> {
-    Queue::start(WAITING_BYTES_MAX, format, move |line| output.write(line))
+pub(super) fn start_queue(mut output: Output, format: LogFormat) -> std::io::Result<Arc<Queue>> {
+    Queue::start(MAX_QUEUED_BYTES, format, move |line| output.write(line))
 }
 
-/// Waits until the queued lines are written, for at most [`FLUSH_MAX`].
+/// Waits until the queued lines are written, for at most [`FLUSH_TIMEOUT`].
 pub(super) fn flush(queues: &[Arc<Queue>]) {
-    let deadline = Instant::now() + FLUSH_MAX;
+    let deadline = Instant::now() + FLUSH_TIMEOUT;
     queues.iter().for_each(|queue| queue.flush(deadline));
 }

@@ -34,7 +34,7 @@ pub fn of_prefix(recorder: &SharedRecorder, prefix: &str) -> (Gauge, Counter) {
     let labels = [("prefix", prefix)];
     (
         PREFIX_BYTES.gauge(recorder, &labels),
-        PREFIX_REFUSALS.counter(recorder, &labels),
+        PREFIX_REJECTIONS.counter(recorder, &labels),
     )
 }
 
@@ -91,7 +91,7 @@ impl MembersFileMetrics {
     }
 
     /// Exports whether the cluster differs from the list, and the reason and member that block a change.
-    pub fn show(&mut self, differs: bool, blocker: Option<(&str, &str)>) {
+    pub fn update(&mut self, differs: bool, blocker: Option<(&str, &str)>) {
         self.differs.set(f64::from(differs));
         if let Some(previous) = self.blocked.take() {
             previous.set(0.0);
@@ -105,12 +105,12 @@ impl MembersFileMetrics {
 }
 
 /// Exports whether `--auto-defrag` is enabled.
-pub fn show_auto_defrag(recorder: &SharedRecorder, is_on: bool) {
-    AUTO_DEFRAG.gauge(recorder, &[]).set(f64::from(is_on));
+pub fn set_auto_defrag(recorder: &SharedRecorder, is_enabled: bool) {
+    AUTO_DEFRAG.gauge(recorder, &[]).set(f64::from(is_enabled));
 }
 
 /// Exports a `--quota-prefix` limit.
-pub fn show_prefix_limit(recorder: &SharedRecorder, prefix: &str, bytes: u64) {
+pub fn set_prefix_limit(recorder: &SharedRecorder, prefix: &str, bytes: u64) {
     let gauge = PREFIX_LIMIT.gauge(recorder, &[("prefix", prefix)]);
     gauge.set(bytes as f64);
 }

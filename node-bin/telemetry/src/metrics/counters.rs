@@ -74,7 +74,7 @@ impl Drop for ThreadCounter {
 }
 
 /// Normalises a key for the exporter.
-fn exported(key: &Key) -> Key {
+fn normalize_key(key: &Key) -> Key {
     let (name, mut labels) = key.clone().into_parts();
     // Sort labels as etcd does, because some scripts match whole lines of `/metrics`.
     labels.sort_by(|a, b| a.key().cmp(b.key()));
@@ -105,18 +105,21 @@ impl<R: Recorder> Recorder for CountingRecorder<R> {
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
         let counter = Arc::new(ThreadCounter {
             cells: OnceLock::new(),
-            exported: self.exporter.register_counter(&exported(key), metadata),
+            exported: self
+                .exporter
+                .register_counter(&normalize_key(key), metadata),
         });
         self.counters.0.lock().push(Arc::downgrade(&counter));
         Counter::from_arc(counter)
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
-        self.exporter.register_gauge(&exported(key), metadata)
+        self.exporter.register_gauge(&normalize_key(key), metadata)
     }
 
     fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
-        self.exporter.register_histogram(&exported(key), metadata)
+        self.exporter
+            .register_histogram(&normalize_key(key), metadata)
     }
 }
 
@@ -128,12 +131,12 @@ mod tests {
     use testkit::scrape::Scrape;
 
     #[test]
-    fn each_text_is_a_series_of_its_own_and_reads_back_unchanged() {
-        let letters = ["", "\\", "\"", "\n", "n", "é}"];
+    fn each_label_value_gets_its_own_series_and_round_trips() {
+        let fragments = ["", "\\", "\"", "\n", "n", "é}"];
         let mut texts = vec![String::new()];
         for _ in 0..4 {
-            let longer = |text: &String| letters.map(|letter| format!("{text}{letter}"));
-            texts = texts.iter().flat_map(longer).collect();
+            let extend = |text: &String| fragments.map(|fragment| format!("{text}{fragment}"));
+            texts = texts.iter().flat_map(extend).collect();
         }
         texts.sort();
         texts.dedup();
@@ -143,10 +146,12 @@ mod tests {
             metrics.recorder().counter("texts", &labels).increment(1);
         }
         let scrape = Scrape::parse(&metrics.render()).unwrap();
-        let read = scrape.values("texts").flat_map(|one| one.label("text"));
-        let mut read: Vec<_> = read.collect();
-        read.sort_unstable();
-        assert_eq!(read, texts);
+        let parsed = scrape
+            .values("texts")
+            .flat_map(|sample| sample.label("text"));
+        let mut parsed: Vec<_> = parsed.collect();
+        parsed.sort_unstable();
+        assert_eq!(parsed, texts);
     }
 
     #[test]
@@ -162,23 +167,23 @@ mod tests {
     }
 
     #[test]
-    fn a_rendering_has_the_counts_of_all_threads_and_of_dropped_handles() {
+    fn rendering_includes_counts_from_all_threads_and_dropped_handles() {
         let metrics = Metrics::new().unwrap();
         let counter = || metrics.recorder().counter("counted_total", &[]);
-        let kept = counter();
+        let retained = counter();
         scope(|threads| {
             for _ in 0..20 {
-                threads.spawn(|| (0..50).for_each(|_| kept.increment(1)));
+                threads.spawn(|| (0..50).for_each(|_| retained.increment(1)));
                 threads.spawn(|| counter().increment(2));
             }
         });
-        let has = |count: u64| {
+        let has_count = |count: u64| {
             metrics
                 .render()
                 .contains(&format!("counted_total {count}\n"))
         };
-        assert!(has(1040));
-        kept.increment(1);
-        assert!(has(1041));
+        assert!(has_count(1040));
+        retained.increment(1);
+        assert!(has_count(1041));
     }
 }

@@ -1,7 +1,7 @@
 //! Declares the metrics of all server crates in one place, because the exporter needs the histogram buckets before any
 //! of those crates registers a metric.
 
-pub use self::{budget::*, calls::*, member::*, process::*, proxy::*};
+pub use self::{budget::*, member::*, process::*, proxy::*, rpc::*};
 
 /// Versions, probes and background activity.
 mod member {
@@ -40,10 +40,10 @@ mod member {
         PROMOTE_FAILURES = Counter Count "etcd_server_learner_promote_failures" [Reason],
             "Number of failed learner promotions while this member was the leader, by reason.",
             "An increase means that a learner is not catching up.";
-        CERTIFICATE_BEGIN = Gauge Seconds "node_bin_certificate_not_before_timestamp_seconds" [flag],
+        CERTIFICATE_NOT_BEFORE = Gauge Seconds "node_bin_certificate_not_before_timestamp_seconds" [flag],
             "Start of the validity period of the certificate configured by the given flag, in Unix seconds.",
             "If it is in the future, TLS handshakes fail; check the system clock.";
-        CERTIFICATE_END = Gauge Seconds "node_bin_certificate_not_after_timestamp_seconds" [flag],
+        CERTIFICATE_NOT_AFTER = Gauge Seconds "node_bin_certificate_not_after_timestamp_seconds" [flag],
             "Expiry time of the certificate configured by the given flag, in Unix seconds. A chain reports its earliest expiry; a CA bundle reports the member's own CA.",
             "After this time, TLS handshakes fail.";
         AUTO_DEFRAG = Gauge Flag "node_bin_auto_defrag" [],
@@ -61,7 +61,7 @@ mod member {
         PREFIX_LIMIT = Gauge Bytes "node_bin_prefix_limit_bytes" [prefix],
             "Quota configured for the prefix with --quota-prefix.",
             "Different values within a cluster mean that the members are configured differently.";
-        PREFIX_REFUSALS = Counter Count "node_bin_prefix_refusals_total" [prefix],
+        PREFIX_REJECTIONS = Counter Count "node_bin_prefix_refusals_total" [prefix],
             "Number of requests rejected because of --quota-prefix.",
             "An increase means that a client has used up the prefix quota.";
         PREFIX_LIVE_BYTES = Gauge Bytes "node_bin_prefix_live_bytes" [prefix],
@@ -104,10 +104,10 @@ mod member {
 }
 
 /// Client RPCs.
-mod calls {
+mod rpc {
     use transport_core::metrics::Buckets;
 
-    const GRPC: Buckets = Buckets::Listed(&[
+    const GRPC_BUCKETS: Buckets = Buckets::Listed(&[
         0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
     ]);
 
@@ -116,7 +116,7 @@ mod calls {
         CALLS_STARTED = Counter Count "grpc_server_started_total" [grpc_type, grpc_service, grpc_method],
             "Number of RPCs started.",
             "If it grows faster than the number of completed RPCs, requests are hanging or streams are being left open.";
-        CALLS_HANDLED = Counter Count "grpc_server_handled_total" [grpc_type, grpc_service, grpc_method, grpc_code],
+        RPCS_HANDLED = Counter Count "grpc_server_handled_total" [grpc_type, grpc_service, grpc_method, grpc_code],
             "Number of RPCs completed, by status code.",
             "`Unavailable` indicates a missing leader or a timeout; `ResourceExhausted` indicates a full quota or overload.";
         MESSAGES_RECEIVED = Counter Count "grpc_server_msg_received_total" [grpc_type, grpc_service, grpc_method],
@@ -125,10 +125,10 @@ mod calls {
         MESSAGES_SENT = Counter Count "grpc_server_msg_sent_total" [grpc_type, grpc_service, grpc_method],
             "Number of gRPC messages sent.",
             "If it stops increasing for `Watch` while keys are changing, watchers are not receiving events.";
-        CALL_SECONDS = Histogram Seconds "grpc_server_handling_seconds" [grpc_type, grpc_service, grpc_method] in GRPC,
+        RPC_SECONDS = Histogram Seconds "grpc_server_handling_seconds" [grpc_type, grpc_service, grpc_method] in GRPC_BUCKETS,
             "Latency of RPCs. Requires --metrics=extensive.",
             "Unary RPCs slower than 150 ms indicate a slow disk, large reads or overload.";
-        REQUEST_SECONDS = Histogram Seconds "etcd_server_request_duration_seconds" [type, success] in Buckets::USUAL,
+        REQUEST_SECONDS = Histogram Seconds "etcd_server_request_duration_seconds" [type, success] in Buckets::DEFAULT,
             "Latency of requests, by type and outcome.",
             "Slow writes point to the disk or the network; slow reads are usually large ones.";
         CLIENT_REQUESTS = Counter Count "etcd_server_client_requests_total" [type, client_api_version],
@@ -144,19 +144,19 @@ mod calls {
             "Number of failed watch and lease keep-alive streams, by direction. Client disconnects are not counted.",
             "`receive` indicates malformed or oversized requests; `send` means that no memory was available for events.";
         WATCH_SEND_SECONDS = Histogram Seconds "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds" []
-            in Buckets::USUAL,
+            in Buckets::DEFAULT,
             "Time taken to send a batch of events to a watcher. Requires --metrics=extensive.",
             "High values indicate a slow client.";
         WATCH_EVENT_SECONDS = Histogram Seconds
-            "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds" [] in Buckets::USUAL,
+            "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds" [] in Buckets::DEFAULT,
             "Time taken to send a batch of events to a watcher, divided by the number of events. Requires --metrics=extensive.",
             "High values indicate large values or a slow client.";
         WATCH_CONTROL_SECONDS = Histogram Seconds "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds" []
-            in Buckets::USUAL,
+            in Buckets::DEFAULT,
             "Time taken to notify a client that a watcher was created or cancelled. Requires --metrics=extensive.",
             "High values indicate a slow client.";
         WATCH_PROGRESS_SECONDS = Histogram Seconds "etcd_debugging_server_watch_send_loop_progress_duration_seconds" []
-            in Buckets::USUAL,
+            in Buckets::DEFAULT,
             "Time taken to send a progress notification. Requires --metrics=extensive.",
             "High values indicate a slow client.";
     }
@@ -177,10 +177,10 @@ mod budget {
         IN_FLIGHT_WAITING = Gauge Count "node_bin_in_flight_waiting" [kind],
             "Number of requests waiting for memory or an execution slot.",
             "If it stays above 0, client demand exceeds the member's capacity.";
-        IN_FLIGHT_WAITS = Histogram Seconds "node_bin_in_flight_wait_duration_seconds" [kind] in Buckets::USUAL,
+        IN_FLIGHT_WAITS = Histogram Seconds "node_bin_in_flight_wait_duration_seconds" [kind] in Buckets::DEFAULT,
             "Time that queued requests spent waiting for memory or an execution slot.",
             "Waits of a second or more indicate overload; the log identifies the largest consumer.";
-        IN_FLIGHT_REFUSED = Counter Count "node_bin_in_flight_refused_total" [kind],
+        IN_FLIGHT_REJECTED = Counter Count "node_bin_in_flight_refused_total" [kind],
             "Number of requests rejected by admission control.",
             "An increase indicates overload; the log identifies the largest consumer.";
         IN_FLIGHT_STALLS = Counter Count "node_bin_in_flight_stalls_total" [],
@@ -242,7 +242,7 @@ mod proxy {
         JOINED_WATCHERS = Gauge Count "etcd_grpc_proxy_watchers_coalescing_total" [],
             "Number of watchers that share an upstream watch with another watcher.",
             "If it is 0, the proxy is not reducing the watch load on the members.";
-        JOINED_EVENTS = Counter Count "etcd_grpc_proxy_events_coalescing_total" [],
+        COALESCED_EVENTS = Counter Count "etcd_grpc_proxy_events_coalescing_total" [],
             "Number of events that members did not have to send because watchers were coalesced.",
             "If it stops increasing, the proxy is not reducing the watch load on the members.";
         CACHE_HITS = Counter Count "etcd_grpc_proxy_cache_hits_total" [],

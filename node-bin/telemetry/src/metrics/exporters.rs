@@ -12,9 +12,9 @@ use metrics::{
 };
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 
-const HANDLED: &str = "grpc_server_handled_total";
-const NUMEROUS: [&str; 3] = [
-    HANDLED,
+const HANDLED_TOTAL: &str = "grpc_server_handled_total";
+const HIGH_CARDINALITY_COUNTERS: [&str; 3] = [
+    HANDLED_TOTAL,
     "grpc_server_msg_received_total",
     "grpc_server_msg_sent_total",
 ];
@@ -22,9 +22,9 @@ const NUMEROUS: [&str; 3] = [
 /// A recorder that passes each metric to its exporter.
 pub(super) struct Exporters {
     pub main: PrometheusRecorder,
-    pub numerous: PrometheusRecorder,
+    pub high_cardinality: PrometheusRecorder,
     /// A duplicate count of completed `Snapshot` RPCs, for the short output.
-    pub backups: PrometheusRecorder,
+    pub snapshot_rpcs: PrometheusRecorder,
 }
 
 struct Fanout([Counter; 2]);
@@ -41,17 +41,18 @@ impl CounterFn for Fanout {
 
 impl Exporters {
     pub(super) fn new(main: PrometheusRecorder) -> Exporters {
-        let [numerous, backups] = [(); 2].map(|()| PrometheusBuilder::new().build_recorder());
+        let [high_cardinality, snapshot_rpcs] =
+            [(); 2].map(|()| PrometheusBuilder::new().build_recorder());
         Exporters {
             main,
-            numerous,
-            backups,
+            high_cardinality,
+            snapshot_rpcs,
         }
     }
 
-    fn of_counter(&self, name: &str) -> &PrometheusRecorder {
-        if NUMEROUS.contains(&name) {
-            &self.numerous
+    fn recorder_for_counter(&self, name: &str) -> &PrometheusRecorder {
+        if HIGH_CARDINALITY_COUNTERS.contains(&name) {
+            &self.high_cardinality
         } else {
             &self.main
         }
@@ -60,7 +61,7 @@ impl Exporters {
 
 impl Recorder for Exporters {
     fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
-        self.of_counter(key.as_str())
+        self.recorder_for_counter(key.as_str())
             .describe_counter(key, unit, description);
     }
 
@@ -73,10 +74,12 @@ impl Recorder for Exporters {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        let counter = self.of_counter(key.name()).register_counter(key, metadata);
-        if key.name() == HANDLED && key.labels().any(|label| label.value() == "Snapshot") {
-            let second = self.backups.register_counter(key, metadata);
-            return Counter::from_arc(Arc::new(Fanout([counter, second])));
+        let counter = self
+            .recorder_for_counter(key.name())
+            .register_counter(key, metadata);
+        if key.name() == HANDLED_TOTAL && key.labels().any(|label| label.value() == "Snapshot") {
+            let duplicate = self.snapshot_rpcs.register_counter(key, metadata);
+            return Counter::from_arc(Arc::new(Fanout([counter, duplicate])));
         }
         counter
     }
@@ -96,11 +99,11 @@ mod tests {
     use crate::metrics::Metrics;
 
     #[test]
-    fn the_brief_text_has_the_backups_but_no_other_finished_calls() {
+    fn brief_output_omits_completed_rpcs_other_than_snapshot() {
         let metrics = Metrics::new().unwrap();
         let series = [
-            (HANDLED, "Put"),
-            (HANDLED, "Snapshot"),
+            (HANDLED_TOTAL, "Put"),
+            (HANDLED_TOTAL, "Snapshot"),
             ("grpc_server_started_total", "Put"),
         ];
         for (name, method) in series {

@@ -6,15 +6,15 @@ use transport_core::metrics::{Buckets, Metric, Unit};
 
 use super::{declared, declared_metrics};
 
-const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
-const UPDATE: &str = "UPDATE_PAGE=1 cargo xtask test node-telemetry page";
+const PAGE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
+const UPDATE_COMMAND: &str = "UPDATE_PAGE=1 cargo xtask test node-telemetry page";
 
 fn page() -> String {
     let mut page = format!(
         "# Metrics\n\n\
          This page lists every metric served at `/metrics`, grouped by layer. Metrics with the prefixes `rafthttp_`, `raft_node_`,\n\
          `kvstore_` and `node_bin_` are specific to `node-bin`. All others have the same names, types, labels and buckets as in etcd.\n\n\
-         See [Monitoring](monitoring.md) for the alerting rules. This page is generated from the code by `{UPDATE}`.\n"
+         See [Monitoring](monitoring.md) for the alerting rules. This page is generated from the code by `{UPDATE_COMMAND}`.\n"
     );
     #[rustfmt::skip]
     let layers = [
@@ -27,11 +27,12 @@ fn page() -> String {
         ("Process", "", declared::OF_PROCESS.to_vec()),
         ("`grpc-proxy`", "", declared::OF_PROXY.to_vec()),
     ];
-    for (layer, call, metrics) in layers {
+    for (layer, function, metrics) in layers {
         page += &format!("\n## {layer}\n\n");
-        if !call.is_empty() {
-            page +=
-                &format!("Applications that use the crate can list these metrics with {call}.\n\n");
+        if !function.is_empty() {
+            page += &format!(
+                "Applications that use the crate can list these metrics with {function}.\n\n"
+            );
         }
         page +=
             "| Metric and labels | Type | Description | What to watch for |\n|---|---|---|---|\n";
@@ -62,13 +63,16 @@ fn row(metric: &Metric) -> String {
 }
 
 #[test]
-fn the_page_is_current() {
+fn the_page_is_up_to_date() {
     let page = page();
     if env::var_os("UPDATE_PAGE").is_some() {
-        fs::write(FILE, &page).unwrap();
+        fs::write(PAGE_PATH, &page).unwrap();
     }
-    let is_current = fs::read_to_string(FILE).is_ok_and(|file| file == page);
-    assert!(is_current, "docs/metrics.md is stale; run `{UPDATE}`");
+    let is_current = fs::read_to_string(PAGE_PATH).is_ok_and(|file| file == page);
+    assert!(
+        is_current,
+        "docs/metrics.md is stale; run `{UPDATE_COMMAND}`"
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use transport_core::metrics::{Kind, Metric};
 use super::declared::*;
 
 /// Clock ticks per second in /proc; the same on every Linux that etcd supports.
-const TICKS: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The value that the Prometheus Go client reports for an unlimited resource.
 const UNLIMITED: f64 = u64::MAX as f64;
@@ -27,14 +27,16 @@ pub(super) fn render(text: &mut String) {
     let started = fs::read_to_string("/proc/stat")
         .ok()
         .zip(stat.as_deref())
-        .and_then(|(system, stat)| Some(keyed(&system, "btime ")? + stat_field(stat, 22)? / TICKS));
+        .and_then(|(system, stat)| {
+            Some(number_after_key(&system, "btime ")? + stat_field(stat, 22)? / TICKS_PER_SECOND)
+        });
     let cpu = stat
         .as_deref()
-        .and_then(|stat| Some((stat_field(stat, 14)? + stat_field(stat, 15)?) / TICKS));
+        .and_then(|stat| Some((stat_field(stat, 14)? + stat_field(stat, 15)?) / TICKS_PER_SECOND));
     let memory = |key| {
         status
             .as_deref()
-            .and_then(|status| keyed(status, key))
+            .and_then(|status| number_after_key(status, key))
             .map(|kib| kib * 1024.0)
     };
     let octets = |name| network.as_deref().and_then(|text| ip_ext(text, name));
@@ -90,7 +92,7 @@ fn stat_field(stat: &str, number: usize) -> Option<f64> {
 }
 
 /// Finds the line that starts with `key`, and returns the number that follows the key.
-fn keyed(text: &str, key: &str) -> Option<f64> {
+fn number_after_key(text: &str, key: &str) -> Option<f64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
     rest.split_whitespace().next()?.parse().ok()
 }
@@ -98,11 +100,11 @@ fn keyed(text: &str, key: &str) -> Option<f64> {
 /// Returns the value in the column `name` of the `IpExt` table, whose first line holds the column names.
 fn ip_ext(text: &str, name: &str) -> Option<f64> {
     let mut lines = text.lines().filter(|line| line.starts_with("IpExt:"));
-    let at = lines
+    let index = lines
         .next()?
         .split_whitespace()
         .position(|column| column == name)?;
-    lines.next()?.split_whitespace().nth(at)?.parse().ok()
+    lines.next()?.split_whitespace().nth(index)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -125,7 +127,7 @@ mod tests {
             (Some(400.0), None)
         );
         assert_eq!(
-            keyed("VmPeak: 1 kB\nVmRSS:\t  1234 kB\n", "VmRSS:"),
+            number_after_key("VmPeak: 1 kB\nVmRSS:\t  1234 kB\n", "VmRSS:"),
             Some(1234.0)
         );
     }
@@ -134,7 +136,7 @@ mod tests {
     fn metrics_of_this_process_are_plausible() {
         let mut text = String::new();
         render(&mut text);
-        let value = |name: &str| keyed(&text, &format!("{name} ")).unwrap();
+        let value = |name: &str| number_after_key(&text, &format!("{name} ")).unwrap();
         assert!(value("process_start_time_seconds") > 1.7e9);
         assert!(value("process_resident_memory_bytes") > 1e6);
         assert!(value("os_fd_used") >= 3.0 && value("os_fd_limit") >= value("os_fd_used"));

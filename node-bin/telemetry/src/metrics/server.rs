@@ -26,7 +26,7 @@ const OTHER_VERSION: &str = "other";
 
 /// Counts RPCs of one type from one client version.
 #[derive(Clone)]
-struct Requests {
+struct RequestCounter {
     kind: RequestKind,
     client_version: String,
     counter: Counter,
@@ -98,7 +98,7 @@ pub struct ServerMetrics {
     pub leases_expired: Counter,
     /// Request counters, one per combination of RPC type and client version. Most servers see only one or two
     /// combinations, so a list is faster to search than a map.
-    requests: ArcSwap<Vec<Requests>>,
+    requests: ArcSwap<Vec<RequestCounter>>,
 }
 
 impl ServerMetrics {
@@ -133,8 +133,8 @@ impl ServerMetrics {
         metrics.set(BUILD_INFO, &labels, 1.0);
         for gate in &GATES {
             let labels = [("name", gate.name), ("stage", gate.stage)];
-            let is_on = f64::from(features.in_effect(gate));
-            metrics.set(FEATURE_ENABLED, &labels, is_on);
+            let is_enabled = f64::from(features.in_effect(gate));
+            metrics.set(FEATURE_ENABLED, &labels, is_enabled);
         }
         metrics
     }
@@ -151,15 +151,19 @@ impl ServerMetrics {
     /// Counts an RPC from a client with this API version.
     pub fn request(&self, kind: RequestKind, client_version: &str) {
         let requests = self.requests.load();
-        if let Some(known) = find(&requests, kind, series(&requests, kind, client_version)) {
-            return known.counter.increment(1);
+        if let Some(existing) = find(
+            &requests,
+            kind,
+            version_label(&requests, kind, client_version),
+        ) {
+            return existing.counter.increment(1);
         }
         self.requests.rcu(|requests| {
             let mut requests = Vec::clone(requests);
-            let version = series(&requests, kind, client_version);
+            let version = version_label(&requests, kind, client_version);
             let labels = [("type", kind.as_str()), ("client_api_version", version)];
             if find(&requests, kind, version).is_none() {
-                requests.push(Requests {
+                requests.push(RequestCounter {
                     kind,
                     client_version: version.into(),
                     counter: CLIENT_REQUESTS.counter(&self.recorder, &labels),
@@ -197,18 +201,22 @@ impl ServerMetrics {
     }
 }
 
-fn find<'r>(requests: &'r [Requests], kind: RequestKind, version: &str) -> Option<&'r Requests> {
-    let mut of_kind = requests.iter().filter(|requests| requests.kind == kind);
-    of_kind.find(|requests| requests.client_version == version)
+fn find<'r>(
+    requests: &'r [RequestCounter],
+    kind: RequestKind,
+    version: &str,
+) -> Option<&'r RequestCounter> {
+    let mut same_kind = requests.iter().filter(|requests| requests.kind == kind);
+    same_kind.find(|requests| requests.client_version == version)
 }
 
 /// Returns the client version label under which an RPC is counted.
-fn series<'v>(requests: &[Requests], kind: RequestKind, version: &'v str) -> &'v str {
+fn version_label<'v>(requests: &[RequestCounter], kind: RequestKind, version: &'v str) -> &'v str {
     if find(requests, kind, version).is_some() {
         return version;
     }
-    let of_kind = requests.iter().filter(|requests| requests.kind == kind);
-    if of_kind.count() >= CLIENT_VERSIONS_MAX || version.len() > CLIENT_VERSION_LEN_MAX {
+    let same_kind = requests.iter().filter(|requests| requests.kind == kind);
+    if same_kind.count() >= CLIENT_VERSIONS_MAX || version.len() > CLIENT_VERSION_LEN_MAX {
         OTHER_VERSION
     } else {
         version
@@ -242,17 +250,17 @@ mod tests {
             values.len()
         );
         assert_eq!(values.iter().map(|sample| sample.value).sum::<f64>(), 102.0);
-        let of = |version| {
+        let sample_for = |version| {
             values
                 .iter()
                 .find(|sample| sample.label("client_api_version") == Some(version))
                 .unwrap()
         };
-        assert_eq!(of("3.0").value, 2.0);
+        assert_eq!(sample_for("3.0").value, 2.0);
     }
 
     #[test]
-    fn checks_and_failures_have_etcd_s_labels() {
+    fn health_check_and_failure_labels_match_etcd() {
         let metrics = Metrics::new().unwrap();
         let server = ServerMetrics::register(
             metrics.recorder(),

@@ -12,9 +12,9 @@ use prost::Message;
 
 /// A profile before it is encoded.
 #[derive(Default)]
-pub(crate) struct Recorded {
-    pub began: Option<SystemTime>,
-    pub length: Duration,
+pub(crate) struct Recording {
+    pub started_at: Option<SystemTime>,
+    pub duration: Duration,
     /// CPU time between two samples.
     pub period: Duration,
     pub stacks: Vec<Stack>,
@@ -96,17 +96,17 @@ const SAMPLES: ValueType = ValueType { kind: 1, unit: 2 };
 const CPU: ValueType = ValueType { kind: 3, unit: 4 };
 
 /// Encodes a profile, without compression. Each function is one location.
-pub(crate) fn encode(recorded: &Recorded) -> Vec<u8> {
+pub(crate) fn encode(recording: &Recording) -> Vec<u8> {
     let mut ids: HashMap<&str, u64> = HashMap::new();
     let mut string_table = STRINGS.map(String::from).to_vec();
-    let period = nanoseconds(recorded.period);
-    let mut sample = Vec::with_capacity(recorded.stacks.len());
-    for stack in &recorded.stacks {
+    let period = nanoseconds(recording.period);
+    let mut sample = Vec::with_capacity(recording.stacks.len());
+    for stack in &recording.stacks {
         let location_id = stack.functions.iter().map(|name| {
-            let next = ids.len() as u64 + 1;
+            let next_id = ids.len() as u64 + 1;
             *ids.entry(name).or_insert_with(|| {
                 string_table.push(name.to_string());
-                next
+                next_id
             })
         });
         sample.push(Sample {
@@ -114,7 +114,7 @@ pub(crate) fn encode(recorded: &Recorded) -> Vec<u8> {
             value: vec![stack.count, stack.count * period],
         });
     }
-    let began = recorded.began.unwrap_or(UNIX_EPOCH);
+    let started_at = recording.started_at.unwrap_or(UNIX_EPOCH);
     let ids = 1..=ids.len() as u64;
     let name = |id: u64| STRINGS.len() as i64 + id as i64 - 1;
     let profile = Profile {
@@ -135,8 +135,8 @@ pub(crate) fn encode(recorded: &Recorded) -> Vec<u8> {
             })
             .collect(),
         string_table,
-        time_nanos: nanoseconds(began.duration_since(UNIX_EPOCH).unwrap_or_default()),
-        duration_nanos: nanoseconds(recorded.length),
+        time_nanos: nanoseconds(started_at.duration_since(UNIX_EPOCH).unwrap_or_default()),
+        duration_nanos: nanoseconds(recording.duration),
         period_type: Some(CPU),
         period,
     };
@@ -152,17 +152,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_name_their_functions_from_the_innermost_on() {
+    fn samples_list_their_functions_innermost_first() {
         let stack = |functions: &[&str], count| Stack {
             functions: functions.iter().map(|name| (*name).into()).collect(),
             count,
         };
-        let recorded = Recorded {
+        let recording = Recording {
             period: Duration::from_millis(10),
             stacks: vec![stack(&["write", "main"], 2), stack(&["read", "main"], 1)],
-            ..Recorded::default()
+            ..Recording::default()
         };
-        let profile = Profile::decode(&*encode(&recorded)).unwrap();
+        let profile = Profile::decode(&*encode(&recording)).unwrap();
         let name = |location: &u64| {
             let location = &profile.location[*location as usize - 1];
             let function = &profile.function[location.line[0].function_id as usize - 1];

@@ -19,13 +19,13 @@ use std::{
 use parking_lot::Mutex;
 use rpprof::ProfilerGuardBuilder;
 
-use super::format::{Recorded, Stack};
+use super::format::{Recording, Stack};
 
 /// Samples per second of CPU time. Go uses 100; 99 avoids sampling in lockstep with timers.
 const FREQUENCY: u32 = 99;
 /// Shared libraries in which no samples are taken. The signal handler looks up functions through libgcc. With older
 /// glibc versions, that lookup takes a lock that the interrupted thread may be acquiring.
-const NOT_SAMPLED: [&str; 5] = ["libc.", "libc-", "libgcc", "libpthread", "ld-linux"];
+const BLOCKLIST: [&str; 5] = ["libc.", "libc-", "libgcc", "libpthread", "ld-linux"];
 /// Maximum number of samples before the profiler's table of stacks is drained. The signal handler writes to a file once
 /// 240 stacks have overflowed the table. With this limit, only about 20 stacks overflow.
 const SAMPLES_MAX: u32 = 4000;
@@ -33,27 +33,27 @@ const SAMPLES_MAX: u32 = 4000;
 const STACKS_MAX: usize = 10_000;
 
 /// The timer and the signal are process-wide, so only one profile can be recorded at a time.
-static RECORDING: Mutex<()> = Mutex::new(());
+static RECORDING_LOCK: Mutex<()> = Mutex::new(());
 
-/// Records for `length`, or until the sender of `wanted` is dropped. `spare` is used if the system has no temporary
+/// Records for `duration`, or until the sender of `cancel_rx` is dropped. `fallback_dir` is used if the system has no temporary
 /// directory.
 pub(super) fn record(
-    length: Duration,
-    spare: Option<&Path>,
-    wanted: &Receiver<()>,
-) -> io::Result<Recorded> {
+    duration: Duration,
+    fallback_dir: Option<&Path>,
+    cancel_rx: &Receiver<()>,
+) -> io::Result<Recording> {
     let in_use = || io::Error::other("cpu profiling already in use");
-    let _alone = RECORDING.try_lock().ok_or_else(in_use)?;
-    find_temporary_folder(spare)?;
-    let began = SystemTime::now();
+    let _guard = RECORDING_LOCK.try_lock().ok_or_else(in_use)?;
+    ensure_temp_dir(fallback_dir)?;
+    let started_at = SystemTime::now();
     let mut stacks = Stacks::default();
-    let sampled = sample(length, wanted, &mut stacks);
+    let result = sample(duration, cancel_rx, &mut stacks);
     backtrace::clear_symbol_cache();
     let stacks = stacks.counts.into_iter();
     let stacks = stacks.map(|(functions, count)| Stack { functions, count });
-    sampled.map(|()| Recorded {
-        began: Some(began),
-        length,
+    result.map(|()| Recording {
+        started_at: Some(started_at),
+        duration,
         period: Duration::from_secs(1) / FREQUENCY,
         stacks: stacks.collect(),
     })
@@ -61,35 +61,35 @@ pub(super) fn record(
 
 /// Ensures that the profiler can create its temporary file, even though the file stays empty. If the profiler fails to
 /// create it once, all later profiles fail too.
-fn find_temporary_folder(spare: Option<&Path>) -> io::Result<()> {
-    let usable = || tempfile::NamedTempFile::new().map(drop);
-    if let (Err(_), Some(spare)) = (usable(), spare) {
+fn ensure_temp_dir(fallback_dir: Option<&Path>) -> io::Result<()> {
+    let check_usable = || tempfile::NamedTempFile::new().map(drop);
+    if let (Err(_), Some(fallback_dir)) = (check_usable(), fallback_dir) {
         // Remove the file left by an earlier process.
-        let _ = fs::remove_dir_all(spare);
-        fs::create_dir_all(spare)?;
+        let _ = fs::remove_dir_all(fallback_dir);
+        fs::create_dir_all(fallback_dir)?;
         // This changes the temporary directory for the whole process, which is harmless because the previous one was
         // unusable. Only the first call has an effect.
-        let _ = tempfile::env::override_temp_dir(spare);
+        let _ = tempfile::env::override_temp_dir(fallback_dir);
     }
-    usable()
+    check_usable()
 }
 
-fn sample(length: Duration, wanted: &Receiver<()>, stacks: &mut Stacks) -> io::Result<()> {
+fn sample(duration: Duration, cancel_rx: &Receiver<()>, stacks: &mut Stacks) -> io::Result<()> {
     let cores = thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
-    let part_max = Duration::from_secs(1) * SAMPLES_MAX / (FREQUENCY * cores);
-    let mut left = length;
-    while !left.is_zero() {
+    let max_round = Duration::from_secs(1) * SAMPLES_MAX / (FREQUENCY * cores);
+    let mut remaining = duration;
+    while !remaining.is_zero() {
         let builder = ProfilerGuardBuilder::default().frequency(FREQUENCY as i32);
-        let profiler = builder.blocklist(&NOT_SAMPLED).build();
+        let profiler = builder.blocklist(&BLOCKLIST).build();
         let profiler = profiler.map_err(io::Error::other)?;
         // Free the symbols that the profiler loaded but does not need. When it finishes, the profiler allocates a
         // second table of stacks, which can then reuse that memory.
         backtrace::clear_symbol_cache();
-        let part = left.min(part_max);
-        if wanted.recv_timeout(part) != Err(RecvTimeoutError::Timeout) {
+        let round = remaining.min(max_round);
+        if cancel_rx.recv_timeout(round) != Err(RecvTimeoutError::Timeout) {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        left -= part;
+        remaining -= round;
         let report = profiler.report().build_unresolved();
         drop(profiler);
         for (stack, count) in report.map_err(io::Error::other)?.data {
@@ -148,10 +148,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stacks_beyond_the_limit_count_for_their_innermost_function() {
+    fn stacks_beyond_the_limit_are_attributed_to_their_innermost_function() {
         let mut stacks = Stacks::default();
-        let numbered = |address: usize| (address, vec![address.to_string().into()]);
-        stacks.names = (0..STACKS_MAX + 2).map(numbered).collect();
+        let named_by_address = |address: usize| (address, vec![address.to_string().into()]);
+        stacks.names = (0..STACKS_MAX + 2).map(named_by_address).collect();
         for caller in (0..STACKS_MAX + 2).chain([0]) {
             stacks.add([0, caller].into_iter(), 1);
         }

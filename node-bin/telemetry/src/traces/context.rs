@@ -5,7 +5,7 @@ use http::HeaderMap;
 /// Maximum size of a `tracestate` that is propagated, in bytes.
 const STATE_BYTES_MAX: usize = 512;
 /// Length of a `traceparent` value: the version, the trace and span IDs and the flags, with dashes between them.
-const PARENT_LEN: usize = 55;
+const TRACEPARENT_LEN: usize = 55;
 
 /// The parent span of an RPC.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,18 +16,18 @@ pub(super) struct Parent {
     /// Vendor-specific trace data from `tracestate`.
     pub(super) state: String,
     /// Whether the client sampled the trace.
-    pub(super) is_recorded: bool,
+    pub(super) is_sampled: bool,
 }
 
 impl Parent {
     /// Reads the parent from an RPC's metadata. Returns `None` if it is absent or invalid.
     pub(super) fn read(metadata: &HeaderMap) -> Option<Parent> {
         let parent = metadata.get("traceparent")?.to_str().ok()?;
-        let (parent, rest) = parent.split_at_checked(PARENT_LEN)?;
+        let (parent, rest) = parent.split_at_checked(TRACEPARENT_LEN)?;
         let mut parts = parent.split('-');
         let [version, trace_id, span_id, flags] = [2, 32, 16, 2].map(|digits| {
             let part = parts.next()?;
-            (part.len() == digits).then(|| hexadecimal(part)).flatten()
+            (part.len() == digits).then(|| parse_hex(part)).flatten()
         });
         let version = version?;
         let trace_id = trace_id?;
@@ -43,23 +43,23 @@ impl Parent {
             trace_id,
             span_id: (span_id as u64).to_be_bytes().into(),
             state: state.unwrap_or_default().into(),
-            is_recorded: flags? & 1 == 1,
+            is_sampled: flags? & 1 == 1,
         })
     }
 
     /// Creates the context for an RPC that starts a new trace.
-    pub(super) fn none(trace_id: u128) -> Parent {
+    pub(super) fn new_root(trace_id: u128) -> Parent {
         Parent {
             trace_id,
             span_id: Vec::new(),
             state: String::new(),
-            is_recorded: true,
+            is_sampled: true,
         }
     }
 }
 
 /// Parses a hexadecimal number. Only lower-case digits are valid.
-fn hexadecimal(text: &str) -> Option<u128> {
+fn parse_hex(text: &str) -> Option<u128> {
     let is_valid = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let value = u128::from_str_radix(text, 16).ok()?;
     text.bytes().all(is_valid).then_some(value)
@@ -82,16 +82,16 @@ mod tests {
             trace_id: 0x0af7651916cd43dd8448eb211c80319c,
             span_id: vec![0xb7, 0xad, 0x6b, 0x71, 0x69, 0x20, 0x33, 0x31],
             state: "vendor=1".into(),
-            is_recorded: true,
+            is_sampled: true,
         };
         let ids = "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331";
         assert_eq!(read(&format!("00-{ids}-01")), Some(parent));
-        assert!(!read(&format!("00-{ids}-00")).unwrap().is_recorded);
-        assert!(read(&format!("cc-{ids}-01-new")).unwrap().is_recorded);
+        assert!(!read(&format!("00-{ids}-00")).unwrap().is_sampled);
+        assert!(read(&format!("cc-{ids}-01-new")).unwrap().is_sampled);
     }
 
     #[test]
-    fn invalid_parents_count_as_none() {
+    fn invalid_traceparent_headers_are_ignored() {
         let ids = "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331";
         for parent in [
             String::new(),

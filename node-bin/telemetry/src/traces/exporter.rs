@@ -34,24 +34,24 @@ const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// Maximum time that a span waits for its batch to fill.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for connecting to the collector, and for its response.
-const EXPORT_DEADLINE: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for exporting the remaining spans at shutdown.
-const STOP_DEADLINE: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keepalive ping interval during a slow export. Go gRPC servers reject more frequent pings.
 const PING_INTERVAL: Duration = Duration::from_secs(300);
 
-const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+const EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 /// Spans that wait for the exporter.
 pub(super) struct SpanQueue {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingSpans>,
     /// Signals that a full batch is ready.
-    is_batch: Notify,
+    batch_ready: Notify,
     dropped: Counter,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingSpans {
     spans: Vec<Span>,
     bytes: usize,
 }
@@ -60,31 +60,31 @@ impl SpanQueue {
     /// Adds a span, or drops it if there is no room.
     pub(super) fn push(&self, span: Span) {
         let bytes = span.encoded_len();
-        let mut waiting = self.waiting.lock();
-        if waiting.bytes + bytes > QUEUE_BYTES_MAX {
+        let mut pending = self.pending.lock();
+        if pending.bytes + bytes > QUEUE_BYTES_MAX {
             return self.dropped.increment(1);
         }
-        waiting.bytes += bytes;
-        waiting.spans.push(span);
-        if waiting.bytes >= BATCH_BYTES {
-            self.is_batch.notify_one();
+        pending.bytes += bytes;
+        pending.spans.push(span);
+        if pending.bytes >= BATCH_BYTES {
+            self.batch_ready.notify_one();
         }
     }
 
     /// Takes the spans of the next batch, the oldest first.
     fn take_batch(&self) -> Vec<Span> {
-        let mut waiting = self.waiting.lock();
-        if waiting.bytes <= BATCH_BYTES {
-            return mem::take(&mut *waiting).spans;
+        let mut pending = self.pending.lock();
+        if pending.bytes <= BATCH_BYTES {
+            return mem::take(&mut *pending).spans;
         }
         let mut bytes = 0;
         let fits = |span: &&Span| {
             bytes += span.encoded_len();
             bytes <= BATCH_BYTES
         };
-        let count = waiting.spans.iter().take_while(fits).count().max(1);
-        let batch: Vec<Span> = waiting.spans.drain(..count).collect();
-        waiting.bytes -= batch.iter().map(Span::encoded_len).sum::<usize>();
+        let count = pending.spans.iter().take_while(fits).count().max(1);
+        let batch: Vec<Span> = pending.spans.drain(..count).collect();
+        pending.bytes -= batch.iter().map(Span::encoded_len).sum::<usize>();
         batch
     }
 }
@@ -113,15 +113,15 @@ impl Exporter {
         let address = config.address.trim_start_matches("dns:///");
         let url = endpoint::parse(address, false)?;
         let mut settings = Config::new(url.as_str());
-        settings.dial_timeout = EXPORT_DEADLINE;
-        settings.timeout = 2 * EXPORT_DEADLINE;
+        settings.dial_timeout = EXPORT_TIMEOUT;
+        settings.timeout = 2 * EXPORT_TIMEOUT;
         settings.keepalive_time = PING_INTERVAL;
         settings.request_bytes_max = QUEUE_BYTES_MAX + BATCH_BYTES;
         // Only an invalid address could make this fail, and it has already been parsed.
         let client = Client::new(settings).map_err(|_| UrlError::HostPort(address.into()))?;
         let queue = SpanQueue {
-            waiting: Mutex::default(),
-            is_batch: Notify::new(),
+            pending: Mutex::default(),
+            batch_ready: Notify::new(),
             dropped: DROPPED_SPANS.counter(recorder, &[]),
         };
         let mut attributes = vec![text("service.name", config.service_name.as_bytes())];
@@ -136,7 +136,7 @@ impl Exporter {
                 ..Default::default()
             },
             // No client-side retries are needed, because the export is retried at the next interval.
-            client: client.with_patience(Duration::ZERO),
+            client: client.with_retry_timeout(Duration::ZERO),
             unsent: Vec::new(),
             rejections: 0,
             delay: None,
@@ -150,28 +150,28 @@ impl Exporter {
     /// Exports spans until `stop` is cancelled, and then flushes the rest.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut is_reachable = true;
-        let exporting = async {
+        let export_loop = async {
             loop {
-                let full = self.queue.is_batch.notified();
+                let batch_ready = self.queue.batch_ready.notified();
                 // Export when a batch is full or the interval expires.
-                let _ = time::timeout(INTERVAL, full).await;
-                let exported = self.export_all().await;
-                if let Err(error) = &exported
+                let _ = time::timeout(INTERVAL, batch_ready).await;
+                let result = self.export_all().await;
+                if let Err(error) = &result
                     && is_reachable
                 {
                     tracing::warn!(address = self.url.as_str(), %error, "failed to export traces");
-                } else if exported.is_ok() && !is_reachable {
+                } else if result.is_ok() && !is_reachable {
                     tracing::info!(address = self.url.as_str(), "trace export has resumed");
                 }
-                is_reachable = exported.is_ok();
+                is_reachable = result.is_ok();
                 if !is_reachable {
                     time::sleep(INTERVAL.max(self.delay.unwrap_or_default())).await;
                 }
             }
         };
-        stop.run_until_cancelled(exporting).await;
-        let rest = time::timeout(STOP_DEADLINE, self.export_all()).await;
-        if !matches!(rest, Ok(Ok(()))) {
+        stop.run_until_cancelled(export_loop).await;
+        let flush_result = time::timeout(SHUTDOWN_TIMEOUT, self.export_all()).await;
+        if !matches!(flush_result, Ok(Ok(()))) {
             tracing::warn!(
                 address = self.url.as_str(),
                 "failed to export the remaining traces before shutdown"
@@ -189,16 +189,16 @@ impl Exporter {
             if self.unsent.is_empty() {
                 return Ok(());
             }
-            let (exported, details) = status_details::capture(self.export(self.request())).await;
+            let (result, details) = status_details::capture(self.export(self.request())).await;
             self.delay = details.as_deref().and_then(requested_delay);
-            exported.inspect_err(|error| self.keep_or_drop(error))?;
+            result.inspect_err(|error| self.drop_unless_retryable(error))?;
             self.unsent.clear();
         }
     }
 
     /// Drops the current batch after a failed export, unless it should be sent again.
-    fn keep_or_drop(&mut self, error: &Error) {
-        let is_kept = match Failure::of(error, self.delay.is_some()) {
+    fn drop_unless_retryable(&mut self, error: &Error) {
+        let should_retry = match Failure::classify(error, self.delay.is_some()) {
             Failure::Outage => true,
             Failure::Retryable => {
                 self.rejections += 1;
@@ -206,7 +206,7 @@ impl Exporter {
             }
             Failure::Permanent => false,
         };
-        if !is_kept {
+        if !should_retry {
             self.queue.dropped.increment(self.unsent.len() as u64);
             self.unsent.clear();
         }
@@ -233,10 +233,10 @@ impl Exporter {
     }
 
     async fn export(&self, request: ExportTraceServiceRequest) -> Result<(), Error> {
-        let sent = self
+        let rpc = self
             .client
-            .call_encoded(EXPORT, request.encode_to_vec().into());
-        let response = ExportTraceServiceResponse::decode(sent.await?).unwrap_or_default();
+            .call_encoded(EXPORT_PATH, request.encode_to_vec().into());
+        let response = ExportTraceServiceResponse::decode(rpc.await?).unwrap_or_default();
         let rejected = response
             .partial_success
             .map_or(0, |part| part.rejected_spans);
@@ -252,7 +252,7 @@ mod tests {
     use tonic::{Code, Status};
 
     use super::*;
-    use crate::{metrics::Metrics, traces::retry::tests::throttling};
+    use crate::{metrics::Metrics, traces::retry::tests::throttling_status};
 
     fn exporter(address: &str, metrics: &Metrics) -> Exporter {
         let config = TracingConfig {
@@ -278,9 +278,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_is_sent_again_only_after_a_retryable_status() {
-        const TRIED_MAX: u32 = 2 * REJECTIONS_MAX;
+        const MAX_ATTEMPTS: u32 = 2 * REJECTIONS_MAX;
         for (code, delay_seconds, expected) in [
-            (Code::Unavailable, None, TRIED_MAX),
+            (Code::Unavailable, None, MAX_ATTEMPTS),
             (Code::Aborted, None, REJECTIONS_MAX),
             (Code::Cancelled, None, REJECTIONS_MAX),
             (Code::DataLoss, None, REJECTIONS_MAX),
@@ -293,13 +293,13 @@ mod tests {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let metrics = Metrics::new().unwrap();
             let mut exporter = exporter(&listener.local_addr().unwrap().to_string(), &metrics);
-            let details = delay_seconds.map(|seconds| throttling(seconds.into()));
+            let details = delay_seconds.map(|seconds| throttling_status(seconds.into()));
             let status = Status::with_details(code, "no", details.unwrap_or_default().into());
             let _collector = AbortOnDropHandle::new(tokio::spawn(reject_all(listener, status)));
 
             exporter.queue.push(Span::default());
             let mut attempts = 0;
-            while attempts < TRIED_MAX && exporter.export_all().await.is_err() {
+            while attempts < MAX_ATTEMPTS && exporter.export_all().await.is_err() {
                 attempts += 1;
             }
             assert_eq!(attempts, expected, "{code:?}");
@@ -308,7 +308,7 @@ mod tests {
             let dropped = format!("{} 1\n", DROPPED_SPANS.name);
             assert_eq!(
                 metrics.render().contains(&dropped),
-                expected < TRIED_MAX,
+                expected < MAX_ATTEMPTS,
                 "{code:?}"
             );
         }
@@ -322,8 +322,8 @@ mod tests {
             name: "x".repeat(1000),
             ..Default::default()
         };
-        let fitting = QUEUE_BYTES_MAX / span.encoded_len();
-        for _ in 0..fitting + 3 {
+        let capacity = QUEUE_BYTES_MAX / span.encoded_len();
+        for _ in 0..capacity + 3 {
             queue.push(span.clone());
         }
         let dropped = format!("{} 3\n", DROPPED_SPANS.name);
@@ -331,12 +331,12 @@ mod tests {
 
         let batches = std::iter::from_fn(|| Some(queue.take_batch()).filter(|b| !b.is_empty()));
         let sizes: Vec<usize> = batches.map(|batch| batch.len()).collect();
-        assert_eq!(sizes.iter().sum::<usize>(), fitting);
+        assert_eq!(sizes.iter().sum::<usize>(), capacity);
         assert!(
             sizes
                 .iter()
                 .all(|size| size * span.encoded_len() <= BATCH_BYTES)
         );
-        assert_eq!(queue.waiting.lock().bytes, 0);
+        assert_eq!(queue.pending.lock().bytes, 0);
     }
 }

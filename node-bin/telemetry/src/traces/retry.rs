@@ -24,7 +24,7 @@ pub(super) enum Failure {
 
 impl Failure {
     /// Classifies an error. `has_delay` says whether the collector has sent a [`requested_delay`].
-    pub(super) fn of(error: &Error, has_delay: bool) -> Failure {
+    pub(super) fn classify(error: &Error, has_delay: bool) -> Failure {
         match error {
             _ if error.is_transient() => Failure::Outage,
             Error::Status { code, .. } => match code {
@@ -89,7 +89,7 @@ pub(super) mod tests {
     use super::*;
 
     /// Encodes a status that asks for this delay.
-    pub(crate) fn throttling(seconds: i64) -> Vec<u8> {
+    pub(crate) fn throttling_status(seconds: i64) -> Vec<u8> {
         let retry_delay = Some(Delay { seconds, nanos: 0 });
         let detail = Detail {
             type_url: "type.googleapis.com/google.rpc.RetryInfo".into(),
@@ -103,10 +103,10 @@ pub(super) mod tests {
 
     #[test]
     fn a_requested_delay_is_bounded() {
-        for (asked, granted) in [(7, 7), (0, 0), (-1, 0), (i64::MAX, 60)] {
+        for (requested, expected) in [(7, 7), (0, 0), (-1, 0), (i64::MAX, 60)] {
             assert_eq!(
-                requested_delay(&throttling(asked)),
-                Some(Duration::from_secs(granted))
+                requested_delay(&throttling_status(requested)),
+                Some(Duration::from_secs(expected))
             );
         }
         assert_eq!(requested_delay(b""), None);

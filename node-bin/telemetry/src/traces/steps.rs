@@ -91,19 +91,19 @@ impl Step for DeleteRangeRequest {
 
 impl Step for TxnRequest {
     fn describe(&self) -> (&'static str, Vec<KeyValue>) {
-        let mut compared = self.compare.iter().map(|compare| &*compare.key);
-        let first_compared = compared.find(|key| !key.is_empty());
+        let mut compare_keys = self.compare.iter().map(|compare| &*compare.key);
+        let first_compare_key = compare_keys.find(|key| !key.is_empty());
         let mut operations = self.success.iter().filter_map(|op| op.request.as_ref());
         let first = operations.clone().next();
-        let first_key = operations.clone().map(key_of).find(|key| !key.is_empty());
+        let first_key = operations.clone().map(op_key).find(|key| !key.is_empty());
         let first_lease = operations.find_map(|op| match op {
             Op::RequestPut(put) => Some(put.lease),
             _ => None,
         });
         let attributes = vec![
-            text("compare_first_key", first_compared.unwrap_or_default()),
+            text("compare_first_key", first_compare_key.unwrap_or_default()),
             text("success_first_key", first_key.unwrap_or_default()),
-            text("success_first_type", first.map_or("", type_of).as_bytes()),
+            text("success_first_type", first.map_or("", op_type).as_bytes()),
             number("success_first_lease", first_lease.unwrap_or(-1)),
             count("compare_len", &self.compare),
             count("success_len", &self.success),
@@ -114,7 +114,7 @@ impl Step for TxnRequest {
     }
 }
 
-fn key_of(operation: &Op) -> &[u8] {
+fn op_key(operation: &Op) -> &[u8] {
     match operation {
         Op::RequestPut(put) => &put.key,
         Op::RequestRange(range) => &range.key,
@@ -123,7 +123,7 @@ fn key_of(operation: &Op) -> &[u8] {
     }
 }
 
-fn type_of(operation: &Op) -> &'static str {
+fn op_type(operation: &Op) -> &'static str {
     match operation {
         Op::RequestPut(_) => "put",
         Op::RequestRange(_) => "range",

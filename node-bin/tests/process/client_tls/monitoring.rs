@@ -1,18 +1,18 @@
-//! `doctor`, the console and other web pages at members whose clients need a certificate.
+//! Tests of `doctor`, the console and other web pages on members that require client certificates.
 
 use std::net::TcpListener;
 
 use super::*;
 use crate::{
     cluster::Cluster,
-    member::{get, patiently, url},
+    member::{eventually_slow, get, url},
 };
 
 #[test]
 fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
-    let secure = Secure::start(&mutual(&files));
-    let url = secure.url("");
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
+    let server = TlsMember::start(&mutual_tls_flags(&files));
+    let url = server.url("");
     let flags = certificate_flags(&files);
     let doctor = [
         "doctor",
@@ -22,25 +22,25 @@ fn the_doctor_reads_metrics_and_the_certificate_over_tls() {
         "--endpoints",
         &url,
     ];
-    patiently("judged", || {
-        output_of(&[&doctor[..], &words(&flags)].concat()).ends_with("2 checks: 2 passed\n")
+    eventually_slow("judged", || {
+        tool_output(&[&doctor[..], &as_strs(&flags)].concat()).ends_with("2 checks: 2 passed\n")
     });
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
+fn neither_doctor_nor_the_console_leaks_tls_protected_data() {
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let plain = TcpListener::bind("127.0.0.1:0").unwrap();
     let metrics = Ports::free().metrics;
-    let mut flags = mutual(&files);
+    let mut flags = mutual_tls_flags(&files);
     flags.push(format!(
         "--advertise-client-urls={}",
         url(plain.local_addr().unwrap().port())
     ));
     flags.push(format!("--listen-metrics-urls={}", url(metrics)));
-    let secure = Secure::start(&flags);
-    let endpoint = secure.url("");
+    let server = TlsMember::start(&flags);
+    let endpoint = server.url("");
     let flags = certificate_flags(&files);
     let doctor = [
         "doctor",
@@ -51,75 +51,80 @@ fn neither_the_doctor_nor_the_console_gives_away_what_tls_protects() {
         "--endpoints",
         &endpoint,
     ];
-    output_of(&[&doctor[..], &words(&flags)].concat());
+    tool_output(&[&doctor[..], &as_strs(&flags)].concat());
     plain.set_nonblocking(true).unwrap();
     assert!(plain.accept().is_err(), "the plain URL was dialled");
 
-    // This is kubeadm's layout. The certificate is the right to the names, and the plain port never has them.
+    // This is kubeadm's layout. A client certificate grants access to the member names, and the plaintext port never
+    // serves them.
     let curl = Curl::find();
-    let named = curl.request(&secure.url("/console/data"), &words(&flags));
-    assert!(named.unwrap().body.contains(r#""observer":"m""#));
+    let response = curl.request(&server.url("/console/data"), &as_strs(&flags));
+    assert!(response.unwrap().body.contains(r#""observer":"m""#));
     let data: serde_json::Value = serde_json::from_str(&get(metrics, "/console/data").1).unwrap();
-    let own = &data["members"][0];
-    assert!(own["id"].is_string() && own["name"] == own["id"], "{own}");
+    let local_member = &data["members"][0];
+    assert!(
+        local_member["id"].is_string() && local_member["name"] == local_member["id"],
+        "{local_member}"
+    );
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn with_auth_a_certificate_gets_the_names_only_if_it_may_list_the_members() {
+fn with_auth_the_console_shows_names_only_to_clients_that_may_list_members() {
     let curl = Curl::find();
-    let files = Files::new(&Authority::new("ca"), LEAF);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let certificate = certificate_flags(&files);
-    for names_a_user in [true, false] {
-        let mut flags = mutual(&files);
-        flags.push(format!("--client-cert-auth={names_a_user}"));
+    for identifies_user in [true, false] {
+        let mut flags = mutual_tls_flags(&files);
+        flags.push(format!("--client-cert-auth={identifies_user}"));
         flags.push("--enable-grpc-gateway=false".into());
-        let secure = Secure::start(&flags);
-        let endpoint = secure.url("");
+        let server = TlsMember::start(&flags);
+        let endpoint = server.url("");
         let etcdctl = ["etcdctl", "--command-timeout=60s", "--endpoints", &endpoint];
-        let etcdctl = [&etcdctl[..], &words(&certificate)].concat();
-        output_of(&[&etcdctl[..], &["user", "add", "root", "--no-password"]].concat());
-        output_of(&[&etcdctl[..], &["auth", "enable"]].concat());
+        let etcdctl = [&etcdctl[..], &as_strs(&certificate)].concat();
+        tool_output(&[&etcdctl[..], &["user", "add", "root", "--no-password"]].concat());
+        tool_output(&[&etcdctl[..], &["auth", "enable"]].concat());
         let list = [&etcdctl[..], &["member", "list"]].concat();
-        match names_a_user {
-            true => output_of(&list),
-            false => error_of(&list),
+        match identifies_user {
+            true => tool_output(&list),
+            false => tool_error(&list),
         };
-        let data = curl.request(&secure.url("/console/data"), &words(&certificate));
+        let data = curl.request(&server.url("/console/data"), &as_strs(&certificate));
         let data: serde_json::Value = serde_json::from_str(&data.unwrap().body).unwrap();
-        assert_eq!(data["observer"] == "m", names_a_user, "{data}");
+        assert_eq!(data["observer"] == "m", identifies_user, "{data}");
     }
 }
 
 #[test]
 #[ignore = "needs curl"]
-fn a_foreign_page_cannot_use_a_client_certificate() {
+fn a_cross_origin_page_cannot_use_a_client_certificate() {
     let curl = Curl::find();
-    let files = Files::new(&Authority::new("ca"), LEAF);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let certificate = certificate_flags(&files);
-    for (cors, named, version) in [
+    for (cors, named_origin_status, version) in [
         ("*", 403, "--http1.1"),
         ("https://named.example:443", 200, "--http2"),
     ] {
-        let secure = Secure::start(&[mutual(&files), vec![format!("--cors={cors}")]].concat());
-        let own = format!("origin: {}", secure.url(""));
+        let server =
+            TlsMember::start(&[mutual_tls_flags(&files), vec![format!("--cors={cors}")]].concat());
+        let same_origin = format!("origin: {}", server.url(""));
         for (header, status) in [
             ("origin: https://other.example", 403),
             ("origin: null", 403),
-            ("origin: https://named.example", named),
-            (&own, 200),
+            ("origin: https://named.example", named_origin_status),
+            (&same_origin, 200),
             ("accept: */*", 200),
         ] {
             let put = [version, "--header", header, "--data", r#"{"key":"YQ=="}"#];
             let response = curl.request(
-                &secure.url("/v3/kv/put"),
-                &[&words(&certificate)[..], &put].concat(),
+                &server.url("/v3/kv/put"),
+                &[&as_strs(&certificate)[..], &put].concat(),
             );
             assert_eq!(response.unwrap().status, status, "{version} {header}");
         }
         let data = curl.request(
-            &secure.url("/console/data"),
-            &[&words(&certificate)[..], &[version]].concat(),
+            &server.url("/console/data"),
+            &[&as_strs(&certificate)[..], &[version]].concat(),
         );
         assert_eq!(data.unwrap().status, 200);
     }
@@ -129,11 +134,11 @@ fn a_foreign_page_cannot_use_a_client_certificate() {
 #[ignore = "needs curl"]
 fn the_console_reads_the_metrics_of_another_member_over_tls() {
     let curl = Curl::find();
-    let files = Files::new(&Authority::new("ca"), LEAF);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let cluster = Cluster::new(2, &[]);
-    let _members = [0, 1].map(|at| {
-        let mut command = cluster.command(at);
-        let url = format!("https://127.0.0.1:{}", cluster.ports[at].client);
+    let _members = [0, 1].map(|index| {
+        let mut command = cluster.command(index);
+        let url = format!("https://127.0.0.1:{}", cluster.ports[index].client);
         command.args([
             "--listen-client-urls",
             &url,
@@ -141,40 +146,47 @@ fn the_console_reads_the_metrics_of_another_member_over_tls() {
             &url,
         ]);
         command
-            .args(mutual(&files))
-            .arg(format!("--enable-console={}", at == 0));
-        MemberProcess::spawn(command, cluster.ports[at])
+            .args(mutual_tls_flags(&files))
+            .arg(format!("--enable-console={}", index == 0));
+        MemberProcess::spawn(command, cluster.ports[index])
     });
     let url = format!("http://127.0.0.1:{}/console/data", cluster.ports[0].metrics);
-    patiently("read", || {
+    eventually_slow("read", || {
         std::thread::sleep(Duration::from_millis(200));
         let body = curl.request(&url, &[]).map(|response| response.body);
         let data: serde_json::Value =
             serde_json::from_str(&body.unwrap_or_default()).unwrap_or_default();
-        (0..2).all(|at| data["members"][at]["numbers"]["kind"] == "ours")
+        (0..2).all(|index| data["members"][index]["numbers"]["kind"] == "ours")
     });
 }
 
 #[test]
-fn the_doctor_names_https_that_is_open_and_a_certificate_that_has_ended() {
+fn doctor_reports_unauthenticated_https_and_an_expired_certificate() {
     let authority = Authority::new("ca");
     let expired = Leaf {
         expired: true,
         ..LEAF
     };
-    let files = Files::new(&authority, LEAF);
-    let old = Files::new(&authority, expired);
-    let peer = [
-        flag("peer-cert-file", &old.path("cert.pem")),
-        flag("peer-key-file", &old.path("key.pem")),
+    let files = TlsFiles::new(&authority, LEAF);
+    let expired_files = TlsFiles::new(&authority, expired);
+    let peer_flags = [
+        flag("peer-cert-file", &expired_files.path("cert.pem")),
+        flag("peer-key-file", &expired_files.path("key.pem")),
     ];
-    let exposed = "--advertise-client-urls=https://0.0.0.0:1".to_string();
+    let exposed_url_flag = "--advertise-client-urls=https://0.0.0.0:1".to_string();
     for (flags, expected) in [
-        (own(&files), "certificate open"),
-        (mutual(&files), "certificate"),
+        (server_cert_flags(&files), "certificate open"),
+        (mutual_tls_flags(&files), "certificate"),
     ] {
-        let secure = Secure::start(&[&flags[..], &peer, std::slice::from_ref(&exposed)].concat());
-        let url = secure.url("");
+        let server = TlsMember::start(
+            &[
+                &flags[..],
+                &peer_flags,
+                std::slice::from_ref(&exposed_url_flag),
+            ]
+            .concat(),
+        );
+        let url = server.url("");
         let flags = certificate_flags(&files);
         let doctor = [
             "doctor",
@@ -185,9 +197,9 @@ fn the_doctor_names_https_that_is_open_and_a_certificate_that_has_ended() {
             "--endpoints",
             &url,
         ];
-        patiently(expected, || {
+        eventually_slow(expected, || {
             let output =
-                output_of(&[&doctor[..], &["--command-timeout=30s"], &words(&flags)].concat());
+                tool_output(&[&doctor[..], &["--command-timeout=30s"], &as_strs(&flags)].concat());
             let report: serde_json::Value = serde_json::from_str(&output).unwrap();
             let findings = report["findings"].as_array().unwrap().iter();
             let ids: Vec<_> = findings

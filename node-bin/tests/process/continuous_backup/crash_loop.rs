@@ -1,26 +1,27 @@
-//! A member that is killed again and again.
+//! Tests the backup of a member that is killed repeatedly.
 
 use std::fs;
 
-use super::{Backup, count, wait_covered};
+use super::{Backup, key_count, wait_until_backed_up};
 use crate::member::{MemberProcess, Ports, command};
 
 #[test]
-fn the_last_history_of_a_crash_loop_holds_every_covered_write_by_itself() {
-    let backup = Backup::in_folder();
+fn after_a_crash_loop_the_last_history_alone_holds_every_backed_up_write() {
+    let backup = Backup::in_temp_dir();
     let digests = backup.dir.path().join("data/member/backup.base");
-    for at in 0..4 {
+    for run in 0..4 {
         let ports = Ports::free();
-        let mut member = backup.sent_by(command("m", &backup.dir.path().join("data"), ports));
+        let mut member =
+            backup.configure_member(command("m", &backup.dir.path().join("data"), ports));
         member.arg("--unsafe-upkeep-speed=10");
-        let member = MemberProcess::serving(member, ports);
-        member.put(&format!("k{at}"), "v").unwrap();
-        wait_covered(&member);
+        let member = MemberProcess::start(member, ports);
+        member.put(&format!("k{run}"), "v").unwrap();
+        wait_until_backed_up(&member);
         assert!(!digests.exists());
         fs::write(&digests, "left by 0.1.2").unwrap();
     }
     backup.run("backup verify", "").unwrap();
     backup.run("backup prune", "--keep 0 --yes").unwrap();
     assert_eq!(backup.histories().len(), 1);
-    assert_eq!(count(&backup.restored("--end")), 4);
+    assert_eq!(key_count(&backup.restore_member("--end")), 4);
 }

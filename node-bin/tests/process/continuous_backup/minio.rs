@@ -9,11 +9,11 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{free_port, process::Process, workspace};
 
-use crate::{member::patiently, real_clients::Curl};
+use crate::{member::eventually_slow, real_clients::Curl};
 
-const ROOT: [&str; 2] = ["tester", "only-for-this-test"];
+const ROOT_CREDENTIALS: [&str; 2] = ["tester", "only-for-this-test"];
 
-/// `minio` with the bucket `backups`, which has object lock.
+/// A `minio` server with the bucket `backups`, which has object lock enabled.
 pub(super) struct Minio {
     process: Process,
     curl: Curl,
@@ -21,7 +21,7 @@ pub(super) struct Minio {
     dir: tempfile::TempDir,
 }
 
-fn program() -> PathBuf {
+fn find_binary() -> PathBuf {
     let target = workspace::target();
     let path = env::var_os("PATH").unwrap_or_default();
     let dirs = [target.join("minio/bin")]
@@ -36,9 +36,9 @@ fn program() -> PathBuf {
 }
 
 impl Minio {
-    /// Serves TLS if it gets a certificate and its key.
+    /// Starts the server. It serves TLS if it is given a certificate and its key.
     pub(super) fn start(tls: Option<(&Path, &Path)>) -> Minio {
-        let program = program();
+        let binary = find_binary();
         let curl = Curl::find();
         let dir = tempfile::tempdir().unwrap();
         if let Some((certificate, key)) = tls {
@@ -46,7 +46,7 @@ impl Minio {
             fs::copy(key, dir.path().join("private.key")).unwrap();
         }
         let address = format!("127.0.0.1:{}", free_port());
-        let mut server = Command::new(program);
+        let mut server = Command::new(binary);
         server.current_dir(&dir).env_clear().env("HOME", dir.path());
         server.args([
             "server",
@@ -58,9 +58,9 @@ impl Minio {
             "data",
         ]);
         server
-            .env("MINIO_ROOT_USER", ROOT[0])
-            .env("MINIO_ROOT_PASSWORD", ROOT[1]);
-        // It would look for a newer release, and open a second port.
+            .env("MINIO_ROOT_USER", ROOT_CREDENTIALS[0])
+            .env("MINIO_ROOT_PASSWORD", ROOT_CREDENTIALS[1]);
+        // By default, MinIO would check for a newer release and open a second port.
         server
             .env("MINIO_UPDATE", "off")
             .env("MINIO_BROWSER", "off");
@@ -78,18 +78,18 @@ impl Minio {
             "-H",
             "x-amz-bucket-object-lock-enabled: true",
         ];
-        patiently("serving S3", || {
-            minio.signed("s3", "/backups", &create).is_some()
+        eventually_slow("serving S3", || {
+            minio.signed_request("s3", "/backups", &create).is_some()
         });
         minio
     }
 
-    /// The body of a successful request of the root user.
-    fn signed(&self, service: &str, path: &str, arguments: &[&str]) -> Option<String> {
+    /// Sends a request signed as the root user, and returns the response body if it succeeds.
+    fn signed_request(&self, service: &str, path: &str, arguments: &[&str]) -> Option<String> {
         let scheme = format!("aws:amz:us-east-1:{service}");
-        let user = ROOT.join(":");
-        // The certificate is the test's own.
-        let signing = [
+        let user = ROOT_CREDENTIALS.join(":");
+        // Skip verification, because the test itself created the certificate.
+        let signing_args = [
             "--insecure",
             "--noproxy",
             "*",
@@ -101,13 +101,13 @@ impl Minio {
         let url = format!("{}{path}", self.endpoint);
         let response = self
             .curl
-            .request(&url, &[&signing, arguments].concat())
+            .request(&url, &[&signing_args, arguments].concat())
             .ok()?;
         (response.status == 200).then_some(response.body)
     }
 
-    /// A credentials file with temporary keys that have only these rights.
-    pub(super) fn keys_for(&self, actions: &[&str]) -> PathBuf {
+    /// Creates a credentials file with temporary keys that permit only these actions.
+    pub(super) fn credentials_for(&self, actions: &[&str]) -> PathBuf {
         let policy = format!(
             r#"Policy={{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":{actions:?},"Resource":["arn:aws:s3:::backups","arn:aws:s3:::backups/*"]}}]}}"#
         );
@@ -117,7 +117,7 @@ impl Minio {
             "--data-urlencode",
             &policy,
         ];
-        let xml = patiently("given keys", || self.signed("sts", "/", &form));
+        let xml = eventually_slow("given keys", || self.signed_request("sts", "/", &form));
         let [id, secret, token] = ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|tag| {
             xml.split_once(&format!("<{tag}>"))
                 .unwrap()
@@ -135,7 +135,7 @@ impl Minio {
         path
     }
 
-    /// Loses all objects, as a new disk would. Object lock forbids that through the API.
+    /// Removes all objects, as if the disk had been replaced. Object lock forbids doing that through the API.
     pub(super) fn empty_bucket(&self) {
         let files = fs::read_dir(self.dir.path().join("data/backups")).unwrap();
         files.for_each(|file| fs::remove_dir_all(file.unwrap().path()).unwrap());

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use kvstore::pb::etcdserverpb::MemberUpdateRequest;
 
 use super::*;
-use crate::lost_data::copy;
+use crate::lost_data::copy_dir;
 
 impl Machines {
     fn replace_volume(&self, name: &str, source: &str) {
@@ -13,8 +13,8 @@ impl Machines {
         fs::rename(self.path(source), self.path(name)).unwrap();
     }
 
-    fn exits_with(&self, at: usize, text: &str) {
-        let (log, code) = self.spawn(at).end();
+    fn assert_exits_with(&self, index: usize, text: &str) {
+        let (log, code) = self.spawn(index).wait_for_exit();
         assert!(
             code == Some(1) && format!("{log:?}").contains(text),
             "{log:?}"
@@ -23,37 +23,38 @@ impl Machines {
 }
 
 #[test]
-fn leftover_volumes_yield_for_good_and_block_nobody() {
-    let machines = Machines::listing(&[1, 2]);
+fn leftover_volumes_yield_permanently_and_do_not_block_the_cluster() {
+    let machines = Machines::with_members(&[1, 2]);
     drop(machines.start([1, 2]));
-    machines.list(&[0]);
+    machines.write_members_file(&[0]);
     let [mut n0] = machines.start([0]);
-    machines.list(&[0, 1, 2, 3]);
-    waits_for(&machines.spawn(1), "was serving first");
+    machines.write_members_file(&[0, 1, 2, 3]);
+    wait_for_readyz_failure(&machines.spawn(1), "was serving first");
 
     // n1 has the conflict on disk, and n2 learns of it from n1.
     n0.terminate();
     let n1 = machines.spawn(1);
-    waits_for(&n1, "was serving first");
+    wait_for_readyz_failure(&n1, "was serving first");
     let n2 = machines.spawn(2);
-    waits_for(&n2, "was serving first");
+    wait_for_readyz_failure(&n2, "was serving first");
     let [n0, _n3] = machines.start([0, 3]);
-    converges(&n0, "n0 n3");
+    wait_for_members(&n0, "n0 n3");
 }
 
 #[test]
 fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
-    let mut machines = Machines::listing(&[0]);
+    let mut machines = Machines::with_members(&[0]);
     let cluster = ids(&machines.start([0])[0]).0;
-    machines.list(&[0, 1]);
-    let meet_stranger = |machines: &Machines| {
-        let stranger = MemberProcess::serving(machines.without_file(1), machines.ports[1]);
-        waits_for(
+    machines.write_members_file(&[0, 1]);
+    let cause_conflict = |machines: &Machines| {
+        let foreign_member =
+            MemberProcess::start(machines.command_without_file(1), machines.ports[1]);
+        wait_for_readyz_failure(
             &machines.spawn(0),
-            &format!("{cluster:x} and {:x}", ids(&stranger).0),
+            &format!("{cluster:x} and {:x}", ids(&foreign_member).0),
         );
     };
-    meet_stranger(&machines);
+    cause_conflict(&machines);
     machines
         .flags
         .push(format!("--self-heal-cluster-id={cluster:x}"));
@@ -61,75 +62,75 @@ fn an_operator_clears_a_conflict_by_naming_the_cluster_or_emptying_the_other() {
     machines.flags.pop();
     drop(machines.start([0]));
 
-    meet_stranger(&machines);
+    cause_conflict(&machines);
     fs::remove_dir_all(machines.path("n1")).unwrap();
     assert_eq!(ids(&machines.start([0, 1])[1]).0, cluster);
 }
 
 #[test]
 fn unlisting_a_stray_server_clears_its_conflict() {
-    let machines = Machines::listing(&[0, 1]);
+    let machines = Machines::with_members(&[0, 1]);
     drop(machines.start([0, 1]));
-    let stray = MemberProcess::serving(machines.without_file(2), machines.ports[2]);
-    machines.list(&[0, 1, 2]);
-    for at in [0, 1] {
-        waits_for(&machines.spawn(at), "was serving first");
+    let stray = MemberProcess::start(machines.command_without_file(2), machines.ports[2]);
+    machines.write_members_file(&[0, 1, 2]);
+    for index in [0, 1] {
+        wait_for_readyz_failure(&machines.spawn(index), "was serving first");
     }
     drop(stray);
     fs::remove_file(machines.path("members")).unwrap();
-    let mut members = [0, 1].map(|at| machines.spawn(at));
+    let mut members = [0, 1].map(|index| machines.spawn(index));
     for member in &members {
-        waits_for(member, "was serving first");
+        wait_for_readyz_failure(member, "was serving first");
     }
-    machines.list(&[0, 1]);
+    machines.write_members_file(&[0, 1]);
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
 }
 
 #[test]
 fn a_reinstalled_cluster_forms_after_its_members_have_seen_the_old_one() {
-    let machines = Machines::listing(&[0, 1, 2]);
+    let machines = Machines::with_members(&[0, 1, 2]);
     let [_, _, last] = machines.start([0, 1, 2]);
-    let reinstall = |at| {
-        fs::remove_dir_all(machines.path(&format!("n{at}"))).unwrap();
-        machines.spawn(at)
+    let reinstall = |index| {
+        fs::remove_dir_all(machines.path(&format!("n{index}"))).unwrap();
+        machines.spawn(index)
     };
     let mut members = Vec::from([0, 1].map(reinstall));
     for member in &members {
-        waits_for(member, "waiting for a leader");
+        wait_for_readyz_failure(member, "waiting for a leader");
     }
     drop(last);
-    waits_for(&members[0], "and no empty member there since");
+    wait_for_readyz_failure(&members[0], "and no empty member there since");
     members.push(reinstall(2));
     for member in &mut members {
-        member.until(SERVING);
+        member.wait_for_log(SERVING);
     }
 }
 
 #[test]
 fn a_former_leader_that_restarts_last_is_not_ahead_of_its_cluster() {
-    let machines = Machines::listing(&[0, 1, 2]);
+    let machines = Machines::with_members(&[0, 1, 2]);
     let members = machines.start([0, 1, 2]);
-    let leader = eventually("led", || members.iter().position(MemberProcess::leads));
-    puts(&members[leader], "last");
+    let leader = eventually("led", || members.iter().position(MemberProcess::is_leader));
+    put_key(&members[leader], "last");
     drop(members);
     let _others = machines.start([1, 2].map(|offset| (leader + offset) % 3));
     let [former_leader] = machines.start([leader]);
-    has(&former_leader, "last");
+    wait_for_key(&former_leader, "last");
 }
 
 #[test]
-fn a_stray_member_without_a_quorum_gives_way_even_if_it_starts_first() {
-    let machines = Machines::listing(&[2, 3]);
+fn a_stray_member_without_a_quorum_yields_even_if_it_starts_first() {
+    let machines = Machines::with_members(&[2, 3]);
     drop(machines.start([2, 3]));
-    machines.list(&[0, 1]);
+    machines.write_members_file(&[0, 1]);
     for mut member in machines.start([0, 1]) {
         member.terminate();
     }
-    machines.list(&[0, 1, 2]);
+    machines.write_members_file(&[0, 1, 2]);
     let mut stray = machines.spawn(2);
-    patiently("serves local reads", || {
+    eventually_slow("serves local reads", || {
         stray.call(StatusRequest {}).is_ok()
     });
     assert_eq!(
@@ -137,91 +138,91 @@ fn a_stray_member_without_a_quorum_gives_way_even_if_it_starts_first() {
         "etcdserver: no leader"
     );
     let _live = machines.start([0, 1]);
-    waits_for(&stray, "was serving first");
-    stray.until("members file: restarting the member to disconnect its clients");
+    wait_for_readyz_failure(&stray, "was serving first");
+    stray.wait_for_log("members file: restarting the member to disconnect its clients");
 }
 
 #[test]
 fn an_unusable_file_does_not_hide_another_cluster() {
-    let machines = Machines::listing(&[0, 1]);
+    let machines = Machines::with_members(&[0, 1]);
     for mut member in machines.start([0, 1]) {
         member.terminate();
     }
     fs::remove_dir_all(machines.path("n0")).unwrap();
-    machines.list(&[0]);
+    machines.write_members_file(&[0]);
     let _live = machines.start([0]);
     fs::remove_file(machines.path("members")).unwrap();
-    waits_for(&machines.spawn(1), "was serving first");
+    wait_for_readyz_failure(&machines.spawn(1), "was serving first");
 }
 
 #[test]
 fn a_clone_never_connects_to_the_original_cluster() {
-    let mut machines = Machines::listing(&[0, 1]);
+    let mut machines = Machines::with_members(&[0, 1]);
     drop(machines.start([0, 1]));
-    copy(&machines.path("n0"), &machines.path("n2"));
+    copy_dir(&machines.path("n0"), &machines.path("n2"));
     let original =
         TcpListener::bind(url(machines.ports[1].peer).trim_start_matches("http://")).unwrap();
-    machines.list(&[2, 3]);
-    waits_for(&machines.spawn(2), "belongs to member");
-    machines.list(&[2]);
-    machines.exits_with(2, "etcdutl repair");
+    machines.write_members_file(&[2, 3]);
+    wait_for_readyz_failure(&machines.spawn(2), "belongs to member");
+    machines.write_members_file(&[2]);
+    machines.assert_exits_with(2, "etcdutl repair");
     machines.flags.push("--force-new-cluster".into());
-    machines.exits_with(2, "etcdutl repair");
+    machines.assert_exits_with(2, "etcdutl repair");
     original.set_nonblocking(true).unwrap();
     assert!(original.accept().is_err());
 }
 
 #[test]
 fn a_member_starts_at_a_new_url_once_a_peer_confirms_the_update() {
-    let mut machines = Machines::listing(&[0, 1, 2]);
+    let mut machines = Machines::with_members(&[0, 1, 2]);
     let [n0, _n1, mut n2] = machines.start([0, 1, 2]);
     let id = ids(&n2).1;
     n2.terminate();
     machines.ports.swap(2, 3);
     n2 = machines.spawn(2);
-    waits_for(&n2, "etcdctl member update");
+    wait_for_readyz_failure(&n2, "etcdctl member update");
     let update = MemberUpdateRequest {
         id,
         peer_urls: vec![url(machines.ports[2].peer)],
     };
     eventually("updated", || n0.call(update.clone()).is_ok());
-    n2.until(SERVING);
+    n2.wait_for_log(SERVING);
     assert_eq!(ids(&n2).1, id);
 }
 
 #[test]
 fn a_volume_from_before_a_scale_up_does_not_serve_alone() {
-    let mut machines = Machines::listing(&[0]);
+    let mut machines = Machines::with_members(&[0]);
     machines.start([0])[0].terminate();
-    copy(&machines.path("n0"), &machines.path("old"));
-    machines.list(&[0, 1]);
+    copy_dir(&machines.path("n0"), &machines.path("old"));
+    machines.write_members_file(&[0, 1]);
     drop(machines.start([0, 1]));
     machines.replace_volume("n0", "old");
     machines.flags[0] = "--unsafe-upkeep-speed=1".into();
     // An empty member cannot tell whether n0 is outdated.
-    machines.list(&[0, 1, 2]);
+    machines.write_members_file(&[0, 1, 2]);
     let empty = machines.spawn(2);
-    waits_for(&empty, "no cluster was found");
+    wait_for_readyz_failure(&empty, "no cluster was found");
     let mut n0 = machines.spawn(0);
-    waits_for(&n0, "in case this member's data is outdated");
+    wait_for_readyz_failure(&n0, "in case this member's data is outdated");
     drop(empty);
     // n1 needs the vote of n0, which must not elect itself.
     let [n1] = machines.start([1]);
-    n0.until(SERVING);
-    converges(&n0, "n0 n1");
-    puts(&n0, "key");
-    has(&n1, "key");
+    n0.wait_for_log(SERVING);
+    wait_for_members(&n0, "n0 n1");
+    put_key(&n0, "key");
+    wait_for_key(&n1, "key");
 }
 
 #[test]
 fn a_member_that_is_ahead_of_a_restored_cluster_exits() {
-    let machines = Machines::listing(&[0, 1, 2]);
+    let machines = Machines::with_members(&[0, 1, 2]);
     drop(machines.start([0, 1, 2]));
     for name in ["n0", "n1"] {
-        copy(&machines.path(name), &machines.path(&format!("{name}.old")));
+        copy_dir(&machines.path(name), &machines.path(&format!("{name}.old")));
     }
     let mut members = machines.start([0, 1, 2]);
-    (0..50).for_each(|_| puts(&members[2], "newer"));
+    (0..50).for_each(|_| put_key(&members[2], "newer"));
     let term = |member: &MemberProcess| member.call(StatusRequest {}).unwrap().raft_term;
     let newer_term = term(&members[2]) + 2;
     members[2].terminate();
@@ -229,23 +230,23 @@ fn a_member_that_is_ahead_of_a_restored_cluster_exits() {
     machines.replace_volume("n0", "n0.old");
     machines.replace_volume("n1", "n1.old");
     // With a higher term, n2 could win an election instead.
-    let _restored =
-        std::iter::repeat_with(|| machines.start([0, 1])).find(|it| term(&it[0]) >= newer_term);
-    machines.exits_with(2, "has lost data");
+    let _restored = std::iter::repeat_with(|| machines.start([0, 1]))
+        .find(|started_members| term(&started_members[0]) >= newer_term);
+    machines.assert_exits_with(2, "has lost data");
 }
 
 #[test]
-fn a_damaged_sole_member_exits_and_keeps_its_files() {
-    let machines = Machines::listing(&[0]);
+fn a_corrupt_sole_member_exits_and_keeps_its_files() {
+    let machines = Machines::with_members(&[0]);
     machines.start([0])[0].terminate();
     fs::write(machines.path("n0/member/snap/db"), [0; 8192]).unwrap();
-    machines.exits_with(0, "etcdutl repair");
+    machines.assert_exits_with(0, "etcdutl repair");
     assert!(machines.path("n0/member/wal").exists());
 }
 
 #[test]
 fn a_snapshot_with_users_gets_the_root_password() {
-    let machines = Machines::listing(&[0])
+    let machines = Machines::with_members(&[0])
         .with_file("--initial-snapshot-file", "snapshot")
         .with_file("--initial-root-password-file", "password");
     fs::write(machines.path("password"), "secret").unwrap();
@@ -268,11 +269,11 @@ fn a_snapshot_with_users_gets_the_root_password() {
 
 #[test]
 fn a_learner_is_promoted_in_an_idle_cluster_that_is_fully_compacted() {
-    let machines = Machines::listing(&[0]);
+    let machines = Machines::with_members(&[0]);
     let [n0] = machines.start([0]);
-    puts(&n0, "key");
+    put_key(&n0, "key");
     let revision = n0.call(StatusRequest {}).unwrap().header.unwrap().revision;
     n0.etcdctl(&format!("compaction --physical {revision}"));
-    machines.list(&[0, 1]);
-    has(&machines.start([1])[0], "key");
+    machines.write_members_file(&[0, 1]);
+    wait_for_key(&machines.start([1])[0], "key");
 }

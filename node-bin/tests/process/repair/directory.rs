@@ -1,4 +1,4 @@
-//! Directories that the real log and store have written from a seed, and a model of their keys.
+//! Data directories that the real WAL and store generate from a seed, and a model of their keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,9 +36,9 @@ use crate::member::eventually;
 pub(super) type Keys = BTreeMap<Bytes, (Bytes, i64, i64)>;
 
 /// A revision, the only lease, and the number of roles.
-pub(super) type Beside = (i64, i64, usize);
+pub(super) type StateSummary = (i64, i64, usize);
 
-const OWN: MemberId = MemberId(1);
+const LOCAL_ID: MemberId = MemberId(1);
 
 /// The keys at each revision.
 pub(super) struct Model {
@@ -46,9 +46,9 @@ pub(super) struct Model {
     /// The revision of the last entry that a repair must apply.
     pub committed: i64,
     /// Each revision with each lease (0 for none) and number of roles that it has had.
-    pub beside: BTreeSet<Beside>,
+    pub summaries: BTreeSet<StateSummary>,
     /// The database file after each commit.
-    pub images: Vec<Vec<u8>>,
+    pub db_versions: Vec<Vec<u8>>,
     roles: usize,
     lease: i64,
     compacted: i64,
@@ -59,22 +59,18 @@ impl Model {
         self.history.len() as i64 - 1
     }
 
-    /// A random request, after it has changed the model.
-    fn request(&mut self, random: &mut SmallRng) -> Request {
+    /// Generates a random request and applies it to the model.
+    fn next_request(&mut self, rng: &mut SmallRng) -> Request {
         let revision = self.revision();
         let before = self.history.last().unwrap().clone();
         let mut keys = before.clone();
-        let key = Bytes::from(format!("key{}", random.random_range(0..40)));
-        let len = [20, 300, 1500, 9000][random.random_range(0..4)];
-        let word = format!("{revision}-{} ", random.random::<u32>());
-        let value = Bytes::from(word.repeat(1 + random.random_range(0..len) / word.len()));
-        let lease = if random.random_bool(0.2) {
-            self.lease
-        } else {
-            0
-        };
+        let key = Bytes::from(format!("key{}", rng.random_range(0..40)));
+        let len = [20, 300, 1500, 9000][rng.random_range(0..4)];
+        let word = format!("{revision}-{} ", rng.random::<u32>());
+        let value = Bytes::from(word.repeat(1 + rng.random_range(0..len) / word.len()));
+        let lease = if rng.random_bool(0.2) { self.lease } else { 0 };
         let put = request::leased_put(&key, &value, lease);
-        let request = match random.random_range(0..40) {
+        let request = match rng.random_range(0..40) {
             0 if revision - 5 > self.compacted => {
                 self.compacted = revision - 5;
                 Request::Compaction(request::compaction(self.compacted))
@@ -112,7 +108,7 @@ impl Model {
         if keys != before {
             self.history.push(keys);
         }
-        self.beside
+        self.summaries
             .insert((self.revision(), self.lease, self.roles));
         request
     }
@@ -122,11 +118,11 @@ fn entry(term: u64, index: u64, request: &Request) -> Entry {
     raftpb::entry(index, term, request.encode(&request::header(index)))
 }
 
-/// Writes the directory of a member that has crashed. Odd seeds have three members, changes of the leader, and received
-/// databases. With every other pair of seeds, the first segments are gone.
+/// Writes the data directory of a member that has crashed. Odd seeds have three members, leader changes, and databases
+/// received in snapshots. For every other pair of seeds, the first WAL segments are purged.
 pub(super) fn write(dir: &Path, seed: u64) -> Model {
-    let random = &mut SmallRng::seed_from_u64(seed);
-    let is_alone = seed.is_multiple_of(2);
+    let rng = &mut SmallRng::seed_from_u64(seed);
+    let is_single_member = seed.is_multiple_of(2);
     let snap_dir = dir.join("member/snap");
     fs::create_dir_all(&snap_dir).unwrap();
     let options = WalOptions {
@@ -136,7 +132,7 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
         ..WalOptions::default()
     };
     let metadata = Metadata {
-        node_id: OWN,
+        node_id: LOCAL_ID,
         cluster_id: ClusterId(7),
     };
     let mut wal = Wal::create(
@@ -159,29 +155,36 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
         };
         (member.id, json::member(&member).into())
     };
-    let members: Vec<_> = (1..=if is_alone { 1 } else { 3 }).map(member).collect();
+    let members: Vec<_> = (1..=if is_single_member { 1 } else { 3 })
+        .map(member)
+        .collect();
     let (mut unapplied, state) = bootstrap_entries(&members);
     wal.append(Some(&state), &unapplied).unwrap();
     let mut state = HardState { term: 2, ..state };
     let mut model = Model {
         history: vec![Keys::new(); 2],
         committed: 0,
-        beside: [(1, 0, 0)].into(),
-        images: Vec::new(),
+        summaries: [(1, 0, 0)].into(),
+        db_versions: Vec::new(),
         roles: 0,
         lease: 0,
         compacted: 0,
     };
     for round in 0..8 {
-        for _ in 0..random.random_range(5..30) {
-            if !is_alone && random.random_bool(0.1) {
-                let lost = Request::Put(request::put("never committed", ""));
-                let lost = [1, 2].map(|step| entry(state.term, state.commit + step, &lost));
-                wal.append(Some(&state), &lost).unwrap();
+        for _ in 0..rng.random_range(5..30) {
+            if !is_single_member && rng.random_bool(0.1) {
+                let uncommitted = Request::Put(request::put("never committed", ""));
+                let uncommitted =
+                    [1, 2].map(|offset| entry(state.term, state.commit + offset, &uncommitted));
+                wal.append(Some(&state), &uncommitted).unwrap();
                 state.term += 1;
             }
-            // As in raft, the hard state beside an entry commits the one before it.
-            let next = [entry(state.term, state.commit + 1, &model.request(random))];
+            // As in Raft, the hard state saved with an entry commits the previous entry.
+            let next = [entry(
+                state.term,
+                state.commit + 1,
+                &model.next_request(rng),
+            )];
             wal.append(Some(&state), &next).unwrap();
             state.commit += 1;
             wal.sync().unwrap();
@@ -191,13 +194,15 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
         if round == 7 {
             break;
         }
-        for step in std::mem::take(&mut unapplied).chunks(3) {
-            store.apply_alone(OWN, step).unwrap();
+        for batch in std::mem::take(&mut unapplied).chunks(3) {
+            store.apply_without_raft(LOCAL_ID, batch).unwrap();
             eventually("compacted", || {
                 store.reader().finished_compaction() == store.reader().compact_revision()
             });
             store.flush().unwrap();
-            model.images.push(fs::read(snap_dir.join("db")).unwrap());
+            model
+                .db_versions
+                .push(fs::read(snap_dir.join("db")).unwrap());
         }
         if round % 2 == 1 {
             let snapshot = store.snapshot().unwrap();
@@ -207,15 +212,16 @@ pub(super) fn write(dir: &Path, seed: u64) -> Model {
             wal.sync().unwrap();
             wal.release_to(state.commit).unwrap();
         }
-        if !is_alone && round == 5 {
+        if !is_single_member && round == 5 {
             let file = File::create(snap_dir.join(format!("{:016x}.snap.db", state.commit)));
             store.image().unwrap().write_to(&mut file.unwrap()).unwrap();
         }
     }
     model.committed = model.revision();
-    let last = [1, 2].map(|step| entry(state.term, state.commit + step, &model.request(random)));
+    let last =
+        [1, 2].map(|offset| entry(state.term, state.commit + offset, &model.next_request(rng)));
     wal.append(None, &last).unwrap();
-    if is_alone {
+    if is_single_member {
         model.committed = model.revision();
     }
     wal.close().unwrap();

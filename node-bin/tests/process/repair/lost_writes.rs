@@ -1,4 +1,4 @@
-//! Lost writes: a page of the database keeps an earlier content, with a right checksum.
+//! Lost writes: a database page keeps its earlier content, with a valid checksum.
 
 use std::{
     collections::BTreeSet,
@@ -6,58 +6,54 @@ use std::{
     path::Path,
 };
 
-use kvstore::bolt::{disk::MemoryDisk, salvage::Remains};
+use kvstore::bolt::{disk::MemoryDisk, salvage::SalvageFile};
 
-use super::{DB, Files, PAGE, repair, seeds, whole_up_to, written};
+use super::{DB, Files, PAGE, generate_files, repair, seeds, verified_revision};
 
-/// A hash of the rows of the newest state; `None` if its structure shows damage.
-fn rows(image: &[u8]) -> Option<u64> {
-    let remains = Remains::on(MemoryDisk::new(image.to_vec())).ok()?;
+/// A hash of the rows of the newest state; `None` if its structure is corrupt.
+fn hash_rows(db: &[u8]) -> Option<u64> {
+    let remains = SalvageFile::with_disk(MemoryDisk::new(db.to_vec())).ok()?;
     let mut walk = remains.walk();
     let mut hasher = DefaultHasher::new();
-    walk.state(*remains.lists().first()?, &mut |_, key, value| {
-        (key, value).hash(&mut hasher)
-    });
+    walk.visit_rows(
+        *remains.bucket_list_roots().first()?,
+        &mut |_, key, value| (key, value).hash(&mut hasher),
+    );
     walk.gaps.is_empty().then(|| hasher.finish())
 }
 
 /// The files with this database, and with no other state to compare it with.
-fn alone(sound: &Files, mut image: Vec<u8>) -> Files {
-    let commit_of =
-        |meta: usize| u64::from_le_bytes(*image[meta * PAGE + 64..].first_chunk().unwrap());
-    let older = usize::from(commit_of(1) < commit_of(0));
-    image[older * PAGE..][..PAGE].fill(0);
-    let mut files = sound.clone();
+fn with_only_db(intact: &Files, mut db: Vec<u8>) -> Files {
+    let txid_of = |meta: usize| u64::from_le_bytes(*db[meta * PAGE + 64..].first_chunk().unwrap());
+    let older = usize::from(txid_of(1) < txid_of(0));
+    db[older * PAGE..][..PAGE].fill(0);
+    let mut files = intact.clone();
     files.retain(|path, _| !path.to_str().unwrap().ends_with(".snap.db"));
-    files.insert(DB.into(), image);
+    files.insert(DB.into(), db);
     files
 }
 
 #[test]
-fn an_old_page_that_fits_into_its_tree_is_not_called_whole() {
+fn a_stale_page_that_fits_into_its_tree_is_not_reported_as_intact() {
     let mut trials = 0;
-    // The first segments of these seeds are gone.
+    // The first WAL segments of these seeds are purged.
     for seed in seeds().filter(|seed| seed % 4 >= 2) {
-        let (sound, model) = written(seed);
-        for (commit, new) in model.images.iter().enumerate().rev().take(4) {
-            let pages = model.images[..commit].iter();
+        let (intact, model) = generate_files(seed);
+        for (commit, new) in model.db_versions.iter().enumerate().rev().take(4) {
+            let pages = model.db_versions[..commit].iter();
             let pages: BTreeSet<_> = pages
                 .flat_map(|old| old.chunks(PAGE).enumerate().skip(2))
                 .collect();
-            let own = rows(new);
+            let expected_hash = hash_rows(new);
             for (number, old) in pages {
-                let mut image = new.clone();
-                let Some(page) = image
-                    .chunks_mut(PAGE)
-                    .nth(number)
-                    .filter(|page| *page != old)
-                else {
+                let mut db = new.clone();
+                let Some(page) = db.chunks_mut(PAGE).nth(number).filter(|page| *page != old) else {
                     continue;
                 };
                 page.copy_from_slice(old);
-                if rows(&image).is_some_and(|rows| Some(rows) != own) {
+                if hash_rows(&db).is_some_and(|hash| Some(hash) != expected_hash) {
                     let case = format!("seed {seed}, commit {commit}, page {number}");
-                    let revision = whole_up_to(&alone(&sound, image), &model, &case);
+                    let revision = verified_revision(&with_only_db(&intact, db), &model, &case);
                     assert!(
                         revision.is_none_or(|revision| revision == model.committed),
                         "{case}"
@@ -72,11 +68,11 @@ fn an_old_page_that_fits_into_its_tree_is_not_called_whole() {
 }
 
 #[test]
-fn each_database_that_the_log_reaches_is_checked_and_whole() {
+fn each_database_covered_by_the_wal_is_verified_as_intact() {
     for seed in [2, 3] {
-        let (sound, model) = written(seed);
-        for image in model.images.iter().rev().take(8) {
-            let (report, output) = repair(&alone(&sound, image.clone()), &[]);
+        let (intact, model) = generate_files(seed);
+        for db in model.db_versions.iter().rev().take(8) {
+            let (report, output) = repair(&with_only_db(&intact, db.clone()), &[]);
             assert!(
                 report.contains("Verified: the database matches"),
                 "{report}"
@@ -87,17 +83,17 @@ fn each_database_that_the_log_reaches_is_checked_and_whole() {
 }
 
 #[test]
-fn a_received_database_that_is_older_than_the_log_is_no_damage() {
-    let (mut files, model) = written(3);
+fn a_received_database_older_than_the_wal_is_not_corruption() {
+    let (mut files, model) = generate_files(3);
     let old = format!("member/snap/{:016x}.snap.db", 6);
-    files.insert(old.into(), model.images[1].clone());
+    files.insert(old.into(), model.db_versions[1].clone());
     let (report, _) = repair(&files, &[]);
     assert!(report.contains("no damage was found"), "{report}");
 }
 
 #[test]
-fn a_database_beyond_the_log_needs_salvage_although_an_older_state_is_whole() {
-    let (mut files, _) = written(0);
+fn a_database_ahead_of_the_wal_needs_salvage_even_if_an_older_state_is_intact() {
+    let (mut files, _) = generate_files(0);
     let first = format!("member/wal/{0:016x}-{0:016x}.wal", 0);
     files.retain(|path, _| path == Path::new(DB) || path == Path::new(&first));
     let (report, output) = repair(&files, &[]);

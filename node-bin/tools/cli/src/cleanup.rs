@@ -40,13 +40,13 @@ impl Cleanup {
             // This thread lives as long as the handlers do, which is until the process exits.
             thread::Builder::new().spawn(move || {
                 let received = signals.iter_mut().map(|signal| Box::pin(signal.recv()));
-                let (_, at, _) = runtime.block_on(select_all(received));
+                let (_, index, _) = runtime.block_on(select_all(received));
                 // Hold the lock until the process exits, so that the command cannot publish what is being removed.
                 let mut action = action.lock().unwrap_or_else(PoisonError::into_inner);
                 if let Some(remove) = action.take() {
                     remove();
                 }
-                process::exit(128 + kinds[at].as_raw_value())
+                process::exit(128 + kinds[index].as_raw_value())
             })?;
         }
         Ok(Cleanup(action))

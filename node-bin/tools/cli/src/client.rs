@@ -15,15 +15,15 @@ use transport_http::{
 };
 
 use crate::{
-    password::{Input, password},
+    password::{Input, read_password},
     tunnel::Tunnel,
     warn,
 };
 
 /// Default request timeout, used unless `--command-timeout` is set.
-pub const SHORT: Duration = Duration::from_secs(5);
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default timeout for commands that have none in upstream etcdctl. Also the idle timeout for streams.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 /// Connection timeout for `--dial-timeout=0`. It matches grpc-go's timeout for one connection attempt.
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
@@ -35,7 +35,7 @@ pub enum ClientError {
     Endpoints(String),
     /// The connection or the request failed.
     #[error("{0}")]
-    Call(#[from] Error),
+    Rpc(#[from] Error),
     /// No password was provided for the user.
     #[error("--user needs a password: NAME:PASSWORD, or --password")]
     Password,
@@ -47,23 +47,23 @@ pub enum ClientError {
     Timeout(Duration),
     /// The member stopped sending data.
     #[error("the member has sent nothing for {0:?}")]
-    Silent(Duration),
+    Stalled(Duration),
     /// The command was interrupted by a signal.
     #[error("interrupted")]
     Interrupted,
 }
 
 /// Formats an error as upstream etcdctl does, omitting the cause of a timeout.
-pub fn terse(error: &Error) -> String {
+pub fn format_error_tersely(error: &Error) -> String {
     match error {
         Error::Timeout(_) => Error::Timeout(None).to_string(),
         _ => error.to_string(),
     }
 }
 
-/// Whether `error` is the server error `known`. In etcd's API, errors are identified by their status message.
-pub fn is_status(error: &Error, known: ApplyError) -> bool {
-    matches!(error, Error::Status { message, .. } if *message == known.to_string())
+/// Whether `error` is the server error `expected`. In etcd's API, errors are identified by their status message.
+pub fn is_status(error: &Error, expected: ApplyError) -> bool {
+    matches!(error, Error::Status { message, .. } if *message == expected.to_string())
 }
 
 /// Whether the server does not have the requested method.
@@ -141,12 +141,12 @@ fn no_discovery(domain: &str) -> Result<String, &'static str> {
 
 /// Returns all global `etcdctl` options, including those that have no effect in node-bin.
 pub fn all_options() -> Vec<Arg> {
-    let texts = ["discovery-srv-name", "timeout"];
+    let string_options = ["discovery-srv-name", "timeout"];
     let switches = ["hex", "insecure-discovery", "debug"];
     let discovery = Arg::new("discovery-srv").long("discovery-srv").short('d');
     let format = Arg::new("write_out").long("write-out").short('w');
     let connection = Connection::augment_args(Command::new(""))
-        .args(texts.map(|name| Arg::new(name).long(name)))
+        .args(string_options.map(|name| Arg::new(name).long(name)))
         .args(switches.map(|name| Arg::new(name).long(name).action(ArgAction::SetTrue)))
         .args([format, discovery.value_parser(no_discovery)]);
     connection.get_arguments().cloned().collect()
@@ -196,7 +196,7 @@ impl Connection {
 
     /// Returns the options for connecting to `url` without any credentials. Such a client sends no secrets, so it does
     /// not verify the server's certificate.
-    pub fn stranger(&self, url: &PeerUrl) -> Connection {
+    pub fn without_credentials(&self, url: &PeerUrl) -> Connection {
         Connection {
             insecure_skip_tls_verify: url.is_https(),
             ..self.destination(url.to_string(), Default::default(), true)
@@ -209,8 +209,8 @@ impl Connection {
     }
 
     /// Parses an endpoint into a URL.
-    pub fn url(&self, given: &str) -> Result<PeerUrl, Error> {
-        Ok(endpoint::parse(given, self.config().prefers_tls())?)
+    pub fn url(&self, address: &str) -> Result<PeerUrl, Error> {
+        Ok(endpoint::parse(address, self.config().prefers_tls())?)
     }
 
     /// Creates a connector for this protocol that honors `HTTPS_PROXY`.
@@ -222,11 +222,13 @@ impl Connection {
         })
     }
 
-    /// Creates a client, prompting for the password if necessary. Its request timeout is `usual` unless the command
+    /// Creates a client, prompting for the password if necessary. Its request timeout is `default_timeout` unless the command
     /// line sets one.
-    pub fn client(&self, usual: Duration, input: Input) -> Result<Client, ClientError> {
+    pub fn client(&self, default_timeout: Duration, input: Input) -> Result<Client, ClientError> {
         let mut config = self.config();
-        config.timeout = self.limit().unwrap_or(usual.max(self.dial_timeout));
+        config.timeout = self
+            .effective_command_timeout()
+            .unwrap_or(default_timeout.max(self.dial_timeout));
         config.user = self.user(input)?;
         // Without a tunnel, the client loads certificates only if it needs them.
         if Tunnel::from_env().is_some() {
@@ -237,37 +239,36 @@ impl Connection {
 
     /// Returns a copy of the client for long-running requests, with no timeout unless the command line sets one.
     /// Requests still fail if the member is down.
-    pub fn unhurried(&self, client: &Client) -> Client {
-        match self.limit() {
+    pub fn long_running_client(&self, client: &Client) -> Client {
+        match self.effective_command_timeout() {
             Some(limit) => client.with_timeout(limit),
-            None => {
-                (client.with_timeout(Duration::MAX)).with_patience(SHORT.max(self.dial_timeout))
-            }
+            None => (client.with_timeout(Duration::MAX))
+                .with_retry_timeout(SHORT_TIMEOUT.max(self.dial_timeout)),
         }
     }
 
     /// Runs `work`, subject to `--command-timeout`.
-    pub async fn in_time<T>(
+    pub async fn with_command_timeout<T>(
         &self,
         work: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        let limit = self.limit().unwrap_or(Duration::MAX);
-        let done = timeout(limit, work).await;
-        done.map_err(|_| ClientError::Timeout(limit))?
+        let limit = self.effective_command_timeout().unwrap_or(Duration::MAX);
+        let result = timeout(limit, work).await;
+        result.map_err(|_| ClientError::Timeout(limit))?
     }
 
     /// Waits for the next message of a stream.
-    pub async fn soon<T>(
+    pub async fn with_idle_timeout<T>(
         &self,
         next: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, ClientError> {
-        let limit = LONG.max(self.limit().unwrap_or_default());
+        let limit = LONG_TIMEOUT.max(self.effective_command_timeout().unwrap_or_default());
         let next = timeout(limit, next).await;
-        Ok(next.map_err(|_| ClientError::Silent(limit))??)
+        Ok(next.map_err(|_| ClientError::Stalled(limit))??)
     }
 
     /// Returns `--command-timeout`, treating 0 as unset.
-    pub fn limit(&self) -> Option<Duration> {
+    pub fn effective_command_timeout(&self) -> Option<Duration> {
         self.command_timeout.filter(|limit| !limit.is_zero())
     }
 
@@ -297,8 +298,8 @@ impl Connection {
     }
 
     fn token(&self) -> Option<&HeaderValue> {
-        let given = self.auth_jwt_token.as_ref();
-        given.filter(|token| !token.is_empty())
+        let token = self.auth_jwt_token.as_ref();
+        token.filter(|token| !token.is_empty())
     }
 
     /// Returns the user, or `None` if a token is set. Prompts for the password if necessary.
@@ -318,7 +319,7 @@ impl Connection {
             (Some((name, secret)), "") => (name, secret.to_owned()),
             (None, "") => (
                 &*user,
-                password("Password: ", input).map_err(ClientError::Prompt)?,
+                read_password("Password: ", input).map_err(ClientError::Prompt)?,
             ),
             _ => (&*user, secret),
         };
@@ -330,7 +331,7 @@ impl Connection {
 }
 
 /// Creates a separate client for each endpoint.
-pub fn each_member(
+pub fn per_endpoint_clients(
     client: &Client,
     endpoints: Vec<String>,
 ) -> Result<Vec<(String, Client)>, Error> {

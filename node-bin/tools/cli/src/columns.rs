@@ -18,10 +18,15 @@ pub fn output_width() -> usize {
     })
 }
 
-/// Formats rows whose first `numeric` columns are right-aligned. A cell that does not fit moves to a continuation line,
+/// Formats rows whose first `numeric_columns` columns are right-aligned. A cell that does not fit moves to a continuation line,
 /// and is shortened only if it does not fit there either.
-pub fn table(rows: &[Vec<String>], numeric: usize, width: usize) -> String {
-    let column_width = |at: usize| rows.iter().map(|row| width_of(&row[at])).max().unwrap_or(0);
+pub fn table(rows: &[Vec<String>], numeric_columns: usize, width: usize) -> String {
+    let column_width = |index: usize| {
+        rows.iter()
+            .map(|row| display_width(&row[index]))
+            .max()
+            .unwrap_or(0)
+    };
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len))
         .map(column_width)
         .collect();
@@ -30,28 +35,33 @@ pub fn table(rows: &[Vec<String>], numeric: usize, width: usize) -> String {
         // The end of the text on this line, and the start of the next column.
         let mut end = 0;
         let mut start = 0;
-        for (at, cell) in row.iter().enumerate() {
-            let cell = shortened(cell, width - INDENT);
-            let own = width_of(&cell);
-            let column = if at + 1 == row.len() {
-                own
+        for (index, cell) in row.iter().enumerate() {
+            let cell = shorten(cell, width - INDENT);
+            let cell_width = display_width(&cell);
+            let column = if index + 1 == row.len() {
+                cell_width
             } else {
-                widths[at].min(width - INDENT)
+                widths[index].min(width - INDENT)
             };
-            if start + column > width && own > 0 {
+            if start + column > width && cell_width > 0 {
                 // A placeholder is not worth a line of its own.
-                if row[at..] == ["-"] {
+                if row[index..] == ["-"] {
                     break;
                 }
                 text.push('\n');
                 end = 0;
                 start = INDENT;
             }
-            if own > 0 {
-                let position = start + if at < numeric { column - own } else { 0 };
+            if cell_width > 0 {
+                let position = start
+                    + if index < numeric_columns {
+                        column - cell_width
+                    } else {
+                        0
+                    };
                 text += &" ".repeat(position - end);
                 text += &cell;
-                end = position + own;
+                end = position + cell_width;
             }
             start += column + GAP;
         }
@@ -65,21 +75,23 @@ pub fn paragraph(text: &str, width: usize) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
         match lines.last_mut() {
-            Some(line) if width_of(line) + width_of(word) < width => *line += &format!(" {word}"),
-            _ => lines.push(shortened(word, width)),
+            Some(line) if display_width(line) + display_width(word) < width => {
+                *line += &format!(" {word}")
+            }
+            _ => lines.push(shorten(word, width)),
         }
     }
     lines.join("\n") + "\n"
 }
 
 /// Omits the middle of a text that is too wide, because keys differ at both ends.
-pub fn shortened(text: &str, width: usize) -> String {
-    if width_of(text) <= width {
+pub fn shorten(text: &str, width: usize) -> String {
+    if display_width(text) <= width {
         return text.into();
     }
-    let fitting_bytes = |chars: &mut dyn Iterator<Item = char>, room: usize| -> usize {
-        let lengths = chars.scan(room, |room, char| {
-            *room = room.checked_sub(char_width(char))?;
+    let fitting_bytes = |chars: &mut dyn Iterator<Item = char>, available: usize| -> usize {
+        let lengths = chars.scan(available, |available, char| {
+            *available = available.checked_sub(char_width(char))?;
             Some(char.len_utf8())
         });
         lengths.sum()
@@ -89,7 +101,7 @@ pub fn shortened(text: &str, width: usize) -> String {
     format!("{}…{}", &text[..head], &text[text.len() - tail..])
 }
 
-pub(crate) fn width_of(text: &str) -> usize {
+pub(crate) fn display_width(text: &str) -> usize {
     text.chars().map(char_width).sum()
 }
 
@@ -126,7 +138,7 @@ mod tests {
         ) {
             let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(escaped).collect()).collect();
             for line in (table(&rows, 2, width) + &paragraph(&rows[0].join(" "), width)).lines() {
-                prop_assert!(width_of(line) <= width && !line.contains(char::is_control), "{}", line);
+                prop_assert!(display_width(line) <= width && !line.contains(char::is_control), "{}", line);
             }
             let piped = table(&rows, 2, usize::MAX);
             prop_assert_eq!(piped.lines().count(), rows.len());

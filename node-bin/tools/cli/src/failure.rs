@@ -8,7 +8,7 @@ use node_client::Error;
 use crate::{ToolError, client::ClientError, values, wrap::fit_terminal};
 
 /// Exit status when standard output is closed. A shell reports the same status for SIGPIPE.
-const NO_READER: u8 = 141;
+const BROKEN_PIPE_STATUS: u8 = 141;
 
 /// Why a command failed, and the exit status for it.
 #[derive(Debug)]
@@ -39,9 +39,9 @@ impl Failure {
         Failure::new(4, text)
     }
 
-    /// Adds `doing`, a description of the operation that failed, to the error message.
-    pub fn within(self, doing: &str) -> Failure {
-        let text = format!("{doing} ({})", self.text);
+    /// Adds `operation`, a description of the operation that failed, to the error message.
+    pub fn context(self, operation: &str) -> Failure {
+        let text = format!("{operation} ({})", self.text);
         Failure { text, ..self }
     }
 
@@ -54,7 +54,7 @@ impl Failure {
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Failure {
         let status = match error {
-            ClientError::Call(Error::Login(_) | Error::Endpoint(_)) => 2,
+            ClientError::Rpc(Error::Login(_) | Error::Endpoint(_)) => 2,
             _ => 1,
         };
         Failure::new(status, error.to_string())
@@ -76,11 +76,11 @@ impl From<ToolError> for Failure {
 /// Writes to standard output. If the pipe is closed, the command exits silently.
 pub fn print(output: impl AsRef<[u8]>) -> Outcome {
     let mut stdout = io::stdout().lock();
-    let written = stdout
+    let result = stdout
         .write_all(output.as_ref())
         .and_then(|()| stdout.flush());
-    written.map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Failure::new(NO_READER, ""),
+    result.map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::new(BROKEN_PIPE_STATUS, ""),
         _ => Failure::new(1, format!("cannot write the output: {error}")),
     })
 }
@@ -93,8 +93,8 @@ pub fn usage_failure(error: clap::Error) -> Failure {
     };
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
-            let printed = print(fit_terminal(&error.to_string()));
-            printed.err().unwrap_or_else(|| Failure::new(0, ""))
+            let result = print(fit_terminal(&error.to_string()));
+            result.err().unwrap_or_else(|| Failure::new(0, ""))
         }
         ErrorKind::UnknownArgument => Failure::new(
             1,

@@ -16,12 +16,12 @@ pub mod progress;
 pub mod quotes;
 pub mod reference;
 pub mod snapshot_file;
+pub mod subcommand;
 mod tunnel;
 pub mod unused;
 pub mod values;
 pub mod warn;
 pub mod watch;
-pub mod words;
 pub mod wrap;
 
 use std::{env, ffi::OsStr, io, path::PathBuf};
@@ -74,23 +74,25 @@ impl From<node_client::Error> for ToolError {
 /// repeated options, and connection options on commands that do not need them. An empty environment variable is treated
 /// as unset.
 pub fn lenient(command: Command) -> Command {
-    relaxed(command, &unused::OPTIONS)
+    relax(command, &unused::OPTIONS)
 }
 
-fn relaxed(command: Command, options: &[Arg]) -> Command {
+fn relax(command: Command, options: &[Arg]) -> Command {
     if command.has_subcommands() {
-        return command.mut_subcommands(|inner| relaxed(inner, options));
+        return command.mut_subcommands(|subcommand| relax(subcommand, options));
     }
-    let own: Vec<_> = command.get_arguments().map(Arg::get_long).collect();
-    let more = options.iter().filter(|arg| !own.contains(&arg.get_long()));
-    let more: Vec<Arg> = more.cloned().collect();
+    let existing: Vec<_> = command.get_arguments().map(Arg::get_long).collect();
+    let extra = options
+        .iter()
+        .filter(|arg| !existing.contains(&arg.get_long()));
+    let extra: Vec<Arg> = extra.cloned().collect();
     let is_empty = |variable: &OsStr| env::var_os(variable).is_some_and(|value| value.is_empty());
     let without_empty = |arg: Arg| match arg.get_env().is_some_and(is_empty) {
         true => arg.env(Resettable::Reset),
         false => arg,
     };
     let command = command.args_override_self(true);
-    let command = command.args(more).mut_args(without_empty);
+    let command = command.args(extra).mut_args(without_empty);
     command.mut_args(|arg| match arg.get_action() {
         ArgAction::SetTrue => {
             let is_on = !arg.get_default_values().is_empty();
@@ -106,20 +108,20 @@ fn relaxed(command: Command, options: &[Arg]) -> Command {
 }
 
 /// Initializes logging to standard error.
-pub fn start_log() -> Result<(), ToolError> {
+pub fn init_log() -> Result<(), ToolError> {
     let log = LogConfig {
         format: LogFormat::Console,
         ..LogConfig::default()
     };
-    keep_log(log::init(&log).map_err(Into::into))
+    check_log_init(log::init(&log).map_err(Into::into))
 }
 
 /// Checks the result of initializing logging. If this tool initialized it, also sends panics to the log.
-pub fn keep_log(started: Result<(), log::QueuedError>) -> Result<(), ToolError> {
-    match started {
+pub fn check_log_init(init_result: Result<(), log::QueuedInitError>) -> Result<(), ToolError> {
+    match init_result {
         Ok(()) => log::log_panics(),
         // The program that embeds this tool has already initialized logging.
-        Err(log::QueuedError::Init(log::InitError::Twice)) => {}
+        Err(log::QueuedInitError::Init(log::InitError::Twice)) => {}
         Err(error) => return Err(ToolError::Start(error.to_string())),
     }
     Ok(())
@@ -134,9 +136,11 @@ pub fn runtime() -> Result<Runtime, ToolError> {
 }
 
 /// Returns a future that resolves on a termination signal or on any of `others`.
-pub fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + use<>, ToolError> {
-    let usual = [SignalKind::interrupt(), SignalKind::terminate()];
-    let kinds = usual.iter().chain(others).copied();
+pub fn shutdown_signal(
+    others: &[SignalKind],
+) -> Result<impl Future<Output = ()> + use<>, ToolError> {
+    let termination_signals = [SignalKind::interrupt(), SignalKind::terminate()];
+    let kinds = termination_signals.iter().chain(others).copied();
     let signals: io::Result<Vec<_>> = kinds.map(signal).collect();
     let mut signals = signals.map_err(|error| ToolError::Start(error.to_string()))?;
     Ok(async move {
@@ -146,7 +150,7 @@ pub fn interruption(others: &[SignalKind]) -> Result<impl Future<Output = ()> + 
 }
 
 /// Converts an option to a path. Returns `None` if it is empty, as happens when a script uses an unset variable.
-pub fn path(given: &Option<String>) -> Option<PathBuf> {
-    let given = given.as_ref().filter(|path| !path.is_empty());
-    given.map(PathBuf::from)
+pub fn optional_path(option: &Option<String>) -> Option<PathBuf> {
+    let option = option.as_ref().filter(|path| !path.is_empty());
+    option.map(PathBuf::from)
 }

@@ -31,7 +31,7 @@ pub fn quoted_key(key: &[u8]) -> String {
 
 /// Replaces control characters with `\xNN`, for output that must otherwise stay as etcdctl prints it.
 pub fn without_controls(text: &str) -> String {
-    let shown = text.chars().map(|char| {
+    let parts = text.chars().map(|char| {
         let text = char.to_string();
         if char.is_control() {
             hex(text.as_bytes())
@@ -39,7 +39,7 @@ pub fn without_controls(text: &str) -> String {
             text
         }
     });
-    shown.collect()
+    parts.collect()
 }
 
 /// Decodes each `\xNN` in a command-line argument, and drops a final `*`.
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_name_loses_only_its_control_characters() {
+    fn only_control_characters_are_escaped_in_a_member_name() {
         assert_eq!(
             without_controls("a b*é\x1b[2J\n\u{9b}"),
             r"a b*é\x1b[2J\x0a\xc2\x9b"

@@ -5,10 +5,10 @@ use std::io;
 use crate::ToolError;
 
 /// Checks the result of printing a report. It is not an error if the reader, such as `head`, has closed the pipe.
-pub fn printed(outcome: io::Result<()>) -> Result<(), ToolError> {
-    match outcome {
+pub fn ignore_broken_pipe(result: io::Result<()>) -> Result<(), ToolError> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        outcome => outcome.map_err(ToolError::Print),
+        result => result.map_err(ToolError::Print),
     }
 }
 
@@ -19,8 +19,8 @@ pub fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
     }
     let headings: Vec<&str> = headings.split(", ").collect();
     let width = |text: &str| text.chars().count();
-    let widths = headings.iter().enumerate().map(|(at, heading)| {
-        let cells = rows.iter().filter_map(|row| row.get(at));
+    let widths = headings.iter().enumerate().map(|(index, heading)| {
+        let cells = rows.iter().filter_map(|row| row.get(index));
         cells
             .map(|cell| width(cell))
             .fold(width(heading), usize::max)
@@ -46,8 +46,8 @@ pub fn rows(headings: &str, rows: &[Vec<String>], is_table: bool) -> String {
 }
 
 /// Formats a count with its noun, such as `1 key` or `2 keys`.
-pub fn counted(count: usize, thing: &str) -> String {
-    format!("{count} {thing}{}", if count == 1 { "" } else { "s" })
+pub fn pluralize(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// Formats a size with decimal units.
@@ -74,8 +74,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_rounded_as_go_humanize_does() {
-        for (size, shown) in [
+    fn size_rounding_matches_go_humanize() {
+        for (size, expected) in [
             (0, "0 B"),
             (9, "9 B"),
             (12, "12 B"),
@@ -87,7 +87,7 @@ mod tests {
             (2_500_000, "2.5 MB"),
             (8_700_000_000, "8.7 GB"),
         ] {
-            assert_eq!(bytes(size), shown);
+            assert_eq!(bytes(size), expected);
         }
     }
 }

@@ -21,14 +21,14 @@ pub enum Input {
 
 /// Reads the next line from piped standard input. Prompts on the terminal instead if standard input is a terminal or
 /// carries the command's data.
-pub fn password(prompt: &str, input: Input) -> io::Result<String> {
+pub fn read_password(prompt: &str, input: Input) -> io::Result<String> {
     let stdin = io::stdin();
-    let own = || File::options().read(true).write(true).open("/dev/tty");
+    let open_tty = || File::options().read(true).write(true).open("/dev/tty");
     let terminal = match input {
         _ if stdin.is_terminal() => {
-            Some(own().or_else(|_| stdin.as_fd().try_clone_to_owned().map(File::from))?)
+            Some(open_tty().or_else(|_| stdin.as_fd().try_clone_to_owned().map(File::from))?)
         }
-        Input::Data => own().ok(),
+        Input::Data => open_tty().ok(),
         Input::Unused => None,
     };
     let mut line = String::new();

@@ -12,7 +12,7 @@ use std::{
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 /// Interval at which the file size is polled and spinners advance.
-const STEP: Duration = Duration::from_millis(100);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Creates a progress bar for this many bytes.
 pub fn bar(bytes: u64) -> ProgressBar {
@@ -23,34 +23,34 @@ pub fn bar(bytes: u64) -> ProgressBar {
 }
 
 /// Creates a progress bar that counts items. It is cleared when dropped.
-pub fn counter(things: &'static str, count: u64) -> ProgressBar {
+pub fn counter(unit: &'static str, count: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} {msg}, {eta} left");
     ProgressBar::new(count)
         .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
-        .with_message(things)
+        .with_message(unit)
         .with_finish(ProgressFinish::AndClear)
 }
 
 /// Creates a spinner for work of unknown duration. It is cleared when dropped.
-pub fn spinner(doing: &'static str) -> ProgressBar {
-    let spinner = ProgressBar::new_spinner().with_message(doing);
-    spinner.enable_steady_tick(STEP);
+pub fn spinner(message: &'static str) -> ProgressBar {
+    let spinner = ProgressBar::new_spinner().with_message(message);
+    spinner.enable_steady_tick(TICK_INTERVAL);
     spinner.with_finish(ProgressFinish::AndClear)
 }
 
 /// Runs `work`, which writes `file`, and shows how much of `bytes` is written.
 pub fn while_writing<T>(file: &Path, bytes: u64, work: impl FnOnce() -> T) -> T {
-    let (done, end) = mpsc::channel::<()>();
+    let (done_tx, done_rx) = mpsc::channel::<()>();
     thread::scope(|scope| {
         scope.spawn(move || {
             let bar = bar(bytes);
-            while end.recv_timeout(STEP) == Err(mpsc::RecvTimeoutError::Timeout) {
+            while done_rx.recv_timeout(TICK_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
                 bar.set_position(fs::metadata(file).map_or(0, |file| file.len()));
             }
             bar.finish_and_clear();
         });
         // This is dropped even if `work` panics, so the progress bar always finishes.
-        let _done = done;
+        let _done = done_tx;
         work()
     })
 }
@@ -66,7 +66,7 @@ pub fn step<T>(name: &str, bytes: u64, work: impl FnOnce(&mut dyn FnMut(u64)) ->
     let style = ProgressStyle::with_template("{wide_msg} {bar:20} {eta} left");
     let bar = bar(bytes).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     bar.set_message(name.to_owned());
-    let outcome = work(&mut |done| bar.inc(done));
+    let result = work(&mut |delta| bar.inc(delta));
     bar.finish_and_clear();
-    outcome
+    result
 }

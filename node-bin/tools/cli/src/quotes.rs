@@ -8,9 +8,9 @@ pub fn quoted(mut bytes: &[u8]) -> String {
     while !bytes.is_empty() {
         let chunk = bytes.utf8_chunks().next();
         let (valid, invalid) = chunk.map_or(("", bytes), |chunk| (chunk.valid(), chunk.invalid()));
-        for letter in valid.chars() {
-            match letter {
-                '"' | '\\' => text.extend(['\\', letter]),
+        for ch in valid.chars() {
+            match ch {
+                '"' | '\\' => text.extend(['\\', ch]),
                 '\x07' => text += "\\a",
                 '\x08' => text += "\\b",
                 '\x0b' => text += "\\v",
@@ -18,9 +18,9 @@ pub fn quoted(mut bytes: &[u8]) -> String {
                 '\n' => text += "\\n",
                 '\r' => text += "\\r",
                 '\t' => text += "\\t",
-                _ if is_printable(letter) => text.push(letter),
+                _ if is_printable(ch) => text.push(ch),
                 _ => {
-                    let code = u32::from(letter);
+                    let code = u32::from(ch);
                     // Writing to a string cannot fail.
                     let _ = match code {
                         0..0x80 => write!(text, "\\x{code:02x}"),
@@ -39,7 +39,7 @@ pub fn quoted(mut bytes: &[u8]) -> String {
 
 /// Quotes a text as one shell word, replacing control characters with `?`.
 pub fn for_shell(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_./:=,@".contains(letter);
+    let is_plain = |ch: char| ch.is_ascii_alphanumeric() || "-_./:=,@".contains(ch);
     match word.chars().all(is_plain) {
         true => word.into(),
         false => format!(
@@ -60,28 +60,22 @@ pub fn bytes_for_shell(bytes: &[u8]) -> String {
 }
 
 /// Whether Go prints a character unescaped. Combining accents are not escaped.
-fn is_printable(letter: char) -> bool {
-    letter == '\''
-        || ['a', letter]
-            .iter()
-            .collect::<String>()
-            .escape_debug()
-            .count()
-            == 2
+fn is_printable(ch: char) -> bool {
+    ch == '\'' || ['a', ch].iter().collect::<String>().escape_debug().count() == 2
 }
 
 /// Parses a quoted string with Go escapes at the start of `text`. Returns its value and the remaining input.
-pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
+pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     let mut rest = text.strip_prefix('"')?;
     let mut bytes = Vec::new();
     loop {
-        let letter = rest.chars().next()?;
-        rest = &rest[letter.len_utf8()..];
-        if letter == '"' {
+        let ch = rest.chars().next()?;
+        rest = &rest[ch.len_utf8()..];
+        if ch == '"' {
             return Some((bytes, rest));
         }
-        if letter != '\\' {
-            bytes.extend(letter.encode_utf8(&mut [0; 4]).bytes());
+        if ch != '\\' {
+            bytes.extend(ch.encode_utf8(&mut [0; 4]).bytes());
             continue;
         }
         let escape = rest.chars().next()?;
@@ -95,8 +89,8 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
                 (3, 8)
             }
             _ => {
-                let known = "abfnrtv\\\"".find(escape)?;
-                bytes.push(b"\x07\x08\x0c\n\r\t\x0b\\\""[known]);
+                let index = "abfnrtv\\\"".find(escape)?;
+                bytes.push(b"\x07\x08\x0c\n\r\t\x0b\\\""[index]);
                 continue;
             }
         };
@@ -110,7 +104,7 @@ pub fn unquoted(text: &str) -> Option<(Vec<u8>, &str)> {
 }
 
 /// Splits a line into words. Single-quoted words are literal, and double-quoted words may contain escapes.
-pub fn words(line: &str) -> Option<Vec<Vec<u8>>> {
+pub fn split_words(line: &str) -> Option<Vec<Vec<u8>>> {
     let mut rest = line.trim_start();
     let words = iter::from_fn(|| {
         if rest.is_empty() {
@@ -121,7 +115,7 @@ pub fn words(line: &str) -> Option<Vec<Vec<u8>>> {
             .and_then(|text| text.split_once('\''))
         {
             Some((word, after)) => (Some(word.into()), after),
-            None if rest.starts_with('"') => match unquoted(rest) {
+            None if rest.starts_with('"') => match unquote(rest) {
                 Some((word, after)) => (Some(word), after),
                 None => (None, ""),
             },
@@ -141,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_quoted_as_go_does() {
+    fn quoting_matches_go_strconv() {
         for (bytes, text) in [
             (&b"a\tb\xff"[..], r#""a\tb\xff""#),
             (b"k\"q'\\", r#""k\"q'\\""#),
@@ -151,25 +145,25 @@ mod tests {
             ),
         ] {
             assert_eq!(quoted(bytes), text);
-            assert_eq!(unquoted(text), Some((bytes.to_vec(), "")));
+            assert_eq!(unquote(text), Some((bytes.to_vec(), "")));
         }
-        assert_eq!(unquoted(r#""\101\u0042" c"#), Some((b"AB".to_vec(), " c")));
-        assert_eq!(unquoted(r#""open"#), None);
+        assert_eq!(unquote(r#""\101\u0042" c"#), Some((b"AB".to_vec(), " c")));
+        assert_eq!(unquote(r#""open"#), None);
     }
 
     #[test]
     fn a_line_is_split_at_spaces_outside_of_quotes() {
-        let split = words(r#"put  k "a \"b\" c" 'd "e' --lease=1f"#).unwrap();
+        let split = split_words(r#"put  k "a \"b\" c" 'd "e' --lease=1f"#).unwrap();
         let split: Vec<_> = split
             .iter()
             .map(|word| str::from_utf8(word).unwrap())
             .collect();
         assert_eq!(split, ["put", "k", "a \"b\" c", "d \"e", "--lease=1f"]);
-        assert_eq!(words("put \"open"), None);
+        assert_eq!(split_words("put \"open"), None);
     }
 
     #[test]
-    fn a_word_keeps_its_bytes_and_has_no_control_character() {
+    fn a_shell_quoted_word_keeps_its_bytes_and_has_no_control_characters() {
         for (bytes, expected) in [
             (&b"/config/"[..], "/config/"),
             (b"", "''"),

@@ -31,20 +31,20 @@ pub(crate) struct Tunnel {
     /// `[http://][user:password@]host[:port]`.
     proxy: String,
     /// Comma-separated list of hosts that bypass the proxy.
-    exempt: String,
+    no_proxy: String,
     tcp: TcpConnector,
 }
 
 impl Tunnel {
     /// Returns `None` if no proxy is configured.
     pub(crate) fn from_env() -> Option<Tunnel> {
-        let first = |names: [&str; 2]| {
+        let first_set_var = |names: [&str; 2]| {
             let mut values = names.into_iter().flat_map(env::var);
             values.find(|value| !value.is_empty())
         };
         Some(Tunnel {
-            proxy: first(["HTTPS_PROXY", "https_proxy"])?,
-            exempt: first(["NO_PROXY", "no_proxy"]).unwrap_or_default(),
+            proxy: first_set_var(["HTTPS_PROXY", "https_proxy"])?,
+            no_proxy: first_set_var(["NO_PROXY", "no_proxy"]).unwrap_or_default(),
             tcp: TcpConnector::default(),
         })
     }
@@ -53,17 +53,17 @@ impl Tunnel {
         let malformed = "it must have the form http://[USER:PASSWORD@]HOST:PORT";
         let (proxy, login) = parse(&self.proxy).ok_or(malformed)?;
         let io = TokioIo::new(self.tcp.connect(&proxy, user_timeout).await?);
-        let to = url.authority().to_string();
-        let mut request = Request::connect(&to).header(HOST, &to);
+        let authority = url.authority().to_string();
+        let mut request = Request::connect(&authority).header(HOST, &authority);
         if let Some(login) = login {
             request = request.header(PROXY_AUTHORIZATION, login);
         }
         let mut http = http1::Builder::new();
         let (mut sender, connection) = http.title_case_headers(true).handshake(io).await?;
         let tunnel = async {
-            let answer = sender.send_request(request.body(String::new())?).await?;
-            match answer.status() {
-                StatusCode::OK => Ok(upgrade::on(answer).await?),
+            let response = sender.send_request(request.body(String::new())?).await?;
+            match response.status() {
+                StatusCode::OK => Ok(upgrade::on(response).await?),
                 status => Err(format!("the proxy responded with {status}").into()),
             }
         };
@@ -79,15 +79,15 @@ impl Connector for Tunnel {
         url: &'a PeerUrl,
         user_timeout: Duration,
     ) -> BoxFuture<'a, io::Result<BoxIo>> {
-        if is_direct(url, &self.exempt) {
+        if is_direct(url, &self.no_proxy) {
             return self.tcp.connect(url, user_timeout);
         }
         Box::pin(async move {
             url.require_plain()?;
             self.open(url, user_timeout).await.map_err(|error| {
-                let way_out = format!("to connect directly, add {} to NO_PROXY", url.host());
+                let hint = format!("to connect directly, add {} to NO_PROXY", url.host());
                 io::Error::other(format!(
-                    "cannot connect through the proxy in HTTPS_PROXY: {error}; {way_out}"
+                    "cannot connect through the proxy in HTTPS_PROXY: {error}; {hint}"
                 ))
             })
         })
@@ -115,10 +115,10 @@ fn parse(proxy: &str) -> Option<(PeerUrl, Option<String>)> {
 }
 
 /// Whether a URL is local or matches `NO_PROXY`.
-fn is_direct(url: &PeerUrl, exempt: &str) -> bool {
+fn is_direct(url: &PeerUrl, no_proxy: &str) -> bool {
     let host = url.host().to_ascii_lowercase();
     let ip = host.parse().ok().map(|ip: IpAddr| ip.to_canonical());
-    let names = |entry: &str| {
+    let matches_entry = |entry: &str| {
         let (name, port) = split_host_port(entry).unwrap_or((entry, ""));
         let is_host = match (ip, name.strip_prefix("*.").or(name.strip_prefix('.'))) {
             (Some(ip), _) => is_within(ip, name).unwrap_or(false),
@@ -127,12 +127,12 @@ fn is_direct(url: &PeerUrl, exempt: &str) -> bool {
         };
         is_host && !name.is_empty() && (port.is_empty() || port.parse() == Ok(url.port()))
     };
-    let exempt = exempt.to_ascii_lowercase();
-    let mut entries = exempt.split(',').map(str::trim);
+    let no_proxy = no_proxy.to_ascii_lowercase();
+    let mut entries = no_proxy.split(',').map(str::trim);
     url.socket().is_some()
         || host == "localhost"
         || ip.is_some_and(|ip| ip.is_loopback())
-        || entries.any(|entry| entry == "*" || names(entry))
+        || entries.any(|entry| entry == "*" || matches_entry(entry))
 }
 
 /// Whether `ip` matches `network`, which is an address or a CIDR block. Returns `None` if `network` is not valid for
@@ -142,14 +142,14 @@ fn is_within(ip: IpAddr, network: &str) -> Option<bool> {
         Some((base, length)) => (base, Some(length.parse().ok()?)),
         None => (network, None),
     };
-    let (common, all) = match (ip, base.parse().ok()?) {
+    let (common_bits, total_bits) = match (ip, base.parse().ok()?) {
         (IpAddr::V4(ip), IpAddr::V4(base)) => ((ip.to_bits() ^ base.to_bits()).leading_zeros(), 32),
         (IpAddr::V6(ip), IpAddr::V6(base)) => {
             ((ip.to_bits() ^ base.to_bits()).leading_zeros(), 128)
         }
         _ => return None,
     };
-    Some(common >= length.unwrap_or(all))
+    Some(common_bits >= length.unwrap_or(total_bits))
 }
 
 #[cfg(test)]
@@ -162,8 +162,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exempt_hosts_are_those_of_go() {
-        for (address, exempt, expected) in [
+    fn no_proxy_matching_follows_go() {
+        for (address, no_proxy, expected) in [
             ("localhost:1", "", true),
             ("127.0.0.9:1", "", true),
             ("[::1]:1", "", true),
@@ -187,42 +187,43 @@ mod tests {
             ("[2001:db8::1]:1", "[2001:db8::1]:2", false),
         ] {
             let url = PeerUrl::parse(&format!("http://{address}")).unwrap();
-            assert_eq!(is_direct(&url, exempt), expected, "{address} {exempt}");
+            assert_eq!(is_direct(&url, no_proxy), expected, "{address} {no_proxy}");
         }
         assert!(is_direct(&PeerUrl::of_socket("a.sock".as_ref(), false), ""));
     }
 
     #[tokio::test]
-    async fn bytes_that_arrive_with_the_answer_of_the_proxy_are_kept() {
+    async fn bytes_that_arrive_with_the_proxy_response_are_not_lost() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tunnel = Tunnel {
             proxy: listener.local_addr().unwrap().to_string(),
-            exempt: String::new(),
+            no_proxy: String::new(),
             tcp: TcpConnector::default(),
         };
         let proxy = async {
-            let (mut near, _) = listener.accept().await.unwrap();
-            let mut lines = BufReader::new(&mut near).lines();
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut lines = BufReader::new(&mut socket).lines();
             while !lines.next_line().await.unwrap().unwrap().is_empty() {}
-            near.write_all(b"HTTP/1.0 200 OK\r\n\r\nearly")
+            socket
+                .write_all(b"HTTP/1.0 200 OK\r\n\r\nearly")
                 .await
                 .unwrap();
         };
         let url = PeerUrl::parse("http://a.test:1").unwrap();
-        let (opened, ()) = tokio::join!(tunnel.connect(&url, Duration::from_secs(60)), proxy);
+        let (stream, ()) = tokio::join!(tunnel.connect(&url, Duration::from_secs(60)), proxy);
         let mut text = String::new();
-        opened.unwrap().read_to_string(&mut text).await.unwrap();
+        stream.unwrap().read_to_string(&mut text).await.unwrap();
         assert_eq!(text, "early");
     }
 
     #[test]
     fn a_proxy_needs_only_its_host() {
-        for (given, address) in [
+        for (input, address) in [
             ("p.test", "p.test:443"),
             ("p.test:3128", "p.test:3128"),
             ("https://u:a@b@[::1]:3128/", "[::1]:3128"),
         ] {
-            assert_eq!(parse(given).unwrap().0.authority(), address);
+            assert_eq!(parse(input).unwrap().0.authority(), address);
         }
         assert!(parse("http://p.test:port").is_none());
     }

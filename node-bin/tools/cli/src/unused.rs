@@ -30,29 +30,29 @@ const HARMLESS: [&str; 13] = [
 ];
 
 /// Commands that only print information about the program. They never warn, since a shell alias may add options.
-const DESCRIBING: [&str; 4] = ["completion", "help", "man", "version"];
+const INFO_COMMANDS: [&str; 4] = ["completion", "help", "man", "version"];
 
 /// The unused options, registered under IDs that no command reads.
 pub(crate) static OPTIONS: LazyLock<Vec<Arg>> = LazyLock::new(|| {
-    let marked = all_options().into_iter().map(|option| {
+    let hidden_options = all_options().into_iter().map(|option| {
         // clap accepts only static IDs.
         let id: &str = format!("unused {}", option.get_id()).leak();
         option.id(id).hide(true)
     });
-    marked.collect()
+    hidden_options.collect()
 });
 
 /// Returns the names of the unused options that appear on the command line.
-pub fn given(mut matches: &ArgMatches) -> Vec<&'static str> {
-    while let Some((name, inner)) = matches.subcommand() {
-        if DESCRIBING.contains(&name) {
+pub fn specified_options(mut matches: &ArgMatches) -> Vec<&'static str> {
+    while let Some((name, sub_matches)) = matches.subcommand() {
+        if INFO_COMMANDS.contains(&name) {
             return Vec::new();
         }
-        matches = inner;
+        matches = sub_matches;
     }
-    let is_given = |option: &&Arg| {
+    let is_specified = |option: &&Arg| {
         let id = option.get_id().as_str();
-        if !matches.ids().any(|known| known == id)
+        if !matches.ids().any(|matched_id| matched_id == id)
             || matches.value_source(id) != Some(ValueSource::CommandLine)
         {
             return false;
@@ -65,20 +65,20 @@ pub fn given(mut matches: &ArgMatches) -> Vec<&'static str> {
             }),
         }
     };
-    let given = OPTIONS.iter().filter(is_given);
-    given.filter_map(Arg::get_long).collect()
+    let specified = OPTIONS.iter().filter(is_specified);
+    specified.filter_map(Arg::get_long).collect()
 }
 
 /// Warns about options that a tool does not use.
 pub fn report(matches: &ArgMatches) {
-    for name in given(matches) {
+    for name in specified_options(matches) {
         warn::no_effect(name, "this command does not use it");
     }
 }
 
 /// Logs the options that a proxy does not use, or returns an error if one of them must not be ignored.
 pub fn check_proxy(matches: &ArgMatches) -> Result<(), String> {
-    for name in given(matches) {
+    for name in specified_options(matches) {
         if !HARMLESS.contains(&name) {
             return Err(format!(
                 "--{name} is an etcdctl option and does not secure this proxy's connections; remove it. Clients send \

@@ -5,13 +5,13 @@
 use std::io::{self, Write};
 
 use crate::{
-    columns::{output_width, width_of},
+    columns::{display_width, output_width},
     values,
 };
 
 /// Wraps a text at the terminal's width. Returns it unchanged if standard output is not a terminal.
 pub fn fit_terminal(text: &str) -> String {
-    lines(text, output_width())
+    wrap_lines(text, output_width())
 }
 
 /// Prints the help text or usage error that clap has returned.
@@ -27,36 +27,36 @@ pub fn print_usage(error: &clap::Error) {
 }
 
 /// Wraps each line. In a line with two columns, such as an option and its description, the second column stays aligned.
-fn lines(text: &str, width: usize) -> String {
+fn wrap_lines(text: &str, width: usize) -> String {
     let wrap = |line: &str| {
-        if width_of(line) <= width {
+        if display_width(line) <= width {
             return line.to_owned();
         }
-        let words = line.trim_start();
-        let rest = words
+        let trimmed = line.trim_start();
+        let rest = trimmed
             .split_once("  ")
-            .map_or(words, |(_, second)| second.trim_start());
+            .map_or(trimmed, |(_, second)| second.trim_start());
         let label = &line[..line.len() - rest.len()];
-        if rest == words || width_of(label) <= width / 2 {
-            return hanging(label, rest, width);
+        if rest == trimmed || display_width(label) <= width / 2 {
+            return hanging_indent(label, rest, width);
         }
         // Too little room is left for the second column, so it goes below the first.
         format!(
             "{}\n{}",
             label.trim_end(),
-            hanging("          ", rest, width)
+            hanging_indent("          ", rest, width)
         )
     };
     text.split('\n').map(wrap).collect::<Vec<_>>().join("\n")
 }
 
 /// Wraps a paragraph that follows a label, and indents further lines by the label's width.
-pub fn hanging(label: &str, paragraph: &str, width: usize) -> String {
-    let indent = width_of(label);
+pub fn hanging_indent(label: &str, paragraph: &str, width: usize) -> String {
+    let indent = display_width(label);
     let mut text = label.to_owned();
     let mut column = indent;
     for word in paragraph.split_ascii_whitespace() {
-        if column > indent && column + 1 + width_of(word) > width {
+        if column > indent && column + 1 + display_width(word) > width {
             text += &format!("\n{:indent$}", "");
             column = indent;
         } else if column > indent {
@@ -64,7 +64,7 @@ pub fn hanging(label: &str, paragraph: &str, width: usize) -> String {
             column += 1;
         }
         text += word;
-        column += width_of(word);
+        column += display_width(word);
     }
     text
 }
@@ -89,8 +89,8 @@ mod tests {
                 "  see\n  /a/path/wider/than/the/line",
             ),
         ] {
-            assert_eq!(lines(text, 20), wrapped);
-            assert_eq!(lines(text, usize::MAX), text);
+            assert_eq!(wrap_lines(text, 20), wrapped);
+            assert_eq!(wrap_lines(text, usize::MAX), text);
         }
     }
 }

@@ -15,8 +15,8 @@ use node_checks::{Hash, text::size};
 use node_cli::{
     ToolError,
     cleanup::Cleanup,
-    client::{Connection, SHORT},
-    output::counted,
+    client::{Connection, SHORT_TIMEOUT},
+    output::pluralize,
     password::Input,
     snapshot_file,
 };
@@ -29,18 +29,18 @@ use super::{
 };
 
 pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagnosis, ToolError> {
-    let client = connection.client(SHORT, Input::Unused)?;
-    let no_place = |error: &dyn ToString| {
+    let client = connection.client(SHORT_TIMEOUT, Input::Unused)?;
+    let temp_dir_error = |error: &dyn ToString| {
         let error = error.to_string();
         ToolError::Other(format!(
             "cannot perform a trial restore: {error}; set TMPDIR to a writable directory with enough space"
         ))
     };
     let restored = with_temporary_file(|copy| restore(file, copy));
-    let (status, hash) = match restored.map_err(|error| no_place(&error))? {
+    let (status, hash) = match restored.map_err(|error| temp_dir_error(&error))? {
         Ok(restored) => restored,
         Err(OfflineError::Io { path, source, .. }) if path != file => {
-            return Err(no_place(&source));
+            return Err(temp_dir_error(&source));
         }
         Err(error) => {
             let error = snapshot_file::explain(&error, file);
@@ -58,15 +58,15 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     let revision = hash.revision;
     let current = client.call(StatusRequest {}).await;
     let age = current.map(|status| status.header.unwrap_or_default().revision - revision);
-    let not_compared = |why: String| {
+    let not_compared = |explanation: String| {
         (
             None,
             format!(
-                "The snapshot could not be compared with this cluster, so it may be from another one: {why}."
+                "The snapshot could not be compared with this cluster, so it may be from another one: {explanation}."
             ),
         )
     };
-    let (is_equal, why) = match &age {
+    let (is_equal, explanation) = match &age {
         Err(error) => not_compared(reason(error)),
         Ok(..0) => (
             Some(false),
@@ -75,7 +75,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
         Ok(_) => match Observer::find_members(connection, Vec::new()).await {
             Err(error) => not_compared(error.to_string()),
             Ok(observer) => match compare(&hash, &observer.hashes(revision).await) {
-                Err(why) => not_compared(why),
+                Err(explanation) => not_compared(explanation),
                 Ok(true) => (Some(true), "The snapshot's hash matches the cluster's at that revision, so it contains this cluster's data.".into()),
                 Ok(false) => (
                     Some(false),
@@ -85,8 +85,8 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
         },
     };
     let age = age.ok().and_then(|age| usize::try_from(age).ok());
-    let since = age.map_or(String::new(), |age| {
-        format!(" The cluster is {} ahead.", counted(age, "revision"))
+    let age_text = age.map_or(String::new(), |age| {
+        format!(" The cluster is {} ahead.", pluralize(age, "revision"))
     });
     let (verdict, label, exit_status) = match is_equal {
         Some(true) => ("fine", "", 0),
@@ -95,9 +95,9 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
     };
     Ok(Diagnosis {
         text: format!(
-            "{} has a valid checksum and can be restored: {} in {}, at revision {revision}.{since}\n{label}{why}",
+            "{} has a valid checksum and can be restored: {} in {}, at revision {revision}.{age_text}\n{label}{explanation}",
             file.display(),
-            counted(status.total_keys, "key"),
+            pluralize(status.total_keys, "key"),
             size(status.total_size as f64),
         ),
         json: json!({
@@ -108,7 +108,7 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
             "revision": revision,
             "revisions_since": age,
             "equals_cluster": is_equal,
-            "why": why,
+            "why": explanation,
         }),
         status: exit_status,
     })
@@ -116,22 +116,24 @@ pub(super) async fn check(file: &Path, connection: &Connection) -> Result<Diagno
 
 /// Whether the hash of the snapshot file matches the cluster's data. A single matching member is not enough, because
 /// the file may come from a corrupt member. A majority of all members must agree.
-fn compare(own: &KeyValueHash, theirs: &[Result<Hash, String>]) -> Result<bool, String> {
-    let comparable = theirs
+fn compare(local: &KeyValueHash, member_hashes: &[Result<Hash, String>]) -> Result<bool, String> {
+    let comparable = member_hashes
         .iter()
         .flatten()
-        .filter(|hash| hash.compact_revision == own.compact_revision);
-    let (equal, other): (Vec<&Hash>, _) = comparable.partition(|hash| hash.value == own.hash);
-    match (equal.len(), other.len()) {
-        (0, 0) => Err(match theirs {
-            [Err(why), ..] if theirs.iter().all(Result::is_err) => why.clone(),
+        .filter(|hash| hash.compact_revision == local.compact_revision);
+    let (equal, different): (Vec<&Hash>, _) = comparable.partition(|hash| hash.value == local.hash);
+    match (equal.len(), different.len()) {
+        (0, 0) => Err(match member_hashes {
+            [Err(explanation), ..] if member_hashes.iter().all(Result::is_err) => {
+                explanation.clone()
+            }
             _ => "the snapshot and the cluster were compacted at different revisions".into(),
         }),
-        (equal, _) if 2 * equal > theirs.len() => Ok(true),
-        (_, other) if 2 * other > theirs.len() => Ok(false),
-        (equal, other) => Err(format!(
-            "of {} members, {equal} have the same hash and {other} a different one, so there is no majority",
-            theirs.len()
+        (equal, _) if 2 * equal > member_hashes.len() => Ok(true),
+        (_, different) if 2 * different > member_hashes.len() => Ok(false),
+        (equal, different) => Err(format!(
+            "of {} members, {equal} have the same hash and {different} a different one, so there is no majority",
+            member_hashes.len()
         )),
     }
 }
@@ -152,8 +154,8 @@ fn with_temporary_file<T>(work: impl FnOnce(&Path) -> T) -> io::Result<T> {
 
 /// Verifies the checksum, restores the database, and reads every key in it.
 fn restore(file: &Path, to: &Path) -> Result<(SnapshotStatus, KeyValueHash), OfflineError> {
-    let begin = SnapshotMetadata::default();
-    offline::restore(file, to, Vec::new(), begin, RestoreOptions::default())?;
+    let metadata = SnapshotMetadata::default();
+    offline::restore(file, to, Vec::new(), metadata, RestoreOptions::default())?;
     Ok((offline::status(to)?, offline::hash_kv(to, 0)?))
 }
 
@@ -171,25 +173,25 @@ mod tests {
 
     #[test]
     fn a_majority_decides_if_the_members_differ() {
-        let own = KeyValueHash {
+        let local = KeyValueHash {
             hash: 1,
             revision: 9,
             compact_revision: 0,
         };
-        let beside = |values: &[u32]| {
+        let compare_with = |values: &[u32]| {
             let hash = |value: &u32| {
                 Some(*value).filter(|value| *value > 0).map(|value| Hash {
                     value,
                     compact_revision: 0,
                 })
             };
-            let theirs: Vec<_> = values
+            let member_hashes: Vec<_> = values
                 .iter()
                 .map(|value| hash(value).ok_or("down".to_owned()))
                 .collect();
-            compare(&own, &theirs).ok()
+            compare(&local, &member_hashes).ok()
         };
-        let found = [
+        let actual = [
             [1, 2, 2],
             [2, 1, 1],
             [1, 0, 0],
@@ -197,7 +199,7 @@ mod tests {
             [1, 2, 0],
             [0, 0, 0],
         ]
-        .map(|values| beside(&values));
-        assert_eq!(found, [Some(false), Some(true), None, None, None, None]);
+        .map(|values| compare_with(&values));
+        assert_eq!(actual, [Some(false), Some(true), None, None, None, None]);
     }
 }

@@ -26,18 +26,19 @@ use clap::{
     builder::{PossibleValue, PossibleValuesParser, TypedValueParser},
 };
 use node_checks::{
-    Answer, Cluster, Context, Level, Restart, check_ids, examine_in, may_restart_in, text,
+    Answer, Cluster, Context, Level, Restart, check_ids, may_restart_in, run_checks_with_context,
+    text,
 };
 use node_cli::{
     ToolError,
     client::{ClientError, Connection},
-    output::printed,
-    reference::SHARED,
+    output::ignore_broken_pipe,
+    reference::GLOBAL_OPTIONS_HEADING,
     runtime,
     wrap::fit_terminal,
 };
 use node_client::Error;
-use node_config::human;
+use node_config::lenient;
 use node_go::duration;
 use serde_json::{Value, json};
 use transport_http::net::PeerUrl;
@@ -48,12 +49,12 @@ pub use self::observe::{Roster, RosterMember, reason};
 /// The non-zero exit statuses of `doctor`.
 const UNKNOWN: u8 = 1;
 /// The exit status for an invalid argument.
-pub const WRONG_ARGUMENT: u8 = 2;
+pub const INVALID_ARGUMENT: u8 = 2;
 const WARNINGS: u8 = 3;
 const PROBLEMS: u8 = 4;
 
 /// The version of the JSON output. It changes only when a field is removed or changes its meaning.
-const FORMAT: u32 = 1;
+const JSON_FORMAT_VERSION: u32 = 1;
 
 /// Diagnoses problems in a cluster and suggests fixes, without changing anything
 #[derive(Args)]
@@ -67,7 +68,7 @@ pub struct Doctor {
 #[derive(Args)]
 struct Options {
     /// Interval between the two samples taken from each member
-    #[arg(long, value_parser = sample, default_value = "10s")]
+    #[arg(long, value_parser = parse_sample_interval, default_value = "10s")]
     sample: Duration,
     /// Comma-separated list of the members' metrics URLs, if the client URLs do not serve metrics
     #[arg(long, value_name = "URLS", conflicts_with_all = ["backup", "writers"])]
@@ -125,16 +126,16 @@ impl TypedValueParser for CheckIds {
         &self,
         command: &Command,
         arg: Option<&Arg>,
-        given: &OsStr,
+        value: &OsStr,
     ) -> Result<Ids, clap::Error> {
-        let known = PossibleValuesParser::new(check_ids());
-        let given = given.to_string_lossy().to_ascii_lowercase();
-        let mut ids: Vec<&str> = human::list(&given).collect();
+        let parser = PossibleValuesParser::new(check_ids());
+        let value = value.to_string_lossy().to_ascii_lowercase();
+        let mut ids: Vec<&str> = lenient::list(&value).collect();
         // An empty `--only` must not run every check.
         if ids.is_empty() {
             ids.push("");
         }
-        let check = |id: &str| known.parse_ref(command, arg, id.as_ref());
+        let check = |id: &str| parser.parse_ref(command, arg, id.as_ref());
         ids.into_iter().map(check).collect()
     }
 
@@ -152,40 +153,42 @@ struct Diagnosis {
 
 /// Parses the `--sample` interval. It must be at least a second, because even a healthy member may appear to make no
 /// progress in a shorter time.
-fn sample(given: &str) -> Result<Duration, String> {
-    let sample = duration::flag(given).map_err(|error| error.to_string())?;
-    let usable = Duration::from_secs(1)..=Duration::from_secs(3600);
+fn parse_sample_interval(text: &str) -> Result<Duration, String> {
+    let sample = duration::flag(text).map_err(|error| error.to_string())?;
+    let valid_range = Duration::from_secs(1)..=Duration::from_secs(3600);
     Some(sample)
-        .filter(|sample| usable.contains(sample))
+        .filter(|sample| valid_range.contains(sample))
         .ok_or_else(|| "must be between 1s and 1h".into())
 }
 
 impl Doctor {
     /// Adds the options to an `etcdctl` command, whose help lists the connection options separately.
     pub fn in_etcdctl(command: Command) -> Command {
-        Connection::augment_args(Options::augment_args(command).next_help_heading(SHARED))
+        Connection::augment_args(
+            Options::augment_args(command).next_help_heading(GLOBAL_OPTIONS_HEADING),
+        )
     }
 
     /// Prints the diagnosis and returns the exit status.
     pub fn run(&self) -> Result<u8, ToolError> {
-        let mut verdict = match runtime()?.block_on(self.verdict()) {
-            Ok(verdict) => verdict,
+        let mut diagnosis = match runtime()?.block_on(self.diagnose()) {
+            Ok(diagnosis) => diagnosis,
             Err(error) => self.failure(&error),
         };
-        verdict.json["format"] = FORMAT.into();
-        if let Some(error) = verdict.json["error"].as_str() {
+        diagnosis.json["format"] = JSON_FORMAT_VERSION.into();
+        if let Some(error) = diagnosis.json["error"].as_str() {
             eprintln!("{}", fit_terminal(&format!("Error: {error}")));
         }
         let output = match self.options.write_out {
-            Format::Simple if verdict.text.is_empty() => return Ok(verdict.status),
-            Format::Simple => fit_terminal(&verdict.text),
-            Format::Json => verdict.json.to_string(),
+            Format::Simple if diagnosis.text.is_empty() => return Ok(diagnosis.status),
+            Format::Simple => fit_terminal(&diagnosis.text),
+            Format::Json => diagnosis.json.to_string(),
         };
-        printed(writeln!(io::stdout(), "{}", output.trim_end()))?;
-        Ok(verdict.status)
+        ignore_broken_pipe(writeln!(io::stdout(), "{}", output.trim_end()))?;
+        Ok(diagnosis.status)
     }
 
-    async fn verdict(&self) -> Result<Diagnosis, ToolError> {
+    async fn diagnose(&self) -> Result<Diagnosis, ToolError> {
         let Options { sample, hash, .. } = self.options;
         if let Some(file) = &self.options.backup {
             return backup::check(file, &self.connection).await;
@@ -193,54 +196,65 @@ impl Doctor {
         if self.options.writers {
             return writers::list(&self.connection).await;
         }
-        let given = human::list(&node_go::list::items(&self.options.metrics_urls).join(","))
-            .map(|url| {
-                let url = url.strip_suffix("/metrics").unwrap_or(url);
-                // Unlike client URLs, metrics URLs usually do not use TLS.
-                node_client::endpoint::parse(url, false).map_err(Error::from)
-            })
-            .collect::<Result<Vec<PeerUrl>, _>>()?;
-        let observer = Observer::find_members(&self.connection, given).await?;
-        let Some(wanted) = &self.options.restart else {
-            let (cluster, context) = observer.watch(sample, hash).await;
-            return Ok(self.findings(&cluster, &context, &observer.unused));
+        let metrics_urls =
+            lenient::list(&node_go::list::items(&self.options.metrics_urls).join(","))
+                .map(|url| {
+                    let url = url.strip_suffix("/metrics").unwrap_or(url);
+                    // Unlike client URLs, metrics URLs usually do not use TLS.
+                    node_client::endpoint::parse(url, false).map_err(Error::from)
+                })
+                .collect::<Result<Vec<PeerUrl>, _>>()?;
+        let observer = Observer::find_members(&self.connection, metrics_urls).await?;
+        let Some(name_or_id) = &self.options.restart else {
+            let (cluster, context) = observer.sample_cluster(sample, hash).await;
+            return Ok(self.findings(&cluster, &context, &observer.unused_url_reasons));
         };
-        if let Some(why) = observer.unlisted {
+        if let Some(reason) = observer.unlisted_reason {
             let answer = Answer::Unknown;
-            return Ok(restart(wanted, Restart { answer, why }));
+            return Ok(restart_diagnosis(
+                name_or_id,
+                Restart {
+                    answer,
+                    why: reason,
+                },
+            ));
         }
-        Ok(match observer.id_of(wanted) {
+        Ok(match observer.resolve_member_id(name_or_id) {
             Ok(id) => {
-                let (cluster, context) = observer.watch(sample, false).await;
+                let (cluster, context) = observer.sample_cluster(sample, false).await;
                 let member = cluster.members.iter().find(|member| member.id == id);
                 // The lookup always succeeds, because the ID came from the same member list.
                 let member = member.cloned().unwrap_or_default();
-                restart(&member.name, may_restart_in(&cluster, &context, &member))
+                restart_diagnosis(&member.name, may_restart_in(&cluster, &context, &member))
             }
-            Err(why) => self.no_answer(WRONG_ARGUMENT, &why),
+            Err(reason) => self.error_diagnosis(INVALID_ARGUMENT, &reason),
         })
     }
 
     fn failure(&self, error: &ToolError) -> Diagnosis {
-        let is_wrong = matches!(
+        let is_invalid_argument = matches!(
             error,
             ToolError::Client(
-                ClientError::Password | ClientError::Call(Error::Endpoint(_) | Error::Tls(_))
+                ClientError::Password | ClientError::Rpc(Error::Endpoint(_) | Error::Tls(_))
             )
         );
-        let status = if is_wrong { WRONG_ARGUMENT } else { UNKNOWN };
-        self.no_answer(status, &error.to_string())
+        let status = if is_invalid_argument {
+            INVALID_ARGUMENT
+        } else {
+            UNKNOWN
+        };
+        self.error_diagnosis(status, &error.to_string())
     }
 
     /// Builds the diagnosis for a failed run. Its JSON has the usual fields, so that scripts can still parse it.
-    fn no_answer(&self, status: u8, why: &str) -> Diagnosis {
+    fn error_diagnosis(&self, status: u8, reason: &str) -> Diagnosis {
         let mut json = match &self.options.restart {
-            Some(member) => json!({ "member": member, "answer": Answer::Unknown, "why": why }),
+            Some(member) => json!({ "member": member, "answer": Answer::Unknown, "why": reason }),
             None => {
-                json!({ "verdict": "unknown", "members": [], "unlisted": why, "findings": [], "not_possible": [] })
+                json!({ "verdict": "unknown", "members": [], "unlisted": reason, "findings": [], "not_possible": [] })
             }
         };
-        json["error"] = why.into();
+        json["error"] = reason.into();
         let text = String::new();
         Diagnosis { text, json, status }
     }
@@ -254,9 +268,10 @@ impl Doctor {
             fail_on,
             ..
         } = &self.options;
-        let has = |ids: &[Ids], id: &str| ids.iter().flatten().any(|given| given == id);
-        let report = examine_in(cluster, context, |id| {
-            (only.is_empty() || has(only, id)) && !has(skip, id)
+        let contains_id =
+            |ids: &[Ids], id: &str| ids.iter().flatten().any(|listed_id| listed_id == id);
+        let report = run_checks_with_context(cluster, context, |id| {
+            (only.is_empty() || contains_id(only, id)) && !contains_id(skip, id)
         });
         let (verdict, status) = match (report.level(), fail_on) {
             (Some(Level::Problem), FailOn::Never) => ("problem", 0),
@@ -280,13 +295,13 @@ impl Doctor {
             "findings": report.findings,
             "not_possible": report.not_possible,
         });
-        let text = report::text(cluster, &report, unused, &text::time(sample.as_secs_f64()));
+        let text = report::render(cluster, &report, unused, &text::time(sample.as_secs_f64()));
         Diagnosis { text, json, status }
     }
 }
 
-fn restart(name: &str, restart: Restart) -> Diagnosis {
-    let (says, status) = match restart.answer {
+fn restart_diagnosis(name: &str, restart: Restart) -> Diagnosis {
+    let (summary, status) = match restart.answer {
         Answer::Yes => (format!("Yes, {name} can be stopped now."), 0),
         Answer::No => (format!("No, do not stop {name} now."), PROBLEMS),
         Answer::Unknown => (
@@ -295,7 +310,7 @@ fn restart(name: &str, restart: Restart) -> Diagnosis {
         ),
     };
     Diagnosis {
-        text: format!("{says} {}", restart.why),
+        text: format!("{summary} {}", restart.why),
         json: json!({ "member": name, "answer": restart.answer, "why": restart.why }),
         status,
     }
@@ -308,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_of_checks_may_have_spaces_capitals_and_a_last_comma() {
+    fn check_lists_may_have_spaces_uppercase_and_a_trailing_comma() {
         let only = |list: &str| {
             let command = Options::augment_args(Command::new("doctor"));
             let matches = command
@@ -317,8 +332,8 @@ mod tests {
             Some(Options::from_arg_matches(&matches).unwrap().only.concat())
         };
         let ids: Vec<&str> = check_ids().take(2).collect();
-        let typed = format!("{} , {},", ids[0], ids[1].to_uppercase());
-        assert_eq!(only(&typed).unwrap(), ids);
+        let input = format!("{} , {},", ids[0], ids[1].to_uppercase());
+        assert_eq!(only(&input).unwrap(), ids);
         assert_eq!([only("nonsense"), only(" ,")], [None, None]);
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: members are queried concurrently and every request has a deadline, so an unresponsive member does not
 //! affect the results for the others.
 
-mod find;
+mod discovery;
 mod metrics;
 mod roster;
 mod security;
@@ -25,17 +25,17 @@ use transport_http::{net::PeerUrl, tls::TlsConnector};
 
 pub use self::roster::{Roster, RosterMember};
 use self::{
-    find::{Route, Target},
+    discovery::{Route, Target},
     metrics::Scrape,
 };
 
 /// How long a member takes to report corruption after detecting it.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a member's response, unless `--command-timeout` is set. It equals etcdctl's dial timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of an error message from a member, in characters. Longer messages are truncated.
 const REASON_CHARS_MAX: usize = 300;
-const LIST: MemberListRequest = MemberListRequest {
+const MEMBER_LIST_REQUEST: MemberListRequest = MemberListRequest {
     linearizable: false,
 };
 
@@ -44,11 +44,11 @@ pub(super) struct Observer<'a> {
     connection: &'a Connection,
     connector: TlsConnector,
     targets: Vec<Target>,
-    strangers: Vec<String>,
+    foreign_endpoints: Vec<String>,
     /// If set, explains why only the specified endpoints are examined, rather than all members.
-    pub unlisted: Option<String>,
+    pub unlisted_reason: Option<String>,
     /// Explains why some of the specified URLs did not reach a member.
-    pub unused: Vec<String>,
+    pub unused_url_reasons: Vec<String>,
 }
 
 /// One sample of a member's status and metrics.
@@ -57,7 +57,7 @@ struct Observation<'a> {
     /// available, this holds the reason.
     status: Result<(&'a Route, i64), String>,
     scrape: Scrape,
-    unread: Option<String>,
+    scrape_error: Option<String>,
 }
 
 /// Describes a failed request in a form that is safe to print to a terminal.
@@ -75,17 +75,17 @@ fn unix_time() -> f64 {
 
 impl Observer<'_> {
     /// Returns the ID of the one member with this name or ID. The error lists the available members.
-    pub(super) fn id_of(&self, wanted: &str) -> Result<String, String> {
-        let all = self.targets.iter().map(|target| &target.listed);
+    pub(super) fn resolve_member_id(&self, name_or_id: &str) -> Result<String, String> {
+        let members = self.targets.iter().map(|target| &target.listed);
         let id = |member: &pb::Member| format!("{:x}", member.id);
-        let named: Vec<_> = all
+        let matching: Vec<_> = members
             .clone()
-            .filter(|member| member.name == wanted || id(member) == wanted)
+            .filter(|member| member.name == name_or_id || id(member) == name_or_id)
             .collect();
-        if let [only] = named[..] {
+        if let [only] = matching[..] {
             return Ok(id(only));
         }
-        let all = all.map(|member| {
+        let members = members.map(|member| {
             format!(
                 "{} ({})",
                 printable(&member.name, NAME_CHARS_MAX),
@@ -93,18 +93,25 @@ impl Observer<'_> {
             )
         });
         Err(format!(
-            "--restart={wanted} must name exactly one of {}",
-            list(all)
+            "--restart={name_or_id} must name exactly one of {}",
+            list(members)
         ))
     }
 
     /// Samples all members twice, `sample` apart. If `hashes` is set, also requests the hashes of their data.
-    pub(super) async fn watch(&self, sample: Duration, hashes: bool) -> (Cluster, Context) {
-        let look = || join_all(self.targets.iter().map(|target| self.look(target)));
-        let before = look().await;
+    pub(super) async fn sample_cluster(
+        &self,
+        sample: Duration,
+        hashes: bool,
+    ) -> (Cluster, Context) {
+        let observe_all = || join_all(self.targets.iter().map(|target| self.observe(target)));
+        let before = observe_all().await;
         sleep(sample).await;
-        let mut now = look().await;
-        let statuses = now.iter().flatten().flat_map(|look| &look.status);
+        let mut now = observe_all().await;
+        let statuses = now
+            .iter()
+            .flatten()
+            .flat_map(|observation| &observation.status);
         let hashes = match statuses.map(|(_, revision)| *revision).min() {
             Some(common) if hashes => self.hashes(common).await,
             _ => Vec::new(),
@@ -112,45 +119,48 @@ impl Observer<'_> {
         if hashes.iter().any(Result::is_err) {
             // If hashing uncovered corruption, the member reports it shortly afterwards.
             sleep(REPORT_DELAY).await;
-            now = look().await;
+            now = observe_all().await;
         }
         let mut hashes = hashes.into_iter();
-        let looks = self.targets.iter().zip(before).zip(now);
-        let members = looks
-            .map(|((target, before), now)| self.member(target, before.ok(), now, hashes.next()));
+        let observations = self.targets.iter().zip(before).zip(now);
+        let members = observations.map(|((target, before), now)| {
+            self.build_member(target, before.ok(), now, hashes.next())
+        });
         let (members, details): (Vec<_>, Vec<_>) = join_all(members).await.into_iter().unzip();
         let ids = members.iter().map(|member| member.id.clone());
         let context = Context {
             members: ids.zip(details).collect(),
-            certificates: self.own_certificates().await,
+            certificates: self.local_certificates().await,
             at: unix_time(),
         };
         let mut cluster = Cluster::new(members);
-        cluster.strangers = self.strangers.clone();
-        cluster.unlisted = self.unlisted.clone();
-        context.weigh_silence(&mut cluster);
+        cluster.strangers = self.foreign_endpoints.clone();
+        cluster.unlisted = self.unlisted_reason.clone();
+        context.classify_unreachable(&mut cluster);
         (cluster, context)
     }
 
     /// Requests each member's hash at a revision.
     pub(super) async fn hashes(&self, revision: i64) -> Vec<Result<Hash, String>> {
         let hash = async |target| {
-            let (route, _) = self.look(target).await?.status?;
+            let (route, _) = self.observe(target).await?.status?;
             self.hash_at(route, revision).await
         };
         join_all(self.targets.iter().map(hash)).await
     }
 
     async fn hash_at(&self, route: &Route, revision: i64) -> Result<Hash, String> {
-        let client = self.connection.unhurried(&route.client);
-        let answer = client.call(HashKvRequest { revision }).await;
-        answer.map_err(|error| reason(&error)).map(|answer| Hash {
-            value: answer.hash,
-            compact_revision: answer.compact_revision,
-        })
+        let client = self.connection.long_running_client(&route.client);
+        let response = client.call(HashKvRequest { revision }).await;
+        response
+            .map_err(|error| reason(&error))
+            .map(|response| Hash {
+                value: response.hash,
+                compact_revision: response.compact_revision,
+            })
     }
 
-    async fn member(
+    async fn build_member(
         &self,
         target: &Target,
         before: Option<Observation<'_>>,
@@ -158,12 +168,17 @@ impl Observer<'_> {
         hash: Option<Result<Hash, String>>,
     ) -> (Member, Details) {
         let listed = &target.listed;
-        let look = now.as_ref().ok();
-        let route = look.and_then(|look| Some(look.status.as_ref().ok()?.0));
-        let tells = look.is_some_and(|look| look.scrape.extras.has_certificates());
-        let (list, (shown, is_all), is_open) = tokio::join!(
-            async { route?.client.call(LIST).await.ok() },
-            self.shown_certificates(target, route.map(|route| &route.url), tells),
+        let observation = now.as_ref().ok();
+        let route = observation.and_then(|observation| Some(observation.status.as_ref().ok()?.0));
+        let reports_certificates =
+            observation.is_some_and(|observation| observation.scrape.extras.has_certificates());
+        let (list, (shown, is_complete), is_open) = tokio::join!(
+            async { route?.client.call(MEMBER_LIST_REQUEST).await.ok() },
+            self.presented_certificates(
+                target,
+                route.map(|route| &route.url),
+                reports_certificates
+            ),
             async { self.probe_anonymous_read(target, &route?.url).await },
         );
         let ids = |members: Vec<pb::Member>| {
@@ -178,19 +193,19 @@ impl Observer<'_> {
             listed: list.map(|list| ids(list.members)),
             // This value only indicates that the certificates were collected. Their validity periods are stored
             // separately, in the member's `Details`.
-            certificate_left: (is_all || tells).then_some(f64::INFINITY),
+            certificate_left: (is_complete || reports_certificates).then_some(f64::INFINITY),
             is_open,
             hash,
             ..Member::default()
         };
         let mut details = Details {
-            shown,
+            presented_certificates: shown,
             ..Details::default()
         };
         match now {
-            Err(why) => member.silent = Some(why),
+            Err(message) => member.silent = Some(message),
             Ok(now) => {
-                member.unread = now.unread;
+                member.unread = now.scrape_error;
                 member.no_status = now.status.err();
                 member.clock_ahead = now.scrape.clock_ahead;
                 member.now = Some(now.scrape.reading);
@@ -205,37 +220,38 @@ impl Observer<'_> {
     }
 
     /// Samples a member over the first route that works. If none does, falls back to its metrics URL.
-    async fn look<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
+    async fn observe<'t>(&self, target: &'t Target) -> Result<Observation<'t>, String> {
         let id = Some(target.listed.id);
         let metrics = target.metrics.as_ref();
         let mut first_error = None;
-        let advertised = target.own.iter().map(|route| &route.url);
-        for routes in [&target.given, &target.own] {
-            let looks = routes.iter().map(async |route| {
+        let advertised = target.advertised.iter().map(|route| &route.url);
+        for routes in [&target.specified, &target.advertised] {
+            let observations = routes.iter().map(async |route| {
                 // Also try the advertised URLs for metrics. If `route` leads to a gateway, a second connection to it
                 // may reach a different member.
                 let others = advertised.clone().filter(|url| **url != route.url);
                 let urls = metrics.into_iter().chain([&route.url]).chain(others);
-                self.look_at(route, id, &urls.collect::<Vec<_>>()).await
+                self.observe_route(route, id, &urls.collect::<Vec<_>>())
+                    .await
             });
-            let mut looks: FuturesOrdered<_> = looks.collect();
-            while let Some(look) = looks.next().await {
-                match look {
-                    Ok(look) => return Ok(look),
-                    Err(why) => first_error = first_error.or(Some(why)),
+            let mut observations: FuturesOrdered<_> = observations.collect();
+            while let Some(observation) = observations.next().await {
+                match observation {
+                    Ok(observation) => return Ok(observation),
+                    Err(message) => first_error = first_error.or(Some(message)),
                 }
             }
         }
-        let why = first_error.unwrap_or_else(|| "the member has no valid client URL".into());
+        let message = first_error.unwrap_or_else(|| "the member has no valid client URL".into());
         match async { self.scrape_at(metrics?, id).await.ok() }.await {
-            Some(scrape) => Ok(Observation::without_status(why, scrape)),
-            None => Err(why),
+            Some(scrape) => Ok(Observation::without_status(message, scrape)),
+            None => Err(message),
         }
     }
 
     /// Requests the status and metrics of the member with this ID, or of any member if `id` is `None`. Metrics come
     /// from the first of `urls` that serves them, or from the route's URL if `urls` is empty.
-    async fn look_at<'t>(
+    async fn observe_route<'t>(
         &self,
         route: &'t Route,
         id: Option<u64>,
@@ -245,8 +261,8 @@ impl Observer<'_> {
         let status = match route.client.call(StatusRequest {}).await {
             Ok(status) => status,
             Err(error) => {
-                let look = self.only_metrics(route, url, id, &error).await;
-                return look.ok_or_else(|| reason(&error));
+                let observation = self.observe_metrics_only(route, url, id, &error).await;
+                return observation.ok_or_else(|| reason(&error));
             }
         };
         let header = status.header.unwrap_or_default();
@@ -262,35 +278,35 @@ impl Observer<'_> {
                     .or(Err(first));
             }
         }
-        let unread = scrape.as_ref().err().cloned();
+        let scrape_error = scrape.as_ref().err().cloned();
         let mut scrape = scrape.unwrap_or_default();
-        if unread.is_some() {
+        if scrape_error.is_some() {
             scrape.reading.at = unix_time();
         }
         add_status(&mut scrape.reading, &status);
         Ok(Observation {
             status: Ok((route, header.revision)),
             scrape,
-            unread,
+            scrape_error,
         })
     }
 
     /// Samples only the metrics, which need no authentication. Used when a member rejects the status request, or cannot
     /// authenticate the user because it has no leader.
-    async fn only_metrics<'t>(
+    async fn observe_metrics_only<'t>(
         &self,
         route: &Route,
         url: &PeerUrl,
         id: Option<u64>,
         error: &Error,
     ) -> Option<Observation<'t>> {
-        let is_refused = matches!(error, Error::Status { .. });
-        let logs_in = route.is_trusted && self.connection.has_user();
-        if !is_refused && !logs_in {
+        let is_rejected = matches!(error, Error::Status { .. });
+        let uses_password = route.is_trusted && self.connection.has_user();
+        if !is_rejected && !uses_password {
             return None;
         }
         let scrape = self.scrape_at(url, id).await.ok()?;
-        let why = match is_refused {
+        let message = match is_rejected {
             true if route.is_trusted => reason(error),
             true => format!(
                 "the password is not sent to {} unless it is listed in `--endpoints`",
@@ -301,16 +317,16 @@ impl Observer<'_> {
             }
             false => return None,
         };
-        Some(Observation::without_status(why, scrape))
+        Some(Observation::without_status(message, scrape))
     }
 }
 
 impl Observation<'_> {
-    fn without_status(why: String, scrape: Scrape) -> Self {
+    fn without_status(message: String, scrape: Scrape) -> Self {
         Observation {
-            status: Err(why),
+            status: Err(message),
             scrape,
-            unread: None,
+            scrape_error: None,
         }
     }
 }
@@ -339,12 +355,12 @@ fn add_status(reading: &mut Reading, status: &StatusResponse) {
     reading.alarms = status
         .errors
         .iter()
-        .filter_map(|error| alarm(error))
+        .filter_map(|error| parse_alarm(error))
         .collect();
 }
 
 /// Parses an error such as `memberID:10 alarm:NOSPACE`.
-fn alarm(error: &str) -> Option<Alarm> {
+fn parse_alarm(error: &str) -> Option<Alarm> {
     let value = |name| error.split_once(name)?.1.split_whitespace().next();
     let member: u64 = value("memberID:").map_or(Ok(0), str::parse).ok()?;
     Some(Alarm {

@@ -3,21 +3,26 @@
 use std::{collections::BTreeMap, fmt::Write};
 
 use node_checks::{Cluster, Finding, Level, Member, Report};
-use node_cli::{columns::output_width, output::counted, wrap::hanging};
+use node_cli::{columns::output_width, output::pluralize, wrap::hanging_indent};
 
 /// Maximum line width. A narrower terminal reduces it.
 const WIDTH_MAX: usize = 100;
 
-/// Formats the report. `watched` is the interval between the two samples.
-pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watched: &str) -> String {
-    let all = cluster.members.len();
-    let answering = match cluster
+/// Formats the report. `sample_interval` is the interval between the two samples.
+pub(super) fn render(
+    cluster: &Cluster,
+    report: &Report,
+    unused: &[String],
+    sample_interval: &str,
+) -> String {
+    let total = cluster.members.len();
+    let reachable = match cluster
         .members
         .iter()
         .filter(|member| member.now.is_some())
         .count()
     {
-        count if count == all => "all".into(),
+        count if count == total => "all".into(),
         count => count.to_string(),
     };
     // A learner never forgets its last leader.
@@ -31,9 +36,9 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
         None => "no reachable member reports a leader".into(),
     };
     let mut text = format!(
-        "{}, {answering} reachable; {leader}. Sampled for {watched}.\n",
-        counted(
-            all,
+        "{}, {reachable} reachable; {leader}. Sampled for {sample_interval}.\n",
+        pluralize(
+            total,
             if cluster.unlisted.is_some() {
                 "endpoint"
             } else {
@@ -41,8 +46,8 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
             }
         )
     );
-    if let Some(why) = &cluster.unlisted {
-        add_lines(&mut text, "", why);
+    if let Some(reason) = &cluster.unlisted {
+        add_lines(&mut text, "", reason);
     }
     text.extend(matching_hashes(cluster));
     add_findings(&mut text, &report.findings);
@@ -58,7 +63,7 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
             .iter()
             .filter(|finding| finding.level == level)
             .count();
-        counts.extend((count > 0).then(|| counted(count, word)));
+        counts.extend((count > 0).then(|| pluralize(count, word)));
     }
     if !report.not_possible.is_empty() {
         counts.push(format!("{} incomplete:", report.not_possible.len()));
@@ -67,17 +72,17 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
     let _ = writeln!(
         text,
         "\n{}: {}",
-        counted(report.checks, "check"),
+        pluralize(report.checks, "check"),
         counts.join(", ")
     );
     let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for check in &report.not_possible {
         reasons.entry(&check.why).or_default().push(check.id);
     }
-    for (why, ids) in reasons {
-        add_lines(&mut text, "", &format!("{why} [{}]", ids.join(", ")));
+    for (reason, ids) in reasons {
+        add_lines(&mut text, "", &format!("{reason} [{}]", ids.join(", ")));
     }
-    let unread = cluster.members.iter().filter_map(|member| {
+    let scrape_errors = cluster.members.iter().filter_map(|member| {
         let part = member.now.as_ref().map_or("", |_| "/metrics of ");
         Some(format!(
             "{part}{}: {}",
@@ -85,11 +90,11 @@ pub(super) fn text(cluster: &Cluster, report: &Report, unused: &[String], watche
             member.unread.as_ref()?
         ))
     });
-    let unread: Vec<String> = unread.collect();
-    for line in unread.iter().chain(unused) {
+    let scrape_errors: Vec<String> = scrape_errors.collect();
+    for line in scrape_errors.iter().chain(unused) {
         add_lines(&mut text, "", line);
     }
-    if !unread.is_empty() {
+    if !scrape_errors.is_empty() {
         let step = "Pass a reachable URL for each member in `--endpoints`. Add `--metrics-urls` if the members use \
             `--listen-client-http-urls` or only their metrics are reachable.";
         add_lines(&mut text, "Do: ", step);
@@ -109,7 +114,7 @@ fn matching_hashes(cluster: &Cluster) -> Option<String> {
         .collect();
     let first = hashes.first()?;
     let count = hashes.len();
-    let all = members.len();
+    let total = members.len();
     hashes
         .iter()
         .all(|hash| hash == first)
@@ -117,28 +122,30 @@ fn matching_hashes(cluster: &Cluster) -> Option<String> {
             1 => {
                 "Only one member returned a hash, so there is nothing to compare it with.\n".into()
             }
-            _ if count == all => {
-                format!("The hashes match: all {all} members have the same data.\n")
+            _ if count == total => {
+                format!("The hashes match: all {total} members have the same data.\n")
             }
             _ => format!(
-                "The hashes match on {count} of {all} members; the rest returned no hash.\n"
+                "The hashes match on {count} of {total} members; the rest returned no hash.\n"
             ),
         })
 }
 
 /// Appends the findings. Those of one check that have the same advice are listed together, followed by that advice.
 fn add_findings(text: &mut String, findings: &[Finding]) {
-    for (at, first) in findings.iter().enumerate() {
-        let earlier = &findings[..at];
+    for (index, first) in findings.iter().enumerate() {
+        let earlier = &findings[..index];
         let is_alike = |other: &Finding| other.id == first.id && other.steps == first.steps;
         if earlier.iter().any(is_alike) {
             continue;
         }
         text.push('\n');
         let group: Vec<_> = findings.iter().filter(|other| is_alike(other)).collect();
-        for same in group.chunk_by(|a, b| a.because == b.because) {
-            same.iter().for_each(|finding| add_heading(text, finding));
-            add_lines(text, "", &same[0].because);
+        for same_cause in group.chunk_by(|a, b| a.because == b.because) {
+            same_cause
+                .iter()
+                .for_each(|finding| add_heading(text, finding));
+            add_lines(text, "", &same_cause[0].because);
         }
         // Different checks can start with the same procedure, as `space-alarm` and `quota` do.
         let shared = earlier.iter().find_map(|other| {
@@ -166,13 +173,13 @@ fn add_findings(text: &mut String, findings: &[Finding]) {
 
 fn add_heading(text: &mut String, finding: &Finding) {
     let level = format!("{:<9}", format!("{:?}", finding.level).to_uppercase());
-    let says = &finding.says;
+    let summary = &finding.says;
     let id = finding.id;
-    let room = width().saturating_sub(level.len() + id.len() + 3);
-    let heading = if says.chars().count() <= room {
-        format!("{level}{says:<room$} [{id}]")
+    let available = width().saturating_sub(level.len() + id.len() + 3);
+    let heading = if summary.chars().count() <= available {
+        format!("{level}{summary:<available$} [{id}]")
     } else {
-        hanging(&level, &format!("{says} [{id}]"), width())
+        hanging_indent(&level, &format!("{summary} [{id}]"), width())
     };
     let _ = writeln!(text, "{heading}");
 }
@@ -182,7 +189,7 @@ fn add_lines(text: &mut String, label: &str, paragraph: &str) {
     let _ = writeln!(
         text,
         "{}",
-        hanging(&format!("  {label}"), paragraph, width())
+        hanging_indent(&format!("  {label}"), paragraph, width())
     );
 }
 

@@ -13,9 +13,9 @@ use kvstore::{
 use node_checks::text::{percent, printable, size};
 use node_cli::{
     ToolError,
-    client::{Connection, SHORT},
+    client::{Connection, SHORT_TIMEOUT},
     names::escaped,
-    output::counted,
+    output::pluralize,
     password::Input,
     watch::oversized_revision,
 };
@@ -39,7 +39,7 @@ struct Tally(HashMap<String, (usize, usize)>);
 
 impl Tally {
     fn add(&mut self, name: &[u8], bytes: usize) {
-        let name = Some(shown(name));
+        let name = Some(display_name(name));
         let name = name.filter(|name| self.0.len() < NAMES_MAX || self.0.contains_key(name));
         let counts = self
             .0
@@ -49,15 +49,15 @@ impl Tally {
     }
 
     /// Appends a table of the most frequently modified keys or prefixes to `text`, and returns its rows as JSON.
-    fn show(self, heading: &str, all: usize, text: &mut String) -> Vec<Value> {
+    fn append_table(self, heading: &str, total: usize, text: &mut String) -> Vec<Value> {
         let mut rows: Vec<_> = self.0.into_iter().collect();
         rows.sort_by(|a, b| (Reverse(a.1), &a.0).cmp(&(Reverse(b.1), &b.0)));
         // Writing to a string cannot fail.
         let _ = writeln!(text, "\n changes  share    bytes  {heading}");
         let rows = rows.into_iter().take(ROWS).map(|(name, (changes, bytes))| {
-            let share = percent(changes as f64 / all as f64);
-            let written = size(bytes as f64);
-            let _ = writeln!(text, "{changes:>8} {share:>6} {written:>8}  {name}");
+            let share = percent(changes as f64 / total as f64);
+            let size_text = size(bytes as f64);
+            let _ = writeln!(text, "{changes:>8} {share:>6} {size_text:>8}  {name}");
             json!({ heading: name, "changes": changes, "bytes": bytes })
         });
         rows.collect()
@@ -65,7 +65,7 @@ impl Tally {
 }
 
 /// Escapes a key or a prefix, and truncates a long key. A prefix is always complete, so that `du` accepts it.
-fn shown(name: &[u8]) -> String {
+fn display_name(name: &[u8]) -> String {
     match name.split_at_checked(GROUP_BYTES_MAX) {
         Some((start, [_, ..])) => escaped(start) + "…",
         _ => escaped(name),
@@ -73,7 +73,7 @@ fn shown(name: &[u8]) -> String {
 }
 
 pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError> {
-    let client = connection.client(SHORT, Input::Unused)?;
+    let client = connection.client(SHORT_TIMEOUT, Input::Unused)?;
     let newest = client
         .call(StatusRequest {})
         .await?
@@ -83,7 +83,7 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     let mut prefixes = Tally::default();
     let mut keys = Tally::default();
     let mut changes = 0;
-    let (first, last, skipped) = read(&client, newest, |kv| {
+    let (first, last, skipped) = read_changes(&client, newest, |kv| {
         let bytes = kv.key.len() + kv.value.len();
         prefixes.add(group(&kv.key), bytes);
         keys.add(&kv.key, bytes);
@@ -92,10 +92,10 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
     .await?;
     let mut text = format!(
         "Revisions {first} to {last} contain {}.\n",
-        counted(changes, "change")
+        pluralize(changes, "change")
     );
-    let prefixes = prefixes.show("prefix", changes, &mut text);
-    let keys = keys.show("key", changes, &mut text);
+    let prefixes = prefixes.append_table("prefix", changes, &mut text);
+    let keys = keys.append_table("key", changes, &mut text);
     if changes == 0 && skipped.is_empty() {
         text = "The history contains no changes.".into();
     }
@@ -117,29 +117,29 @@ pub(super) async fn list(connection: &Connection) -> Result<Diagnosis, ToolError
 
 /// Reports each change up to revision `newest`. Returns the first and last revisions read, and those in between that
 /// were too large to read.
-async fn read(
+async fn read_changes(
     client: &Client,
     newest: i64,
-    mut changed: impl FnMut(&KeyValue),
+    mut on_change: impl FnMut(&KeyValue),
 ) -> Result<(i64, i64, Vec<i64>), ToolError> {
-    let from = |start_revision| {
-        let all = WatchCreateRequest {
+    let watch_from = |start_revision| {
+        let request = WatchCreateRequest {
             key: "\0".into(),
             range_end: "\0".into(),
             start_revision,
             ..WatchCreateRequest::default()
         };
-        Watch::new(client, all)
+        Watch::new(client, request)
     };
     // An empty store has revision 1.
     let mut first = (newest - REVISIONS + 1).max(2);
-    let mut watch = from(first);
+    let mut watch = watch_from(first);
     let mut last = first - 1;
     let mut skipped = Vec::new();
     while last < newest {
         watch.created().await?;
         // After a compaction or a restore, the newest revision may have no event.
-        let Ok(response) = timeout(SHORT, watch.next()).await else {
+        let Ok(response) = timeout(SHORT_TIMEOUT, watch.next()).await else {
             break;
         };
         let response = response?;
@@ -149,18 +149,18 @@ async fn read(
                 None if last < first => first = response.compact_revision,
                 None => {}
             }
-            watch = from(response.compact_revision);
+            watch = watch_from(response.compact_revision);
             last = response.compact_revision - 1;
         } else if response.canceled {
-            let why = printable(&response.cancel_reason, REASON_CHARS_MAX);
+            let reason = printable(&response.cancel_reason, REASON_CHARS_MAX);
             return Err(ToolError::Other(format!(
-                "cannot watch the keyspace: {why}; --writers needs permission to read all keys"
+                "cannot watch the keyspace: {reason}; --writers needs permission to read all keys"
             )));
         }
         for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
             last = kv.mod_revision.min(newest);
             if kv.mod_revision <= newest {
-                changed(kv);
+                on_change(kv);
             }
         }
     }

@@ -6,23 +6,23 @@ use bytes::Bytes;
 use node_cli::quotes::for_shell;
 
 /// Returns the error message for the command `name`, whose arguments are described by `usage` and `arity`.
-pub(crate) fn mistake(
+pub(crate) fn error_message(
     name: &str,
     usage: &str,
     arity: &RangeInclusive<usize>,
-    words: &[Bytes],
+    args: &[Bytes],
 ) -> String {
     if *arity == (0..=1) {
         return format!("{name} takes at most one argument: {usage}");
     }
-    let shown = |word: &Bytes| for_shell(&String::from_utf8_lossy(word));
-    let Some(surplus) = words.get(*arity.end()).map(shown) else {
+    let quote = |arg: &Bytes| for_shell(&String::from_utf8_lossy(arg));
+    let Some(surplus) = args.get(*arity.end()).map(quote) else {
         return format!("{name} needs {usage}");
     };
-    let url = words
+    let url = args
         .iter()
-        .find(|word| word.windows(3).any(|part| part == b"://"));
-    match (name, url.map(shown)) {
+        .find(|arg| arg.windows(3).any(|part| part == b"://"));
+    match (name, url.map(quote)) {
         ("undelete", _) => {
             format!("unexpected argument {surplus}; did you mean `--prefix {surplus}`?")
         }

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use http::HeaderMap;
 use indicatif::ProgressBar;
 use kvstore::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
-use node_cli::{client::each_member, interruption};
+use node_cli::{client::per_endpoint_clients, shutdown_signal};
 use node_client::{Client, keys::prefix_end};
 use tokio::time::{sleep_until, timeout};
 use transport_http::net::client::Client as HttpClient;
@@ -25,7 +25,7 @@ use crate::defragment::defragment_all;
 
 /// The workload sizes. Each row holds the accepted names, the puts per second and client count for `check perf`, and
 /// the key count and client count for `check datascale`.
-const LOADS: [(&[&str], u32, usize, u64, usize); 4] = [
+const WORKLOADS: [(&[&str], u32, usize, u64, usize); 4] = [
     (&["s", "small"], 150, 50, 10_000, 50),
     (&["m", "medium"], 1_000, 200, 100_000, 200),
     (&["l", "large"], 8_000, 500, 1_000_000, 500),
@@ -42,54 +42,57 @@ const METRICS_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The results of all puts.
 #[derive(Default)]
-struct Answers {
-    seconds: Vec<f64>,
+struct PutResults {
+    latencies: Vec<f64>,
     /// The number of occurrences of each error.
     errors: BTreeMap<String, u64>,
 }
 
 /// The workload that the clients generate.
-struct Load<'a> {
+struct Workload<'a> {
     prefix: &'a str,
     key_bytes: usize,
     value_bytes: usize,
     /// Interval between consecutive puts, across all clients.
-    pause: Duration,
-    end: Option<Instant>,
+    interval: Duration,
+    deadline: Option<Instant>,
     /// Number of puts remaining.
-    left: Cell<u64>,
+    remaining: Cell<u64>,
     bar: ProgressBar,
 }
 
 pub(crate) async fn perf(cx: Context) -> Outcome {
-    let (_, rate, clients, ..) = begin(&cx).await?;
-    let began = Instant::now();
+    let (_, rate, clients, ..) = prepare(&cx).await?;
+    let started = Instant::now();
     let clients = connections(&cx, clients)?;
-    let load = Load {
-        prefix: cx.given.option(Text::Prefix),
+    let load = Workload {
+        prefix: cx.args.option(Text::Prefix),
         key_bytes: 256,
         value_bytes: 1024,
-        pause: Duration::from_secs(1) / rate,
-        end: Some(began + Duration::from_secs(PERF_SECONDS)),
-        left: Cell::new(PERF_SECONDS * u64::from(rate)),
+        interval: Duration::from_secs(1) / rate,
+        deadline: Some(started + Duration::from_secs(PERF_SECONDS)),
+        remaining: Cell::new(PERF_SECONDS * u64::from(rate)),
         bar: ProgressBar::new(PERF_SECONDS * u64::from(rate)),
     };
-    let mut answers = Answers::default();
-    let signal = interruption(&[])?;
+    let mut results = PutResults::default();
+    let signal = shutdown_signal(&[])?;
     tokio::select! {
-        () = load.run(&clients, &mut answers) => {}
+        () = load.run(&clients, &mut results) => {}
         // On interruption, print the results so far.
         () = signal => {}
     }
-    let elapsed = began.elapsed().as_secs_f64();
+    let elapsed = started.elapsed().as_secs_f64();
     load.bar.finish_and_clear();
-    finish(&cx).await?;
-    let Answers { seconds, errors } = answers;
+    clean_up(&cx).await?;
+    let PutResults {
+        latencies: seconds,
+        errors,
+    } = results;
     let count = seconds.len().max(1) as f64;
     let mean = seconds.iter().sum::<f64>() / count;
     let deviation = seconds
         .iter()
-        .map(|taken| (taken - mean).powi(2))
+        .map(|latency| (latency - mean).powi(2))
         .sum::<f64>()
         / count;
     let slowest = seconds.iter().copied().fold(0.0, f64::max);
@@ -98,7 +101,7 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
     let mut text = error_lines(&errors);
     let writes = throughput as u64 + 1;
     let mut has_passed = errors.is_empty();
-    for (is_fine, measured, failure) in [
+    for (is_passing, measured, failure) in [
         (
             throughput / f64::from(rate) > THROUGHPUT_MIN,
             format!("Throughput is {writes} writes/s"),
@@ -115,8 +118,8 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
             format!("Stddev too high: {deviation:.6}s"),
         ),
     ] {
-        has_passed &= is_fine;
-        text += &match is_fine {
+        has_passed &= is_passing;
+        text += &match is_passing {
             true => format!("PASS: {measured}\n"),
             false => format!("{failure}\n"),
         };
@@ -129,29 +132,29 @@ pub(crate) async fn perf(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn datascale(cx: Context) -> Outcome {
-    let (.., keys, clients) = begin(&cx).await?;
-    let before = memory(&cx).await?;
+    let (.., keys, clients) = prepare(&cx).await?;
+    let before = resident_memory(&cx).await?;
     print(format!(
         "Start data scale check for work load [{keys} key-value pairs, 1024 bytes per key-value, {clients} concurrent \
          clients].\n"
     ))?;
     let clients = connections(&cx, clients)?;
-    let load = Load {
-        prefix: cx.given.option(Text::Prefix),
+    let load = Workload {
+        prefix: cx.args.option(Text::Prefix),
         key_bytes: 512,
         value_bytes: 512,
-        pause: Duration::ZERO,
-        end: None,
-        left: Cell::new(keys),
+        interval: Duration::ZERO,
+        deadline: None,
+        remaining: Cell::new(keys),
         bar: ProgressBar::new(keys),
     };
-    let mut answers = Answers::default();
-    load.run(&clients, &mut answers).await;
+    let mut results = PutResults::default();
+    load.run(&clients, &mut results).await;
     load.bar.finish_and_clear();
-    let after = memory(&cx).await?;
-    finish(&cx).await?;
-    if !answers.errors.is_empty() {
-        print(error_lines(&answers.errors))?;
+    let after = resident_memory(&cx).await?;
+    clean_up(&cx).await?;
+    if !results.errors.is_empty() {
+        print(error_lines(&results.errors))?;
         return Err(Failure::new(1, ""));
     }
     let used = (after - before) / f64::from(1 << 20);
@@ -173,11 +176,14 @@ fn error_lines(errors: &BTreeMap<String, u64>) -> String {
 }
 
 /// Looks up the workload, and checks that no keys exist under the test prefix.
-async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
-    let prefix = cx.given.option(Text::Prefix);
-    let load = cx.given.option(Text::Load);
-    let found = LOADS.into_iter().find(|(names, ..)| names.contains(&load));
-    let found = found.ok_or_else(|| Failure::unsupported(format!("unknown load option {load}")))?;
+async fn prepare(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u64, usize)> {
+    let prefix = cx.args.option(Text::Prefix);
+    let load = cx.args.option(Text::Load);
+    let workload = WORKLOADS
+        .into_iter()
+        .find(|(names, ..)| names.contains(&load));
+    let workload =
+        workload.ok_or_else(|| Failure::unsupported(format!("unknown load option {load}")))?;
     let request = RangeRequest {
         key: prefix.to_owned().into(),
         range_end: prefix_end(prefix.as_bytes()),
@@ -190,7 +196,7 @@ async fn begin(cx: &Context) -> Outcome<(&'static [&'static str], u32, usize, u6
         );
         return Err(Failure::input(text));
     }
-    Ok(found)
+    Ok(workload)
 }
 
 /// Creates clients that each have their own connection.
@@ -201,16 +207,16 @@ fn connections(cx: &Context, count: usize) -> Outcome<Vec<Client>> {
 }
 
 /// Deletes the test keys, then compacts and defragments if requested.
-async fn finish(cx: &Context) -> Outcome {
-    let prefix = cx.given.option(Text::Prefix);
+async fn clean_up(cx: &Context) -> Outcome {
+    let prefix = cx.args.option(Text::Prefix);
     let request = DeleteRangeRequest {
         key: prefix.to_owned().into(),
         range_end: prefix_end(prefix.as_bytes()),
         prev_kv: false,
     };
-    let deleted = cx.cluster.call(request).await?;
-    if cx.given.is(Switch::AutoCompact) {
-        let revision = deleted.header.map_or(0, |header| header.revision);
+    let response = cx.cluster.call(request).await?;
+    if cx.args.is_set(Switch::AutoCompact) {
+        let revision = response.header.map_or(0, |header| header.revision);
         let request = CompactionRequest {
             revision,
             physical: true,
@@ -218,50 +224,54 @@ async fn finish(cx: &Context) -> Outcome {
         cx.cluster.call(request).await?;
         print(format!("Compacted with revision {revision}\n"))?;
     }
-    if cx.given.is(Switch::AutoDefrag) {
-        let given = cx.connection.endpoints();
-        defragment_all(&cx.connection, each_member(&cx.cluster, given)?).await;
+    if cx.args.is_set(Switch::AutoDefrag) {
+        let endpoints = cx.connection.endpoints();
+        defragment_all(
+            &cx.connection,
+            per_endpoint_clients(&cx.cluster, endpoints)?,
+        )
+        .await;
     }
     Ok(())
 }
 
-impl Load<'_> {
+impl Workload<'_> {
     /// Writes until the time is up or no puts remain.
-    async fn run(&self, clients: &[Client], answers: &mut Answers) {
+    async fn run(&self, clients: &[Client], results: &mut PutResults) {
         let next = Cell::new(Instant::now());
-        let clients = clients.iter().map(|client| self.client(client, &next));
+        let clients = clients.iter().map(|client| self.send_put(client, &next));
         // Each future completes after a single put, so results are recorded immediately and survive an interruption.
         let mut clients: FuturesUnordered<_> = clients.collect();
-        while let Some(ended) = clients.next().await {
-            let Some((client, answer)) = ended else {
+        while let Some(completed) = clients.next().await {
+            let Some((client, result)) = completed else {
                 continue;
             };
-            match answer {
-                Ok(taken) => answers.seconds.push(taken.as_secs_f64()),
+            match result {
+                Ok(latency) => results.latencies.push(latency.as_secs_f64()),
                 Err(error) => {
-                    *answers
+                    *results
                         .errors
-                        .entry(node_cli::client::terse(&error))
+                        .entry(node_cli::client::format_error_tersely(&error))
                         .or_default() += 1
                 }
             }
             self.bar.inc(1);
-            clients.push(self.client(client, &next));
+            clients.push(self.send_put(client, &next));
         }
     }
 
     /// Sends one put at its scheduled time. Returns `None` if there is nothing left to write.
-    async fn client<'c>(
+    async fn send_put<'c>(
         &self,
         cluster: &'c Client,
         next: &Cell<Instant>,
     ) -> Option<(&'c Client, node_client::Result<Duration>)> {
         // If the server is slow, do not send a burst to catch up.
         let due = next.get().max(Instant::now());
-        next.set(due + self.pause);
-        let left = self.left.get().checked_sub(1)?;
-        self.left.set(left);
-        if self.end.is_some_and(|end| due >= end) {
+        next.set(due + self.interval);
+        let remaining = self.remaining.get().checked_sub(1)?;
+        self.remaining.set(remaining);
+        if self.deadline.is_some_and(|deadline| due >= deadline) {
             return None;
         }
         sleep_until(due.into()).await;
@@ -272,29 +282,29 @@ impl Load<'_> {
             value: vec![0; self.value_bytes].into(),
             ..PutRequest::default()
         };
-        let began = Instant::now();
-        let done = cluster.call(put).await;
-        Some((cluster, done.map(|_| began.elapsed())))
+        let started = Instant::now();
+        let result = cluster.call(put).await;
+        Some((cluster, result.map(|_| started.elapsed())))
     }
 }
 
 /// Returns the memory usage of the first endpoint, in bytes.
-async fn memory(cx: &Context) -> Outcome<f64> {
+async fn resident_memory(cx: &Context) -> Outcome<f64> {
     let unknown = || Failure::new(1, "Could not read process_resident_memory_bytes");
     let url = (cx.connection).url(cx.connection.endpoints().first().ok_or_else(unknown)?)?;
     let connector = Arc::new(cx.connection.connector("http/1.1")?);
-    let client = HttpClient::over(connector, METRICS_DEADLINE);
+    let client = HttpClient::with_connector(connector, METRICS_DEADLINE);
     let metrics = format!("{}/metrics", url.as_str());
-    let read = client.get(
+    let response = client.get(
         &metrics,
         HeaderMap::new(),
         METRICS_DEADLINE,
         METRICS_BYTES_MAX,
     );
-    let read = timeout(METRICS_DEADLINE, read)
+    let response = timeout(METRICS_DEADLINE, response)
         .await
         .map_err(|_| unknown())?;
-    let (.., text) = read.map_err(|error| Failure::new(1, error.to_string()))?;
+    let (.., text) = response.map_err(|error| Failure::new(1, error.to_string()))?;
     let text = String::from_utf8_lossy(&text);
     let mut values = text
         .lines()

@@ -15,10 +15,10 @@ use kvstore::{
 };
 use node_cli::{
     ToolError,
-    client::{Connection, LONG, each_member},
-    output,
+    client::{Connection, LONG_TIMEOUT, per_endpoint_clients},
+    optional_path, output,
     password::Input,
-    path, runtime, warn,
+    runtime, warn,
 };
 use node_client::Client;
 use node_go::duration;
@@ -39,27 +39,27 @@ pub struct Defragment {
 impl Defragment {
     /// Runs the command.
     pub fn run(&self) -> Result<(), ToolError> {
-        match path(&self.data_dir) {
+        match optional_path(&self.data_dir) {
             Some(data_dir) => {
-                warn_of_members(self.cluster);
-                stopped_member(&data_dir)
+                warn_if_cluster_flag_set(self.cluster);
+                defragment_offline(&data_dir)
             }
-            None => runtime()?.block_on(self.running_members()),
+            None => runtime()?.block_on(self.defragment_online()),
         }
     }
 
-    async fn running_members(&self) -> Result<(), ToolError> {
+    async fn defragment_online(&self) -> Result<(), ToolError> {
         let connection = &self.connection;
-        let cluster = connection.client(LONG, Input::Unused)?;
+        let cluster = connection.client(LONG_TIMEOUT, Input::Unused)?;
         let mut urls = connection.endpoints();
         if self.cluster {
-            let listed = cluster.call(MemberListRequest::default()).await?;
-            let members = listed.members.into_iter();
+            let response = cluster.call(MemberListRequest::default()).await?;
+            let members = response.members.into_iter();
             urls = members
                 .filter_map(|member| member.client_urls.into_iter().next())
                 .collect();
         }
-        match defragment_all(connection, each_member(&cluster, urls)?).await {
+        match defragment_all(connection, per_endpoint_clients(&cluster, urls)?).await {
             0 => Ok(()),
             failed => Err(ToolError::Other(format!(
                 "{failed} of the members could not be defragmented"
@@ -69,7 +69,7 @@ impl Defragment {
 }
 
 /// Warns if `--cluster` is combined with `--data-dir`.
-pub(crate) fn warn_of_members(is_cluster: bool) {
+pub(crate) fn warn_if_cluster_flag_set(is_cluster: bool) {
     if is_cluster {
         warn::no_effect(
             "cluster",
@@ -79,7 +79,7 @@ pub(crate) fn warn_of_members(is_cluster: bool) {
 }
 
 /// Defragments the database in a data directory.
-pub(crate) fn stopped_member(data_dir: &Path) -> Result<(), ToolError> {
+pub(crate) fn defragment_offline(data_dir: &Path) -> Result<(), ToolError> {
     let (before, after) = offline::defragment(&data_dir.join("member/snap/db"))?;
     println!(
         "Finished defragmenting {}: {} before, {} after",
@@ -97,13 +97,13 @@ pub(crate) async fn defragment_all(
 ) -> usize {
     let mut failed = 0;
     for (url, member) in members {
-        let began = Instant::now();
-        let done = connection
-            .unhurried(&member)
+        let started = Instant::now();
+        let result = connection
+            .long_running_client(&member)
             .call(DefragmentRequest {})
             .await;
-        let took = duration::format(began.elapsed());
-        match done {
+        let took = duration::format(started.elapsed());
+        match result {
             Ok(_) => {
                 // Keep working even if the output is closed.
                 let _ = writeln!(
@@ -112,7 +112,7 @@ pub(crate) async fn defragment_all(
                 );
             }
             Err(error) => {
-                let error = node_cli::client::terse(&error);
+                let error = node_cli::client::format_error_tersely(&error);
                 eprintln!("Failed to defragment etcd member[{url}]. took {took}. ({error})");
                 failed += 1;
             }

@@ -10,7 +10,7 @@ use kvstore::pb::{
     nodebinpb::SpaceRequest,
 };
 use node_cli::{
-    client::{LONG, SHORT, each_member, is_denied, is_unimplemented},
+    client::{LONG_TIMEOUT, SHORT_TIMEOUT, is_denied, is_unimplemented, per_endpoint_clients},
     names::{KeyFormat, escaped, parse_prefix},
 };
 use node_client::{Client, Error};
@@ -18,32 +18,40 @@ use node_etcdutl::du::{Origin, render};
 
 use super::{Context, Failure, Format, Outcome, print};
 
-const NOT_SERVED: &str = "du needs a node-bin member, but the endpoint is upstream etcd, an older node-bin, or a proxy \
+const UNSUPPORTED_MESSAGE: &str = "du needs a node-bin member, but the endpoint is upstream etcd, an older node-bin, or a proxy \
     with a namespace.\nRun `etcdutl du` on a recent backup instead, or on a new snapshot:\n  \
     etcdctl snapshot save snapshot.db\n  etcdutl du snapshot.db";
 
 pub(super) async fn du(cx: Context) -> Outcome {
     let request = SpaceRequest {
-        prefix: parse_prefix(&cx.given.word(0)).into(),
-        limit: cx.given.row_limit()? as u32,
+        prefix: parse_prefix(&cx.args.positional(0)).into(),
+        limit: cx.args.row_limit()? as u32,
     };
     // The scan may be queued behind other long reads.
-    let timeout = cx.connection.limit().unwrap_or(LONG);
-    let client = cx.cluster.with_timeout(timeout).with_patience(SHORT);
-    let mut outcome = client.call(request.clone()).await;
-    if outcome.as_ref().is_err_and(is_unimplemented) {
+    let timeout = cx
+        .connection
+        .effective_command_timeout()
+        .unwrap_or(LONG_TIMEOUT);
+    let client = cx
+        .cluster
+        .with_timeout(timeout)
+        .with_retry_timeout(SHORT_TIMEOUT);
+    let mut result = client.call(request.clone()).await;
+    if result.as_ref().is_err_and(is_unimplemented) {
         // In a mixed cluster, another endpoint may be a node-bin member.
-        for (_, member) in each_member(&client, cx.connection.endpoints())? {
-            let other = member.call(request.clone()).await;
-            if other.as_ref().err().is_none_or(is_denied) {
-                outcome = other;
+        for (_, member) in per_endpoint_clients(&client, cx.connection.endpoints())? {
+            let fallback = member.call(request.clone()).await;
+            if fallback.as_ref().err().is_none_or(is_denied) {
+                result = fallback;
                 break;
             }
         }
     }
-    let report = outcome.map_err(|error| match error {
-        _ if is_unimplemented(&error) => Failure::new(1, NOT_SERVED),
-        _ if is_denied(&error) => Failure::from(error).within("du needs a user with the root role"),
+    let report = result.map_err(|error| match error {
+        _ if is_unimplemented(&error) => Failure::new(1, UNSUPPORTED_MESSAGE),
+        _ if is_denied(&error) => {
+            Failure::from(error).context("du needs a user with the root role")
+        }
         Error::Timeout(_)
             if cx.connection.has_user() && !matches!(error.cause(), Error::Connect { .. }) =>
         {
@@ -60,8 +68,11 @@ pub(super) async fn du(cx: Context) -> Outcome {
             "Note: {path} was used as a key prefix. To read a file, run `etcdutl du {path}`."
         );
     }
-    let endpoints = each_member(&client.with_timeout(SHORT), cx.connection.endpoints())?;
-    let origin = describe(report.header.unwrap_or_default().member_id, &endpoints).await;
+    let endpoints = per_endpoint_clients(
+        &client.with_timeout(SHORT_TIMEOUT),
+        cx.connection.endpoints(),
+    )?;
+    let origin = fetch_origin(report.header.unwrap_or_default().member_id, &endpoints).await;
     let format = KeyFormat { is_hex: cx.is_hex };
     print(render(
         &report,
@@ -73,7 +84,7 @@ pub(super) async fn du(cx: Context) -> Outcome {
 }
 
 /// Requests the status of the member that sent the report, which may be behind any of the endpoints.
-async fn describe(id: u64, endpoints: &[(String, Client)]) -> Origin {
+async fn fetch_origin(id: u64, endpoints: &[(String, Client)]) -> Origin {
     let mut responses: FuturesUnordered<_> = endpoints
         .iter()
         .map(|(_, client)| async move {
@@ -86,7 +97,7 @@ async fn describe(id: u64, endpoints: &[(String, Client)]) -> Origin {
     let mut origin = Origin {
         member: Some(format!("{id:x}")),
         is_full: None,
-        unseen: Some("this member's alarms and leader, because its status could not be read"),
+        omission: Some("this member's alarms and leader, because its status could not be read"),
     };
     while let Some((status, list)) = responses.next().await {
         let mut members = list.iter().flat_map(|list| &list.members);
@@ -103,7 +114,7 @@ async fn describe(id: u64, endpoints: &[(String, Client)]) -> Origin {
                     .iter()
                     .any(|error| error.contains("alarm:NOSPACE")),
             );
-            origin.unseen = (status.leader == 0)
+            origin.omission = (status.leader == 0)
                 .then_some("any writes that this member has missed, because it has no leader");
             break;
         }

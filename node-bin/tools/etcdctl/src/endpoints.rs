@@ -11,7 +11,7 @@ use kvstore::{
     },
 };
 use node_cli::{
-    client::{each_member, is_status, terse},
+    client::{format_error_tersely, is_status, per_endpoint_clients},
     output,
     quotes::quoted,
 };
@@ -29,15 +29,15 @@ use crate::{defragment::defragment_all, message};
 /// Returns the target endpoints: those specified, or those of all members with `--cluster`.
 async fn endpoints(cx: &Context) -> Outcome<Vec<(String, Client)>> {
     let mut urls = cx.connection.endpoints();
-    if cx.given.is(Switch::Cluster) {
+    if cx.args.is_set(Switch::Cluster) {
         let request = MemberListRequest { linearizable: true };
-        let listed = cx.cluster.call(request).await.map_err(|error| {
-            Failure::from(error).within("failed to fetch endpoints from etcd cluster member list")
+        let response = cx.cluster.call(request).await.map_err(|error| {
+            Failure::from(error).context("failed to fetch endpoints from etcd cluster member list")
         })?;
-        let members = listed.members.into_iter();
+        let members = response.members.into_iter();
         urls = members.flat_map(|member| member.client_urls).collect();
     }
-    Ok(each_member(&cx.cluster, urls)?)
+    Ok(per_endpoint_clients(&cx.cluster, urls)?)
 }
 
 /// The output for one endpoint, in every format.
@@ -53,22 +53,22 @@ impl EndpointRow {
     fn new<R: Method>(
         cx: &Context,
         (endpoint, name): (&str, &str),
-        mut answer: R::Response,
+        mut response: R::Response,
         lines: &[(&str, &dyn Display)],
         cells: &[&dyn Display],
     ) -> EndpointRow {
-        let json = message::json(R::PATH, &answer.encode_to_vec(), false).unwrap_or_default();
+        let json = message::json(R::PATH, &response.encode_to_vec(), false).unwrap_or_default();
         let endpoint = message::quoted_json(endpoint);
         // All response types have the same header, so an otherwise empty `AlarmResponse` can be used to format it.
         let header = AlarmResponse {
-            header: *R::header(&mut answer),
+            header: *R::header(&mut response),
             alarms: Vec::new(),
         };
         let header = message::fields(AlarmRequest::PATH, &header.encode_to_vec(), cx.is_hex);
         EndpointRow {
             json: format!("{{\"Endpoint\":{endpoint},\"{name}\":{json}}}"),
             fields: header.unwrap_or_default() + &fields(lines),
-            cells: texts(cells),
+            cells: to_strings(cells),
         }
     }
 }
@@ -81,20 +81,20 @@ fn fields(lines: &[(&str, &dyn Display)]) -> String {
     lines.collect::<String>() + "\n"
 }
 
-fn texts(cells: &[&dyn Display]) -> Vec<String> {
+fn to_strings(cells: &[&dyn Display]) -> Vec<String> {
     cells.iter().map(ToString::to_string).collect()
 }
 
-fn show(cx: &Context, headings: &str, found: Vec<EndpointRow>) -> Outcome {
+fn print_rows(cx: &Context, headings: &str, endpoint_rows: Vec<EndpointRow>) -> Outcome {
     print(match cx.format {
-        Format::Json | Format::Protobuf if found.is_empty() => "null\n".into(),
+        Format::Json | Format::Protobuf if endpoint_rows.is_empty() => "null\n".into(),
         Format::Json | Format::Protobuf => {
-            let all: Vec<String> = found.into_iter().map(|one| one.json).collect();
-            format!("[{}]\n", all.join(","))
+            let objects: Vec<String> = endpoint_rows.into_iter().map(|row| row.json).collect();
+            format!("[{}]\n", objects.join(","))
         }
-        Format::Fields => found.into_iter().map(|one| one.fields).collect(),
+        Format::Fields => endpoint_rows.into_iter().map(|row| row.fields).collect(),
         Format::Simple | Format::Table => {
-            let rows: Vec<_> = found.into_iter().map(|one| one.cells).collect();
+            let rows: Vec<_> = endpoint_rows.into_iter().map(|row| row.cells).collect();
             output::rows(headings, &rows, cx.format == Format::Table)
         }
     })
@@ -103,7 +103,7 @@ fn show(cx: &Context, headings: &str, found: Vec<EndpointRow>) -> Outcome {
 pub(crate) async fn health(cx: Context) -> Outcome {
     let checks = endpoints(&cx).await?.into_iter().map(check);
     let checks: FuturesUnordered<_> = checks.collect();
-    let mut found = Vec::new();
+    let mut endpoint_rows = Vec::new();
     let mut are_all_healthy = true;
     for (endpoint, took, error) in checks.collect::<Vec<_>>().await {
         let is_healthy = error.is_empty();
@@ -122,7 +122,7 @@ pub(crate) async fn health(cx: Context) -> Outcome {
             true => String::new(),
             false => format!(",\"error\":{text}"),
         };
-        found.push(EndpointRow {
+        endpoint_rows.push(EndpointRow {
             json: format!("{{\"endpoint\":{url},\"health\":{is_healthy},\"took\":{time}{text}}}"),
             fields: fields(&[
                 ("Endpoint", &quoted(endpoint.as_bytes())),
@@ -130,11 +130,11 @@ pub(crate) async fn health(cx: Context) -> Outcome {
                 ("Took", &took),
                 ("Error", &error),
             ]),
-            cells: texts(&[&endpoint, &is_healthy, &took, &error]),
+            cells: to_strings(&[&endpoint, &is_healthy, &took, &error]),
         });
     }
     if cx.format != Format::Simple {
-        show(&cx, "endpoint, health, took, error", found)?;
+        print_rows(&cx, "endpoint, health, took, error", endpoint_rows)?;
     }
     match are_all_healthy {
         true => Ok(()),
@@ -145,13 +145,13 @@ pub(crate) async fn health(cx: Context) -> Outcome {
 /// Reads a key, which requires a quorum, and lists the alarms. Returns the endpoint, the read latency and any error.
 async fn check((endpoint, member): (String, Client)) -> (String, String, String) {
     let key = "health".into();
-    let began = Instant::now();
+    let started = Instant::now();
     let read = member.call(RangeRequest {
         key,
         ..RangeRequest::default()
     });
     let read = read.await;
-    let took = duration::format(began.elapsed());
+    let took = duration::format(started.elapsed());
     // The result uses etcd's wording, which omits the cause of a timeout.
     if let Err(node_client::Error::Timeout(Some(cause))) = &read {
         eprintln!("Warning: {cause}");
@@ -159,7 +159,9 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
     let error = match read {
         // A permission error still shows that the member is healthy, because it is returned only after a quorum has
         // confirmed the read.
-        Err(error) if !is_status(&error, ApplyError::PermissionDenied) => terse(&error),
+        Err(error) if !is_status(&error, ApplyError::PermissionDenied) => {
+            format_error_tersely(&error)
+        }
         _ => match member.call(AlarmRequest::default()).await {
             Err(_) => "Unable to fetch the alarm list".into(),
             Ok(AlarmResponse { alarms, .. }) if alarms.is_empty() => String::new(),
@@ -173,34 +175,34 @@ async fn check((endpoint, member): (String, Client)) -> (String, String, String)
 }
 
 /// Sends a request to each endpoint and prints any errors. The second value is an error if any endpoint failed.
-async fn ask<R: Method>(
+async fn request_each<R: Method>(
     cx: &Context,
-    what: &str,
+    subject: &str,
     request: R,
 ) -> Outcome<(Vec<(String, R::Response)>, Outcome)> {
-    let mut answers = Vec::new();
-    let mut all = Ok(());
+    let mut responses = Vec::new();
+    let mut outcome = Ok(());
     for (endpoint, member) in endpoints(cx).await? {
         match member.call(request.clone()).await {
-            Ok(answer) => answers.push((endpoint, answer)),
+            Ok(response) => responses.push((endpoint, response)),
             Err(error) => {
-                eprintln!("Failed to get the {what} of endpoint {endpoint} ({error})");
-                all = Err(Failure::new(1, ""));
+                eprintln!("Failed to get the {subject} of endpoint {endpoint} ({error})");
+                outcome = Err(Failure::new(1, ""));
             }
         }
     }
-    Ok((answers, all))
+    Ok((responses, outcome))
 }
 
-const STATUS: &str = "endpoint, ID, version, storage version, db size, in use, percentage not in use, quota, \
+const STATUS_HEADINGS: &str = "endpoint, ID, version, storage version, db size, in use, percentage not in use, quota, \
      is leader, is learner, raft term, raft index, raft applied index, errors, downgrade target version, \
      downgrade enabled";
 
 pub(crate) async fn status(cx: Context) -> Outcome {
-    let (answers, all) = ask(&cx, "status", StatusRequest {}).await?;
+    let (responses, outcome) = request_each(&cx, "status", StatusRequest {}).await?;
     let text = |text: &str| quoted(text.as_bytes());
     let size = |size: i64| output::bytes(size.max(0) as u64);
-    let found = answers.into_iter().map(|(endpoint, status)| {
+    let endpoint_rows = responses.into_iter().map(|(endpoint, status)| {
         let id = status.header.unwrap_or_default().member_id;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
         let in_use = (status.db_size_in_use * 100).checked_div(status.db_size);
@@ -243,20 +245,20 @@ pub(crate) async fn status(cx: Context) -> Outcome {
             ],
         )
     });
-    show(&cx, STATUS, found.collect())?;
-    all
+    print_rows(&cx, STATUS_HEADINGS, endpoint_rows.collect())?;
+    outcome
 }
 
 pub(crate) async fn hash(cx: Context) -> Outcome {
-    let revision = cx.given.number(Number::Rev);
-    let (answers, all) = ask(&cx, "hash", HashKvRequest { revision }).await?;
-    let found = answers.into_iter().map(|(endpoint, answer)| {
-        let hash = answer.hash;
-        let revision = answer.hash_revision;
+    let revision = cx.args.number(Number::Rev);
+    let (responses, outcome) = request_each(&cx, "hash", HashKvRequest { revision }).await?;
+    let endpoint_rows = responses.into_iter().map(|(endpoint, response)| {
+        let hash = response.hash;
+        let revision = response.hash_revision;
         EndpointRow::new::<HashKvRequest>(
             &cx,
             (&endpoint, "HashKV"),
-            answer,
+            response,
             &[
                 ("Endpoint", &quoted(endpoint.as_bytes())),
                 ("Hash", &hash),
@@ -265,8 +267,12 @@ pub(crate) async fn hash(cx: Context) -> Outcome {
             &[&endpoint, &hash, &revision],
         )
     });
-    show(&cx, "endpoint, hash, hash_revision", found.collect())?;
-    all
+    print_rows(
+        &cx,
+        "endpoint, hash, hash_revision",
+        endpoint_rows.collect(),
+    )?;
+    outcome
 }
 
 pub(crate) async fn defragment(cx: Context) -> Outcome {

@@ -5,11 +5,11 @@
 use std::path::Path;
 
 use clap::{ArgMatches, FromArgMatches};
-use node_cli::start_log;
+use node_cli::init_log;
 use node_etcdutl::Snapshot;
 
 use super::{Failure, Outcome, usage_failure};
-use crate::defragment::stopped_member;
+use crate::defragment::defragment_offline;
 
 pub(crate) fn restore(matches: &ArgMatches) -> Outcome {
     run(FromArgMatches::from_arg_matches(matches).map(Snapshot::Restore))
@@ -21,11 +21,11 @@ pub(crate) fn status(matches: &ArgMatches) -> Outcome {
 
 fn run(command: Result<Snapshot, clap::Error>) -> Outcome {
     let command = command.map_err(usage_failure)?;
-    start_log()?;
+    init_log()?;
     Ok(command.run()?)
 }
 
 pub(crate) fn defragment(data_dir: &str) -> Outcome {
-    let failed = |error| format!("Failed to defragment etcd data[{data_dir}] ({error})");
-    stopped_member(Path::new(data_dir)).map_err(|error| Failure::new(1, failed(error)))
+    let format_error = |error| format!("Failed to defragment etcd data[{data_dir}] ({error})");
+    defragment_offline(Path::new(data_dir)).map_err(|error| Failure::new(1, format_error(error)))
 }

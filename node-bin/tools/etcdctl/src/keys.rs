@@ -27,13 +27,13 @@ use super::{
 };
 
 /// Delay before a range is deleted, which gives the user time to interrupt.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 /// The etcd 3.7 RPC that streams a range in chunks.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 
 pub(crate) async fn get(cx: Context) -> Outcome {
-    let values_only = cx.given.is(Switch::PrintValueOnly);
-    let counts_only = cx.given.is(Switch::CountOnly);
+    let values_only = cx.args.is_set(Switch::PrintValueOnly);
+    let counts_only = cx.args.is_set(Switch::CountOnly);
     if counts_only && cx.format != Format::Fields {
         let text = "--count-only is only for `--write-out=fields`";
         return Err(Failure::arguments(text));
@@ -42,98 +42,98 @@ pub(crate) async fn get(cx: Context) -> Outcome {
         let text = "print-value-only is only for `--write-out=simple`";
         return Err(Failure::arguments(text));
     }
-    let request = range(&cx.given)?;
+    let request = range_request(&cx.args)?;
     let is_hex = cx.is_hex;
-    let simple = |found: &RangeResponse| pairs(&found.kvs, is_hex, values_only);
-    if !cx.given.is(Switch::Stream) {
+    let simple = |response: &RangeResponse| format_kvs(&response.kvs, is_hex, values_only);
+    if !cx.args.is_set(Switch::Stream) {
         return cx.call(request, simple).await;
     }
-    let mut parts = cx
+    let mut chunks = cx
         .cluster
         .stream(RANGE_STREAM, request.encode_to_vec().into())
         .await?;
-    let mut whole = RangeResponse::default();
-    while let Some(part) = cx
+    let mut merged = RangeResponse::default();
+    while let Some(chunk) = cx
         .connection
-        .soon(parts.next::<RangeStreamResponse>())
+        .with_idle_timeout(chunks.next::<RangeStreamResponse>())
         .await?
     {
-        let mut part = part.range_response.unwrap_or_default();
+        let mut chunk = chunk.range_response.unwrap_or_default();
         if cx.format == Format::Simple {
-            print(simple(&part))?;
+            print(simple(&chunk))?;
         } else {
             // The last chunk carries the response fields other than the key-value pairs.
-            whole.kvs.append(&mut part.kvs);
-            whole = RangeResponse {
-                kvs: whole.kvs,
-                ..part
+            merged.kvs.append(&mut chunk.kvs);
+            merged = RangeResponse {
+                kvs: merged.kvs,
+                ..chunk
             };
         }
     }
-    cx.show(RangeRequest::PATH, &whole, simple)
+    cx.show(RangeRequest::PATH, &merged, simple)
 }
 
 pub(crate) async fn put(cx: Context) -> Outcome {
-    let request = put_request(&cx.given)?;
+    let request = put_request(&cx.args)?;
     let is_hex = cx.is_hex;
-    cx.call(request, |done| put_text(done, is_hex)).await
+    cx.call(request, |response| format_put(response, is_hex))
+        .await
 }
 
 pub(crate) async fn delete(cx: Context) -> Outcome {
-    let request = deletion(&cx.given)?;
+    let request = delete_request(&cx.args)?;
     let is_hex = cx.is_hex;
-    if cx.given.words.len() > 1 && !cx.given.is(Switch::Range) {
-        let [first, end] = [0, 1].map(|at| quoted_key(&cx.given.word(at)));
+    if cx.args.positionals.len() > 1 && !cx.args.is_set(Switch::Range) {
+        let [first, end] = [0, 1].map(|index| quoted_key(&cx.args.positional(index)));
         eprintln!(
-            "Warning: all keys from {first} up to {end} will be deleted in {SECOND_THOUGHTS:?}. Interrupt this \
+            "Warning: all keys from {first} up to {end} will be deleted in {RANGE_DELETE_DELAY:?}. Interrupt this \
              command to keep them; --range skips this delay."
         );
-        sleep(SECOND_THOUGHTS).await;
+        sleep(RANGE_DELETE_DELAY).await;
     }
-    cx.call(request, |done| deleted_text(done, is_hex)).await
+    cx.call(request, |response| format_delete(response, is_hex))
+        .await
 }
 
 pub(crate) async fn compaction(cx: Context) -> Outcome {
-    let given = cx.given.text(0);
-    let revision = given.parse().map_err(|error| {
-        Failure::new(
-            1,
-            format!("bad revision ({})", not_a_number(&given, &error)),
-        )
+    let text = cx.args.positional_text(0);
+    let revision = text.parse().map_err(|error| {
+        Failure::new(1, format!("bad revision ({})", not_a_number(&text, &error)))
     })?;
-    let physical = cx.given.is(Switch::Physical);
+    let physical = cx.args.is_set(Switch::Physical);
     let request = CompactionRequest { revision, physical };
     cx.cluster.call(request).await?;
     print(format!("compacted revision {revision}\n"))
 }
 
 /// Builds the request for `get`.
-pub(crate) fn range(given: &Arguments) -> Outcome<RangeRequest> {
-    if given.is(Switch::KeysOnly) && given.is(Switch::CountOnly) {
-        return Err(exclusive(Switch::KeysOnly, Switch::CountOnly));
+pub(crate) fn range_request(args: &Arguments) -> Outcome<RangeRequest> {
+    if args.is_set(Switch::KeysOnly) && args.is_set(Switch::CountOnly) {
+        return Err(mutually_exclusive(Switch::KeysOnly, Switch::CountOnly));
     }
-    let (key, range_end) = key_range(given)?;
-    let order = match &*given.option(Text::Order).to_uppercase() {
+    let (key, range_end) = key_range(args)?;
+    let order = match &*args.option(Text::Order).to_uppercase() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(bad("order", given.option(Text::Order))),
+        _ => return Err(bad_sort_option("order", args.option(Text::Order))),
     };
-    let target = match &*given.option(Text::SortBy).to_uppercase() {
+    let target = match &*args.option(Text::SortBy).to_uppercase() {
         "" | "KEY" => SortTarget::Key,
         "CREATE" => SortTarget::Create,
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(bad("target", given.option(Text::SortBy))),
+        _ => return Err(bad_sort_option("target", args.option(Text::SortBy))),
     };
-    let bound = |name| given.number(name).max(0);
+    let bound = |name| args.number(name).max(0);
     for (min, max) in [
         (Number::MinCreateRev, Number::MaxCreateRev),
         (Number::MinModRev, Number::MaxModRev),
     ] {
         if bound(max) > 0 && bound(min) > bound(max) {
-            let [min, max] = [min, max].map(|one| format!("--{}={}", one.name(), bound(one)));
+            let [min, max] =
+                [min, max].map(|option| format!("--{}={}", option.name(), bound(option)));
             let text = format!("{min} is larger than {max}");
             return Err(Failure::unsupported(text));
         }
@@ -141,13 +141,13 @@ pub(crate) fn range(given: &Arguments) -> Outcome<RangeRequest> {
     Ok(RangeRequest {
         key,
         range_end,
-        limit: given.number(Number::Limit),
+        limit: args.number(Number::Limit),
         revision: bound(Number::Rev),
         sort_order: order.into(),
         sort_target: target.into(),
-        serializable: is_serializable(given)?,
-        keys_only: given.is(Switch::KeysOnly),
-        count_only: given.is(Switch::CountOnly),
+        serializable: is_serializable(args)?,
+        keys_only: args.is_set(Switch::KeysOnly),
+        count_only: args.is_set(Switch::CountOnly),
         min_mod_revision: bound(Number::MinModRev),
         max_mod_revision: bound(Number::MaxModRev),
         min_create_revision: bound(Number::MinCreateRev),
@@ -155,21 +155,21 @@ pub(crate) fn range(given: &Arguments) -> Outcome<RangeRequest> {
     })
 }
 
-fn bad(what: &str, given: &str) -> Failure {
-    Failure::unsupported(format!("bad sort {what} {given}"))
+fn bad_sort_option(kind: &str, value: &str) -> Failure {
+    Failure::unsupported(format!("bad sort {kind} {value}"))
 }
 
-fn exclusive(one: Switch, other: Switch) -> Failure {
-    let one = one.name();
-    let other = other.name();
+fn mutually_exclusive(first: Switch, second: Switch) -> Failure {
+    let first = first.name();
+    let second = second.name();
     Failure::arguments(format!(
-        "`--{one}` and `--{other}` cannot be set at the same time, choose one"
+        "`--{first}` and `--{second}` cannot be set at the same time, choose one"
     ))
 }
 
 /// Whether the read is serializable, so that the member may serve it from its local data.
-pub(crate) fn is_serializable(given: &Arguments) -> Outcome<bool> {
-    match given.option(Text::Consistency) {
+pub(crate) fn is_serializable(args: &Arguments) -> Outcome<bool> {
+    match args.option(Text::Consistency) {
         "s" => Ok(true),
         "l" => Ok(false),
         other => Err(Failure::unsupported(format!(
@@ -179,9 +179,9 @@ pub(crate) fn is_serializable(given: &Arguments) -> Outcome<bool> {
 }
 
 /// Builds the request for `put`. If no value is given, reads it from standard input.
-pub(crate) fn put_request(given: &Arguments) -> Outcome<PutRequest> {
-    let ignore_value = given.is(Switch::IgnoreValue);
-    let value = match (given.words.get(1), ignore_value) {
+pub(crate) fn put_request(args: &Arguments) -> Outcome<PutRequest> {
+    let ignore_value = args.is_set(Switch::IgnoreValue);
+    let value = match (args.positionals.get(1), ignore_value) {
         (Some(_), true) => {
             let text = "put command needs only 1 argument when 'ignore-value' is set";
             return Err(Failure::arguments(text));
@@ -199,34 +199,34 @@ pub(crate) fn put_request(given: &Arguments) -> Outcome<PutRequest> {
         }
     };
     Ok(PutRequest {
-        key: given.word(0),
+        key: args.positional(0),
         value,
-        lease: lease_id(given.option(Text::Lease))?,
-        prev_kv: given.is(Switch::PrevKv),
+        lease: lease_id(args.option(Text::Lease))?,
+        prev_kv: args.is_set(Switch::PrevKv),
         ignore_value,
-        ignore_lease: given.is(Switch::IgnoreLease),
+        ignore_lease: args.is_set(Switch::IgnoreLease),
     })
 }
 
 /// Builds the request for `del`.
-pub(crate) fn deletion(given: &Arguments) -> Outcome<DeleteRangeRequest> {
-    let (key, range_end) = key_range(given)?;
+pub(crate) fn delete_request(args: &Arguments) -> Outcome<DeleteRangeRequest> {
+    let (key, range_end) = key_range(args)?;
     Ok(DeleteRangeRequest {
         key,
         range_end,
-        prev_kv: given.is(Switch::PrevKv),
+        prev_kv: args.is_set(Switch::PrevKv),
     })
 }
 
 /// Returns the key range selected by the arguments, `--prefix` and `--from-key`.
-fn key_range(given: &Arguments) -> Outcome<(Bytes, Bytes)> {
-    let prefix = given.is(Switch::Prefix);
-    let from_key = given.is(Switch::FromKey);
+fn key_range(args: &Arguments) -> Outcome<(Bytes, Bytes)> {
+    let prefix = args.is_set(Switch::Prefix);
+    let from_key = args.is_set(Switch::FromKey);
     if prefix && from_key {
-        return Err(exclusive(Switch::Prefix, Switch::FromKey));
+        return Err(mutually_exclusive(Switch::Prefix, Switch::FromKey));
     }
-    let key = given.word(0);
-    let end = given.words.get(1);
+    let key = args.positional(0);
+    let end = args.positionals.get(1);
     match end {
         Some(_) if prefix || from_key => Err(Failure::arguments(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
@@ -239,7 +239,7 @@ fn key_range(given: &Arguments) -> Outcome<(Bytes, Bytes)> {
 }
 
 /// Formats key-value pairs in the `simple` format, with the key and the value on separate lines.
-pub(crate) fn pairs<'a>(
+pub(crate) fn format_kvs<'a>(
     pairs: impl IntoIterator<Item = &'a KeyValue>,
     is_hex: bool,
     values_only: bool,
@@ -265,12 +265,12 @@ pub(crate) fn pairs<'a>(
 }
 
 /// Formats a put response in the `simple` format.
-pub(crate) fn put_text(done: &PutResponse, is_hex: bool) -> Vec<u8> {
-    [b"OK\n", &pairs(&done.prev_kv, is_hex, false)[..]].concat()
+pub(crate) fn format_put(response: &PutResponse, is_hex: bool) -> Vec<u8> {
+    [b"OK\n", &format_kvs(&response.prev_kv, is_hex, false)[..]].concat()
 }
 
 /// Formats a delete response in the `simple` format.
-pub(crate) fn deleted_text(done: &DeleteRangeResponse, is_hex: bool) -> Vec<u8> {
-    let count = format!("{}\n", done.deleted).into_bytes();
-    [count, pairs(&done.prev_kvs, is_hex, false)].concat()
+pub(crate) fn format_delete(response: &DeleteRangeResponse, is_hex: bool) -> Vec<u8> {
+    let count = format!("{}\n", response.deleted).into_bytes();
+    [count, format_kvs(&response.prev_kvs, is_hex, false)].concat()
 }

@@ -12,6 +12,7 @@
 
 mod arity;
 mod check;
+mod child_process;
 mod defragment;
 mod du;
 mod endpoints;
@@ -23,7 +24,6 @@ mod members;
 mod message;
 mod mirror;
 mod options;
-mod program;
 mod save;
 mod table;
 mod top;
@@ -46,13 +46,12 @@ use clap_complete::Shell;
 use futures_util::future::LocalBoxFuture;
 use kvstore::{methods::Method, usage::GROUPS_MAX};
 use node_cli::{
-    client::{Connection, LONG, SHORT},
+    client::{Connection, LONG_TIMEOUT, SHORT_TIMEOUT},
     failure::{Failure, Outcome, print, usage_failure},
     lenient,
     password::Input,
-    reference, runtime, unused,
+    reference, runtime, subcommand, unused,
     values::not_an_id,
-    words,
     wrap::fit_terminal,
 };
 use node_client::{Client, Error};
@@ -66,7 +65,7 @@ use prost::Message;
 pub use self::{defragment::Defragment, save::Save};
 use self::{
     options::{List, Number, Switch, Text},
-    table::{AFTER_DASHES, COMMANDS, Entry, Run},
+    table::{COMMANDS, Entry, Run, TRAILING_COMMAND},
 };
 
 /// The commands that have no timeout in upstream etcdctl.
@@ -96,26 +95,31 @@ pub(crate) enum Format {
 pub(crate) struct Arguments {
     matches: ArgMatches,
     /// The positional arguments.
-    pub words: Vec<Bytes>,
+    pub positionals: Vec<Bytes>,
 }
 
 impl Arguments {
     fn new(entry: &Entry, matches: ArgMatches) -> Outcome<Arguments> {
-        let words = matches.get_many::<OsString>("words").unwrap_or_default();
-        let words: Vec<Bytes> = words.map(|word| word.clone().into_vec().into()).collect();
-        if !entry.arity.contains(&words.len()) {
-            return Err(Failure::arguments(arity::mistake(
+        let positionals = matches.get_many::<OsString>("words").unwrap_or_default();
+        let positionals: Vec<Bytes> = positionals
+            .map(|word| word.clone().into_vec().into())
+            .collect();
+        if !entry.arity.contains(&positionals.len()) {
+            return Err(Failure::arguments(arity::error_message(
                 entry.name,
                 entry.arguments,
                 &entry.arity,
-                &words,
+                &positionals,
             )));
         }
-        Ok(Arguments { matches, words })
+        Ok(Arguments {
+            matches,
+            positionals,
+        })
     }
 
     /// Whether a boolean option is set.
-    pub(crate) fn is(&self, switch: Switch) -> bool {
+    pub(crate) fn is_set(&self, switch: Switch) -> bool {
         self.matches
             .get_one(switch.name())
             .copied()
@@ -148,31 +152,33 @@ impl Arguments {
     fn list(&self, list: List) -> Vec<Bytes> {
         let values = self.matches.get_many::<OsString>(list.name());
         let values = values.unwrap_or_default();
-        values.map(|it| it.clone().into_vec().into()).collect()
+        values
+            .map(|value| value.clone().into_vec().into())
+            .collect()
     }
 
     /// Returns a positional argument, or an empty value if it is absent.
-    pub(crate) fn word(&self, at: usize) -> Bytes {
-        self.words.get(at).cloned().unwrap_or_default()
+    pub(crate) fn positional(&self, index: usize) -> Bytes {
+        self.positionals.get(index).cloned().unwrap_or_default()
     }
 
     /// Returns the arguments after `--`, for commands that run another program.
-    fn command(&self) -> Vec<Bytes> {
+    fn trailing_command(&self) -> Vec<Bytes> {
         let words = self
             .matches
-            .get_many::<OsString>(AFTER_DASHES)
+            .get_many::<OsString>(TRAILING_COMMAND)
             .unwrap_or_default();
         words.map(|word| word.clone().into_vec().into()).collect()
     }
 
     /// Returns a positional argument as a string.
-    pub(crate) fn text(&self, at: usize) -> String {
-        String::from_utf8_lossy(&self.word(at)).into_owned()
+    pub(crate) fn positional_text(&self, index: usize) -> String {
+        String::from_utf8_lossy(&self.positional(index)).into_owned()
     }
 
     /// Parses a positional argument as a member ID.
-    pub(crate) fn member_id(&self, at: usize) -> Outcome<u64> {
-        let text = self.text(at);
+    pub(crate) fn member_id(&self, index: usize) -> Outcome<u64> {
+        let text = self.positional_text(index);
         u64::from_str_radix(&text, 16).map_err(|error| {
             let problem = not_an_id(&text, &error);
             Failure::arguments(format!("bad member ID arg ({problem}), expecting ID in Hex; `etcdctl member list` shows the IDs"))
@@ -192,7 +198,7 @@ pub(crate) fn lease_id(text: &str) -> Outcome<i64> {
 
 /// The arguments, client and output settings of a running command.
 pub(crate) struct Context {
-    pub given: Arguments,
+    pub args: Arguments,
     pub connection: Connection,
     pub cluster: Client,
     pub format: Format,
@@ -214,23 +220,23 @@ impl Prepared {
         let runtime = runtime()?;
         runtime.block_on(self.discover())?;
         let is_long = LONG_RUNNING.iter().any(|name| self.name.starts_with(name));
-        let time = if is_long { LONG } else { SHORT };
+        let timeout = if is_long { LONG_TIMEOUT } else { SHORT_TIMEOUT };
         runtime.block_on(work(Context {
-            cluster: self.connection.client(time, self.input())?,
-            is_hex: self.given.is(Switch::Hex),
+            cluster: self.connection.client(timeout, self.input())?,
+            is_hex: self.given.is_set(Switch::Hex),
             connection: self.connection,
             format: self.format,
-            given: self.given,
+            args: self.given,
         }))
     }
 
     fn input(&self) -> Input {
-        let given = &self.given;
+        let args = &self.given;
         let has_data = match self.name {
             "txn" => true,
-            "put" => given.words.len() < 2 && !given.is(Switch::IgnoreValue),
-            "watch" => given.is(Switch::Interactive),
-            "user add" | "user passwd" => !given.is(Switch::Interactive),
+            "put" => args.positionals.len() < 2 && !args.is_set(Switch::IgnoreValue),
+            "watch" => args.is_set(Switch::Interactive),
+            "user add" | "user passwd" => !args.is_set(Switch::Interactive),
             _ => false,
         };
         if has_data { Input::Data } else { Input::Unused }
@@ -246,14 +252,14 @@ impl Prepared {
         if dns.domain.is_empty() {
             return Ok(());
         }
-        let found = srv::lookup(&dns, srv::CLIENTS).await;
-        let mut found = found.map_err(|error| Failure::new(1, error.to_string()))?;
-        if !self.given.is(Switch::InsecureDiscovery) {
-            found.retain(|url| url.is_secure());
+        let urls = srv::lookup(&dns, srv::CLIENTS).await;
+        let mut urls = urls.map_err(|error| Failure::new(1, error.to_string()))?;
+        if !self.given.is_set(Switch::InsecureDiscovery) {
+            urls.retain(|url| url.is_secure());
         }
-        if !found.is_empty() {
-            let found = found.iter().map(ToString::to_string).collect();
-            self.connection.set_endpoints(found);
+        if !urls.is_empty() {
+            let urls = urls.iter().map(ToString::to_string).collect();
+            self.connection.set_endpoints(urls);
         }
         Ok(())
     }
@@ -266,20 +272,20 @@ impl Context {
         request: R,
         simple: impl FnOnce(&R::Response) -> T,
     ) -> Outcome {
-        let answer = self.cluster.call(request).await?;
-        self.show(R::PATH, &answer, simple)
+        let response = self.cluster.call(request).await?;
+        self.show(R::PATH, &response, simple)
     }
 
     /// Prints the response of an RPC.
     pub(crate) fn show<A: Message, T: Into<Vec<u8>>>(
         &self,
         path: &str,
-        answer: &A,
+        response: &A,
         simple: impl FnOnce(&A) -> T,
     ) -> Outcome {
-        let bytes = || answer.encode_to_vec();
+        let bytes = || response.encode_to_vec();
         let output = match self.format {
-            Format::Simple | Format::Table => Some(simple(answer).into()),
+            Format::Simple | Format::Table => Some(simple(response).into()),
             Format::Protobuf => Some(message::protobuf(path, bytes())),
             Format::Json => {
                 message::json(path, &bytes(), self.is_hex).map(|json| format!("{json}\n").into())
@@ -290,16 +296,16 @@ impl Context {
     }
 }
 
-/// Returns the next item of a stream, retrying after transient errors for which `may_pass` returns `true`. Prints a
+/// Returns the next item of a stream, retrying after transient errors for which `should_retry` returns `true`. Prints a
 /// warning before the first retry.
-async fn wait_out<T>(
+async fn retry_transient<T>(
     mut next: impl AsyncFnMut() -> Result<T, Error>,
-    may_pass: fn(&Error) -> bool,
+    should_retry: fn(&Error) -> bool,
 ) -> Outcome<T> {
     let mut has_warned = false;
     loop {
         match next().await {
-            Err(error) if error.is_transient() && may_pass(&error) => {
+            Err(error) if error.is_transient() && should_retry(&error) => {
                 if !mem::replace(&mut has_warned, true) {
                     eprintln!("Warning: {}; trying again", error.cause());
                 }
@@ -310,7 +316,7 @@ async fn wait_out<T>(
 }
 
 /// Parses a line of `txn` or interactive `watch` input as a command. The first word is the command name.
-fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
+fn parse_line(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
     let name = words
         .first()
         .map(|name| String::from_utf8_lossy(name).into_owned());
@@ -326,7 +332,7 @@ fn given(words: Vec<Vec<u8>>) -> Outcome<(&'static str, Arguments)> {
 
 /// Runs a command. `args` starts with the name of the program.
 pub fn run(args: &[OsString]) -> ExitCode {
-    let Err(failure) = started(args) else {
+    let Err(failure) = try_run(args) else {
         return ExitCode::SUCCESS;
     };
     if !failure.text.is_empty() {
@@ -335,30 +341,30 @@ pub fn run(args: &[OsString]) -> ExitCode {
     ExitCode::from(failure.status)
 }
 
-fn started(args: &[OsString]) -> Outcome {
-    let matches = words::parse(command(), args);
+fn try_run(args: &[OsString]) -> Outcome {
+    let matches = subcommand::parse(command(), args);
     let matches = matches.map_err(|error| match usage_failure(error) {
         // Use a different exit status for usage errors of `doctor`, where status 1 means that the state of the cluster
         // is unknown.
-        failure if failure.status != 0 && words::is_command(&command(), args, "doctor") => {
-            Failure::new(node_doctor::WRONG_ARGUMENT, failure.text)
+        failure if failure.status != 0 && subcommand::is_command(&command(), args, "doctor") => {
+            Failure::new(node_doctor::INVALID_ARGUMENT, failure.text)
         }
         failure => failure,
     });
     let mut matches = matches?;
     let mut name = String::new();
-    while let Some((word, inner)) = matches.remove_subcommand() {
+    while let Some((word, sub_matches)) = matches.remove_subcommand() {
         name += if name.is_empty() { "" } else { " " };
         name += &word;
-        matches = inner;
+        matches = sub_matches;
     }
     let entry = COMMANDS.iter().find(|entry| entry.name == name);
     // Not expected to fail, because the parser is built from the same table.
     let entry = entry.ok_or_else(|| Failure::new(1, format!("unknown command {name:?}")))?;
     match entry.run {
-        Run::Alone(run) => run(Arguments::new(entry, matches)?),
+        Run::Local(run) => run(Arguments::new(entry, matches)?),
         Run::WithMembers(run) => run(prepare(entry, matches)?),
-        Run::OfEtcdutl(_, run) => run(&matches),
+        Run::Delegated(_, run) => run(&matches),
     }
 }
 
@@ -377,8 +383,8 @@ fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
         }
     }
     for name in ["cert", "key", "cacert"] {
-        let is_given = matches.value_source(name) == Some(ValueSource::CommandLine);
-        if is_given
+        let is_specified = matches.value_source(name) == Some(ValueSource::CommandLine);
+        if is_specified
             && matches
                 .get_one::<String>(name)
                 .is_some_and(String::is_empty)
@@ -389,24 +395,24 @@ fn prepare(entry: &'static Entry, matches: ArgMatches) -> Outcome<Prepared> {
     }
     let connection = Connection::from_arg_matches(&matches);
     let connection = connection.map_err(|error| Failure::new(1, error.to_string()))?;
-    let given = Arguments::new(entry, matches)?;
-    let wanted = given.option(Text::WriteOut);
-    let format = Format::from_str(wanted, false)
+    let args = Arguments::new(entry, matches)?;
+    let format_name = args.option(Text::WriteOut);
+    let format = Format::from_str(format_name, false)
         .map_err(|_| Failure::unsupported("unsupported output format"))?;
     if !entry.formats.contains(&format) {
-        let text = format!("{wanted} not supported as output format");
+        let text = format!("{format_name} not supported as output format");
         return Err(Failure::unsupported(text));
     }
     Ok(Prepared {
         name: entry.name,
-        given,
+        given: args,
         connection,
         format,
     })
 }
 
 /// Lists the subcommands of a command group.
-fn names_in(group: &str) -> String {
+fn subcommand_names(group: &str) -> String {
     let names = COMMANDS
         .iter()
         .filter_map(|entry| entry.name.split_once(' '));
@@ -426,11 +432,11 @@ pub fn command() -> Command {
         root = match entry.name.split_once(' ') {
             None => root.subcommand(leaf(entry.name)),
             Some((group, name)) if root.find_subcommand(group).is_some() => {
-                root.mut_subcommand(group, |inner| inner.subcommand(leaf(name)))
+                root.mut_subcommand(group, |subcommand| subcommand.subcommand(leaf(name)))
             }
             Some((group, name)) => root.subcommand(
                 Command::new(group)
-                    .about(names_in(group))
+                    .about(subcommand_names(group))
                     .subcommand_required(true)
                     .arg_required_else_help(true)
                     .subcommand(leaf(name)),
@@ -447,23 +453,23 @@ fn version(_: Arguments) -> Outcome {
 }
 
 /// Prints help for the command named by the arguments. Unlike clap's built-in `help`, this accepts options.
-fn help(given: Arguments) -> Outcome {
-    let mut named = command();
-    named.build();
-    for word in &given.words {
-        let Some(inner) = named.find_subcommand(OsStr::from_bytes(word)).cloned() else {
+fn help(args: Arguments) -> Outcome {
+    let mut target = command();
+    target.build();
+    for word in &args.positionals {
+        let Some(subcommand) = target.find_subcommand(OsStr::from_bytes(word)).cloned() else {
             let word = String::from_utf8_lossy(word);
             return Err(Failure::new(1, format!("unknown command {word:?}")));
         };
-        named = inner;
+        target = subcommand;
     }
-    print(fit_terminal(&named.render_help().to_string()))
+    print(fit_terminal(&target.render_help().to_string()))
 }
 
-fn completion(given: Arguments) -> Outcome {
-    let name = given.text(0);
+fn completion(args: Arguments) -> Outcome {
+    let name = args.positional_text(0);
     let shell = Shell::from_str(&name, true).map_err(|_| {
-        let known: Vec<String> = Shell::value_variants()
+        let shells: Vec<String> = Shell::value_variants()
             .iter()
             .map(Shell::to_string)
             .collect();
@@ -471,13 +477,13 @@ fn completion(given: Arguments) -> Outcome {
             1,
             format!(
                 "unknown shell {name:?}; expected one of {}",
-                known.join(", ")
+                shells.join(", ")
             ),
         )
     })?;
-    print(reference::script(shell, command(), "etcdctl"))
+    print(reference::completion_script(shell, command(), "etcdctl"))
 }
 
 fn manual(_: Arguments) -> Outcome {
-    print(reference::page(command()))
+    print(reference::man_page(command()))
 }

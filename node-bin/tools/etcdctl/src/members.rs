@@ -15,7 +15,9 @@ use kvstore::{
         downgrade_request::DowngradeAction,
     },
 };
-use node_cli::{client::each_member, names::without_controls, output, quotes::quoted, start_log};
+use node_cli::{
+    client::per_endpoint_clients, init_log, names::without_controls, output, quotes::quoted,
+};
 use node_client::Client;
 
 use super::{
@@ -26,23 +28,23 @@ use super::{
 use crate::save::Save;
 
 pub(crate) async fn list(cx: Context) -> Outcome {
-    let linearizable = !is_serializable(&cx.given)?;
+    let linearizable = !is_serializable(&cx.args)?;
     let is_table = cx.format == Format::Table;
     // Each member chooses its own name and URLs. Scripts still get them unchanged, as from upstream etcdctl.
-    let shown: fn(&str) -> String = if stdout().is_terminal() {
+    let sanitize: fn(&str) -> String = if stdout().is_terminal() {
         without_controls
     } else {
         str::to_owned
     };
-    cx.call(MemberListRequest { linearizable }, |found| {
-        let rows = found.members.iter().map(|member| {
+    cx.call(MemberListRequest { linearizable }, |response| {
+        let rows = response.members.iter().map(|member| {
             let is_started = !member.name.is_empty();
             vec![
                 format!("{:x}", member.id),
                 if is_started { "started" } else { "unstarted" }.into(),
-                shown(&member.name),
-                shown(&member.peer_urls.join(",")),
-                shown(&member.client_urls.join(",")),
+                sanitize(&member.name),
+                sanitize(&member.peer_urls.join(",")),
+                sanitize(&member.client_urls.join(",")),
                 member.is_learner.to_string(),
             ]
         });
@@ -53,26 +55,30 @@ pub(crate) async fn list(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn add(cx: Context) -> Outcome {
-    let name = cx.given.text(0);
-    let urls = cx.given.option(Text::PeerUrls).to_owned();
+    let name = cx.args.positional_text(0);
+    let urls = cx.args.option(Text::PeerUrls).to_owned();
     let request = MemberAddRequest {
         peer_urls: peer_urls(&cx)?,
-        is_learner: cx.given.is(Switch::Learner),
+        is_learner: cx.args.is_set(Switch::Learner),
     };
-    cx.call(request, |added| {
-        let new = added.member.clone().unwrap_or_default();
-        let list = added.members.iter().flat_map(|member| {
-            let is_new = member.id == new.id;
+    cx.call(request, |response| {
+        let new_member = response.member.clone().unwrap_or_default();
+        let list = response.members.iter().flat_map(|member| {
+            let is_new = member.id == new_member.id;
             let name = if is_new { &name } else { &member.name };
             let urls = member.peer_urls.iter();
             urls.map(move |url| format!("{name}={url}"))
         });
         let list = list.collect::<Vec<_>>().join(",");
-        let role = if new.is_learner { " as learner" } else { "" };
-        let done = changed(new.id, &format!("added{role} to"), &added.header);
+        let role = if new_member.is_learner {
+            " as learner"
+        } else {
+            ""
+        };
+        let summary = format_change(new_member.id, &format!("added{role} to"), &response.header);
         let [name, list, urls] = [&name, &list, &urls].map(|text| quoted(text.as_bytes()));
         format!(
-            "{done}\nETCD_NAME={name}\nETCD_INITIAL_CLUSTER={list}\n\
+            "{summary}\nETCD_NAME={name}\nETCD_INITIAL_CLUSTER={list}\n\
              ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}\nETCD_INITIAL_CLUSTER_STATE=\"existing\"\n"
         )
     })
@@ -80,37 +86,37 @@ pub(crate) async fn add(cx: Context) -> Outcome {
 }
 
 pub(crate) async fn remove(cx: Context) -> Outcome {
-    let id = cx.given.member_id(0)?;
-    cx.call(MemberRemoveRequest { id }, |done| {
-        changed(id, "removed from", &done.header)
+    let id = cx.args.member_id(0)?;
+    cx.call(MemberRemoveRequest { id }, |response| {
+        format_change(id, "removed from", &response.header)
     })
     .await
 }
 
 pub(crate) async fn update(cx: Context) -> Outcome {
-    let id = cx.given.member_id(0)?;
+    let id = cx.args.member_id(0)?;
     let peer_urls = peer_urls(&cx)?;
-    cx.call(MemberUpdateRequest { id, peer_urls }, |done| {
-        changed(id, "updated in", &done.header)
+    cx.call(MemberUpdateRequest { id, peer_urls }, |response| {
+        format_change(id, "updated in", &response.header)
     })
     .await
 }
 
 pub(crate) async fn promote(cx: Context) -> Outcome {
-    let id = cx.given.member_id(0)?;
-    cx.call(MemberPromoteRequest { id }, |done| {
-        changed(id, "promoted in", &done.header)
+    let id = cx.args.member_id(0)?;
+    cx.call(MemberPromoteRequest { id }, |response| {
+        format_change(id, "promoted in", &response.header)
     })
     .await
 }
 
-fn changed(id: u64, how: &str, header: &Option<ResponseHeader>) -> String {
+fn format_change(id: u64, action: &str, header: &Option<ResponseHeader>) -> String {
     let cluster = header.map_or(0, |header| header.cluster_id);
-    format!("Member {id:16x} {how} cluster {cluster:16x}\n")
+    format!("Member {id:16x} {action} cluster {cluster:16x}\n")
 }
 
 fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
-    match cx.given.option(Text::PeerUrls) {
+    match cx.args.option(Text::PeerUrls) {
         "" => Err(Failure::arguments(
             "member peer urls not provided; set --peer-urls",
         )),
@@ -119,14 +125,15 @@ fn peer_urls(cx: &Context) -> Outcome<Vec<String>> {
 }
 
 pub(crate) async fn move_leader(cx: Context) -> Outcome {
-    let target_id = cx.given.member_id(0)?;
-    let given = cx.connection.endpoints();
+    let target_id = cx.args.member_id(0)?;
+    let endpoints = cx.connection.endpoints();
     // Query all members concurrently, so that one that is down does not prevent finding the leader.
-    let members = each_member(&cx.cluster, given.clone())?.into_iter();
-    let ask = async |(_, member): (_, Client)| (member.call(StatusRequest {}).await, member);
-    let mut asked: FuturesUnordered<_> = members.map(ask).collect();
-    let mut failed = None;
-    while let Some((status, member)) = asked.next().await {
+    let members = per_endpoint_clients(&cx.cluster, endpoints.clone())?.into_iter();
+    let request_status =
+        async |(_, member): (_, Client)| (member.call(StatusRequest {}).await, member);
+    let mut pending: FuturesUnordered<_> = members.map(request_status).collect();
+    let mut last_error = None;
+    while let Some((status, member)) = pending.next().await {
         match status {
             Ok(status) if status.header.unwrap_or_default().member_id == status.leader => {
                 let leader = status.leader;
@@ -138,13 +145,13 @@ pub(crate) async fn move_leader(cx: Context) -> Outcome {
                 return cx.call(MoveLeaderRequest { target_id }, |_| text).await;
             }
             Ok(_) => {}
-            Err(error) => failed = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    if let Some(error) = failed {
+    if let Some(error) = last_error {
         return Err(error.into());
     }
-    let text = format!("no leader endpoint given at [{}]", given.join(" "));
+    let text = format!("no leader endpoint given at [{}]", endpoints.join(" "));
     Err(Failure::arguments(text))
 }
 
@@ -157,21 +164,23 @@ pub(crate) async fn disarm(cx: Context) -> Outcome {
 }
 
 async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
-    let mut answer = cx.cluster.call(AlarmRequest::default()).await?;
+    let mut response = cx.cluster.call(AlarmRequest::default()).await?;
     if action == AlarmAction::Deactivate {
         // As in etcd's Go client, the combined response for the disarmed alarms has no header.
-        let listed = mem::take(&mut answer);
-        for AlarmMember { member_id, alarm } in listed.alarms {
+        let active = mem::take(&mut response);
+        for AlarmMember { member_id, alarm } in active.alarms {
             let request = AlarmRequest {
                 action: action.into(),
                 member_id,
                 alarm,
             };
-            answer.alarms.extend(cx.cluster.call(request).await?.alarms);
+            response
+                .alarms
+                .extend(cx.cluster.call(request).await?.alarms);
         }
     }
-    cx.show(AlarmRequest::PATH, &answer, |found| {
-        let lines = found.alarms.iter().map(|alarm| {
+    cx.show(AlarmRequest::PATH, &response, |alarm_response| {
+        let lines = alarm_response.alarms.iter().map(|alarm| {
             let id = alarm.member_id;
             let name = alarm.alarm().as_str_name();
             format!("memberID:{id} alarm:{name} \n")
@@ -181,9 +190,9 @@ async fn alarm(cx: Context, action: AlarmAction) -> Outcome {
 }
 
 pub(crate) fn snapshot(cx: Prepared) -> Outcome {
-    let filename = cx.given.text(0).into();
+    let filename = cx.given.positional_text(0).into();
     let connection = cx.connection;
-    start_log()?;
+    init_log()?;
     let save = Save {
         filename,
         connection,
@@ -207,14 +216,14 @@ pub(crate) async fn downgrade_cancel(cx: Context) -> Outcome {
 async fn downgrade(cx: Context, action: DowngradeAction, name: &str) -> Outcome {
     let version = match action {
         DowngradeAction::Cancel => String::new(),
-        _ => cx.given.text(0),
+        _ => cx.args.positional_text(0),
     };
     let request = DowngradeRequest {
         action: action.into(),
         version,
     };
-    cx.call(request, |done| {
-        let version = &done.version;
+    cx.call(request, |response| {
+        let version = &response.version;
         format!("Downgrade {name} success, cluster version {version}\n")
     })
     .await

@@ -52,12 +52,12 @@ const HEX_CHANGE: Names = &[
 ];
 
 fn names(path: &str) -> Names {
-    let known = CLIENT_TYPES.iter().find(|(known, _)| *known == path);
-    known.map_or(&[], |(_, names)| names)
+    let entry = CLIENT_TYPES.iter().find(|(entry, _)| *entry == path);
+    entry.map_or(&[], |(_, names)| names)
 }
 
 /// Fields omitted from the `fields` format.
-const NO_LINES: [&str; 7] = [
+const OMITTED_FIELDS: [&str; 7] = [
     "error",
     "watch_id",
     "created",
@@ -106,12 +106,12 @@ impl<'a> Decoded<'a> {
 
     fn values(&self, field: &Field) -> impl Iterator<Item = &Value<'a>> {
         let number = field.number;
-        let same = self.0.iter().filter(move |(other, _)| *other == number);
-        same.map(|(_, value)| value)
+        let matching = self.0.iter().filter(move |(other, _)| *other == number);
+        matching.map(|(_, value)| value)
     }
 }
 
-fn decoded<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded<'a>)> {
+fn decode_response<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded<'a>)> {
     let method = api::METHODS.iter().find(|method| method.path == path)?;
     let message = method.response;
     Some((message, Decoded::new(message, bytes).ok()?))
@@ -119,7 +119,7 @@ fn decoded<'a>(path: &str, bytes: &'a [u8]) -> Option<(&'static Message, Decoded
 
 /// Formats an RPC response as a JSON object. Returns `None` if the method is unknown or the bytes cannot be decoded.
 pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
-    let (message, decoded) = decoded(path, bytes)?;
+    let (message, decoded) = decode_response(path, bytes)?;
     let names = match path {
         MemberListRequest::PATH if is_hex => HEX_MEMBERS,
         MemberAddRequest::PATH
@@ -133,7 +133,7 @@ pub(crate) fn json(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
         _ => names(path),
     };
     let mut json = String::from("{");
-    object(message, &decoded, names, &mut json);
+    write_object(message, &decoded, names, &mut json);
     json.push('}');
     Some(json)
 }
@@ -145,17 +145,17 @@ pub(crate) fn protobuf(path: &str, bytes: Vec<u8>) -> Vec<u8> {
     }
     // For this response, upstream etcdctl prints only the encoded header. Extract it by decoding the bytes as a message
     // type that has no other fields.
-    let answer = AuthEnableResponse::decode(&*bytes).unwrap_or_default();
-    answer.header.unwrap_or_default().encode_to_vec()
+    let response = AuthEnableResponse::decode(&*bytes).unwrap_or_default();
+    response.header.unwrap_or_default().encode_to_vec()
 }
 
 /// Writes the fields of an object.
-fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &mut String) {
-    let begin = json.len();
+fn write_object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &mut String) {
+    let start = json.len();
     // For the Go client's types, the table determines the field order.
-    let named = names.iter().filter_map(|(name, shown)| {
+    let named = names.iter().filter_map(|(name, json_name)| {
         let field = message.0.iter().find(|field| field.name == *name)?;
-        Some((field, Some(*shown)))
+        Some((field, Some(*json_name)))
     });
     let fields: Vec<_> = match named.clone().next() {
         Some(_) => named.collect(),
@@ -166,18 +166,18 @@ fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &m
         if values.peek().is_none() && name.is_none_or(|name| name.ends_with('?')) {
             continue;
         }
-        if json.len() > begin {
+        if json.len() > start {
             json.push(',');
         }
         if name == Some("") {
             if let Some(Value::Message(header, fields)) = values.next() {
-                object(header, fields, &[], json);
+                write_object(header, fields, &[], json);
             }
             continue;
         }
         let name = name.unwrap_or(field.name).trim_end_matches('?');
         if let Some(name) = name.strip_prefix("0x") {
-            *json += &format!("\"{name}\":\"{:x}\"", number_of(values.next()));
+            *json += &format!("\"{name}\":\"{:x}\"", as_number(values.next()));
             continue;
         }
         // Go wraps a `oneof` field in an extra object.
@@ -195,52 +195,52 @@ fn object(message: &Message, decoded: &Decoded, names: &[(&str, &str)], json: &m
                 "null"
             };
         } else if field.is_repeated {
-            for (at, value) in values.enumerate() {
-                json.push(if at == 0 { '[' } else { ',' });
-                value_json(field.kind, Some(value), names, json);
+            for (index, value) in values.enumerate() {
+                json.push(if index == 0 { '[' } else { ',' });
+                write_json_value(field.kind, Some(value), names, json);
             }
             json.push(']');
         } else {
-            value_json(field.kind, values.next(), names, json);
+            write_json_value(field.kind, values.next(), names, json);
         }
         *json += close;
     }
 }
 
-fn value_json(kind: Kind, value: Option<&Value>, names: &[(&str, &str)], json: &mut String) {
+fn write_json_value(kind: Kind, value: Option<&Value>, names: &[(&str, &str)], json: &mut String) {
     match (kind, value) {
         (Kind::Message(_), Some(Value::Message(message, fields))) => {
             json.push('{');
-            object(message, fields, names, json);
+            write_object(message, fields, names, json);
             json.push('}');
         }
         (Kind::Message(_), _) => *json += "{}",
         (Kind::Bytes, value) => {
             json.push('"');
-            STANDARD.encode_string(bytes_of(value), json);
+            STANDARD.encode_string(as_bytes(value), json);
             json.push('"');
         }
-        (Kind::String, value) => *json += &quoted_json(&String::from_utf8_lossy(bytes_of(value))),
-        (Kind::Enum(_), value) => *json += &(number_of(value) as i32).to_string(),
-        (kind, value) => *json += &number(kind, number_of(value)),
+        (Kind::String, value) => *json += &quoted_json(&String::from_utf8_lossy(as_bytes(value))),
+        (Kind::Enum(_), value) => *json += &(as_number(value) as i32).to_string(),
+        (kind, value) => *json += &format_number(kind, as_number(value)),
     }
 }
 
-fn bytes_of<'a>(value: Option<&Value<'a>>) -> &'a [u8] {
+fn as_bytes<'a>(value: Option<&Value<'a>>) -> &'a [u8] {
     match value {
         Some(Value::Bytes(bytes)) => bytes,
         _ => &[],
     }
 }
 
-fn number_of(value: Option<&Value>) -> u64 {
+fn as_number(value: Option<&Value>) -> u64 {
     match value {
         Some(Value::Number(number)) => *number,
         _ => 0,
     }
 }
 
-fn number(kind: Kind, value: u64) -> String {
+fn format_number(kind: Kind, value: u64) -> String {
     match kind {
         Kind::Bool => (value != 0).to_string(),
         Kind::Int64 => (value as i64).to_string(),
@@ -255,9 +255,9 @@ fn number(kind: Kind, value: u64) -> String {
 /// Encodes a JSON string with HTML-safe escaping, as Go does.
 pub(crate) fn quoted_json(text: &str) -> String {
     let mut json = serde_json::Value::from(text).to_string();
-    for letter in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
-        if json.contains(letter) {
-            json = json.replace(letter, &format!("\\u{:04x}", u32::from(letter)));
+    for ch in ['<', '>', '&', '\u{2028}', '\u{2029}'] {
+        if json.contains(ch) {
+            json = json.replace(ch, &format!("\\u{:04x}", u32::from(ch)));
         }
     }
     json
@@ -266,7 +266,7 @@ pub(crate) fn quoted_json(text: &str) -> String {
 /// Formats an RPC response in the `fields` format, with hexadecimal IDs if `is_hex` is set. Returns `None` in the same
 /// cases as [`json`].
 pub(crate) fn fields(path: &str, bytes: &[u8], is_hex: bool) -> Option<String> {
-    let (message, decoded) = decoded(path, bytes)?;
+    let (message, decoded) = decode_response(path, bytes)?;
     let mut lines = String::new();
     write_fields(message, &decoded, "", is_hex, &mut lines);
     Some(lines)
@@ -286,7 +286,7 @@ fn write_fields(
         let name = format!("{prefix}{}", line_name(field.name));
         let mut values = decoded.values(field);
         match field.kind {
-            _ if NO_LINES.contains(&field.name) => {}
+            _ if OMITTED_FIELDS.contains(&field.name) => {}
             Kind::Message(_) => {
                 let prefix = if field.name.starts_with("prev_") {
                     "Prev"
@@ -304,19 +304,19 @@ fn write_fields(
             }
             _ if field.name == "roles" => {
                 *lines += "\"Roles\" :";
-                values.for_each(|role| *lines += &format!(" {}", quoted(bytes_of(Some(role)))));
+                values.for_each(|role| *lines += &format!(" {}", quoted(as_bytes(Some(role)))));
                 lines.push('\n');
             }
             Kind::Bytes | Kind::String if field.is_repeated => {
                 for value in values {
-                    *lines += &format!("\"{name}\" : {}\n", quoted(bytes_of(Some(value))));
+                    *lines += &format!("\"{name}\" : {}\n", quoted(as_bytes(Some(value))));
                 }
             }
             Kind::Bytes | Kind::String => {
-                *lines += &format!("\"{name}\" : {}\n", quoted(bytes_of(values.next())));
+                *lines += &format!("\"{name}\" : {}\n", quoted(as_bytes(values.next())));
             }
             kind => {
-                let value = number_of(values.next());
+                let value = as_number(values.next());
                 // Membership responses have no revision.
                 if field.name == "revision" && value == 0 {
                     continue;
@@ -325,8 +325,8 @@ fn write_fields(
                     (true, "cluster_id" | "member_id" | "memberID") => format!("{value:x}"),
                     (true, "ID") if matches!(kind, Kind::Uint64) => format!("{value:x}"),
                     (true, "ID" | "lease") => format!("{value:016x}"),
-                    (_, "permType") => format!(" {}", number(kind, value)),
-                    _ => number(kind, value),
+                    (_, "permType") => format!(" {}", format_number(kind, value)),
+                    _ => format_number(kind, value),
                 };
                 *lines += &format!("\"{name}\" : {value}\n");
             }
@@ -348,9 +348,9 @@ fn line_name(name: &str) -> String {
 }
 
 fn capitalized(word: &str) -> String {
-    let mut letters = word.chars();
-    let first = letters.next().map(|letter| letter.to_ascii_uppercase());
-    first.into_iter().chain(letters).collect()
+    let mut chars = word.chars();
+    let first = chars.next().map(|ch| ch.to_ascii_uppercase());
+    first.into_iter().chain(chars).collect()
 }
 
 #[cfg(test)]

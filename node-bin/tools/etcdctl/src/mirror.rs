@@ -10,26 +10,26 @@ use kvstore::pb::{
     },
     mvccpb::{Event, event::EventType},
 };
-use node_cli::{client::SHORT, password::Input};
+use node_cli::{client::SHORT_TIMEOUT, password::Input};
 use node_client::{Client, Watch, keys::prefix};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::{
     Context, Failure, Outcome,
     options::{Number, Switch, Text},
-    print, wait_out,
+    print, retry_transient,
 };
 
 /// Interval at which the number of copied keys is printed.
-const REPORT: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of keys in one request.
 const KEYS_MAX: i64 = 1000;
 
 pub(crate) async fn make_mirror(cx: Context) -> Outcome {
-    let given = |name| Bytes::copy_from_slice(cx.given.option(name).as_bytes());
-    let prefix = given(Text::Prefix);
-    let new_prefix = given(Text::DestPrefix);
-    let new_prefix = match (cx.given.is(Switch::NoDestPrefix), new_prefix.is_empty()) {
+    let option_bytes = |name| Bytes::copy_from_slice(cx.args.option(name).as_bytes());
+    let prefix = option_bytes(Text::Prefix);
+    let new_prefix = option_bytes(Text::DestPrefix);
+    let new_prefix = match (cx.args.is_set(Switch::NoDestPrefix), new_prefix.is_empty()) {
         (true, false) => {
             let text =
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
@@ -45,23 +45,23 @@ pub(crate) async fn make_mirror(cx: Context) -> Outcome {
         Text::DestUser,
         Text::DestPassword,
     ];
-    let options = options
-        .map(|name| Some(cx.given.option(name).to_owned()).filter(|value| !value.is_empty()));
-    let is_insecure = cx.given.is(Switch::DestInsecureTransport);
+    let options =
+        options.map(|name| Some(cx.args.option(name).to_owned()).filter(|value| !value.is_empty()));
+    let is_insecure = cx.args.is_set(Switch::DestInsecureTransport);
     let destination = cx
         .connection
-        .destination(cx.given.text(0), options, is_insecure);
+        .destination(cx.args.positional_text(0), options, is_insecure);
     let mut mirror = Mirror {
-        destination: destination.client(SHORT, Input::Unused)?,
+        destination: destination.client(SHORT_TIMEOUT, Input::Unused)?,
         prefix,
         new_prefix,
-        operations_max: match cx.given.number(Number::MaxTxnOps) {
+        operations_max: match cx.args.number(Number::MaxTxnOps) {
             ..=0 => usize::MAX,
-            most => most as usize,
+            max => max as usize,
         },
         copied: 0,
     };
-    let revision = match cx.given.number(Number::Rev) {
+    let revision = match cx.args.number(Number::Rev) {
         0 | 1 => mirror.copy_all(&cx.cluster).await?,
         revision => revision - 1,
     };
@@ -97,12 +97,12 @@ impl Mirror {
                 revision,
                 ..RangeRequest::default()
             };
-            let found = source.call(request).await?;
+            let response = source.call(request).await?;
             if revision == 0 {
-                revision = found.header.map_or(0, |header| header.revision);
+                revision = response.header.map_or(0, |header| header.revision);
             }
-            let last = found.kvs.last().map(|pair| pair.key.clone());
-            for pair in found.kvs {
+            let last = response.kvs.last().map(|pair| pair.key.clone());
+            for pair in response.kvs {
                 let put = PutRequest {
                     key: self.new_key(&pair.key),
                     value: pair.value,
@@ -111,7 +111,7 @@ impl Mirror {
                 self.destination.call(put).await?;
                 self.copied += 1;
             }
-            match last.filter(|_| found.more) {
+            match last.filter(|_| response.more) {
                 Some(last) => key = [&*last, b"\0"].concat().into(),
                 None => return Ok(revision),
             }
@@ -130,12 +130,12 @@ impl Mirror {
                 ..WatchCreateRequest::default()
             },
         )
-        .resume_as_go();
-        let mut report = interval_at(Instant::now() + REPORT, REPORT);
+        .resume_like_etcd();
+        let mut report = interval_at(Instant::now() + REPORT_INTERVAL, REPORT_INTERVAL);
         report.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             let response = tokio::select! {
-                response = wait_out(async || watch.next().await, |_| true) => response?,
+                response = retry_transient(async || watch.next().await, |_| true) => response?,
                 _ = report.tick() => {
                     print(format!("{}\n", self.copied))?;
                     continue;
@@ -148,7 +148,7 @@ impl Mirror {
             let revision = |event: &Event| event.kv.as_ref().map_or(0, |pair| pair.mod_revision);
             for events in response
                 .events
-                .chunk_by(|one, next| revision(one) == revision(next))
+                .chunk_by(|previous, next| revision(previous) == revision(next))
             {
                 for events in events.chunks(self.operations_max) {
                     let success = events.iter().map(|event| self.operation(event)).collect();

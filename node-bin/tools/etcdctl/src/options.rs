@@ -59,12 +59,13 @@ options! {
 mod tests {
     use std::fs;
 
-    /// The table alone names an option often enough to satisfy the compiler.
+    /// An option that appears only in the table already counts as used for the compiler, so check that some command
+    /// reads it.
     #[test]
-    fn a_command_reads_every_option() {
-        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
+    fn every_option_is_read_by_a_command() {
+        let src_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
         let mut code = String::new();
-        for file in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        for file in fs::read_dir(src_dir).unwrap().map(Result::unwrap) {
             let text = fs::read_to_string(file.path()).unwrap_or_default();
             let is_table = file.file_name() == "table.rs";
             code.extend(
@@ -72,16 +73,19 @@ mod tests {
                     .filter(|line| !is_table || line.contains(".given.")),
             );
         }
-        let words = |text: &'_ str| -> Vec<String> {
-            let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != ':');
-            words.map(Into::into).collect()
+        let tokenize = |text: &'_ str| -> Vec<String> {
+            let tokens = text.split(|ch: char| !ch.is_alphanumeric() && ch != ':');
+            tokens.map(Into::into).collect()
         };
-        let read = words(&code);
-        for word in words(include_str!("table.rs")) {
+        let used_tokens = tokenize(&code);
+        for word in tokenize(include_str!("table.rs")) {
             let is_option = ["Switch::", "Number::", "Text::", "List::"]
                 .iter()
                 .any(|kind| word.starts_with(kind));
-            assert!(!is_option || read.contains(&word), "{word} has no effect");
+            assert!(
+                !is_option || used_tokens.contains(&word),
+                "{word} has no effect"
+            );
         }
     }
 }

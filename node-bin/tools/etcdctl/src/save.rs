@@ -13,16 +13,16 @@ use kvstore::{
 };
 use node_cli::{
     ToolError,
-    client::{ClientError, Connection, SHORT},
-    interruption, output,
+    client::{ClientError, Connection, SHORT_TIMEOUT},
+    output,
     password::Input,
-    progress, runtime,
+    progress, runtime, shutdown_signal,
 };
 use node_client::Client;
 use tokio::{signal::unix::SignalKind, sync::mpsc};
 
 /// Maximum number of messages queued for writing. Members send up to 128 KiB in each.
-const PIECES_MAX: usize = 32;
+const MAX_QUEUED_CHUNKS: usize = 32;
 
 /// Saves a snapshot of a running member's database to a file
 #[derive(Args)]
@@ -40,7 +40,7 @@ impl Save {
         let path = &self.filename;
         let connection = &self.connection;
         let endpoints = connection.endpoints().into_iter();
-        let urls = endpoints.map(|given| Ok(connection.url(&given)?.to_string()));
+        let urls = endpoints.map(|endpoint| Ok(connection.url(&endpoint)?.to_string()));
         let urls: Vec<String> = urls.collect::<Result<_, ToolError>>()?;
         let [endpoint] = &urls[..] else {
             return Err(ClientError::Endpoints(urls.join(" ")).into());
@@ -54,18 +54,20 @@ impl Save {
             }
             .into());
         }
-        let client = connection.unhurried(&connection.client(SHORT, Input::Unused)?);
+        let client =
+            connection.long_running_client(&connection.client(SHORT_TIMEOUT, Input::Unused)?);
         // Install the handler before creating the file, so that a signal cannot leave a partial file behind.
         let interrupted = {
             let _context = runtime.enter();
-            interruption(&[SignalKind::hangup()])?
+            shutdown_signal(&[SignalKind::hangup()])?
         };
         let target = SnapshotFile::create(path)?;
-        let began = Instant::now();
-        let (pieces, to_write) = mpsc::channel(PIECES_MAX);
-        let writer = thread::spawn(move || write(target, to_write));
+        let started = Instant::now();
+        let (chunks_tx, chunks_rx) = mpsc::channel(MAX_QUEUED_CHUNKS);
+        let writer = thread::spawn(move || write(target, chunks_rx));
         let received = runtime.block_on(async {
-            let received = connection.in_time(receive(connection, endpoint, &client, pieces));
+            let received =
+                connection.with_command_timeout(receive(connection, endpoint, &client, chunks_tx));
             tokio::select! {
                 received = received => received,
                 // After an interruption, the writer thread removes the incomplete file.
@@ -73,12 +75,12 @@ impl Save {
             }
         });
         // The writer exits when the channel closes. If it panicked, the panic hook has already printed the reason.
-        let written = writer.join().map_err(|_| {
+        let write_result = writer.join().map_err(|_| {
             ToolError::Start("the thread that writes the snapshot file panicked".into())
         })?;
         // A failed write also aborts the download, so report the write error first.
-        let (version, bytes) = match (received, written) {
-            (Ok(version), written) => (version, written?),
+        let (version, bytes) = match (received, write_result) {
+            (Ok(version), write_result) => (version, write_result?),
             (
                 Err(error),
                 Ok(_) | Err(OfflineError::Unsigned(_) | OfflineError::Checksum { .. }),
@@ -87,7 +89,7 @@ impl Save {
             }
             (Err(_), Err(error)) => return Err(error.into()),
         };
-        tracing::info!(path = %path.display(), size = output::bytes(bytes), took = ?began.elapsed(), "saved snapshot");
+        tracing::info!(path = %path.display(), size = output::bytes(bytes), took = ?started.elapsed(), "saved snapshot");
         println!("Snapshot saved at {}", path.display());
         if !version.is_empty() {
             println!("Server version {version}");
@@ -96,9 +98,9 @@ impl Save {
     }
 }
 
-fn write(mut file: SnapshotFile, mut pieces: mpsc::Receiver<Bytes>) -> Result<u64, OfflineError> {
-    while let Some(piece) = pieces.blocking_recv() {
-        file.write(&piece)?;
+fn write(mut file: SnapshotFile, mut chunks: mpsc::Receiver<Bytes>) -> Result<u64, OfflineError> {
+    while let Some(chunk) = chunks.blocking_recv() {
+        file.write(&chunk)?;
     }
     file.finish()
 }
@@ -108,15 +110,15 @@ async fn receive(
     connection: &Connection,
     endpoint: &str,
     client: &Client,
-    pieces: mpsc::Sender<Bytes>,
+    chunks: mpsc::Sender<Bytes>,
 ) -> Result<String, ClientError> {
-    let begun = client.stream(SnapshotRequest::PATH, Bytes::new());
-    let mut responses = connection.soon(begun).await?;
+    let open_stream = client.stream(SnapshotRequest::PATH, Bytes::new());
+    let mut responses = connection.with_idle_timeout(open_stream).await?;
     tracing::info!(endpoint, "fetching snapshot");
     let mut version = String::new();
     let bar = progress::bar(0);
     while let Some(response) = connection
-        .soon(responses.next::<SnapshotResponse>())
+        .with_idle_timeout(responses.next::<SnapshotResponse>())
         .await?
     {
         let length = response.blob.len() as u64;
@@ -125,7 +127,7 @@ async fn receive(
             version = response.version;
         }
         bar.inc(length);
-        if pieces.send(response.blob).await.is_err() {
+        if chunks.send(response.blob).await.is_err() {
             // The writer has failed and reports the error.
             break;
         }

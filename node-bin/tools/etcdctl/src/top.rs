@@ -11,7 +11,7 @@ use console::Term;
 use futures_util::future::join_all;
 use kvstore::pb::nodebinpb::{LoadRequest, LoadResponse};
 use node_cli::{
-    client::{SHORT, is_denied, is_unimplemented},
+    client::{SHORT_TIMEOUT, is_denied, is_unimplemented},
     columns::output_width,
     names::KeyFormat,
     runtime,
@@ -30,7 +30,7 @@ use super::{
 
 /// How long members keep their counts.
 const WINDOW_MAX: Duration = Duration::from_secs(15 * 60);
-const REFRESH: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) fn top(mut prepared: Prepared) -> Outcome {
     let last = prepared.given.option(Text::Last);
@@ -45,19 +45,22 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
     let request = LoadRequest {
         window_ms: window.as_millis() as u64,
     };
-    let timeout = prepared.connection.limit().unwrap_or(SHORT);
+    let timeout = prepared
+        .connection
+        .effective_command_timeout()
+        .unwrap_or(SHORT_TIMEOUT);
     let format = KeyFormat {
-        is_hex: prepared.given.is(Switch::Hex),
+        is_hex: prepared.given.is_set(Switch::Hex),
     };
     runtime()?.block_on(async {
         prepared.discover().await?;
         let roster = Roster::find(&prepared.connection).await?;
         let mut report = collect(&roster, request, timeout, format).await;
         if report.loads.is_empty() {
-            let unseen = report.unseen.join("\n  ");
+            let omitted = report.omissions.join("\n  ");
             return Err(Failure::new(
                 1,
-                format!("no member reported its load. Not included:\n  {unseen}"),
+                format!("no member reported its load. Not included:\n  {omitted}"),
             ));
         }
         if prepared.format == Format::Json {
@@ -65,7 +68,7 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
         }
         let terminal = Term::stdout();
         let is_dumb = env::var_os("TERM").is_some_and(|name| name == "dumb");
-        if prepared.given.is(Switch::Once) || !terminal.is_term() || is_dumb {
+        if prepared.given.is_set(Switch::Once) || !terminal.is_term() || is_dumb {
             return print(report.text(limit, output_width()));
         }
         // Scroll the screen's content away instead of overwriting it. The terminal's modes are never changed, so Ctrl-C
@@ -78,7 +81,7 @@ pub(super) fn top(mut prepared: Prepared) -> Outcome {
                 "\x1b[H\x1b[K{}\x1b[J",
                 screen.replace('\n', "\n\x1b[K")
             ))?;
-            sleep(REFRESH).await;
+            sleep(REFRESH_INTERVAL).await;
             report = collect(&roster, request, timeout, format).await;
         }
     })
@@ -90,53 +93,59 @@ async fn collect(
     timeout: Duration,
     format: KeyFormat,
 ) -> Report {
-    let asked = roster
+    let requests = roster
         .members
         .iter()
-        .map(|member| ask(member, roster.logs_in, request, timeout));
-    let responses = join_all(asked).await;
-    let longest = responses.iter().flatten().map(|load| load.window_ms).max();
+        .map(|member| request_load(member, roster.uses_password, request, timeout));
+    let responses = join_all(requests).await;
+    let max_window_ms = responses.iter().flatten().map(|load| load.window_ms).max();
     let mut report = Report {
-        window_ms: longest.unwrap_or(u64::MAX).clamp(1, request.window_ms),
+        window_ms: max_window_ms
+            .unwrap_or(u64::MAX)
+            .clamp(1, request.window_ms),
         format,
         ..Report::default()
     };
     if report.window_ms < request.window_ms {
         let age = report::period(report.window_ms);
         report
-            .unseen
+            .omissions
             .push(format!("load from before the members started, {age} ago"));
     }
-    let mut known = BTreeSet::new();
+    let mut seen_ids = BTreeSet::new();
     for (RosterMember { name, .. }, response) in roster.members.iter().zip(responses) {
         match response {
-            Ok(load) if !known.insert(load.header.unwrap_or_default().member_id) => {}
+            Ok(load) if !seen_ids.insert(load.header.unwrap_or_default().member_id) => {}
             Ok(load) => {
                 // Members that were started together still differ by a moment.
-                if load.window_ms < report.window_ms.saturating_sub(REFRESH.as_millis() as u64) {
+                if load.window_ms
+                    < report
+                        .window_ms
+                        .saturating_sub(REFRESH_INTERVAL.as_millis() as u64)
+                {
                     let age = report::period(load.window_ms);
                     report
-                        .unseen
+                        .omissions
                         .push(format!("clients of {name} before it started, {age} ago"));
                 }
                 report.members.push(name.clone());
                 report.loads.push(load);
             }
-            Err(why) => report
-                .unseen
-                .push(format!("clients of {name}, which {why}")),
+            Err(cause) => report
+                .omissions
+                .push(format!("clients of {name}, which {cause}")),
         }
     }
-    known.extend(roster.members.iter().map(|member| member.id));
+    seen_ids.extend(roster.members.iter().map(|member| member.id));
     for id in report.loads.iter().flat_map(|load| &load.members) {
-        if known.insert(*id) {
-            report.unseen.push(format!(
+        if seen_ids.insert(*id) {
+            report.omissions.push(format!(
                 "clients of member {id:x}, which was not found at startup; add it to --endpoints"
             ));
         }
     }
-    for url in &roster.strangers {
-        report.unseen.push(format!(
+    for url in &roster.foreign_endpoints {
+        report.omissions.push(format!(
             "clients of {url}, which belongs to another cluster"
         ));
     }
@@ -144,16 +153,18 @@ async fn collect(
 }
 
 /// Tries each of a member's URLs. The error explains why the first one failed, as a predicate about the member.
-async fn ask(
+async fn request_load(
     member: &RosterMember,
-    logs_in: bool,
+    uses_password: bool,
     request: LoadRequest,
     timeout: Duration,
 ) -> Result<LoadResponse, String> {
     let mut failure = None;
     for (client, has_credentials) in &member.clients {
         // Retry only briefly, so that a member that is down does not hold up every refresh.
-        let client = client.with_timeout(timeout).with_patience(REFRESH / 4);
+        let client = client
+            .with_timeout(timeout)
+            .with_retry_timeout(REFRESH_INTERVAL / 4);
         failure.get_or_insert(match client.call(request).await {
             Ok(load) if [0, load.header.unwrap_or_default().member_id].contains(&member.id) => {
                 return Ok(load);
@@ -168,7 +179,7 @@ async fn ask(
             Err(error) if is_denied(&error) => {
                 "advertises no URL that is safe for your credentials; add it to --endpoints".into()
             }
-            Err(Error::Timeout(None)) if logs_in && *has_credentials => {
+            Err(Error::Timeout(None)) if uses_password && *has_credentials => {
                 "timed out; password authentication needs a leader".into()
             }
             Err(error) => format!("did not report: {}", reason(&error)),

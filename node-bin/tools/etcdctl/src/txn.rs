@@ -8,32 +8,33 @@ use kvstore::pb::etcdserverpb::{
     request_op::Request,
     response_op::Response,
 };
-use node_cli::quotes::{unquoted, words};
+use node_cli::quotes::{split_words, unquote};
 
-use super::{Context, Failure, Outcome, given, keys, options::Switch, print};
+use super::{Context, Failure, Outcome, keys, options::Switch, parse_line, print};
 
 pub(crate) async fn txn(cx: Context) -> Outcome {
-    let head = |text: &str| match cx.given.is(Switch::Interactive) {
+    let prompt = |text: &str| match cx.args.is_set(Switch::Interactive) {
         true => print(format!("{text}\n")),
         false => Ok(()),
     };
-    head("compares:")?;
-    let compare = part(comparison)?;
-    head("success requests (get, put, del):")?;
-    let success = part(request)?;
-    head("failure requests (get, put, del):")?;
-    let failure = part(request)?;
+    prompt("compares:")?;
+    let compare = read_section(parse_compare)?;
+    prompt("success requests (get, put, del):")?;
+    let success = read_section(parse_request)?;
+    prompt("failure requests (get, put, del):")?;
+    let failure = read_section(parse_request)?;
     let txn = TxnRequest {
         compare,
         success,
         failure,
     };
     let is_hex = cx.is_hex;
-    cx.call(txn, |done| text(done, is_hex)).await
+    cx.call(txn, |response| format_response(response, is_hex))
+        .await
 }
 
 /// Parses lines up to the next blank line.
-fn part<T>(parse: impl Fn(&str) -> Outcome<T>) -> Outcome<Vec<T>> {
+fn read_section<T>(parse: impl Fn(&str) -> Outcome<T>) -> Outcome<Vec<T>> {
     let mut parsed = Vec::new();
     loop {
         let mut line = String::new();
@@ -50,13 +51,13 @@ fn part<T>(parse: impl Fn(&str) -> Outcome<T>) -> Outcome<Vec<T>> {
 }
 
 /// Parses `mod("key") > "0"`.
-fn comparison(line: &str) -> Outcome<Compare> {
-    let malformed = |why: &str| Failure::input(format!("malformed comparison: {line}{why}"));
+fn parse_compare(line: &str) -> Outcome<Compare> {
+    let malformed = |detail: &str| Failure::input(format!("malformed comparison: {line}{detail}"));
     let parts = || {
         let (target, rest) = line.split_once('(')?;
-        let (key, rest) = unquoted(rest)?;
+        let (key, rest) = unquote(rest)?;
         let (relation, rest) = rest.strip_prefix(')')?.trim_start().split_once(' ')?;
-        let (value, _) = unquoted(rest.trim_start())?;
+        let (value, _) = unquote(rest.trim_start())?;
         Some((target, key, relation, value))
     };
     let (target, key, relation, value) = parts().ok_or_else(|| malformed(""))?;
@@ -93,14 +94,14 @@ fn comparison(line: &str) -> Outcome<Compare> {
 }
 
 /// Parses a request, which uses the same arguments and options as on the command line.
-fn request(line: &str) -> Outcome<RequestOp> {
+fn parse_request(line: &str) -> Outcome<RequestOp> {
     let invalid = || Failure::input(format!("invalid txn request: {line}"));
-    let words = words(line).ok_or_else(invalid)?;
-    let (name, given) = given(words).map_err(|_| invalid())?;
+    let tokens = split_words(line).ok_or_else(invalid)?;
+    let (name, args) = parse_line(tokens).map_err(|_| invalid())?;
     let request = match name {
-        "get" => Request::RequestRange(keys::range(&given)?),
-        "put" => Request::RequestPut(keys::put_request(&given)?),
-        "del" => Request::RequestDeleteRange(keys::deletion(&given)?),
+        "get" => Request::RequestRange(keys::range_request(&args)?),
+        "put" => Request::RequestPut(keys::put_request(&args)?),
+        "del" => Request::RequestDeleteRange(keys::delete_request(&args)?),
         _ => return Err(invalid()),
     };
     Ok(RequestOp {
@@ -108,18 +109,18 @@ fn request(line: &str) -> Outcome<RequestOp> {
     })
 }
 
-fn text(done: &TxnResponse, is_hex: bool) -> Vec<u8> {
-    let mut text = Vec::from(if done.succeeded {
+fn format_response(txn_response: &TxnResponse, is_hex: bool) -> Vec<u8> {
+    let mut text = Vec::from(if txn_response.succeeded {
         "SUCCESS\n"
     } else {
         "FAILURE\n"
     });
-    for response in &done.responses {
+    for response in &txn_response.responses {
         text.push(b'\n');
         text.extend(match &response.response {
-            Some(Response::ResponseRange(found)) => keys::pairs(&found.kvs, is_hex, false),
-            Some(Response::ResponsePut(done)) => keys::put_text(done, is_hex),
-            Some(Response::ResponseDeleteRange(done)) => keys::deleted_text(done, is_hex),
+            Some(Response::ResponseRange(range)) => keys::format_kvs(&range.kvs, is_hex, false),
+            Some(Response::ResponsePut(put)) => keys::format_put(put, is_hex),
+            Some(Response::ResponseDeleteRange(delete)) => keys::format_delete(delete, is_hex),
             // `request` never produces a nested transaction.
             Some(Response::ResponseTxn(_)) | None => Vec::new(),
         });
@@ -132,14 +133,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comparisons_are_those_of_etcdctl() {
-        let parsed = comparison(r#"mod("a\"b") > "7""#).unwrap();
+    fn comparisons_parse_like_upstream_etcdctl() {
+        let parsed = parse_compare(r#"mod("a\"b") > "7""#).unwrap();
         assert_eq!((parsed.result, parsed.target), (1, 2));
         assert_eq!(
             (&*parsed.key, parsed.target_union),
             (&b"a\"b"[..], Some(TargetUnion::ModRevision(7)))
         );
-        let lease = comparison(r#"lease("k") = "1f""#).unwrap();
+        let lease = parse_compare(r#"lease("k") = "1f""#).unwrap();
         assert_eq!(lease.target_union, Some(TargetUnion::Lease(0x1f)));
         for (line, reason) in [
             (
@@ -152,24 +153,24 @@ mod tests {
             ),
             (r#"mod(k) = "1""#, r#"malformed comparison: mod(k) = "1""#),
         ] {
-            assert_eq!(comparison(line).unwrap_err().text, reason);
+            assert_eq!(parse_compare(line).unwrap_err().text, reason);
         }
     }
 
     #[test]
-    fn requests_are_command_lines() {
-        let put = request(r#"put k "a \"b\" c" --lease=1234"#)
+    fn requests_parse_like_command_lines() {
+        let put = parse_request(r#"put k "a \"b\" c" --lease=1234"#)
             .unwrap()
             .request;
         let Some(Request::RequestPut(put)) = put else {
             panic!("{put:?}")
         };
         assert_eq!((&*put.value, put.lease), (&b"a \"b\" c"[..], 0x1234));
-        let get = request("get 'a b' --prefix").unwrap().request;
+        let get = parse_request("get 'a b' --prefix").unwrap().request;
         let Some(Request::RequestRange(get)) = get else {
             panic!("{get:?}")
         };
         assert_eq!((&*get.key, &*get.range_end), (&b"a b"[..], &b"a c"[..]));
-        assert!(request("member list").is_err());
+        assert!(parse_request("member list").is_err());
     }
 }

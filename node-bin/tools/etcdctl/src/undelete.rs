@@ -13,64 +13,64 @@ use super::{
     options::{List, Number, Switch, Text},
 };
 
-const SECRETS: [&str; 2] = ["password", "auth-jwt-token"];
+const SECRET_OPTIONS: [&str; 2] = ["password", "auth-jwt-token"];
 
 pub(crate) async fn undelete(cx: Context) -> Outcome {
     let options = node_undelete::Options {
-        prefixes: cx.given.list(List::Prefix),
-        kubernetes_namespace: cx.given.option(Text::KubernetesNamespace).into(),
-        kubernetes_prefix: cx.given.option(Text::KubernetesPrefix).into(),
-        revision: cx.given.number(Number::Rev),
-        file: cx.given.option(Text::From).into(),
-        overwrites: cx.given.is(Switch::Overwrite),
-        is_dry_run: !cx.given.is(Switch::Yes),
-        is_forced: cx.given.is(Switch::Force),
+        prefixes: cx.args.list(List::Prefix),
+        kubernetes_namespace: cx.args.option(Text::KubernetesNamespace).into(),
+        kubernetes_prefix: cx.args.option(Text::KubernetesPrefix).into(),
+        revision: cx.args.number(Number::Rev),
+        file: cx.args.option(Text::From).into(),
+        overwrites: cx.args.is_set(Switch::Overwrite),
+        is_dry_run: !cx.args.is_set(Switch::Yes),
+        is_forced: cx.args.is_set(Switch::Force),
     };
     let cx = node_undelete::Context {
         connection: cx.connection,
         cluster: cx.cluster,
         is_json: cx.format == Format::Json,
         is_hex: cx.is_hex,
-        command_line: Box::new(move |prefixes| command_line(&cx.given, prefixes)),
+        command_line: Box::new(move |prefixes| command_line(&cx.args, prefixes)),
     };
     node_undelete::undelete(cx, options).await
 }
 
 /// Builds an `undelete` command for these prefixes, or for the user's namespace. It has no source and is a dry run.
-fn command_line(given: &Arguments, prefixes: &[Bytes]) -> String {
+fn command_line(args: &Arguments, prefixes: &[Bytes]) -> String {
     // The `etcdctl` in the user's PATH may be upstream's, which has no `undelete`.
     let program = env::args_os().next().unwrap_or_default();
-    let mut words = vec![bytes_for_shell(program.as_bytes())];
+    let mut argv = vec![bytes_for_shell(program.as_bytes())];
     if !Path::new(&program).ends_with("etcdctl") {
-        words.push("etcdctl".into());
+        argv.push("etcdctl".into());
     }
-    words.extend(connection(given));
-    words.push("undelete".into());
-    words.extend(
+    argv.extend(connection_options(args));
+    argv.push("undelete".into());
+    argv.extend(
         prefixes
             .iter()
-            .map(|it| format!("--prefix {}", bytes_for_shell(it))),
+            .map(|prefix| format!("--prefix {}", bytes_for_shell(prefix))),
     );
     for option in [Text::KubernetesNamespace, Text::KubernetesPrefix] {
-        if given.matches.value_source(option.name()) == Some(ValueSource::CommandLine) {
-            let value = bytes_for_shell(given.option(option).as_bytes());
-            words.push(format!("--{} {value}", option.name()));
+        if args.matches.value_source(option.name()) == Some(ValueSource::CommandLine) {
+            let value = bytes_for_shell(args.option(option).as_bytes());
+            argv.push(format!("--{} {value}", option.name()));
         }
     }
-    if given.is(Switch::Overwrite) {
-        words.push("--overwrite".into());
+    if args.is_set(Switch::Overwrite) {
+        argv.push("--overwrite".into());
     }
-    words.join(" ")
+    argv.join(" ")
 }
 
 /// Returns the global options from the command line. Environment variables are omitted, since the shell still has them.
-fn connection(given: &Arguments) -> Vec<String> {
-    let matches = &given.matches;
-    let mut words = Vec::new();
+fn connection_options(args: &Arguments) -> Vec<String> {
+    let matches = &args.matches;
+    let mut argv = Vec::new();
     for option in all_options() {
         let id = option.get_id();
         let name = option.get_long().unwrap_or_default();
-        if SECRETS.contains(&name)
+        if SECRET_OPTIONS.contains(&name)
             || !matches.ids().any(|known| known == id)
             || matches.value_source(id.as_str()) != Some(ValueSource::CommandLine)
         {
@@ -81,7 +81,7 @@ fn connection(given: &Arguments) -> Vec<String> {
         if name == "user" {
             value.truncate(value.iter().take_while(|byte| **byte != b':').count());
         }
-        words.push(format!("--{name}={}", bytes_for_shell(&value)));
+        argv.push(format!("--{name}={}", bytes_for_shell(&value)));
     }
-    words
+    argv
 }

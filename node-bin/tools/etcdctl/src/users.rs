@@ -18,7 +18,7 @@ use kvstore::{
 };
 use node_cli::{
     client::is_status,
-    password::{Input, password},
+    password::{Input, read_password},
 };
 use node_client::keys::{OPEN_END, prefix_end};
 
@@ -52,23 +52,23 @@ pub(crate) async fn disable(cx: Context) -> Outcome {
 
 pub(crate) async fn status(cx: Context) -> Outcome {
     cx.call(AuthStatusRequest {}, |status| {
-        let is_on = status.enabled;
+        let is_enabled = status.enabled;
         let revision = status.auth_revision;
-        format!("Authentication Status: {is_on}\nAuthRevision: {revision}\n")
+        format!("Authentication Status: {is_enabled}\nAuthRevision: {revision}\n")
     })
     .await
 }
 
 pub(crate) async fn add_user(cx: Context) -> Outcome {
-    let given = cx.given.text(0);
-    let no_password = cx.given.is(Switch::NoPassword);
-    let option = cx.given.option(Text::NewUserPassword);
-    let (name, password) = match given.split_once(':') {
-        _ if no_password => (&*given, String::new()),
-        _ if !option.is_empty() => (&*given, option.to_owned()),
+    let user_arg = cx.args.positional_text(0);
+    let no_password = cx.args.is_set(Switch::NoPassword);
+    let password_option = cx.args.option(Text::NewUserPassword);
+    let (name, password) = match user_arg.split_once(':') {
+        _ if no_password => (&*user_arg, String::new()),
+        _ if !password_option.is_empty() => (&*user_arg, password_option.to_owned()),
         Some(("", _)) => return Err(Failure::arguments("empty user name is not allowed")),
         Some((name, password)) => (name, password.to_owned()),
-        None => (&*given, new_password(&cx.given, &given)?),
+        None => (&*user_arg, read_new_password(&cx.args, &user_arg)?),
     };
     let request = AuthUserAddRequest {
         name: name.to_owned().into(),
@@ -76,55 +76,55 @@ pub(crate) async fn add_user(cx: Context) -> Outcome {
         options: Some(UserAddOptions { no_password }),
         ..AuthUserAddRequest::default()
     };
-    let done = format!("User {name} created\n");
-    cx.call(request, |_| done).await
+    let message = format!("User {name} created\n");
+    cx.call(request, |_| message).await
 }
 
 pub(crate) async fn change_password(cx: Context) -> Outcome {
     let request = AuthUserChangePasswordRequest {
-        name: cx.given.word(0),
-        password: new_password(&cx.given, &cx.given.text(0))?.into(),
+        name: cx.args.positional(0),
+        password: read_new_password(&cx.args, &cx.args.positional_text(0))?.into(),
         ..AuthUserChangePasswordRequest::default()
     };
     cx.call(request, |_| "Password updated\n").await
 }
 
 /// Prompts for a password twice, or reads it once without prompting.
-fn new_password(given: &Arguments, user: &str) -> Outcome<String> {
-    if !given.is(Switch::Interactive) {
+fn read_new_password(args: &Arguments, user: &str) -> Outcome<String> {
+    if !args.is_set(Switch::Interactive) {
         let mut line = String::new();
         let read = io::stdin().read_line(&mut line);
         read.map_err(|error| Failure::arguments(error.to_string()))?;
         return Ok(line.split_whitespace().next().unwrap_or_default().into());
     }
-    let ask = |prompt: &str| {
-        password(prompt, Input::Unused)
+    let prompt_password = |prompt: &str| {
+        read_password(prompt, Input::Unused)
             .map_err(|error| Failure::arguments(format!("failed to ask password: {error}")))
     };
-    let first = ask(&format!("Password of {user}: "))?;
+    let first = prompt_password(&format!("Password of {user}: "))?;
     if first.is_empty() {
         return Err(Failure::arguments("empty password"));
     }
-    match ask(&format!("Type password of {user} again for confirmation: "))? {
+    match prompt_password(&format!("Type password of {user} again for confirmation: "))? {
         second if second == first => Ok(first),
         _ => Err(Failure::arguments("given passwords are different")),
     }
 }
 
 pub(crate) async fn delete_user(cx: Context) -> Outcome {
-    let name = cx.given.word(0);
-    let text = cx.given.text(0);
-    let done = format!("User {text} deleted\n");
-    cx.call(AuthUserDeleteRequest { name }, |_| done).await
+    let name = cx.args.positional(0);
+    let display_name = cx.args.positional_text(0);
+    let message = format!("User {display_name} deleted\n");
+    cx.call(AuthUserDeleteRequest { name }, |_| message).await
 }
 
 pub(crate) async fn get_user(cx: Context) -> Outcome {
-    let name = cx.given.word(0);
-    let text = cx.given.text(0);
+    let name = cx.args.positional(0);
+    let display_name = cx.args.positional_text(0);
     let request = AuthUserGetRequest { name };
-    if cx.given.is(Switch::Detail) {
+    if cx.args.is_set(Switch::Detail) {
         let user = cx.cluster.call(request).await?;
-        print(format!("User: {text}\n"))?;
+        print(format!("User: {display_name}\n"))?;
         for role in user.roles {
             print("\n")?;
             print_role(&cx, role).await?;
@@ -134,83 +134,92 @@ pub(crate) async fn get_user(cx: Context) -> Outcome {
     cx.call(request, |user| {
         let roles = user.roles.iter().map(|role| String::from_utf8_lossy(role));
         let roles: String = roles.map(|role| format!(" {role}")).collect();
-        format!("User: {text}\nRoles:{roles}\n")
+        format!("User: {display_name}\nRoles:{roles}\n")
     })
     .await
 }
 
 pub(crate) async fn list_users(cx: Context) -> Outcome {
-    cx.call(AuthUserListRequest {}, |found| lines(&found.users))
-        .await
+    cx.call(AuthUserListRequest {}, |response| {
+        join_lines(&response.users)
+    })
+    .await
 }
 
-fn lines(names: &[Bytes]) -> Vec<u8> {
+fn join_lines(names: &[Bytes]) -> Vec<u8> {
     let lines = names.iter().map(|name| [name, &b"\n"[..]].concat());
     lines.flatten().collect()
 }
 
 pub(crate) async fn grant_role(cx: Context) -> Outcome {
-    let [user, role] = [0, 1].map(|at| cx.given.text(at));
-    let done = format!("Role {role} is granted to user {user}\n");
-    let user = cx.given.word(0);
-    let role = cx.given.word(1);
-    cx.call(AuthUserGrantRoleRequest { user, role }, |_| done)
+    let [user, role] = [0, 1].map(|index| cx.args.positional_text(index));
+    let message = format!("Role {role} is granted to user {user}\n");
+    let user = cx.args.positional(0);
+    let role = cx.args.positional(1);
+    cx.call(AuthUserGrantRoleRequest { user, role }, |_| message)
         .await
 }
 
 pub(crate) async fn revoke_role(cx: Context) -> Outcome {
-    let [user, role] = [0, 1].map(|at| cx.given.text(at));
-    let done = format!("Role {role} is revoked from user {user}\n");
-    let name = cx.given.word(0);
-    let role = cx.given.word(1);
-    cx.call(AuthUserRevokeRoleRequest { name, role }, |_| done)
+    let [user, role] = [0, 1].map(|index| cx.args.positional_text(index));
+    let message = format!("Role {role} is revoked from user {user}\n");
+    let name = cx.args.positional(0);
+    let role = cx.args.positional(1);
+    cx.call(AuthUserRevokeRoleRequest { name, role }, |_| message)
         .await
 }
 
 pub(crate) async fn add_role(cx: Context) -> Outcome {
-    let name = cx.given.word(0);
-    let text = cx.given.text(0);
-    let done = format!("Role {text} created\n");
-    cx.call(AuthRoleAddRequest { name }, |_| done).await
+    let name = cx.args.positional(0);
+    let display_name = cx.args.positional_text(0);
+    let message = format!("Role {display_name} created\n");
+    cx.call(AuthRoleAddRequest { name }, |_| message).await
 }
 
 pub(crate) async fn delete_role(cx: Context) -> Outcome {
-    let role = cx.given.word(0);
-    let text = cx.given.text(0);
-    let done = format!("Role {text} deleted\n");
-    cx.call(AuthRoleDeleteRequest { role }, |_| done).await
+    let role = cx.args.positional(0);
+    let display_name = cx.args.positional_text(0);
+    let message = format!("Role {display_name} deleted\n");
+    cx.call(AuthRoleDeleteRequest { role }, |_| message).await
 }
 
 pub(crate) async fn list_roles(cx: Context) -> Outcome {
-    cx.call(AuthRoleListRequest {}, |found| lines(&found.roles))
-        .await
+    cx.call(AuthRoleListRequest {}, |response| {
+        join_lines(&response.roles)
+    })
+    .await
 }
 
 pub(crate) async fn get_role(cx: Context) -> Outcome {
-    let role = cx.given.word(0);
+    let role = cx.args.positional(0);
     print_role(&cx, role).await
 }
 
 async fn print_role(cx: &Context, role: Bytes) -> Outcome {
     let name = String::from_utf8_lossy(&role).into_owned();
-    cx.call(AuthRoleGetRequest { role }, |found| {
-        let part = |heading: &str, other: Type| {
+    cx.call(AuthRoleGetRequest { role }, |response| {
+        let section = |heading: &str, excluded_type: Type| {
             let text = format!("KV {heading}:\n");
-            if name == ROOT && found.perm.is_empty() {
+            if name == ROOT && response.perm.is_empty() {
                 return text + "\t[, <open ended>\n";
             }
-            let permitted = found.perm.iter().filter(|one| one.perm_type() != other);
-            permitted.fold(text, |text, permission| text + &keys(permission))
+            let permitted = response
+                .perm
+                .iter()
+                .filter(|permission| permission.perm_type() != excluded_type);
+            permitted.fold(text, |text, permission| {
+                text + &format_key_range(permission)
+            })
         };
-        let read = part("Read", Type::Write);
-        let write = part("Write", Type::Read);
+        let read = section("Read", Type::Write);
+        let write = section("Write", Type::Read);
         format!("Role {name}\n{read}{write}")
     })
     .await
 }
 
 /// Formats the key range of a permission on one line.
-fn keys(permission: &Permission) -> String {
+fn format_key_range(permission: &Permission) -> String {
     let [key, end] =
         [&permission.key, &permission.range_end].map(|key| String::from_utf8_lossy(key));
     let range = match &*end {
@@ -226,68 +235,68 @@ fn keys(permission: &Permission) -> String {
 }
 
 pub(crate) async fn grant_permission(cx: Context) -> Outcome {
-    let kind = match &*cx.given.text(1).to_uppercase() {
+    let kind = match &*cx.args.positional_text(1).to_uppercase() {
         "READ" => Type::Read,
         "WRITE" => Type::Write,
         "READWRITE" => Type::Readwrite,
         _ => {
-            let text = format!("invalid permission type: {}", cx.given.text(1));
-            return Err(Failure::arguments(text));
+            let message = format!("invalid permission type: {}", cx.args.positional_text(1));
+            return Err(Failure::arguments(message));
         }
     };
-    let name = cx.given.word(0);
-    let text = cx.given.text(0);
-    let (key, range_end) = permitted(&cx.given, 2)?;
+    let name = cx.args.positional(0);
+    let display_name = cx.args.positional_text(0);
+    let (key, range_end) = parse_key_range(&cx.args, 2)?;
     let perm = Some(Permission {
         perm_type: kind.into(),
         key,
         range_end,
     });
-    let done = format!("Role {text} updated\n");
-    cx.call(AuthRoleGrantPermissionRequest { name, perm }, |_| done)
+    let message = format!("Role {display_name} updated\n");
+    cx.call(AuthRoleGrantPermissionRequest { name, perm }, |_| message)
         .await
 }
 
 pub(crate) async fn revoke_permission(cx: Context) -> Outcome {
-    let role = cx.given.word(0);
-    let name = cx.given.text(0);
-    let first = cx.given.text(1);
-    let (key, range_end) = permitted(&cx.given, 1)?;
+    let role = cx.args.positional(0);
+    let name = cx.args.positional_text(0);
+    let start_key = cx.args.positional_text(1);
+    let (key, range_end) = parse_key_range(&cx.args, 1)?;
     let keys = match &*String::from_utf8_lossy(&range_end) {
-        "" => format!("key {first}"),
-        "\0" => format!("range [{first}, <open ended>"),
-        end => format!("range [{first}, {end})"),
+        "" => format!("key {start_key}"),
+        "\0" => format!("range [{start_key}, <open ended>"),
+        end => format!("range [{start_key}, {end})"),
     };
     let request = AuthRoleRevokePermissionRequest {
         role,
         key,
         range_end,
     };
-    let done = format!("Permission of {keys} is revoked from role {name}\n");
-    cx.call(request, |_| done).await
+    let message = format!("Permission of {keys} is revoked from role {name}\n");
+    cx.call(request, |_| message).await
 }
 
-/// Parses the key range of a permission from the arguments starting at index `at`.
-fn permitted(given: &Arguments, at: usize) -> Outcome<(Bytes, Bytes)> {
-    let prefix = given.is(Switch::Prefix);
-    let from_key = given.is(Switch::FromKey);
-    let key = given.word(at);
-    let end = given.words.get(at + 1);
-    let open = Bytes::from(OPEN_END);
+/// Parses the key range of a permission from the arguments starting at index `index`.
+fn parse_key_range(args: &Arguments, index: usize) -> Outcome<(Bytes, Bytes)> {
+    let prefix = args.is_set(Switch::Prefix);
+    let from_key = args.is_set(Switch::FromKey);
+    let key = args.positional(index);
+    let end = args.positionals.get(index + 1);
+    let open_end = Bytes::from(OPEN_END);
     match end {
         _ if prefix && from_key => Err(Failure::arguments(
             "--from-key and --prefix flags are mutually exclusive",
         )),
         // The server does not accept an empty key.
-        _ if key.is_empty() && (prefix || from_key) => Ok((open.clone(), open)),
-        _ if key.is_empty() => Ok((open, Bytes::new())),
+        _ if key.is_empty() && (prefix || from_key) => Ok((open_end.clone(), open_end)),
+        _ if key.is_empty() => Ok((open_end, Bytes::new())),
         Some(_) if prefix || from_key => {
             let option = if prefix { "prefix" } else { "from-key" };
             Err(Failure::arguments(format!(
                 "unexpected endkey argument with --{option} flag"
             )))
         }
-        _ if from_key => Ok((key, open)),
+        _ if from_key => Ok((key, open_end)),
         _ if prefix => Ok((key.clone(), prefix_end(&key))),
         end => Ok((key, end.cloned().unwrap_or_default())),
     }

@@ -19,12 +19,12 @@ use std::{
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use node_backup::{
-    Agreement, Archive, BackupError, Comparison, HistoryId, Identities, Progress, Verdict,
+    Archive, BackupError, Comparison, ComparisonResult, HistoryId, Identities, Progress, Verdict,
 };
-use node_cli::{ToolError, output::printed, progress};
+use node_cli::{ToolError, output::ignore_broken_pipe, progress};
 use transport_http::net::TcpConnector;
 
-use self::{entries::Listing, export::Export, report::Report};
+use self::{entries::ListOptions, export::Export, report::Report};
 use crate::printer::Format;
 
 /// Why a backup command failed.
@@ -37,10 +37,10 @@ enum CommandError {
     Backup(#[from] BackupError),
     /// An export must select exactly one state.
     #[error("specify exactly one of --before INDEX, --revision REVISION, --at TIME or --end")]
-    NoState,
+    NoTarget,
     /// This many histories in a backup had errors. The errors have already been printed.
     #[error("{0} of the backup histories failed")]
-    Histories(usize),
+    HistoriesFailed(usize),
     /// No history of a backup can be exported.
     #[error(
         "the backup has no base snapshot, so nothing can be restored; check the member's log for the cause"
@@ -79,7 +79,7 @@ pub enum Backup {
         #[command(flatten)]
         source: Source,
         /// Retention period, such as 168h; every state within it remains exportable
-        #[arg(long, value_parser = times::span)]
+        #[arg(long, value_parser = times::parse_duration)]
         keep: Duration,
         /// Delete the objects; without this option, they are only listed
         #[arg(long)]
@@ -107,7 +107,7 @@ pub struct Log {
     #[arg(long)]
     prefix: Option<String>,
     /// Show only changes since this time, given as a timestamp (2026-12-29T06:00:00Z) or an age (1h)
-    #[arg(long, value_name = "TIME", value_parser = times::past)]
+    #[arg(long, value_name = "TIME", value_parser = times::parse_past_time)]
     since: Option<u64>,
     /// Show only changes that deleted keys
     #[arg(long)]
@@ -141,11 +141,11 @@ impl Backup {
             Backup::Export { export, .. } => (export.run(&mut archive)?, Ok(())),
             Backup::Verify { history, .. } => verify(&archive, *history)?,
             Backup::Prune { keep, yes, .. } => {
-                let removals = archive.plan_removals(times::ago(*keep))?;
+                let removals = archive.plan_removals(times::unix_ms_ago(*keep))?;
                 if *yes {
                     (removals.iter()).try_for_each(|removal| archive.remove(removal))?;
                 }
-                (report::pruned(&removals, *yes), Ok(()))
+                (report::prune_report(&removals, *yes), Ok(()))
             }
         };
         bar.finish_and_clear();
@@ -153,7 +153,7 @@ impl Backup {
             true => format!("{}\n", report.json),
             false => report.text,
         };
-        let written = printed(io::stdout().write_all(text.as_bytes()));
+        let written = ignore_broken_pipe(io::stdout().write_all(text.as_bytes()));
         outcome?;
         written?;
         // A failed verification already ends with its error.
@@ -178,15 +178,15 @@ impl Source {
         let bar = bar.clone();
         archive.progress = Box::new(move |progress| {
             // Keep working even if the terminal is gone.
-            let say = |line: &str| drop(bar.suspend(|| writeln!(io::stderr(), "{line}")));
+            let print_line = |line: &str| drop(bar.suspend(|| writeln!(io::stderr(), "{line}")));
             match progress {
                 Progress::Step(name, bytes) => {
-                    say(name);
+                    print_line(name);
                     bar.reset();
                     bar.set_length(bytes);
                 }
-                Progress::Done(bytes) => bar.inc(bytes),
-                Progress::Warning(text) => say(&format!("Warning: {text}")),
+                Progress::Advanced(bytes) => bar.inc(bytes),
+                Progress::Warning(text) => print_line(&format!("Warning: {text}")),
             }
         });
         Ok(archive)
@@ -197,9 +197,9 @@ impl Log {
     fn run(&self, archive: &Archive, is_json: bool) -> Result<(), CommandError> {
         let histories = match self.history {
             Some(id) => vec![archive.history(id)?],
-            None => archive.some_histories()?,
+            None => archive.non_empty_histories()?,
         };
-        let listing = Listing {
+        let listing = ListOptions {
             prefix: self.prefix.as_ref().map(String::as_bytes),
             only_deletes: self.deletes,
             is_json,
@@ -210,18 +210,19 @@ impl Log {
         for history in &histories {
             let mut written = Ok(());
             let read = archive.log(history, self.since.unwrap_or(0), &mut |record| {
-                written = out.write_all(entries::lines(history.id, record, &listing).as_bytes());
+                written =
+                    out.write_all(entries::format_entry(history.id, record, &listing).as_bytes());
                 match written {
                     Ok(()) => ControlFlow::Continue(()),
                     Err(_) => ControlFlow::Break(()),
                 }
             });
             if let Err(error) = written.and_then(|()| out.flush()) {
-                return Ok(printed(Err(error))?);
+                return Ok(ignore_broken_pipe(Err(error))?);
             }
             match read {
                 // Continue with the other histories if only this one cannot be read.
-                Err(error) if self.history.is_none() && error.concerns_one_history() => {
+                Err(error) if self.history.is_none() && error.affects_one_history() => {
                     (archive.progress)(Progress::Warning(&format!("{}: {error}", history.id)));
                     failed += 1;
                 }
@@ -229,11 +230,11 @@ impl Log {
             }
         }
         if self.history.is_none() {
-            archive.warn_of_gaps(&histories, self.since.unwrap_or(0))?;
+            archive.warn_about_gaps(&histories, self.since.unwrap_or(0))?;
         }
         match failed {
             0 => Ok(()),
-            _ => Err(CommandError::Histories(failed)),
+            _ => Err(CommandError::HistoriesFailed(failed)),
         }
     }
 }
@@ -241,52 +242,58 @@ impl Log {
 /// Verifies the backup. Returns the report to print, and the result that determines the command's exit status.
 fn verify(
     archive: &Archive,
-    only: Option<HistoryId>,
+    history_id: Option<HistoryId>,
 ) -> Result<(Report, Result<(), CommandError>), BackupError> {
-    if let Some(id) = only {
-        let verdict = Verdict::Whole(archive.verify(&archive.history(id)?)?);
-        let mut comparisons = archive.compare_histories(only)?;
+    if let Some(id) = history_id {
+        let verdict = Verdict::Intact(archive.verify(&archive.history(id)?)?);
+        let mut comparisons = archive.compare_histories(history_id)?;
         let verdict = take_mismatch(&mut comparisons).map_or(Ok(verdict), Err)?;
-        let report = report::verified(id, &Ok(verdict), &comparisons);
-        return Ok((Report::joined([report]), Ok(())));
+        let report = report::verification(id, &Ok(verdict), &comparisons);
+        return Ok((Report::concat([report]), Ok(())));
     }
-    let all = archive.some_histories()?;
-    archive.warn_of_gaps(&all, 0)?;
+    let histories = archive.non_empty_histories()?;
+    archive.warn_about_gaps(&histories, 0)?;
     let mut comparisons = archive.compare_histories(None)?;
     let mut reports = Vec::new();
-    let mut whole = 0;
+    let mut intact = 0;
     let mut failed = 0;
-    for history in &all {
-        let verdict = match archive.verify_among(history, &all) {
-            Err(error) if !error.concerns_one_history() => return Err(error),
+    for history in &histories {
+        let verdict = match archive.verify_among(history, &histories) {
+            Err(error) if !error.affects_one_history() => return Err(error),
             verdict => verdict,
         };
         // Each comparison is reported once, with the later of its two histories.
-        let mut own: Vec<_> = comparisons
-            .extract_if(.., |own| own.later == history.id)
+        let mut history_comparisons: Vec<_> = comparisons
+            .extract_if(.., |comparison| comparison.later == history.id)
             .collect();
-        let verdict = verdict.and_then(|verdict| take_mismatch(&mut own).map_or(Ok(verdict), Err));
-        whole += usize::from(matches!(verdict, Ok(Verdict::Whole(_))));
+        let verdict = verdict
+            .and_then(|verdict| take_mismatch(&mut history_comparisons).map_or(Ok(verdict), Err));
+        intact += usize::from(matches!(verdict, Ok(Verdict::Intact(_))));
         failed += usize::from(verdict.is_err());
-        reports.push(report::verified(history.id, &verdict, &own));
+        reports.push(report::verification(
+            history.id,
+            &verdict,
+            &history_comparisons,
+        ));
     }
     // Any remaining comparisons involve histories that were started after the backup was listed above.
     if let Some(error) = take_mismatch(&mut comparisons) {
         return Err(error);
     }
-    let outcome = match (whole, failed) {
+    let outcome = match (intact, failed) {
         (0, 0) => Err(CommandError::NoBase),
         (_, 0) => Ok(()),
-        _ => Err(CommandError::Histories(failed)),
+        _ => Err(CommandError::HistoriesFailed(failed)),
     };
-    Ok((Report::joined(reports), outcome))
+    Ok((Report::concat(reports), outcome))
 }
 
 /// Removes the first comparison that found a mismatch from `comparisons`, and returns it as an error.
 fn take_mismatch(comparisons: &mut Vec<Comparison>) -> Option<BackupError> {
-    let is_mismatch = |own: &mut Comparison| matches!(own.agreement, Agreement::Mismatch(_));
-    match comparisons.extract_if(.., is_mismatch).next()?.agreement {
-        Agreement::Mismatch(error) => Some(error),
+    let is_mismatch =
+        |comparison: &mut Comparison| matches!(comparison.result, ComparisonResult::Mismatch(_));
+    match comparisons.extract_if(.., is_mismatch).next()?.result {
+        ComparisonResult::Mismatch(error) => Some(error),
         _ => None,
     }
 }

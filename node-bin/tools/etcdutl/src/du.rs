@@ -1,6 +1,6 @@
-//! The report that `etcdctl du` and `etcdutl du` print, and the latter command.
+//! Formats the report that `etcdctl du` and `etcdutl du` print, and implements `etcdutl du`.
 //!
-//! Invariant: the rows and `(other)` add up to the total.
+//! Invariant: the rows and `(unlisted_sizes)` add up to the total.
 
 use std::{
     ffi::OsString,
@@ -21,7 +21,7 @@ use node_cli::{
     ToolError,
     columns::{output_width, paragraph, table},
     names::{KeyFormat, parse_prefix},
-    output::{bytes, printed},
+    output::{bytes, ignore_broken_pipe},
     progress, snapshot_file,
 };
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ pub(crate) struct Du {
     /// Show only the keys with this prefix, grouped one level below it
     prefix: Option<OsString>,
     /// Maximum number of prefixes to show
-    #[arg(long, default_value = "10", value_parser = row_limit)]
+    #[arg(long, default_value = "10", value_parser = parse_row_limit)]
     limit: u16,
     /// Has no effect, because the argument is always a prefix
     #[arg(long = "prefix")]
@@ -50,7 +50,7 @@ pub(crate) struct Du {
     write_out: String,
 }
 
-fn row_limit(text: &str) -> Result<u16, String> {
+fn parse_row_limit(text: &str) -> Result<u16, String> {
     let limit = text.parse().ok();
     let limit = limit.filter(|limit: &u16| (1..=GROUPS_MAX).contains(&usize::from(*limit)));
     limit.ok_or_else(|| format!("expected a whole number between 1 and {GROUPS_MAX}"))
@@ -68,7 +68,7 @@ impl Du {
         }
         let prefix = parse_prefix(self.prefix.as_deref().unwrap_or_default().as_bytes());
         let spinner = progress::spinner("Reading the database");
-        let report = usage::of_file(&self.filename, &prefix, self.limit.into())
+        let report = usage::report_file(&self.filename, &prefix, self.limit.into())
             .map_err(|error| with_advice(error, &self.filename))?;
         drop(spinner);
         let has_wal = self.filename.ends_with("snap/db")
@@ -77,14 +77,14 @@ impl Du {
                 .canonicalize()
                 .is_ok_and(|path| path.ends_with("snap/db"));
         let origin = Origin {
-            unseen: has_wal.then_some(
+            omission: has_wal.then_some(
                 "writes that are only in the member's WAL, if it did not shut down cleanly",
             ),
             ..Origin::default()
         };
         let format = KeyFormat { is_hex: self.hex };
         let text = render(&report, &prefix, &origin, format, self.write_out == "json");
-        printed(io::stdout().write_all(text.as_bytes()))
+        ignore_broken_pipe(io::stdout().write_all(text.as_bytes()))
     }
 }
 
@@ -107,7 +107,7 @@ pub struct Origin {
     /// Whether a `NOSPACE` alarm is active, if that is known.
     pub is_full: Option<bool>,
     /// Describes data that the report may be missing.
-    pub unseen: Option<&'static str>,
+    pub omission: Option<&'static str>,
 }
 
 /// Formats the report on the keys under `prefix`.
@@ -119,20 +119,20 @@ pub fn render(
     is_json: bool,
 ) -> String {
     if is_json {
-        return format!("{}\n", as_json(report, prefix, origin, format));
+        return format!("{}\n", render_json(report, prefix, origin, format));
     }
     // List fewer of the largest keys if that keeps the first rows from scrolling off the screen.
     let height = Term::stdout()
         .size_checked()
         .map_or(usize::MAX, |(lines, _)| lines.into());
-    let with_keys = |keys_max| as_text(report, prefix, origin, format, keys_max);
+    let with_keys = |keys_max| render_text(report, prefix, origin, format, keys_max);
     let mut texts = (1..=report.keys.len()).rev().map(with_keys);
     texts
         .find(|text| text.lines().count() < height)
         .unwrap_or_else(|| with_keys(usize::MAX))
 }
 
-fn as_text(
+fn render_text(
     report: &SpaceResponse,
     prefix: &[u8],
     origin: &Origin,
@@ -151,7 +151,7 @@ fn as_text(
         let keys = report
             .keys
             .iter()
-            .map(|row| named(row, format))
+            .map(|row| name_and_sizes(row, format))
             .map(|(name, sizes)| {
                 let plural = if sizes.versions == 1 { " " } else { "s" };
                 let state = if sizes.keys == 0 { " (deleted)" } else { "" };
@@ -173,8 +173,8 @@ fn as_text(
     }
     text.extend(
         origin
-            .unseen
-            .map(|unseen| paragraph(&format!("Not included: {unseen}."), width)),
+            .omission
+            .map(|omission| paragraph(&format!("Not included: {omission}."), width)),
     );
     text
 }
@@ -204,14 +204,16 @@ fn group_rows(report: &SpaceResponse, bar_width: f64, format: KeyFormat) -> Vec<
             .iter()
             .filter(|other| other.name != group.name);
         let is_rest = others.any(|other| other.name.starts_with(&group.name));
-        let mark = if is_rest { " (rest)" } else { "" };
+        let suffix = if is_rest { " (rest)" } else { "" };
         (
-            format.prefix(&group.name) + mark,
+            format.prefix(&group.name) + suffix,
             group.sizes.unwrap_or_default(),
         )
     });
     let mut groups: Vec<_> = groups.collect();
-    groups.extend(Some(("(other)".into(), other(report))).filter(|(_, sizes)| sizes.versions > 0));
+    groups.extend(
+        Some(("(other)".into(), unlisted_sizes(report))).filter(|(_, sizes)| sizes.versions > 0),
+    );
     let largest = groups
         .iter()
         .map(|(_, sizes)| sizes.bytes())
@@ -234,7 +236,7 @@ fn group_rows(report: &SpaceResponse, bar_width: f64, format: KeyFormat) -> Vec<
     rows
 }
 
-fn as_json(report: &SpaceResponse, prefix: &[u8], origin: &Origin, format: KeyFormat) -> Value {
+fn render_json(report: &SpaceResponse, prefix: &[u8], origin: &Origin, format: KeyFormat) -> Value {
     let sizes = |sizes: Sizes| {
         json!({
             "live_bytes": sizes.live_bytes, "history_bytes": sizes.history_bytes,
@@ -244,9 +246,9 @@ fn as_json(report: &SpaceResponse, prefix: &[u8], origin: &Origin, format: KeyFo
     let rows = |rows: &[NamedSizes], field: &str| -> Value {
         let rows = rows
             .iter()
-            .map(|row| named(row, format))
-            .map(|(name, own)| {
-                let mut row = sizes(own);
+            .map(|row| name_and_sizes(row, format))
+            .map(|(name, row_sizes)| {
+                let mut row = sizes(row_sizes);
                 row[field] = name.into();
                 row
             });
@@ -261,23 +263,26 @@ fn as_json(report: &SpaceResponse, prefix: &[u8], origin: &Origin, format: KeyFo
         "prefix": format.key(prefix),
         "total": sizes(report.total.unwrap_or_default()),
         "prefixes": rows(&report.groups, "prefix"),
-        "other": sizes(other(report)),
+        "other": sizes(unlisted_sizes(report)),
         "largest_keys": rows(&report.keys, "key"),
-        "not_included": origin.unseen.as_slice(),
+        "not_included": origin.omission.as_slice(),
     })
 }
 
-fn named(row: &NamedSizes, format: KeyFormat) -> (String, Sizes) {
-    let mark = if row.name.len() < NAME_BYTES_MAX {
+fn name_and_sizes(row: &NamedSizes, format: KeyFormat) -> (String, Sizes) {
+    let suffix = if row.name.len() < NAME_BYTES_MAX {
         ""
     } else {
         "…"
     };
-    (format.key(&row.name) + mark, row.sizes.unwrap_or_default())
+    (
+        format.key(&row.name) + suffix,
+        row.sizes.unwrap_or_default(),
+    )
 }
 
 /// Returns the sizes of the groups that have no row.
-fn other(report: &SpaceResponse) -> Sizes {
+fn unlisted_sizes(report: &SpaceResponse) -> Sizes {
     let listed = report.groups.iter().filter_map(|group| group.sizes);
     listed.fold(report.total.unwrap_or_default(), |rest, sizes| rest - sizes)
 }

@@ -21,7 +21,7 @@ use clap::{
 };
 use clap_complete::Shell;
 use kvstore::offline;
-use node_cli::{ToolError, lenient, output, reference, snapshot_file, start_log, words, wrap};
+use node_cli::{ToolError, init_log, lenient, output, reference, snapshot_file, subcommand, wrap};
 use node_config::version::{announced, short};
 
 pub use self::{
@@ -37,9 +37,9 @@ use self::{
 };
 
 /// Exit status for an unsupported output format.
-const FORMAT: u8 = 4;
+const EXIT_BAD_FORMAT: u8 = 4;
 /// Exit status for invalid arguments.
-const ARGUMENTS: u8 = 128;
+const EXIT_BAD_ARGS: u8 = 128;
 
 /// Offline tools for snapshot files and the data directories of stopped members
 #[derive(Parser)]
@@ -117,15 +117,19 @@ impl Snapshot {
     pub fn run(self) -> Result<(), ToolError> {
         match self {
             Snapshot::Restore(restore) => restore.run().map_err(|error| match error {
-                RestoreError::BumpAlone => ToolError::Arguments(error.to_string()),
+                RestoreError::BumpFlagsMismatch => ToolError::Arguments(error.to_string()),
                 _ => ToolError::Other(error.to_string()),
             })?,
             Snapshot::Status(Status {
                 filename,
                 write_out,
             }) => {
-                let explained = |error| ToolError::Other(snapshot_file::explain(&error, &filename));
-                printer::status(&offline::status(&filename).map_err(explained)?, write_out);
+                let explain_error =
+                    |error| ToolError::Other(snapshot_file::explain(&error, &filename));
+                printer::status(
+                    &offline::status(&filename).map_err(explain_error)?,
+                    write_out,
+                );
             }
         }
         Ok(())
@@ -142,30 +146,30 @@ impl Hash {
 
 /// Runs a command. `args` starts with the name of the program.
 pub fn run(args: &[OsString]) -> ExitCode {
-    let given = match words::parse(command(), args)
+    let cli = match subcommand::parse(command(), args)
         .and_then(|matches| Etcdutl::from_arg_matches(&matches))
     {
-        Ok(given) => given,
+        Ok(cli) => cli,
         Err(error) => {
             wrap::print_usage(&error);
-            let words = words::first(&command(), args);
-            let is_snapshot = words.is_some_and(|words| words[1] == "snapshot");
-            return ExitCode::from(refused(&error, is_snapshot));
+            let reordered = subcommand::reorder_args(&command(), args);
+            let is_snapshot = reordered.is_some_and(|reordered| reordered[1] == "snapshot");
+            return ExitCode::from(parse_error_status(&error, is_snapshot));
         }
     };
-    let Err(error) = given.run() else {
+    let Err(error) = cli.run() else {
         return ExitCode::SUCCESS;
     };
     eprintln!("Error: {error}");
     ExitCode::from(match error {
-        ToolError::Arguments(_) => ARGUMENTS,
+        ToolError::Arguments(_) => EXIT_BAD_ARGS,
         _ => 1,
     })
 }
 
 /// Returns the exit status for a command-line parse error. A wrong number of arguments has its own exit status only in
 /// the `snapshot` commands.
-fn refused(error: &clap::Error, is_snapshot: bool) -> u8 {
+fn parse_error_status(error: &clap::Error, is_snapshot: bool) -> u8 {
     let is_option = match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(argument)) => argument.starts_with('-'),
         _ => false,
@@ -173,11 +177,11 @@ fn refused(error: &clap::Error, is_snapshot: bool) -> u8 {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => 0,
         // The output format is the only option with a fixed set of values.
-        ErrorKind::InvalidValue if is_option => FORMAT,
+        ErrorKind::InvalidValue if is_option => EXIT_BAD_FORMAT,
         ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument
             if is_snapshot && !is_option =>
         {
-            ARGUMENTS
+            EXIT_BAD_ARGS
         }
         _ => 1,
     }
@@ -193,7 +197,7 @@ impl Etcdutl {
         // Do not enable logging for `repair` and `backup`. They replay old Raft entries, whose log messages would look
         // like current events.
         if !matches!(self.command, Utility::Repair(_) | Utility::Backup(_)) {
-            start_log()?;
+            init_log()?;
         }
         match self.command {
             Utility::Snapshot(snapshot) => snapshot.run()?,
@@ -207,7 +211,7 @@ impl Etcdutl {
                 tracing::info!(path = %path.display(), before, after, "finished defragmenting directory");
             }
             Utility::Migrate(migrate) => migrate.run().map_err(|error| match error {
-                MigrateError::Target(_) => ToolError::Arguments(error.to_string()),
+                MigrateError::InvalidTarget(_) => ToolError::Arguments(error.to_string()),
                 _ => ToolError::Other(error.to_string()),
             })?,
             Utility::Repair(repair) => repair
@@ -218,9 +222,12 @@ impl Etcdutl {
                 println!("API version: {}", short(announced()));
             }
             Utility::Completion { shell } => {
-                print!("{}", reference::script(shell, command(), "etcdutl"));
+                print!(
+                    "{}",
+                    reference::completion_script(shell, command(), "etcdutl")
+                );
             }
-            Utility::Man => print!("{}", reference::page(command())),
+            Utility::Man => print!("{}", reference::man_page(command())),
         }
         Ok(())
     }

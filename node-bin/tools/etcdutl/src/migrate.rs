@@ -17,14 +17,14 @@ use raft_node::{DurableLog, DurableLogError, DurableLogOptions, disk::RealDisk};
 use transport_core::raftpb::{Entry, EntryType};
 
 /// The oldest supported storage version.
-const OLDEST: Version = Version::new(3, 5, 0);
+const MIN_STORAGE_VERSION: Version = Version::new(3, 5, 0);
 
 /// Why a database was not migrated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrateError {
     /// The target version is invalid.
     #[error("{0}")]
-    Target(String),
+    InvalidTarget(String),
     /// There is no migration path between the two versions.
     #[error("cannot create migration plan: {0}")]
     Plan(String),
@@ -33,10 +33,10 @@ pub(crate) enum MigrateError {
         "cannot downgrade storage, WAL contains newer entries, as the target version ({target}) is lower than the \
          version ({needed}) detected from WAL logs"
     )]
-    Log { target: Version, needed: Version },
+    WalTooNew { target: Version, needed: Version },
     /// The WAL cannot be read.
     #[error("failed to read wal: {0}")]
-    Unreadable(#[from] DurableLogError),
+    WalUnreadable(#[from] DurableLogError),
     /// The database is invalid or in use.
     #[error(transparent)]
     File(#[from] OfflineError),
@@ -59,22 +59,22 @@ pub(crate) struct Migrate {
 impl Migrate {
     /// Runs the command.
     pub(crate) fn run(&self) -> Result<(), MigrateError> {
-        let target = target(&self.target_version)?;
+        let target = parse_target(&self.target_version)?;
         let member = self.data_dir.join("member");
         let mut is_forced = false;
-        let before = offline::migrate(&member.join("snap/db"), |present| {
-            if present == target {
+        let before = offline::migrate(&member.join("snap/db"), |current| {
+            if current == target {
                 return Ok(target);
             }
             let disk = Arc::new(RealDisk);
             let log = DurableLogOptions::new(disk, member.join("wal"), member.join("snap"));
             let entries = DurableLog::read_entries(&log)?;
-            match check(present, target, highest(), &entries) {
+            match check_migration(current, target, highest(), &entries) {
                 Err(error) if self.force => {
                     tracing::info!(%error, "normal migrate failed, trying with force");
                     is_forced = true;
                 }
-                checked => checked?,
+                result => result?,
             }
             Ok::<_, MigrateError>(target)
         })?;
@@ -93,68 +93,69 @@ impl Migrate {
 }
 
 /// Parses X.Y. The error messages match etcdutl's.
-fn target(text: &str) -> Result<Version, MigrateError> {
-    let number = |word: &str| {
+fn parse_target(text: &str) -> Result<Version, MigrateError> {
+    let number = |part: &str| {
         let invalid = format!(
-            "failed to parse target version: strconv.ParseInt: parsing {word:?}: invalid syntax"
+            "failed to parse target version: strconv.ParseInt: parsing {part:?}: invalid syntax"
         );
-        word.parse().map_err(|_| MigrateError::Target(invalid))
+        part.parse()
+            .map_err(|_| MigrateError::InvalidTarget(invalid))
     };
     let version = match text.split('.').collect::<Vec<_>>()[..] {
         [major, minor] => Version::new(number(major)?, number(minor)?, 0),
         _ => {
-            let text = format!("wrong target version format, expected \"X.Y\", got {text:?}");
-            return Err(MigrateError::Target(text));
+            let message = format!("wrong target version format, expected \"X.Y\", got {text:?}");
+            return Err(MigrateError::InvalidTarget(message));
         }
     };
-    if version < OLDEST {
-        let text = format!("target version {text:?} not supported. Minimal \"3.5\"");
-        return Err(MigrateError::Target(text));
+    if version < MIN_STORAGE_VERSION {
+        let message = format!("target version {text:?} not supported. Minimal \"3.5\"");
+        return Err(MigrateError::InvalidTarget(message));
     }
     Ok(version)
 }
 
-/// Checks that a migration from `present` to `target` is possible. Neither version may be newer than `newest`. For a
+/// Checks that a migration from `current` to `target` is possible. Neither version may be newer than `newest`. For a
 /// downgrade, the target version of etcd must also understand all entries after the latest snapshot.
-fn check(
-    present: Version,
+fn check_migration(
+    current: Version,
     target: Version,
     newest: Version,
     entries: &[Entry],
 ) -> Result<(), MigrateError> {
-    if present.major != target.major {
-        let text = "changing major storage version is not supported";
-        return Err(MigrateError::Plan(text.into()));
+    if current.major != target.major {
+        let message = "changing major storage version is not supported";
+        return Err(MigrateError::Plan(message.into()));
     }
-    if present.max(target) > newest.to_minor() {
+    if current.max(target) > newest.to_minor() {
         // Find the first version on the migration path that is too new.
-        let unknown = match present < target {
-            true => Version::new(newest.major, newest.minor.max(present.minor) + 1, 0),
-            false => present,
+        let unknown = match current < target {
+            true => Version::new(newest.major, newest.minor.max(current.minor) + 1, 0),
+            false => current,
         };
-        let text = format!(
+        let message = format!(
             "version \"{unknown}\" is not supported; the limit is {}, and ETCD_ANNOUNCED_SERVER_VERSION overrides it",
             short(newest)
         );
-        return Err(MigrateError::Plan(text));
+        return Err(MigrateError::Plan(message));
     }
-    match entries.iter().filter_map(needed).max() {
-        Some(needed) if target < present && target < needed => {
-            Err(MigrateError::Log { target, needed })
+    match entries.iter().filter_map(required_version).max() {
+        Some(needed) if target < current && target < needed => {
+            Err(MigrateError::WalTooNew { target, needed })
         }
         _ => Ok(()),
     }
 }
 
-/// Returns the minimum etcd version that understands an entry, or `None` if [`OLDEST`] does. The only entry that needs
+/// Returns the minimum etcd version that understands an entry, or `None` if [`MIN_STORAGE_VERSION`] does. The only entry that needs
 /// a newer version is a request used by etcd's downgrade tests, which names the version itself.
-fn needed(entry: &Entry) -> Option<Version> {
+fn required_version(entry: &Entry) -> Option<Version> {
     if entry.kind() != Some(EntryType::Normal) {
         return None;
     }
     let request = InternalRaftRequest::decode(entry.data.clone()).ok()?;
-    let named = request.downgrade_version_test?.ver.parse();
-    Some(STORAGE_VERSION_SINCE.max(named.unwrap_or(OLDEST)))
+    let version = request.downgrade_version_test?.ver.parse();
+    Some(STORAGE_VERSION_SINCE.max(version.unwrap_or(MIN_STORAGE_VERSION)))
 }
 
 #[cfg(test)]
@@ -164,8 +165,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_target_is_a_minor_version() {
-        assert_eq!(target("3.6").unwrap(), Version::new(3, 6, 0));
+    fn the_target_must_be_a_supported_major_minor_version() {
+        assert_eq!(parse_target("3.6").unwrap(), Version::new(3, 6, 0));
         for (text, expected) in [
             (
                 "3.6.0",
@@ -180,7 +181,7 @@ mod tests {
                 r#"target version "3.4" not supported. Minimal "3.5""#,
             ),
         ] {
-            assert_eq!(target(text).unwrap_err().to_string(), expected);
+            assert_eq!(parse_target(text).unwrap_err().to_string(), expected);
         }
     }
 
@@ -195,36 +196,36 @@ mod tests {
             put: Some(PutRequest::default()),
             ..InternalRaftRequest::default()
         });
-        let test = |ver: &str| {
+        let version_entry = |ver: &str| {
             let ver = ver.into();
             entry(InternalRaftRequest {
                 downgrade_version_test: Some(DowngradeVersionTestRequest { ver }),
                 ..InternalRaftRequest::default()
             })
         };
-        let refused = |present, target, entry: &Entry| {
-            let checked = check(v(present), v(target), v(7), std::slice::from_ref(entry));
-            checked.err().map(|error| error.to_string())
+        let migration_error = |current, target, entry: &Entry| {
+            let result = check_migration(v(current), v(target), v(7), std::slice::from_ref(entry));
+            result.err().map(|error| error.to_string())
         };
-        for (present, target) in [(5, 6), (6, 5), (5, 7), (7, 6)] {
-            assert_eq!(refused(present, target, &put), None);
+        for (current, target) in [(5, 6), (6, 5), (5, 7), (7, 6)] {
+            assert_eq!(migration_error(current, target, &put), None);
         }
-        for (present, target, unknown) in [(7, 8, 8), (5, 9, 8), (8, 9, 9), (8, 7, 8)] {
+        for (current, target, unknown) in [(7, 8, 8), (5, 9, 8), (8, 9, 9), (8, 7, 8)] {
             let expected = format!(
                 "cannot create migration plan: version \"3.{unknown}.0\" is not supported; the limit is 3.7, and \
                  ETCD_ANNOUNCED_SERVER_VERSION overrides it"
             );
-            assert_eq!(refused(present, target, &put), Some(expected));
+            assert_eq!(migration_error(current, target, &put), Some(expected));
         }
         for (target, ver, needed) in [
             (5, "3.6.0", "3.6.0"),
             (5, "3.5.0", "3.6.0"),
             (6, "3.7.0", "3.7.0"),
         ] {
-            let error = refused(7, target, &test(ver)).unwrap();
+            let error = migration_error(7, target, &version_entry(ver)).unwrap();
             assert!(error.contains(&format!("({needed}) detected")), "{error}");
         }
-        assert_eq!(refused(6, 7, &test("3.9.0")), None);
-        assert_eq!(refused(7, 6, &test("3.6.0")), None);
+        assert_eq!(migration_error(6, 7, &version_entry("3.9.0")), None);
+        assert_eq!(migration_error(7, 6, &version_entry("3.6.0")), None);
     }
 }

@@ -39,14 +39,14 @@ fn render_status(status: &SnapshotStatus, format: Format) -> String {
         json!(status.total_size),
         json!(version),
     ];
-    let shown = [
+    let display_values = [
         format!("{:x}", status.hash),
         status.revision.to_string(),
         status.total_keys.to_string(),
         bytes(status.total_size),
         version,
     ];
-    render(format, names, values, shown)
+    render(format, names, values, display_values)
 }
 
 /// Prints the hash of a database file.
@@ -65,28 +65,28 @@ fn render_hash(hash: &KeyValueHash, format: Format) -> String {
         json!(hash.revision),
         json!(hash.compact_revision),
     ];
-    let shown = values.each_ref().map(ToString::to_string);
-    render(format, names, values, shown)
+    let display_values = values.each_ref().map(ToString::to_string);
+    render(format, names, values, display_values)
 }
 
-/// Formats values under their names for the JSON, `fields` and table formats. `shown` holds the human-readable values.
+/// Formats values under their names for the JSON, `fields` and table formats. `display_values` holds the human-readable values.
 fn render<const N: usize>(
     format: Format,
     names: [[&str; 3]; N],
     values: [Value; N],
-    shown: [String; N],
+    display_values: [String; N],
 ) -> String {
-    let named = names.iter().zip(&values);
+    let named_values = names.iter().zip(&values);
     match format {
-        Format::Simple => format!("{}\n", shown.join(", ")),
+        Format::Simple => format!("{}\n", display_values.join(", ")),
         // Avoid a map, which would sort the names.
         Format::Json => {
-            let fields: Vec<String> = named
+            let fields: Vec<String> = named_values
                 .map(|([key, ..], value)| format!("\"{key}\":{value}"))
                 .collect();
             format!("{{{}}}\n", fields.join(","))
         }
-        Format::Fields => named
+        Format::Fields => named_values
             .map(|([_, name, _], value)| {
                 let value = value
                     .as_str()
@@ -96,7 +96,7 @@ fn render<const N: usize>(
             .collect(),
         Format::Table => {
             let headings = names.map(|[.., heading]| heading).join(", ");
-            rows(&headings, &[shown.to_vec()], true)
+            rows(&headings, &[display_values.to_vec()], true)
         }
     }
 }
@@ -107,7 +107,7 @@ mod tests {
 
     // Output of etcdutl 3.6.16 for one file.
     #[test]
-    fn a_status_is_printed_as_etcdutl_does() {
+    fn status_output_matches_upstream_etcdutl() {
         let status = SnapshotStatus {
             hash: 0x0b6e_a3ab,
             revision: 1205,
@@ -134,13 +134,13 @@ mod tests {
                  +---------+----------+------------+------------+---------+\n",
             ),
         ];
-        for (format, printed) in cases {
-            assert_eq!(render_status(&status, format), printed);
+        for (format, expected) in cases {
+            assert_eq!(render_status(&status, format), expected);
         }
     }
 
     #[test]
-    fn a_hash_is_printed_as_etcdutl_does() {
+    fn hash_output_matches_upstream_etcdutl() {
         let hash = KeyValueHash {
             hash: 7,
             compact_revision: -1,

@@ -1,7 +1,7 @@
 //! `etcdutl repair`: reports damage in a stopped member's data directory, and saves the best recoverable state as a
 //! snapshot file.
 //!
-//! A *state* is the content of the database at one point in time. The `evidence` module reads the files, `proof` checks
+//! A *state* is the content of the database at one point in time. The `evidence` module reads the files, `verify` checks
 //! each state against the WAL, `choice` builds the best state, and `verdict` and `report` format the result.
 //!
 //! Invariant: the member's files are never modified. Without `--salvage` and `--uncommitted`, the output is a state
@@ -17,9 +17,9 @@
 
 mod choice;
 mod evidence;
-mod proof;
 mod report;
 mod verdict;
+mod verify;
 
 use std::{
     io::{self, Write},
@@ -27,12 +27,12 @@ use std::{
 };
 
 use clap::Args;
-use kvstore::{OpenError, bolt::files::beside, offline::OfflineError};
-use node_cli::{path, progress};
+use kvstore::{OpenError, bolt::files::with_suffix, offline::OfflineError};
+use node_cli::{optional_path, progress};
 use raft_node::wal::WalError;
 
 use self::{
-    choice::Choice,
+    choice::CandidateSelector,
     evidence::{Base, Evidence},
 };
 
@@ -48,7 +48,7 @@ pub(crate) enum RepairError {
     /// `--wal-dir` contains the WAL of another cluster.
     #[error("the WAL in {} belongs to a different cluster than the database; correct --wal-dir (to recover from this \
         WAL alone, pass an empty directory as --data-dir)", .0.display())]
-    OtherLog(PathBuf),
+    ForeignWal(PathBuf),
     /// A file cannot be opened, or the output directory cannot be found.
     #[error("cannot open {}: {source}", path.display())]
     Open {
@@ -59,21 +59,21 @@ pub(crate) enum RepairError {
     },
     /// A WAL segment cannot be opened.
     #[error(transparent)]
-    Log(#[from] WalError),
+    Wal(#[from] WalError),
     /// The output would overwrite an existing file.
     #[error("{} already exists; choose a different --output", .0.display())]
     Exists(PathBuf),
     /// The output would be inside the member's directories.
     #[error("--output must be outside {}, because repair never modifies the member's directories", .0.display())]
-    Within(PathBuf),
+    OutputInsideMemberDir(PathBuf),
     /// Only incomplete or unverified data can be recovered.
     #[error(
         "cannot recover a verified copy of the data; add --salvage to accept data that may be incomplete"
     )]
-    NotWhole,
+    Unverified,
     /// Not even individual records can be recovered.
     #[error("no data can be read; restore a backup")]
-    Nothing,
+    NothingRecoverable,
     /// The WAL cannot be replayed onto the recovered database.
     #[error("cannot rebuild the database: {0}")]
     Build(#[from] OpenError),
@@ -108,56 +108,58 @@ pub(crate) struct Repair {
 impl Repair {
     /// Runs the command. The report goes to standard output and progress to standard error.
     pub(crate) fn run(&self) -> Result<(), RepairError> {
-        let mut printed = Ok(());
+        let mut print_result = Ok(());
         self.repair(&mut |text| {
-            if printed.is_ok() {
-                printed = io::stdout().write_all(text.as_bytes());
+            if print_result.is_ok() {
+                print_result = io::stdout().write_all(text.as_bytes());
             }
         })?;
-        printed.map_err(RepairError::Report)
+        print_result.map_err(RepairError::Report)
     }
 
     fn repair(&self, print: &mut dyn FnMut(&str)) -> Result<(), RepairError> {
-        let wal_dir = path(&self.wal_dir);
-        let output = path(&self.output);
+        let wal_dir = optional_path(&self.wal_dir);
+        let output = optional_path(&self.output);
         if let Some(output) = &output {
             check_output(output, [Some(&self.data_dir), wal_dir.as_ref()])?;
         }
         let evidence = Evidence::gather(&self.data_dir, wal_dir)?;
-        let scratch = output.as_ref().map(|output| beside(output, ".work"));
-        let choice = Choice {
+        let scratch = output.as_ref().map(|output| with_suffix(output, ".work"));
+        let selector = CandidateSelector {
             evidence: &evidence,
             salvage: self.salvage,
             uncommitted: self.uncommitted,
             scratch: scratch.as_deref(),
         };
-        let best = choice.best();
-        print(&verdict::text(
+        let best = selector.best();
+        print(&verdict::render(
             self,
             &evidence,
             best.as_ref().map(Option::as_ref),
         ));
         print(&report::findings(&evidence));
         let Some(mut best) = best? else {
-            print(&report::without_state(&evidence));
+            print(&report::format_without_state(&evidence));
             return Err(
                 match !self.salvage && evidence.bases.iter().any(Base::may_have_keys) {
-                    true => RepairError::NotWhole,
-                    false => RepairError::Nothing,
+                    true => RepairError::Unverified,
+                    false => RepairError::NothingRecoverable,
                 },
             );
         };
-        print(&report::state(&evidence, &best));
-        if !best.is_proved() && !self.salvage {
-            return Err(RepairError::NotWhole);
+        print(&report::format_state(&evidence, &best));
+        if !best.is_verified() && !self.salvage {
+            return Err(RepairError::Unverified);
         }
         let Some(output) = output else {
             return Ok(());
         };
         let size = best.store.reader().size();
-        let save = |done: &mut dyn FnMut(u64)| best.store.save(&output, done);
+        let save = |on_progress: &mut dyn FnMut(u64)| best.store.save(&output, on_progress);
         let bytes = progress::step(&format!("writing {}", output.display()), size, save)?;
-        print(&report::saved(&evidence, &best, &output, bytes));
+        print(&report::format_restore_command(
+            &evidence, &best, &output, bytes,
+        ));
         Ok(())
     }
 }
@@ -172,15 +174,15 @@ fn check_output(output: &Path, sources: [Option<&PathBuf>; 2]) -> Result<(), Rep
     })?;
     for source in sources.into_iter().flatten() {
         // Each of these may be a symlink.
-        for inner in ["", "member", "member/snap", "member/wal"] {
-            if (source.join(inner).canonicalize()).is_ok_and(|source| dir.starts_with(source)) {
-                return Err(RepairError::Within(source.clone()));
+        for subdir in ["", "member", "member/snap", "member/wal"] {
+            if (source.join(subdir).canonicalize()).is_ok_and(|source| dir.starts_with(source)) {
+                return Err(RepairError::OutputInsideMemberDir(source.clone()));
             }
         }
     }
     let mut files = ["", ".part", ".work"]
-        .map(|end| beside(output, end))
+        .map(|suffix| with_suffix(output, suffix))
         .into_iter();
-    let taken = files.find(|file| file.symlink_metadata().is_ok());
-    taken.map_or(Ok(()), |file| Err(RepairError::Exists(file)))
+    let existing = files.find(|file| file.symlink_metadata().is_ok());
+    existing.map_or(Ok(()), |file| Err(RepairError::Exists(file)))
 }

@@ -17,7 +17,7 @@ use kvstore::{
     membership::{Member, json},
     offline::{self, OfflineError, RestoreOptions},
 };
-use node_cli::{cleanup::Cleanup, path, progress, snapshot_file, warn};
+use node_cli::{cleanup::Cleanup, optional_path, progress, snapshot_file, warn};
 use node_config::{
     Config, Url,
     cluster::{ClusterError, InitialCluster, SystemResolver},
@@ -33,17 +33,17 @@ use transport_core::raftpb::{ConfState, SnapshotMetadata};
 
 /// The value of `--bump-revision` in the restore commands that the tools suggest. A cluster needs more than a week at
 /// 1000 writes per second to create this many revisions.
-pub(crate) const BUMP: u64 = 1_000_000_000;
+pub(crate) const SUGGESTED_REVISION_BUMP: u64 = 1_000_000_000;
 
 /// Temporary name of the `member` directory while it is being written.
-const UNFINISHED: &str = "member.part";
+const STAGING_DIR_NAME: &str = "member.part";
 
 /// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RestoreError {
     /// Only one of `--bump-revision` and `--mark-compacted` was specified.
     #[error("--mark-compacted required if --bump-revision > 0")]
-    BumpAlone,
+    BumpFlagsMismatch,
     /// `--initial-advertise-peer-urls` is invalid.
     #[error(transparent)]
     Url(#[from] UrlError),
@@ -64,21 +64,21 @@ pub(crate) enum RestoreError {
         "{0}; the file may be truncated, so copy it again from its source. If it was copied from a data \
      directory, add --skip-hash-check"
     )]
-    Unsigned(OfflineError),
+    MissingChecksum(OfflineError),
     /// The snapshot file is invalid, or the database cannot be written.
     #[error(transparent)]
     File(#[from] OfflineError),
     /// The WAL cannot be created.
     #[error(transparent)]
-    Log(#[from] DurableLogError),
+    Wal(#[from] DurableLogError),
     /// The signal handlers cannot be installed.
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
     /// An operation on a directory failed.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    #[error("cannot {operation} {}: {source}", path.display())]
     Directory {
         /// The failed operation.
-        doing: &'static str,
+        operation: &'static str,
         /// The directory.
         path: PathBuf,
         /// The underlying I/O error.
@@ -131,7 +131,7 @@ impl Restore {
     /// Runs the command.
     pub(crate) fn run(&self) -> Result<(), RestoreError> {
         if self.mark_compacted != (self.bump_revision > 0) {
-            return Err(RestoreError::BumpAlone);
+            return Err(RestoreError::BumpFlagsMismatch);
         }
         if self.initial_memory_map_size != 0 {
             warn::no_effect(
@@ -147,18 +147,19 @@ impl Restore {
         let initial = InitialCluster::parse(&self.initial_cluster)?;
         initial.verify_bootstrap(&self.name, &advertised, &SystemResolver::start())?;
         let members = initial.members(&self.initial_cluster_token)?;
-        let data_dir = path(&self.data_dir);
+        let data_dir = optional_path(&self.data_dir);
         let data_dir = data_dir.unwrap_or_else(|| format!("{}.etcd", self.name).into());
-        let target = Target::new(data_dir, path(&self.wal_dir))?;
+        let target = Target::new(data_dir, optional_path(&self.wal_dir))?;
         let file = self.filename.display();
         let data_dir = target.data_dir.display();
         tracing::info!(path = %file, %data_dir, "restoring snapshot");
-        let unfinished = target.clone();
+        let cleanup_target = target.clone();
         let cleanup =
-            Cleanup::on_signal(move || unfinished.remove()).map_err(RestoreError::Signals)?;
-        let made = make_member(&self.filename, &target, &self.name, members, options);
+            Cleanup::on_signal(move || cleanup_target.remove()).map_err(RestoreError::Signals)?;
+        let result = create_member_dir(&self.filename, &target, &self.name, members, options);
         cleanup.finish(|| {
-            made.and_then(|()| target.finish())
+            result
+                .and_then(|()| target.finish())
                 .inspect_err(|_| target.remove())
         })?;
         tracing::info!(path = %file, %data_dir, "restored snapshot");
@@ -182,12 +183,12 @@ pub fn restore_for_server(
         skip_hash_check: false,
         bump_revision: 0,
     };
-    let made = make_member(snapshot, &target, &config.name, members, options);
-    made.and_then(|()| target.finish()).map_err(|error| {
+    let result = create_member_dir(snapshot, &target, &config.name, members, options);
+    result.and_then(|()| target.finish()).map_err(|error| {
         // Only free the space. The empty directory tells the server that a separate WAL belongs to this attempt.
-        let _ = fs::remove_dir_all(target.unfinished().join("snap"));
+        let _ = fs::remove_dir_all(target.staging_dir().join("snap"));
         match error {
-            RestoreError::Unsigned(_) => {
+            RestoreError::MissingChecksum(_) => {
                 "the file has no checksum; create it with `etcdctl snapshot save`".into()
             }
             error => error.into(),
@@ -206,44 +207,44 @@ struct Target {
 impl Target {
     /// Checks that the directories are empty.
     fn new(data_dir: PathBuf, wal_dir: Option<PathBuf>) -> Result<Target, RestoreError> {
-        if !is_vacant(&data_dir) {
+        if !is_empty_dir(&data_dir) {
             return Err(RestoreError::DataDir(data_dir));
         }
         match wal_dir {
             // An empty directory is allowed, because it may be the mount point of a dedicated WAL disk.
-            Some(dir) if !is_vacant(&dir) => Err(RestoreError::WalDir(dir)),
+            Some(dir) if !is_empty_dir(&dir) => Err(RestoreError::WalDir(dir)),
             wal_dir => Ok(Target { data_dir, wal_dir }),
         }
     }
 
-    fn unfinished(&self) -> PathBuf {
-        self.data_dir.join(UNFINISHED)
+    fn staging_dir(&self) -> PathBuf {
+        self.data_dir.join(STAGING_DIR_NAME)
     }
 
     /// Renames the complete directory to `member`.
     fn finish(&self) -> Result<(), RestoreError> {
         let member = self.data_dir.join("member");
-        fs::rename(self.unfinished(), &member)
-            .map_err(directory("rename a directory to", &member))?;
+        fs::rename(self.staging_dir(), &member)
+            .map_err(dir_error("rename a directory to", &member))?;
         RealDisk
             .sync_dir(&self.data_dir)
-            .map_err(directory("sync", &self.data_dir))
+            .map_err(dir_error("sync", &self.data_dir))
     }
 
     /// Deletes the files of a failed or interrupted restore.
     fn remove(&self) {
         // The directories may not exist yet. Keep the WAL directory itself, which may be a mount point or a symlink.
-        let _ = fs::remove_dir_all(self.unfinished());
-        let of_log = self.wal_dir.iter().flat_map(fs::read_dir).flatten();
-        for file in of_log.flatten() {
+        let _ = fs::remove_dir_all(self.staging_dir());
+        let wal_files = self.wal_dir.iter().flat_map(fs::read_dir).flatten();
+        for file in wal_files.flatten() {
             let _ = fs::remove_file(file.path());
         }
     }
 }
 
 /// Whether the directory is missing or empty, ignoring leftovers from an interrupted restore and ext4's `lost+found`.
-fn is_vacant(dir: &Path) -> bool {
-    let ignored = [UNFINISHED, "lost+found"];
+fn is_empty_dir(dir: &Path) -> bool {
+    let ignored = [STAGING_DIR_NAME, "lost+found"];
     match fs::read_dir(dir) {
         Ok(mut entries) => entries.all(|entry| {
             entry.is_ok_and(|entry| ignored.iter().any(|name| entry.file_name() == *name))
@@ -252,29 +253,29 @@ fn is_vacant(dir: &Path) -> bool {
     }
 }
 
-fn directory(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> RestoreError {
+fn dir_error(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> RestoreError {
     move |source| RestoreError::Directory {
-        doing,
+        operation,
         path: path.into(),
         source,
     }
 }
 
-fn make_member(
+fn create_member_dir(
     snapshot: &Path,
     target: &Target,
     name: &str,
     members: Vec<Member>,
     options: RestoreOptions,
 ) -> Result<(), RestoreError> {
-    let unfinished = target.unfinished();
-    if unfinished.exists() {
-        fs::remove_dir_all(&unfinished).map_err(directory("remove", &unfinished))?;
+    let staging_dir = target.staging_dir();
+    if staging_dir.exists() {
+        fs::remove_dir_all(&staging_dir).map_err(dir_error("remove", &staging_dir))?;
     }
-    let snap_dir = unfinished.join("snap");
+    let snap_dir = staging_dir.join("snap");
     RealDisk
         .create_dir(&snap_dir)
-        .map_err(directory("create", &snap_dir))?;
+        .map_err(dir_error("create", &snap_dir))?;
     let metadata = Metadata {
         // The lookup always succeeds, because the member list was validated earlier.
         node_id: members
@@ -290,12 +291,12 @@ fn make_member(
             added_peer_peer_urls = ?member.peer_urls, "added member"
         );
     }
-    let described: Vec<_> = members
+    let encoded_members: Vec<_> = members
         .iter()
         .map(|member| (member.id, json::member(member).into()))
         .collect();
-    let (_, hard_state) = bootstrap_entries(&described);
-    let begins_at = SnapshotMetadata {
+    let (_, hard_state) = bootstrap_entries(&encoded_members);
+    let snapshot_metadata = SnapshotMetadata {
         index: hard_state.commit,
         term: hard_state.term,
         conf_state: Some(ConfState {
@@ -306,24 +307,24 @@ fn make_member(
     let database = snap_dir.join("db");
     let bytes = fs::metadata(snapshot).map_or(0, |file| file.len());
     let state = progress::while_writing(&database, bytes, || {
-        offline::restore(snapshot, &database, members, begins_at, options)
+        offline::restore(snapshot, &database, members, snapshot_metadata, options)
     });
     let state = state.map_err(|error| match snapshot_file::cause(&error, snapshot) {
         Some(cause) => RestoreError::Unusable(cause),
-        None if matches!(error, OfflineError::Unsigned(_)) => RestoreError::Unsigned(error),
+        None if matches!(error, OfflineError::Unsigned(_)) => RestoreError::MissingChecksum(error),
         None => error.into(),
     })?;
     let wal_dir = target
         .wal_dir
         .clone()
-        .unwrap_or_else(|| unfinished.join("wal"));
-    if let Some(above) = wal_dir.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        .unwrap_or_else(|| staging_dir.join("wal"));
+    if let Some(parent) = wal_dir.parent().filter(|dir| !dir.as_os_str().is_empty()) {
         RealDisk
-            .create_dir(above)
-            .map_err(directory("create", above))?;
+            .create_dir(parent)
+            .map_err(dir_error("create", parent))?;
     }
     let storage = DurableLogOptions::new(Arc::new(RealDisk), wal_dir, snap_dir);
     let mut log = DurableLog::create(&storage, metadata)?;
-    log.bootstrap(&described)?;
-    Ok(log.begin_with(state)?)
+    log.bootstrap(&encoded_members)?;
+    Ok(log.reset_to_snapshot(state)?)
 }

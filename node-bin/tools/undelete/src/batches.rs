@@ -35,21 +35,21 @@ use node_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::{
+    errors::{is_retryable, is_too_large, with_advice},
     kubernetes::layout::Registry,
-    refusal::{explained, is_too_large, may_pass},
-    source::{KEYS_MAX, RecordError, Source, read},
+    source::{MAX_TXN_KEYS, RecordError, Source, read},
     space::Size,
     verdict::{Rules, Verdict},
 };
 
 /// Maximum total size of the keys and values in a multi-key batch. `--max-request-bytes` defaults to 1.5 MiB.
-const BYTES_MAX: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Delay before retrying a batch after an error.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of consecutive attempts to write one key that other clients keep modifying.
 const CONFLICTS_MAX: usize = 20;
 
-pub(super) struct Batches<'a> {
+pub(super) struct BatchWriter<'a> {
     pub cluster: &'a Client,
     pub source: &'a Source,
     pub registry: &'a Registry,
@@ -67,10 +67,10 @@ enum Attempt {
     /// Nothing was written, because a key was modified after it had been read.
     Conflict,
     /// Nothing was written. If the batch has only one key, this is its verdict.
-    Refused(Verdict),
+    Rejected(Verdict),
 }
 
-impl Batches<'_> {
+impl BatchWriter<'_> {
     /// Restores the keys, and returns the estimated database space that the writes use. Each key's verdict is recorded
     /// as soon as the key has been processed, so the caller has the verdicts even after an interruption.
     pub(super) async fn run(
@@ -78,31 +78,31 @@ impl Batches<'_> {
         keys: &[ListedKey],
         verdicts: &mut Vec<Verdict>,
     ) -> Outcome<Size> {
-        let mut size = KEYS_MAX;
+        let mut size = MAX_TXN_KEYS;
         let mut total = Size::default();
         let mut conflicts = 0;
         while verdicts.len() < keys.len() {
             let rest = &keys[verdicts.len()..];
             let batch = &rest[..size.min(rest.len())];
             match self.attempt_with_retries(verdicts.len(), batch).await? {
-                Attempt::Done(done, written) => {
+                Attempt::Done(batch_verdicts, written) => {
                     total += written;
                     conflicts = 0;
-                    size = KEYS_MAX.min(done.len() + done.len() / 4 + 1);
-                    verdicts.extend(done);
+                    size = MAX_TXN_KEYS.min(batch_verdicts.len() + batch_verdicts.len() / 4 + 1);
+                    verdicts.extend(batch_verdicts);
                 }
-                Attempt::Refused(verdict) if batch.len() == 1 => verdicts.push(verdict),
+                Attempt::Rejected(verdict) if batch.len() == 1 => verdicts.push(verdict),
                 // Decide again: the key may be gone now, or may still be marked for deletion.
                 Attempt::Conflict if batch.len() == 1 => {
                     conflicts += 1;
                     if conflicts == CONFLICTS_MAX {
                         let key = quoted_key(&batch[0].key);
-                        let text =
+                        let message =
                             format!("another client keeps modifying {key}; stop that client");
-                        return Err(Failure::new(1, text));
+                        return Err(Failure::new(1, message));
                     }
                 }
-                Attempt::Refused(_) | Attempt::Conflict => size = batch.len() / 2,
+                Attempt::Rejected(_) | Attempt::Conflict => size = batch.len() / 2,
             }
             self.bar.set_position(verdicts.len() as u64);
         }
@@ -112,60 +112,63 @@ impl Batches<'_> {
     /// Attempts a batch, retrying after transient errors. A transaction that got no response may have been applied, or
     /// may be applied later. Retrying it is safe, because it writes only if the keys are unchanged.
     async fn attempt_with_retries(&self, position: usize, keys: &[ListedKey]) -> Outcome<Attempt> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut has_warned = false;
         loop {
             let error = match self.attempt(position, keys).await {
                 Ok(attempt) => return Ok(attempt),
-                Err(RecordError::Call(error)) => error,
+                Err(RecordError::Rpc(error)) => error,
                 Err(error) => return Err(Failure::new(1, error.to_string())),
             };
             if is_too_large(&error) {
-                return Ok(Attempt::Refused(Verdict::TooLarge));
+                return Ok(Attempt::Rejected(Verdict::TooLarge));
             }
-            if !may_pass(&error) || begun.elapsed() >= self.retry_timeout {
-                return Err(explained(error));
+            if !is_retryable(&error) || started.elapsed() >= self.retry_timeout {
+                return Err(with_advice(error));
             }
             if !has_warned {
-                let text = "retrying. Keys that the failed attempt did write will be reported as unchanged";
+                let message = "retrying. Keys that the failed attempt did write will be reported as unchanged";
                 self.bar
-                    .suspend(|| note(&format!("Warning: {error}; {text}")));
+                    .suspend(|| note(&format!("Warning: {error}; {message}")));
                 has_warned = true;
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     async fn attempt(&self, position: usize, keys: &[ListedKey]) -> Result<Attempt, RecordError> {
         let mut records = self.source.records(position, keys).await?;
-        records.truncate(fitting(&records));
-        let present = read(self.cluster, &keys[..records.len()], 0).await?;
-        let pairs = || records.iter().zip(present.iter().map(Option::as_ref));
-        let verdicts = pairs().map(|(old, present)| self.rules.verdict(old, present));
+        records.truncate(batch_len(&records));
+        let current = read(self.cluster, &keys[..records.len()], 0).await?;
+        let pairs = || records.iter().zip(current.iter().map(Option::as_ref));
+        let verdicts = pairs().map(|(old, current)| self.rules.verdict(old, current));
         let mut verdicts: Vec<Verdict> = verdicts.collect();
-        let written = records.iter().zip(&verdicts).filter(|(_, it)| it.writes());
+        let written = records
+            .iter()
+            .zip(&verdicts)
+            .filter(|(_, verdict)| verdict.writes());
         let leases = written.map(|(old, _)| old.lease).filter(|id| *id != 0);
         let leases: BTreeSet<i64> = leases.collect();
-        let ended = self.ended(&leases).await?;
+        let expired = self.expired_leases(&leases).await?;
         let mut txn = TxnRequest::default();
         let mut size = Size::default();
         let mut has_object = false;
-        for (at, (old, present)) in pairs().enumerate() {
-            if !verdicts[at].writes() {
+        for (index, (old, current)) in pairs().enumerate() {
+            if !verdicts[index].writes() {
                 continue;
             }
-            if ended.contains(&old.lease) {
-                verdicts[at] = Verdict::LeaseEnded;
+            if expired.contains(&old.lease) {
+                verdicts[index] = Verdict::LeaseExpired;
                 continue;
             }
             has_object |= self.registry.contains(&old.key);
             if has_object && !txn.success.is_empty() && !self.is_dry_run {
-                verdicts.truncate(at);
+                verdicts.truncate(index);
                 break;
             }
-            txn.compare.push(guard(old, present));
-            txn.success.push(put(old));
-            size += Size::of(old);
+            txn.compare.push(unchanged_compare(old, current));
+            txn.success.push(put_op(old));
+            size += Size::for_record(old);
         }
         if self.is_dry_run || txn.success.is_empty() {
             return Ok(Attempt::Done(verdicts, size));
@@ -174,42 +177,42 @@ impl Batches<'_> {
             Ok(response) if response.succeeded => Attempt::Done(verdicts, size),
             Ok(_) => Attempt::Conflict,
             Err(error) if is_status(&error, ApplyError::LeaseNotFound) => {
-                Attempt::Refused(Verdict::LeaseEnded)
+                Attempt::Rejected(Verdict::LeaseExpired)
             }
             // The lease may be attached to other keys that the user has no permission for.
             Err(error) if is_status(&error, ApplyError::PermissionDenied) && !leases.is_empty() => {
-                Attempt::Refused(Verdict::Denied)
+                Attempt::Rejected(Verdict::Denied)
             }
             Err(error) => return Err(error.into()),
         })
     }
 
     /// Returns the IDs of the leases that have expired or been revoked.
-    async fn ended(&self, leases: &BTreeSet<i64>) -> Result<Vec<i64>, RecordError> {
+    async fn expired_leases(&self, leases: &BTreeSet<i64>) -> Result<Vec<i64>, RecordError> {
         let check = async |&id: &i64| {
             let request = LeaseTimeToLiveRequest { id, keys: false };
             let lease = self.cluster.call(request).await?;
-            let lives = lease.ttl >= 0 && self.source.has_lease(id, lease.granted_ttl)?;
-            Ok::<_, RecordError>((!lives).then_some(id))
+            let is_alive = lease.ttl >= 0 && self.source.has_lease(id, lease.granted_ttl)?;
+            Ok::<_, RecordError>((!is_alive).then_some(id))
         };
-        let ended = try_join_all(leases.iter().map(check)).await?;
-        Ok(ended.into_iter().flatten().collect())
+        let expired = try_join_all(leases.iter().map(check)).await?;
+        Ok(expired.into_iter().flatten().collect())
     }
 }
 
 /// Returns how many of the records fit in a batch, which is at least one.
-fn fitting(records: &[KeyValue]) -> usize {
+fn batch_len(records: &[KeyValue]) -> usize {
     let mut bytes = 0;
     let fit = records.iter().take_while(|record| {
         bytes += record.key.len() + record.value.len();
-        bytes <= BYTES_MAX
+        bytes <= MAX_BATCH_BYTES
     });
     fit.count().max(1)
 }
 
 /// A comparison that succeeds only if the key is unchanged since it was read. A missing key has revision 0.
-fn guard(old: &KeyValue, present: Option<&KeyValue>) -> Compare {
-    let revision = present.map_or(0, |present| present.mod_revision);
+fn unchanged_compare(old: &KeyValue, current: Option<&KeyValue>) -> Compare {
+    let revision = current.map_or(0, |current| current.mod_revision);
     Compare {
         key: old.key.clone(),
         result: CompareResult::Equal as i32,
@@ -219,7 +222,7 @@ fn guard(old: &KeyValue, present: Option<&KeyValue>) -> Compare {
     }
 }
 
-fn put(old: &KeyValue) -> RequestOp {
+fn put_op(old: &KeyValue) -> RequestOp {
     RequestOp {
         request: Some(Request::RequestPut(PutRequest {
             key: old.key.clone(),

@@ -29,8 +29,8 @@ pub(super) struct Deletion {
     /// One of the keys.
     pub example: Box<[u8]>,
     /// The revisions that created and last wrote `example`, or 0 if its last write predates the retained history.
-    created: i64,
-    written: i64,
+    create_revision: i64,
+    mod_revision: i64,
 }
 
 /// Collects the deletions in a history. The events for each key must be added in order.
@@ -38,7 +38,7 @@ pub(super) struct Deletion {
 pub(super) struct Deletions {
     by_revision: BTreeMap<i64, Deletion>,
     /// The revisions that created and last wrote each existing key, or `None` for a lock key.
-    written: HashMap<Box<[u8]>, Option<(i64, i64)>>,
+    live_keys: HashMap<Box<[u8]>, Option<(i64, i64)>>,
 }
 
 impl Deletions {
@@ -50,22 +50,25 @@ impl Deletions {
         let revision = record.mod_revision;
         if event.r#type() == EventType::Put {
             let written = (!is_lock(record)).then_some((record.create_revision, revision));
-            self.written.insert(key.into(), written);
+            self.live_keys.insert(key.into(), written);
             return;
         }
         // Lock keys are never restored, and listing them would crowd out other deletions.
-        let Some((created, written)) = self.written.remove(key).unwrap_or(Some((0, 0))) else {
+        let Some((created, written)) = self.live_keys.remove(key).unwrap_or(Some((0, 0))) else {
             return;
         };
-        let new = || Deletion {
+        let new_deletion = || Deletion {
             first_revision: revision,
             last_revision: revision,
             keys: 0,
             example: key.into(),
-            created,
-            written,
+            create_revision: created,
+            mod_revision: written,
         };
-        self.by_revision.entry(revision).or_insert_with(new).keys += 1;
+        self.by_revision
+            .entry(revision)
+            .or_insert_with(new_deletion)
+            .keys += 1;
         if self.by_revision.len() > REVISIONS_MAX {
             self.by_revision.pop_first();
         }
@@ -73,46 +76,50 @@ impl Deletions {
 
     /// Returns the most recent and the largest deletions and bursts since revision `after`, newest last. Also returns
     /// the number of deletions that were left out.
-    pub(super) fn last(self, after: i64) -> (Vec<Deletion>, usize) {
-        let all = self.by_revision.into_values();
-        let mut all: Vec<_> = all.filter(|it| it.first_revision > after).collect();
-        let bursts = bursts(&all);
-        if all.len() > LISTED_MAX {
+    pub(super) fn summarize(self, after: i64) -> (Vec<Deletion>, usize) {
+        let deletions = self.by_revision.into_values();
+        let mut deletions: Vec<_> = deletions
+            .filter(|deletion| deletion.first_revision > after)
+            .collect();
+        let bursts = bursts(&deletions);
+        if deletions.len() > LISTED_MAX {
             // List the latest deletion by itself even if it ends a series, because the user may want to undo only that.
-            let newest = all.last().cloned();
-            all = joined(all);
-            if all.last() != newest.as_ref() {
-                all.extend(newest);
+            let newest = deletions.last().cloned();
+            deletions = merge_into_series(deletions);
+            if deletions.last() != newest.as_ref() {
+                deletions.extend(newest);
             }
         }
-        let last = all.split_off(all.len().saturating_sub(LISTED_MAX));
-        let is_larger = |older: &Deletion| last.iter().all(|it| it.keys < older.keys);
-        let older = all.len();
-        all.retain(is_larger);
-        all.sort_by_key(|it| it.keys);
-        let mut listed = all.split_off(all.len().saturating_sub(LARGEST_MAX));
-        let unlisted = older - listed.len();
-        listed.extend(last);
+        let recent = deletions.split_off(deletions.len().saturating_sub(LISTED_MAX));
+        let is_larger = |older: &Deletion| recent.iter().all(|deletion| deletion.keys < older.keys);
+        let older_count = deletions.len();
+        deletions.retain(is_larger);
+        deletions.sort_by_key(|deletion| deletion.keys);
+        let mut listed = deletions.split_off(deletions.len().saturating_sub(LARGEST_MAX));
+        let unlisted = older_count - listed.len();
+        listed.extend(recent);
         for burst in bursts {
             // Entries that start at the same revision have the same command.
-            let stands_for_it = |it: &Deletion| {
-                it.first_revision == burst.first_revision && it.keys * 2 > burst.keys
+            let covers_burst = |deletion: &Deletion| {
+                deletion.first_revision == burst.first_revision && deletion.keys * 2 > burst.keys
             };
-            if !listed.iter().any(stands_for_it) {
+            if !listed.iter().any(covers_burst) {
                 listed.push(burst);
             }
         }
-        listed.sort_by_key(|it| (it.last_revision, it.first_revision));
+        listed.sort_by_key(|deletion| (deletion.last_revision, deletion.first_revision));
         // A user in a hurry copies the last command, so it must not undo only a small final step of a burst.
-        let whole = listed.last().and_then(|step| {
-            let contains_step = |(_, it): &(usize, &Deletion)| {
-                it.last_revision == step.last_revision && it.keys > step.keys * 2
+        let enclosing_burst = listed.last().and_then(|step| {
+            let contains_step = |(_, deletion): &(usize, &Deletion)| {
+                deletion.last_revision == step.last_revision && deletion.keys > step.keys * 2
             };
             let containing = listed.iter().enumerate().filter(contains_step);
-            containing.max_by_key(|(_, it)| it.keys).map(|(at, _)| at)
+            containing
+                .max_by_key(|(_, deletion)| deletion.keys)
+                .map(|(index, _)| index)
         });
-        if let Some(at) = whole {
-            listed[at..].rotate_left(1);
+        if let Some(index) = enclosing_burst {
+            listed[index..].rotate_left(1);
         }
         (listed, unlisted)
     }
@@ -124,14 +131,14 @@ impl Deletions {
 /// A run may start with an unrelated deletion, whose revision lacks the later keys or has stale values for them. Each
 /// run therefore yields up to two bursts: one from its first step, and one from its [`best_start`].
 fn bursts(deletions: &[Deletion]) -> Vec<Deletion> {
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     for gap in BURST_GAPS {
         let mut largest = Vec::new();
         let mut latest = Vec::new();
-        let size = |bursts: &[Deletion]| bursts.iter().map(|it| it.keys).max();
+        let size = |bursts: &[Deletion]| bursts.iter().map(|deletion| deletion.keys).max();
         for run in deletions.chunk_by(|a, b| b.first_revision - a.last_revision <= gap) {
             let starts = [0, best_start(run)].into_iter();
-            let bursts: Vec<Deletion> = starts.filter_map(|at| burst(&run[at..])).collect();
+            let bursts: Vec<Deletion> = starts.filter_map(|index| burst(&run[index..])).collect();
             if size(&bursts) > size(&largest) {
                 largest.clone_from(&bursts);
             }
@@ -139,16 +146,16 @@ fn bursts(deletions: &[Deletion]) -> Vec<Deletion> {
                 latest = bursts;
             }
         }
-        found.extend(largest);
-        found.extend(latest);
+        candidates.extend(largest);
+        candidates.extend(latest);
     }
-    found
+    candidates
 }
 
 /// Summarizes the steps whose keys existed before the first step, if there are enough of them.
 fn burst(steps: &[Deletion]) -> Option<Deletion> {
     let first = steps.first()?;
-    let is_restored = |step: &&Deletion| step.created < first.first_revision;
+    let is_restored = |step: &&Deletion| step.create_revision < first.first_revision;
     let restored = || steps.iter().filter(is_restored);
     restored().nth(BURST_STEPS_MIN - 1)?;
     Some(Deletion {
@@ -162,18 +169,19 @@ fn burst(steps: &[Deletion]) -> Option<Deletion> {
 fn best_start(run: &[Deletion]) -> usize {
     // A key has its final value from the first step after its last write until its own step.
     let mut gained = vec![0_usize; run.len()];
-    for (at, step) in run.iter().enumerate() {
-        let from = run[..at].partition_point(|it| it.first_revision <= step.written);
+    for (index, step) in run.iter().enumerate() {
+        let from =
+            run[..index].partition_point(|deletion| deletion.first_revision <= step.mod_revision);
         gained[from] += step.keys;
     }
     let mut keys = 0;
-    let mut most = 0;
+    let mut max_keys = 0;
     let mut best = 0;
-    for (at, (step, gained)) in run.iter().zip(gained).enumerate() {
+    for (index, (step, gained)) in run.iter().zip(gained).enumerate() {
         keys += gained;
-        if keys > most {
-            most = keys;
-            best = at;
+        if keys > max_keys {
+            max_keys = keys;
+            best = index;
         }
         keys -= step.keys;
     }
@@ -182,27 +190,27 @@ fn best_start(run: &[Deletion]) -> usize {
 
 /// Merges single-key deletions that occur close together into a series. For example, Kubernetes deletes the objects of
 /// a namespace one at a time.
-fn joined(deletions: Vec<Deletion>) -> Vec<Deletion> {
-    let mut all = Vec::new();
-    let mut open = None::<Deletion>;
+fn merge_into_series(deletions: Vec<Deletion>) -> Vec<Deletion> {
+    let mut merged = Vec::new();
+    let mut open_series = None::<Deletion>;
     for next in deletions {
         let is_near =
             |series: &&mut Deletion| next.first_revision - series.last_revision <= GAP_MAX;
-        match open.as_mut().filter(is_near) {
-            _ if next.keys > 1 => all.push(next),
+        match open_series.as_mut().filter(is_near) {
+            _ if next.keys > 1 => merged.push(next),
             // This key was written after the series began. Restoring the revision before the series would not bring
             // back its last value, so list it separately.
-            Some(series) if next.written >= series.first_revision => all.push(next),
+            Some(series) if next.mod_revision >= series.first_revision => merged.push(next),
             Some(series) => {
                 series.last_revision = next.last_revision;
                 series.keys += 1;
             }
-            None => all.extend(open.replace(next)),
+            None => merged.extend(open_series.replace(next)),
         }
     }
-    all.extend(open);
-    all.sort_by_key(|deletion| deletion.last_revision);
-    all
+    merged.extend(open_series);
+    merged.sort_by_key(|deletion| deletion.last_revision);
+    merged
 }
 
 #[cfg(test)]
@@ -212,7 +220,7 @@ mod tests {
     use super::*;
 
     impl Deletions {
-        fn event(&mut self, kind: EventType, key: &str, revision: i64, lease: i64) {
+        fn add_event(&mut self, kind: EventType, key: &str, revision: i64, lease: i64) {
             let record = KeyValue {
                 key: key.to_owned().into(),
                 mod_revision: revision,
@@ -229,32 +237,38 @@ mod tests {
         /// Deletes one old key at each of the revisions.
         fn delete_at(&mut self, revisions: impl IntoIterator<Item = i64>) {
             for revision in revisions {
-                self.event(EventType::Delete, "old", revision, 0);
+                self.add_event(EventType::Delete, "old", revision, 0);
             }
         }
 
         fn spans(self, after: i64) -> Vec<(i64, i64, usize)> {
-            let span = |it: Deletion| (it.first_revision, it.last_revision, it.keys);
-            self.last(after).0.into_iter().map(span).collect()
+            let span = |deletion: Deletion| {
+                (
+                    deletion.first_revision,
+                    deletion.last_revision,
+                    deletion.keys,
+                )
+            };
+            self.summarize(after).0.into_iter().map(span).collect()
         }
     }
 
     #[test]
-    fn few_deletions_are_listed_one_by_one_without_locks() {
+    fn a_few_deletions_are_listed_individually_excluding_lock_keys() {
         let mut history = Deletions::default();
         history.delete_at([4, 5, 6, 6]);
-        history.event(EventType::Put, "job/7", 7, 7);
-        history.event(EventType::Delete, "job/7", 8, 0);
+        history.add_event(EventType::Put, "job/7", 7, 7);
+        history.add_event(EventType::Delete, "job/7", 8, 0);
         assert_eq!(history.spans(4), [(5, 5, 1), (6, 6, 2)]);
     }
 
     #[test]
-    fn a_series_has_only_single_keys_from_before_it() {
+    fn a_series_includes_only_single_key_deletions_of_keys_written_before_it() {
         let mut history = Deletions::default();
         history.delete_at((10..500).step_by(10).chain([25, 25, 900, 901]));
-        history.event(EventType::Put, "young", 3, 0);
-        history.event(EventType::Put, "young", 31, 0);
-        history.event(EventType::Delete, "young", 32, 0);
+        history.add_event(EventType::Put, "young", 3, 0);
+        history.add_event(EventType::Put, "young", 31, 0);
+        history.add_event(EventType::Delete, "young", 32, 0);
         let expected = [
             (25, 25, 2),
             (32, 32, 1),
@@ -298,7 +312,7 @@ mod tests {
         history.delete_at(
             [5, 5, 5, 6, 6]
                 .into_iter()
-                .chain((1..50).map(|at| at * 1000)),
+                .chain((1..50).map(|index| index * 1000)),
         );
         let spans = history.spans(0);
         assert_eq!(spans[..3], [(5, 5, 3), (6, 6, 2), (40_000, 40_000, 1)]);
@@ -329,8 +343,8 @@ mod tests {
                 let key = format!("k{revision}");
                 let created = if is_new { revision } else { 2 };
                 let written = Some((created, revision));
-                history.written.insert(key.as_bytes().into(), written);
-                history.event(EventType::Delete, &key, revision + 15, 0);
+                history.live_keys.insert(key.as_bytes().into(), written);
+                history.add_event(EventType::Delete, &key, revision + 15, 0);
             }
             let spans = history.spans(0);
             assert!(spans.contains(&(19, 33, 15)), "{spans:?}");
@@ -343,8 +357,8 @@ mod tests {
         let mut history = Deletions::default();
         history.delete_at([5; 100].into_iter().chain([6, 7]));
         for revision in (50_000..50_060).step_by(2) {
-            history.event(EventType::Put, "marked", revision, 0);
-            history.event(EventType::Delete, "marked", revision + 1, 0);
+            history.add_event(EventType::Put, "marked", revision, 0);
+            history.add_event(EventType::Delete, "marked", revision + 1, 0);
         }
         let spans = history.spans(0);
         let end = [(50_059, 50_059, 1), (50_001, 50_059, 30)];

@@ -22,9 +22,9 @@ use tokio::time::sleep;
 use crate::Context;
 
 /// Idle time before requesting a progress notification. etcd pauses for 100 ms between batches of history.
-const QUIET: Duration = Duration::from_millis(500);
+const IDLE_DELAY: Duration = Duration::from_millis(500);
 /// Number of unanswered progress requests after which the endpoint is assumed to ignore them.
-const UNANSWERED_MAX: usize = 6;
+const MAX_IGNORED_PROGRESS_REQUESTS: usize = 6;
 /// Interval between messages during a long read. The spinner is visible only on a terminal.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// The end of a watch on all keys. etcd's gRPC proxy rejects a watch from `\0` to `\0`.
@@ -44,7 +44,7 @@ pub(super) async fn read<T: Default>(
     let spinner = progress::spinner("reading the history");
     let work = async {
         tokio::select! {
-            read = collect(cx, ranges, newest, &add) => return read,
+            result = collect(cx, ranges, newest, &add) => return result,
             () = ignores_progress_requests(&cx.cluster, ranges, newest) => {}
         }
         let warning = "Warning: the endpoint does not answer progress requests, so the history of all keys is \
@@ -57,8 +57,8 @@ pub(super) async fn read<T: Default>(
                 add(collected, event);
             }
         };
-        let all = [(OPEN_END.into(), LAST_KEY.into())];
-        collect(cx, &all, newest, &add_wanted).await
+        let all_keys = [(OPEN_END.into(), LAST_KEY.into())];
+        collect(cx, &all_keys, newest, &add_wanted).await
     };
     let reminders = async {
         loop {
@@ -67,7 +67,7 @@ pub(super) async fn read<T: Default>(
         }
     };
     tokio::select! {
-        read = work => read,
+        result = work => result,
         never = reminders => never,
     }
 }
@@ -102,7 +102,7 @@ async fn gets_no_progress(cluster: &Client, key: &Bytes, start_revision: i64) {
     };
     let mut watch = Watch::new(cluster, request);
     let mut requests = 0;
-    while requests <= UNANSWERED_MAX {
+    while requests <= MAX_IGNORED_PROGRESS_REQUESTS {
         tokio::select! {
             response = watch.next() => {
                 // The other watches report errors.
@@ -110,9 +110,9 @@ async fn gets_no_progress(cluster: &Client, key: &Bytes, start_revision: i64) {
                     return pending().await;
                 }
             }
-            waited = silence(cluster, key) => {
-                watch.report_progress();
-                requests += usize::from(waited.is_ok());
+            result = wait_until_idle(cluster, key) => {
+                watch.request_progress();
+                requests += usize::from(result.is_ok());
             }
         }
     }
@@ -148,24 +148,24 @@ async fn scan(
         };
         let mut watch = Watch::new(&cx.cluster, request);
         let canceled = loop {
-            let response = next(&cx.cluster, key, &mut watch, newest);
-            let response = cx.connection.soon(response).await?;
+            let response = next_response(&cx.cluster, key, &mut watch, newest);
+            let response = cx.connection.with_idle_timeout(response).await?;
             if response.canceled {
                 break response;
             }
             response.events.iter().for_each(visit);
-            if reached(&response) >= newest {
+            if delivered_revision(&response) >= newest {
                 return Ok(oldest);
             }
         };
         let oversized = oversized_revision(&cx.cluster, key, &canceled);
-        if let Some(revision) = cx.connection.soon(oversized).await? {
-            let text = format!(
+        if let Some(revision) = cx.connection.with_idle_timeout(oversized).await? {
+            let message = format!(
                 "cannot read the history: revision {revision} deleted more keys than the member can report. To restore \
                  them, add --rev {}. To search for other deletions, use a longer --prefix",
                 revision - 1
             );
-            return Err(Failure::new(1, text));
+            return Err(Failure::new(1, message));
         }
         // The compaction revision is reported only when a watch is canceled.
         if canceled.compact_revision <= oldest {
@@ -173,8 +173,8 @@ async fn scan(
                 "" => "the watch was canceled; if the endpoint is a proxy, connect to a member",
                 reason => reason,
             };
-            let text = format!("cannot read the history: {reason}");
-            return Err(Failure::new(1, text));
+            let message = format!("cannot read the history: {reason}");
+            return Err(Failure::new(1, message));
         }
         oldest = canceled.compact_revision;
     }
@@ -183,25 +183,27 @@ async fn scan(
 
 /// Returns the next watch response. If the watch is idle, requests a progress notification, and returns it only if it
 /// has reached revision `newest`.
-async fn next(
+async fn next_response(
     cluster: &Client,
     key: &Bytes,
     watch: &mut Watch,
     newest: i64,
 ) -> Result<WatchResponse, Error> {
-    let mut has_asked = false;
+    let mut has_requested_progress = false;
     loop {
         let response = tokio::select! {
             response = watch.next() => response?,
-            waited = silence(cluster, key) => {
-                waited?;
-                watch.report_progress();
-                has_asked = true;
+            result = wait_until_idle(cluster, key) => {
+                result?;
+                watch.request_progress();
+                has_requested_progress = true;
                 continue;
             }
         };
-        let is_report = !response.canceled && response.events.is_empty();
-        if !is_report || (has_asked && reached(&response) >= newest) {
+        let is_progress_notification = !response.canceled && response.events.is_empty();
+        if !is_progress_notification
+            || (has_requested_progress && delivered_revision(&response) >= newest)
+        {
             return Ok(response);
         }
     }
@@ -211,13 +213,13 @@ async fn next(
 ///
 /// etcd 3.4.16 sends progress notifications even for a watch that has not caught up. However, it does not create new
 /// watches while it is reading history. Creating a second watch therefore waits until that read has finished.
-async fn silence(cluster: &Client, key: &Bytes) -> Result<(), Error> {
-    sleep(QUIET).await;
+async fn wait_until_idle(cluster: &Client, key: &Bytes) -> Result<(), Error> {
+    sleep(IDLE_DELAY).await;
     cluster.key(key).watch().await.map(drop)
 }
 
 /// Returns the revision up to which the watch has delivered all events.
-fn reached(response: &WatchResponse) -> i64 {
+fn delivered_revision(response: &WatchResponse) -> i64 {
     match response.events.last().and_then(|event| event.kv.as_ref()) {
         Some(last) => last.mod_revision,
         None => response.header.unwrap_or_default().revision,

@@ -19,9 +19,9 @@
 
 mod batches;
 mod deletions;
+mod errors;
 mod history;
 mod kubernetes;
-mod refusal;
 mod report;
 mod restore;
 mod search;
@@ -33,7 +33,7 @@ mod verdict;
 use bytes::Bytes;
 use kvstore::pb::etcdserverpb::RangeRequest;
 use node_cli::{
-    client::{Connection, LONG},
+    client::{Connection, LONG_TIMEOUT},
     failure::{Failure, Outcome},
 };
 use node_client::{Client, keys::prefix};
@@ -91,31 +91,31 @@ pub async fn undelete(mut cx: Context, options: Options) -> Outcome {
     let mut prefixes = disjoint(options.prefixes);
     let namespace = match (options.kubernetes_namespace.as_str(), &prefixes[..]) {
         ("", []) => {
-            let text =
+            let message =
                 "undelete needs --prefix or --kubernetes-namespace; use --prefix='' for all keys";
-            return Err(Failure::arguments(text));
+            return Err(Failure::arguments(message));
         }
         ("", _) => None,
         (name, []) => Some(Namespace::new(&registry, name)?),
         _ => {
-            let text = "--prefix and --kubernetes-namespace cannot be combined; run the command once for each";
-            return Err(Failure::arguments(text));
+            let message = "--prefix and --kubernetes-namespace cannot be combined; run the command once for each";
+            return Err(Failure::arguments(message));
         }
     };
     if namespace.is_some() {
         prefixes.push(registry.prefix());
     }
-    let chosen = match options.revision {
+    let requested_revision = match options.revision {
         ..0 => return Err(Failure::arguments("--rev must not be negative")),
         0 => None,
         revision => Some(revision),
     };
     let file = options.file.as_str();
-    let is_search = chosen.is_none() && file.is_empty() && namespace.is_none();
+    let is_search = requested_revision.is_none() && file.is_empty() && namespace.is_none();
     if is_search && !options.is_dry_run {
-        let text = "--yes needs --rev or --from to select what to restore; run the command without --yes to list \
+        let message = "--yes needs --rev or --from to select what to restore; run the command without --yes to list \
             recent deletions and their revisions";
-        return Err(Failure::arguments(text));
+        return Err(Failure::arguments(message));
     }
     // Probe with a key from the first prefix, because the user may have no permissions outside the prefixes.
     let probe = RangeRequest {
@@ -123,38 +123,50 @@ pub async fn undelete(mut cx: Context, options: Options) -> Outcome {
         count_only: true,
         ..RangeRequest::default()
     };
-    let probed = cx.cluster.call(probe).await;
-    let probed = probed.map_err(|error| refusal::explained_for_prefix(error, &prefixes[0]));
-    let header = probed?.header;
-    let begun = header.unwrap_or_default().revision;
+    let probe_result = cx.cluster.call(probe).await;
+    let probe_result =
+        probe_result.map_err(|error| errors::with_prefix_advice(error, &prefixes[0]));
+    let header = probe_result?.header;
+    let start_revision = header.unwrap_or_default().revision;
     // The probe has shown that the endpoint works, so use a longer timeout from here on. The remaining requests are
     // large, and may have to wait for a leader election.
-    let timeout = cx.connection.limit().unwrap_or(LONG);
+    let timeout = cx
+        .connection
+        .effective_command_timeout()
+        .unwrap_or(LONG_TIMEOUT);
     cx.cluster = cx.cluster.with_timeout(timeout);
     if is_search {
-        return search::search(&cx, &prefixes, &registry, begun).await;
+        return search::search(&cx, &prefixes, &registry, start_revision).await;
     }
     let mut source = match file {
-        "" => Source::history(&cx.cluster, chosen.unwrap_or(begun), begun)?,
-        _ => Source::file(file, chosen)?,
+        "" => Source::history(
+            &cx.cluster,
+            requested_revision.unwrap_or(start_revision),
+            start_revision,
+        )?,
+        _ => Source::file(file, requested_revision)?,
     };
-    match (&namespace, chosen) {
+    match (&namespace, requested_revision) {
         (Some(namespace), Some(_)) => revision::check(&cx, namespace, &source, file).await?,
         (Some(namespace), None) => {
-            let found = revision::find(&cx, namespace, &source, file).await?;
-            source.set_revision(found);
+            let found_revision = revision::find(&cx, namespace, &source, file).await?;
+            source.set_revision(found_revision);
         }
         (None, _) => {}
     }
-    let is_wanted = |key: &[u8]| namespace.as_ref().is_none_or(|it| it.contains(key));
+    let is_wanted = |key: &[u8]| {
+        namespace
+            .as_ref()
+            .is_none_or(|namespace| namespace.contains(key))
+    };
     let restore = Restore {
         cx: &cx,
         keys: source.keys(&prefixes, is_wanted).await?,
         source,
         registry,
         rules: Rules {
-            overwrites_up_to: options.overwrites.then_some(begun),
-            unmarks: namespace.is_some(),
+            overwrites_up_to: options.overwrites.then_some(start_revision),
+            overwrites_marked: namespace.is_some(),
         },
         namespace: namespace.as_ref(),
         is_dry_run: options.is_dry_run,
@@ -166,7 +178,7 @@ pub async fn undelete(mut cx: Context, options: Options) -> Outcome {
 /// Removes prefixes covered by another prefix, so that no key is listed twice.
 fn disjoint(mut prefixes: Vec<Bytes>) -> Vec<Bytes> {
     prefixes.sort();
-    prefixes.dedup_by(|later, kept| later.starts_with(kept));
+    prefixes.dedup_by(|later, earlier| later.starts_with(earlier));
     prefixes
 }
 
@@ -175,9 +187,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_covers_the_longer_ones() {
-        let of = |given: &[&'static str]| disjoint(given.iter().copied().map(Into::into).collect());
-        assert_eq!(of(&["b", "a/x", "a/", "a/y", "b", "a0"]), ["a/", "a0", "b"]);
-        assert_eq!(of(&["a", ""]), [""]);
+    fn prefixes_covered_by_a_shorter_prefix_are_removed() {
+        let deduplicate = |prefixes: &[&'static str]| {
+            disjoint(prefixes.iter().copied().map(Into::into).collect())
+        };
+        assert_eq!(
+            deduplicate(&["b", "a/x", "a/", "a/y", "b", "a0"]),
+            ["a/", "a0", "b"]
+        );
+        assert_eq!(deduplicate(&["a", ""]), [""]);
     }
 }

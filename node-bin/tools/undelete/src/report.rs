@@ -21,9 +21,9 @@ const VERDICTS: [(Verdict, &str, &str); 11] = [
     (Verdict::Unchanged, "unchanged", "unchanged"),
     (Verdict::Changed, "changed", "kept with a newer value; add --overwrite to revert changes made before this command started"),
     (Verdict::Unreadable, "unreadable", "kept with a newer value that is unreadable and may be marked for deletion"),
-    (Verdict::LeaseEnded, "lease_ended", "skipped: the lease has expired or was revoked"),
+    (Verdict::LeaseExpired, "lease_ended", "skipped: the lease has expired or was revoked"),
     (Verdict::Lock, "lock", "skipped: lock and election keys are never restored"),
-    (Verdict::Held, "held", "kept: the key is now attached to another lease"),
+    (Verdict::HeldByOtherLease, "held", "kept: the key is now attached to another lease"),
     (Verdict::TooLarge, "too_large", "rejected: too large"),
     (Verdict::Denied, "denied", "rejected: permission denied"),
 ];
@@ -37,16 +37,16 @@ pub(super) struct Report<'a> {
     pub bytes: u64,
     pub exceeds_quota: bool,
     /// Why a run with `--yes` would write nothing.
-    pub refusal: Option<&'a str>,
+    pub rejection: Option<&'a str>,
     pub is_dry_run: bool,
 }
 
 impl Report<'_> {
     pub(super) fn print(&self, is_hex: bool) -> Outcome {
         for (key, name) in self.listed() {
-            print(format!("{name:<11} {}\n", shown(key, is_hex)))?;
+            print(format!("{name:<11} {}\n", format_key(key, is_hex)))?;
         }
-        let keys = output::counted(self.keys.len(), "key");
+        let keys = output::pluralize(self.keys.len(), "key");
         let mut text = format!("Revision {} has {keys}:\n", self.revision);
         for (verdict, _, line) in VERDICTS {
             let would = match self.is_dry_run && verdict.writes() {
@@ -60,8 +60,8 @@ impl Report<'_> {
         }
         if self.count(Verdict::Unchanged) == self.keys.len() {
             text += "No key is missing. To undo a deletion, use a revision or snapshot file from before it.\n";
-        } else if let Some(refusal) = self.refusal {
-            text += &format!("Nothing was written. --yes would fail, because {refusal}.\n");
+        } else if let Some(rejection) = self.rejection {
+            text += &format!("Nothing was written. --yes would fail, because {rejection}.\n");
         } else if self.is_dry_run {
             if self.bytes > 0 {
                 let size = output::bytes(self.bytes);
@@ -88,8 +88,8 @@ impl Report<'_> {
             self.exceeds_quota,
             counts.join(",")
         ))?;
-        for (at, (key, name)) in self.listed().enumerate() {
-            let comma = if at == 0 { "" } else { "," };
+        for (index, (key, name)) in self.listed().enumerate() {
+            let comma = if index == 0 { "" } else { "," };
             let key = STANDARD.encode(key);
             print(format!(r#"{comma}{{"key":"{key}","verdict":"{name}"}}"#))?;
         }
@@ -97,25 +97,30 @@ impl Report<'_> {
     }
 
     fn count(&self, verdict: Verdict) -> usize {
-        self.verdicts.iter().filter(|it| **it == verdict).count()
+        self.verdicts
+            .iter()
+            .filter(|candidate| **candidate == verdict)
+            .count()
     }
 
     /// The keys to print, each with the name of its verdict.
     fn listed(&self) -> impl Iterator<Item = (&[u8], &'static str)> {
-        let all = self.keys.iter().zip(self.verdicts);
-        let listed = all.filter(|(_, verdict)| match verdict {
+        let entries = self.keys.iter().zip(self.verdicts);
+        let listed = entries.filter(|(_, verdict)| match verdict {
             Verdict::Unchanged => false,
             Verdict::TooLarge | Verdict::Denied | Verdict::Unreadable => true,
             _ => self.is_dry_run,
         });
         listed.filter_map(|(listed, verdict)| {
-            let (_, name, _) = VERDICTS.iter().find(|(it, ..)| it == verdict)?;
+            let (_, name, _) = VERDICTS
+                .iter()
+                .find(|(candidate, ..)| candidate == verdict)?;
             Some((&*listed.key, *name))
         })
     }
 }
 
 /// Formats a key so that it contains no terminal control characters.
-pub(super) fn shown(key: &[u8], is_hex: bool) -> String {
+pub(super) fn format_key(key: &[u8], is_hex: bool) -> String {
     if is_hex { hex(key) } else { quoted_key(key) }
 }

@@ -7,15 +7,15 @@
 use futures_util::future::OptionFuture;
 use kvstore::offline::ListedKey;
 use node_cli::{
-    client::LONG,
+    client::LONG_TIMEOUT,
     failure::{Failure, Outcome},
-    interruption,
-    output::counted,
+    output::pluralize,
     progress::{self, note},
+    shutdown_signal,
 };
 
 use super::{
-    batches::Batches,
+    batches::BatchWriter,
     kubernetes::{
         controllers,
         layout::{Namespace, Registry},
@@ -47,7 +47,7 @@ struct Findings {
     bytes: u64,
     exceeds_quota: bool,
     /// Why nothing may be written.
-    refusal: Option<String>,
+    rejection: Option<String>,
 }
 
 impl Restore<'_> {
@@ -61,29 +61,34 @@ impl Restore<'_> {
         }
         // A dry run installs no signal handler. The handler could not be removed again, and would keep a signal from
         // stopping the long list of keys that a dry run prints.
-        let interrupted = (!self.is_dry_run).then(|| interruption(&[])).transpose()?;
+        let interrupted = (!self.is_dry_run)
+            .then(|| shutdown_signal(&[]))
+            .transpose()?;
         let mut findings = Findings::default();
-        let ended = tokio::select! {
-            ended = self.plan_and_write(&mut findings) => ended,
+        let result = tokio::select! {
+            result = self.plan_and_write(&mut findings) => result,
             Some(()) = OptionFuture::from(interrupted) => Err(Failure::new(1, "interrupted")),
         };
         if !self.is_dry_run
-            && let Some(refusal) = &findings.refusal
+            && let Some(rejection) = &findings.rejection
         {
-            return Err(Failure::new(1, format!("{refusal}\nNothing was written.")));
+            return Err(Failure::new(
+                1,
+                format!("{rejection}\nNothing was written."),
+            ));
         }
         // Nothing is printed before this point, so a closed pipe cannot stop the writes halfway.
-        let printed = self.print(&findings);
-        if let Err(failure) = ended {
-            let done = findings.verdicts.len();
-            let all = self.keys.len();
+        let print_result = self.print(&findings);
+        if let Err(failure) = result {
+            let processed = findings.verdicts.len();
+            let total = self.keys.len();
             let text = format!(
-                "{}\nStopped after {done} of {all} keys. It is safe to repeat the command.",
+                "{}\nStopped after {processed} of {total} keys. It is safe to repeat the command.",
                 failure.text
             );
             return Err(Failure { text, ..failure });
         }
-        self.conclude(&findings.verdicts).and(printed)
+        self.check_verdicts(&findings.verdicts).and(print_result)
     }
 
     async fn plan_and_write(&self, findings: &mut Findings) -> Outcome {
@@ -94,17 +99,20 @@ impl Restore<'_> {
             &mut Vec::new()
         };
         let size = self.batches(true).run(&self.keys, planned).await?;
-        let shortage = space::shortage(&self.cx.cluster, size).await;
+        let shortage = space::quota_shortage(&self.cx.cluster, size).await;
         findings.bytes = size.estimate;
         findings.exceeds_quota = shortage.is_some();
-        let mut obstacles: Vec<_> = shortage.into_iter().chain(unreadable(planned)).collect();
+        let mut failed_checks: Vec<_> = shortage
+            .into_iter()
+            .chain(unreadable_advice(planned))
+            .collect();
         let mut writes = self.keys.iter().zip(planned.iter());
-        if writes.any(|(listed, it)| it.writes() && self.registry.contains(&listed.key)) {
+        if writes.any(|(listed, verdict)| verdict.writes() && self.registry.contains(&listed.key)) {
             // Check even if another check has failed or is overridden, so that the user knows all that --force accepts.
             if self.namespace.is_none() || self.is_dry_run {
                 note(&format!("Warning: {}", controllers::ADVICE));
             } else if controllers::are_running(&self.cx.cluster, &self.registry).await? {
-                obstacles.push(format!(
+                failed_checks.push(format!(
                     "kube-controller-manager is running: its leader lease is being renewed. {}. To restore the \
                      namespace anyway, add --force",
                     controllers::ADVICE
@@ -112,14 +120,14 @@ impl Restore<'_> {
             }
         }
         if self.is_forced {
-            for obstacle in obstacles.drain(..) {
+            for failed_check in failed_checks.drain(..) {
                 note(&format!(
-                    "Warning: --force overrides this check: {obstacle}"
+                    "Warning: --force overrides this check: {failed_check}"
                 ));
             }
         }
-        if !obstacles.is_empty() {
-            findings.refusal = Some(obstacles.join(".\nIn addition, "));
+        if !failed_checks.is_empty() {
+            findings.rejection = Some(failed_checks.join(".\nIn addition, "));
         } else if !self.is_dry_run {
             let batches = self.batches(false);
             batches.run(&self.keys, &mut findings.verdicts).await?;
@@ -127,15 +135,19 @@ impl Restore<'_> {
         Ok(())
     }
 
-    fn batches(&self, is_dry_run: bool) -> Batches<'_> {
+    fn batches(&self, is_dry_run: bool) -> BatchWriter<'_> {
         let unit = if is_dry_run { "keys checked" } else { "keys" };
-        Batches {
+        BatchWriter {
             cluster: &self.cx.cluster,
             source: &self.source,
             registry: &self.registry,
             rules: self.rules,
             is_dry_run,
-            retry_timeout: self.cx.connection.limit().unwrap_or(LONG),
+            retry_timeout: self
+                .cx
+                .connection
+                .effective_command_timeout()
+                .unwrap_or(LONG_TIMEOUT),
             bar: progress::counter(unit, self.keys.len() as u64),
         }
     }
@@ -147,7 +159,7 @@ impl Restore<'_> {
             revision: self.source.revision(),
             bytes: findings.bytes,
             exceeds_quota: findings.exceeds_quota,
-            refusal: findings.refusal.as_deref(),
+            rejection: findings.rejection.as_deref(),
             is_dry_run: self.is_dry_run,
         };
         match self.cx.is_json {
@@ -157,7 +169,7 @@ impl Restore<'_> {
     }
 
     /// Fails if the user must do something about a key.
-    fn conclude(&self, verdicts: &[Verdict]) -> Outcome {
+    fn check_verdicts(&self, verdicts: &[Verdict]) -> Outcome {
         if self.namespace.is_some() && verdicts.contains(&Verdict::Changed) {
             note(
                 "Warning: some objects keep their newer values. If such an object was created again, it has a new \
@@ -165,22 +177,22 @@ impl Restore<'_> {
             );
         }
         // This is not an error, because repeating a finished restore has the same result.
-        let is_settled = |it: &Verdict| {
+        let is_settled = |verdict: &Verdict| {
             matches!(
-                it,
-                Verdict::Unchanged | Verdict::Changed | Verdict::LeaseEnded
+                verdict,
+                Verdict::Unchanged | Verdict::Changed | Verdict::LeaseExpired
             )
         };
         if let Some(namespace) = self.namespace
             && verdicts.iter().all(is_settled)
         {
-            note(&revision::nothing_missing(
+            note(&revision::nothing_restored_warning(
                 self.cx,
                 namespace,
                 self.source.revision(),
             ));
         }
-        let text = if verdicts.contains(&Verdict::TooLarge) {
+        let message = if verdicts.contains(&Verdict::TooLarge) {
             "some keys are too large to restore; raise --max-request-bytes on the members, and repeat this command \
              with higher --max-request-bytes and --max-recv-bytes"
         } else if verdicts.contains(&Verdict::Denied) {
@@ -191,22 +203,22 @@ impl Restore<'_> {
         } else {
             return Ok(());
         };
-        Err(Failure::new(1, text))
+        Err(Failure::new(1, message))
     }
 }
 
 /// Explains what to do about objects that may be marked for deletion, if there are any.
-fn unreadable(verdicts: &[Verdict]) -> Option<String> {
+fn unreadable_advice(verdicts: &[Verdict]) -> Option<String> {
     let count = verdicts
         .iter()
-        .filter(|it| **it == Verdict::Unreadable)
+        .filter(|verdict| **verdict == Verdict::Unreadable)
         .count();
     (count > 0).then(|| {
         format!(
             "objects that are encrypted or in an unknown format have changed since that revision, and may be marked \
              for deletion ({}, which a dry run lists as unreadable). Add --overwrite to restore the old values of all \
              changed objects, or --force to keep the new values",
-            counted(count, "key")
+            pluralize(count, "key")
         )
     })
 }

@@ -4,7 +4,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use node_cli::{
     failure::{Outcome, print},
-    output::counted,
+    output::pluralize,
 };
 use node_client::keys::prefix;
 use serde_json::json;
@@ -13,7 +13,7 @@ use super::{
     deletions::{Deletion, Deletions, GAP_MAX},
     history,
     kubernetes::layout::Registry,
-    report::shown,
+    report::format_key,
 };
 use crate::Context;
 
@@ -23,11 +23,15 @@ pub(super) async fn search(
     registry: &Registry,
     newest: i64,
 ) -> Outcome {
-    let ranges: Vec<_> = prefixes.iter().map(|begin| prefix(begin)).collect();
+    let ranges: Vec<_> = prefixes
+        .iter()
+        .map(|key_prefix| prefix(key_prefix))
+        .collect();
     let (deletions, oldest) = history::read(cx, &ranges, newest, Deletions::add).await?;
-    let (deletions, unlisted) = deletions.last(oldest);
+    let (deletions, unlisted) = deletions.summarize(oldest);
     let undelete = (cx.command_line)(prefixes);
-    let command = |it: &Deletion| format!("{undelete} --rev {} --yes", it.first_revision - 1);
+    let command =
+        |deletion: &Deletion| format!("{undelete} --rev {} --yes", deletion.first_revision - 1);
     if cx.is_json {
         let objects = deletions.iter().map(|deletion| {
             json!({
@@ -38,8 +42,8 @@ pub(super) async fn search(
                 "command": command(deletion),
             })
         });
-        let all = json!({"oldest_revision": oldest, "deletions": Vec::from_iter(objects), "unlisted": unlisted});
-        return print(format!("{all}\n"));
+        let output = json!({"oldest_revision": oldest, "deletions": Vec::from_iter(objects), "unlisted": unlisted});
+        return print(format!("{output}\n"));
     }
     let mut text = format!("The cluster's history covers revisions {oldest} to {newest}.\n");
     if unlisted > 0 {
@@ -48,9 +52,9 @@ pub(super) async fn search(
         );
     }
     for deletion in &deletions {
-        let what = described(deletion, cx.is_hex);
+        let description = describe(deletion, cx.is_hex);
         let command = command(deletion);
-        text += &format!("\n{what}\n  {command}\n");
+        text += &format!("\n{description}\n  {command}\n");
     }
     text += match deletions.is_empty() {
         true => {
@@ -62,8 +66,8 @@ pub(super) async fn search(
              them.\n"
         }
     };
-    let is_at_edge = |it: &Deletion| it.first_revision - oldest <= GAP_MAX;
-    if oldest > 1 && deletions.iter().any(is_at_edge) {
+    let is_near_compaction = |deletion: &Deletion| deletion.first_revision - oldest <= GAP_MAX;
+    if oldest > 1 && deletions.iter().any(is_near_compaction) {
         text += &format!(
             "These deletions begin close to the compaction at revision {oldest}, which may hide earlier ones. If keys \
              are still missing afterwards, pass --from with a snapshot file or an export of the backup.\n"
@@ -76,11 +80,11 @@ pub(super) async fn search(
     print(text)
 }
 
-fn described(deletion: &Deletion, is_hex: bool) -> String {
-    let example = shown(&deletion.example, is_hex);
+fn describe(deletion: &Deletion, is_hex: bool) -> String {
+    let example = format_key(&deletion.example, is_hex);
     let keys = match deletion.keys {
         1 => example,
-        keys => format!("{}, such as {example}", counted(keys, "key")),
+        keys => format!("{}, such as {example}", pluralize(keys, "key")),
     };
     match (deletion.first_revision, deletion.last_revision) {
         (first, last) if first == last => format!("Revision {first} deleted {keys}:"),

@@ -18,18 +18,18 @@ use node_cli::{
 use node_client::{Client, Error, keys::prefix};
 
 use super::{
-    refusal::{explained, is_too_large},
+    errors::{is_too_large, with_advice},
     spool::Spool,
 };
-use crate::refusal::backup_command;
+use crate::errors::backup_command;
 
 /// Maximum number of keys per transaction, equal to the default of `--max-txn-ops`.
-pub(super) const KEYS_MAX: usize = 128;
+pub(super) const MAX_TXN_KEYS: usize = 128;
 /// Number of keys in the first page of a listing.
-const PAGE_KEYS: i64 = 1000;
+const FIRST_PAGE_KEYS: i64 = 1000;
 /// Each page after the first holds at least `1 / PAGES` of the remaining keys. A member counts all remaining keys for
 /// each page, so listing with fixed-size pages would take quadratic time.
-const PAGES: i64 = 32;
+const PAGE_DIVISOR: i64 = 32;
 
 pub(super) enum Source {
     History(Box<Client>, i64, Option<Spool>),
@@ -40,7 +40,7 @@ pub(super) enum Source {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RecordError {
     #[error(transparent)]
-    Call(#[from] Error),
+    Rpc(#[from] Error),
     #[error(transparent)]
     File(#[from] OfflineError),
     #[error(
@@ -57,11 +57,11 @@ pub(super) enum RecordError {
 impl Source {
     pub(super) fn history(cluster: &Client, revision: i64, newest: i64) -> Outcome<Source> {
         if revision > newest {
-            let text = format!(
+            let message = format!(
                 "--rev {revision} is a future revision: the cluster is at {newest}. Omit --rev to list recent \
                  deletions"
             );
-            return Err(Failure::new(1, text));
+            return Err(Failure::new(1, message));
         }
         Ok(Source::History(Box::new(cluster.clone()), revision, None))
     }
@@ -69,12 +69,12 @@ impl Source {
     /// Opens a snapshot file at this revision, or at its latest revision if none is given.
     pub(super) fn file(path: &str, revision: Option<i64>) -> Outcome<Source> {
         if path.starts_with("file://") || path.starts_with("s3://") {
-            let text = format!(
+            let message = format!(
                 "--from needs the path of a snapshot file, not a backup URL. Find the deletion with `{backup} log URL \
                  --deletes`, and create the file with `{backup} export URL HISTORY FILE --before INDEX`",
                 backup = backup_command()
             );
-            return Err(Failure::new(1, text));
+            return Err(Failure::new(1, message));
         }
         let _spinner = progress::spinner("checking the file");
         let file = SnapshotReader::open(Path::new(path));
@@ -83,10 +83,10 @@ impl Source {
         let (first, last) = file.revisions().into_inner();
         let revision = revision.unwrap_or(last);
         if !(first..=last).contains(&revision) {
-            let text = format!(
+            let message = format!(
                 "{path} does not contain revision {revision}; it covers revisions {first} to {last}"
             );
-            return Err(Failure::new(1, text));
+            return Err(Failure::new(1, message));
         }
         Ok(Source::File(Box::new(file), revision))
     }
@@ -112,24 +112,29 @@ impl Source {
         let mut keys = Vec::new();
         match self {
             Source::History(cluster, revision, _) => {
-                for begin in prefixes {
-                    let listed = list(cluster, begin, *revision, &is_wanted, &mut keys).await;
-                    listed.map_err(explained)?;
+                for key_prefix in prefixes {
+                    let result =
+                        list_keys(cluster, key_prefix, *revision, &is_wanted, &mut keys).await;
+                    result.map_err(with_advice)?;
                 }
             }
             Source::File(file, revision) => {
-                let has_prefix = |key: &[u8]| prefixes.iter().any(|begin| key.starts_with(begin));
-                let listed = file.keys(*revision, |key| has_prefix(key) && is_wanted(key));
-                keys = listed.map_err(|error| Failure::new(1, error.to_string()))?;
+                let has_prefix = |key: &[u8]| {
+                    prefixes
+                        .iter()
+                        .any(|key_prefix| key.starts_with(key_prefix))
+                };
+                let result = file.keys(*revision, |key| has_prefix(key) && is_wanted(key));
+                keys = result.map_err(|error| Failure::new(1, error.to_string()))?;
             }
         }
         if keys.is_empty() {
-            let text = format!(
+            let message = format!(
                 "no key has this prefix at revision {}; check --prefix, and use a revision or a file from before the \
                  deletion",
                 self.revision()
             );
-            return Err(Failure::new(1, text));
+            return Err(Failure::new(1, message));
         }
         keys.sort_unstable_by(|a, b| (a.created, &a.key).cmp(&(b.created, &b.key)));
         Ok(keys)
@@ -142,10 +147,10 @@ impl Source {
         };
         let bar = progress::counter("values read", keys.len() as u64);
         let spool = spool.insert(Spool::create()?);
-        let mut size = KEYS_MAX;
+        let mut size = MAX_TXN_KEYS;
         while let Some(batch) = keys[spool.len()..].chunks(size).next() {
             match old_records(cluster, batch, *revision).await {
-                Err(RecordError::Call(error)) if is_too_large(&error) && size > 1 => size /= 2,
+                Err(RecordError::Rpc(error)) if is_too_large(&error) && size > 1 => size /= 2,
                 records => records?.iter().try_for_each(|record| spool.push(record))?,
             }
             bar.set_position(spool.len() as u64);
@@ -163,7 +168,7 @@ impl Source {
         match self {
             Source::History(_, _, Some(spool)) if position < spool.len() => {
                 let positions = (position..spool.len()).take(keys.len());
-                positions.map(|at| Ok(spool.record(at)?)).collect()
+                positions.map(|index| Ok(spool.record(index)?)).collect()
             }
             Source::History(cluster, revision, _) => old_records(cluster, keys, *revision).await,
             Source::File(file, _) => keys.iter().map(|key| Ok(file.record(key)?)).collect(),
@@ -181,19 +186,19 @@ impl Source {
 }
 
 /// Appends the wanted keys under a prefix, reading them page by page.
-async fn list(
+async fn list_keys(
     cluster: &Client,
-    begin: &[u8],
+    key_prefix: &[u8],
     revision: i64,
     is_wanted: impl Fn(&[u8]) -> bool,
     keys: &mut Vec<ListedKey>,
 ) -> Result<(), Error> {
-    let (key, range_end) = prefix(begin);
+    let (key, range_end) = prefix(key_prefix);
     let mut request = RangeRequest {
         key,
         range_end,
         revision,
-        limit: PAGE_KEYS,
+        limit: FIRST_PAGE_KEYS,
         keys_only: true,
         ..RangeRequest::default()
     };
@@ -218,7 +223,7 @@ async fn list(
             return Ok(());
         };
         request.key = [&last.key[..], b"\0"].concat().into();
-        request.limit = request.limit.max(page.count / PAGES).min(limit_max);
+        request.limit = request.limit.max(page.count / PAGE_DIVISOR).min(limit_max);
     }
 }
 

@@ -20,7 +20,7 @@ use node_client::Client;
 
 const PAGE_BYTES: u64 = 4096;
 /// etcd fills the leaves of its `key` bucket to 90 %.
-const FILLED_BYTES: u64 = PAGE_BYTES * 9 / 10;
+const LEAF_FILL_BYTES: u64 = PAGE_BYTES * 9 / 10;
 /// Per-record overhead in addition to the key and value: the leaf element, the revision and the other fields.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 /// The estimate is increased by `1 / MARGIN_DIVISOR` to cover branch pages and pages that are not yet reusable.
@@ -33,7 +33,7 @@ const REQUEST_BYTES_MAX: u64 = 3 << 19;
 #[derive(Clone, Copy, Default)]
 pub(super) struct Size {
     /// The records alone, which is a lower bound.
-    least: u64,
+    lower_bound: u64,
     /// The records and the unused parts of their pages.
     pub estimate: u64,
 }
@@ -41,36 +41,39 @@ pub(super) struct Size {
 impl Size {
     /// Estimates the space for a record, assuming its neighbors are the same size. A bbolt leaf holds at least two
     /// records and occupies whole pages, which can double the space that a value needs.
-    pub(super) fn of(record: &KeyValue) -> Size {
-        let least = (record.key.len() + record.value.len()) as u64;
-        let row = ROW_OVERHEAD_BYTES + least;
-        let rows = (FILLED_BYTES / row).max(2);
+    pub(super) fn for_record(record: &KeyValue) -> Size {
+        let lower_bound = (record.key.len() + record.value.len()) as u64;
+        let row = ROW_OVERHEAD_BYTES + lower_bound;
+        let rows = (LEAF_FILL_BYTES / row).max(2);
         let bytes = (rows * row).next_multiple_of(PAGE_BYTES) / rows;
         let estimate = bytes + bytes / MARGIN_DIVISOR;
-        Size { least, estimate }
+        Size {
+            lower_bound,
+            estimate,
+        }
     }
 }
 
 impl AddAssign for Size {
     fn add_assign(&mut self, other: Size) {
-        self.least += other.least;
+        self.lower_bound += other.lower_bound;
         self.estimate += other.estimate;
     }
 }
 
 /// Explains why the writes would exceed the member's quota, or returns `None` if they fit. If the quota is unknown,
 /// prints a warning and returns `None`.
-pub(super) async fn shortage(cluster: &Client, needed: Size) -> Option<String> {
+pub(super) async fn quota_shortage(cluster: &Client, needed: Size) -> Option<String> {
     if needed.estimate == 0 {
         return None;
     }
     let warning = match cluster.call(StatusRequest {}).await {
         // A negative quota is unlimited.
         Ok(status) if status.db_size_quota != 0 => {
-            return shortage_below(u64::try_from(status.db_size_quota).ok()?, &status, needed);
+            return shortage_for_quota(u64::try_from(status.db_size_quota).ok()?, &status, needed);
         }
         Ok(status) => {
-            let shortage = shortage_below(DEFAULT_QUOTA_BYTES, &status, needed)?;
+            let shortage = shortage_for_quota(DEFAULT_QUOTA_BYTES, &status, needed)?;
             format!("this member does not report its quota. Assuming the default quota, {shortage}")
         }
         Err(error) => format!("cannot check whether the keys fit into the space quota: {error}"),
@@ -79,14 +82,14 @@ pub(super) async fn shortage(cluster: &Client, needed: Size) -> Option<String> {
     None
 }
 
-fn shortage_below(quota: u64, status: &StatusResponse, needed: Size) -> Option<String> {
+fn shortage_for_quota(quota: u64, status: &StatusResponse, needed: Size) -> Option<String> {
     let [size, in_use] = [status.db_size, status.db_size_in_use].map(i64::unsigned_abs);
     let bytes = needed.estimate;
     let peak = (in_use + bytes).max(size + bytes.min(REQUEST_BYTES_MAX));
     (peak >= quota).then(|| {
-        let [bytes, least, size, in_use, quota] = [bytes, needed.least, size, in_use, quota].map(output::bytes);
+        let [bytes, lower_bound, size, in_use, quota] = [bytes, needed.lower_bound, size, in_use, quota].map(output::bytes);
         format!(
-            "the keys need about {bytes} (at least {least}), which would exceed the space quota of {quota} and stop \
+            "the keys need about {bytes} (at least {lower_bound}), which would exceed the space quota of {quota} and stop \
              the writes of all clients: the database has {size}, of which {in_use} are in use. Restore fewer keys, \
              raise --quota-backend-bytes, or free space: save a snapshot, compact and defragment, and then use \
              --from FILE --rev REVISION. If you are sure that the keys fit, add --force"
@@ -99,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_pages_count_as_room_unless_the_file_is_at_the_quota() {
+    fn free_pages_count_as_available_unless_the_file_is_at_the_quota() {
         const MB: u64 = 1_000_000;
         for (size, in_use, bytes, fits) in [
             (50, 50, 49, true),
@@ -113,10 +116,10 @@ mod tests {
                 ..StatusResponse::default()
             };
             let needed = Size {
-                least: 0,
+                lower_bound: 0,
                 estimate: bytes * MB,
             };
-            let shortage = shortage_below(100 * MB, &status, needed);
+            let shortage = shortage_for_quota(100 * MB, &status, needed);
             assert_eq!(shortage.is_none(), fits, "{size}, {in_use}, {bytes}");
         }
     }

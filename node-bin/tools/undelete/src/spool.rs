@@ -15,52 +15,52 @@ pub(super) struct Spool {
     file: File,
     bytes_max: u64,
     /// The end offset of each record.
-    ends: Vec<u64>,
+    end_offsets: Vec<u64>,
 }
 
 impl Spool {
     pub(super) fn create() -> io::Result<Spool> {
         let file = tempfile::tempfile()?;
-        let ends = Vec::new();
+        let end_offsets = Vec::new();
         let sizes = rustix::fs::fstatvfs(&file)?;
         let bytes_max = sizes.f_bavail.saturating_mul(sizes.f_frsize) / SPACE_DIVISOR;
         Ok(Spool {
             file,
             bytes_max,
-            ends,
+            end_offsets,
         })
     }
 
     pub(super) fn len(&self) -> usize {
-        self.ends.len()
+        self.end_offsets.len()
     }
 
     pub(super) fn push(&mut self, record: &KeyValue) -> io::Result<()> {
-        let at = self.start(self.len());
+        let offset = self.start_offset(self.len());
         let bytes = record.encode_to_vec();
-        let end = at + bytes.len() as u64;
+        let end = offset + bytes.len() as u64;
         if end > self.bytes_max {
             return Err(io::Error::other(
                 "the values would take more than 10% of the directory's free space",
             ));
         }
-        self.file.write_all_at(&bytes, at)?;
-        self.ends.push(end);
+        self.file.write_all_at(&bytes, offset)?;
+        self.end_offsets.push(end);
         Ok(())
     }
 
     /// Reads a record. `position` must be less than [`len`](Self::len).
     pub(super) fn record(&self, position: usize) -> io::Result<KeyValue> {
-        let at = self.start(position);
-        let mut bytes = vec![0; (self.ends[position] - at) as usize];
-        self.file.read_exact_at(&mut bytes, at)?;
+        let offset = self.start_offset(position);
+        let mut bytes = vec![0; (self.end_offsets[position] - offset) as usize];
+        self.file.read_exact_at(&mut bytes, offset)?;
         Ok(KeyValue::decode(Bytes::from(bytes))?)
     }
 
-    fn start(&self, position: usize) -> u64 {
+    fn start_offset(&self, position: usize) -> u64 {
         position
             .checked_sub(1)
-            .map_or(0, |before| self.ends[before])
+            .map_or(0, |previous| self.end_offsets[previous])
     }
 }
 
@@ -77,9 +77,11 @@ mod tests {
         let mut spool = Spool::create().unwrap();
         let records = ["a", "bc"].map(record);
         spool.bytes_max = 8;
-        records.iter().for_each(|own| spool.push(own).unwrap());
+        records
+            .iter()
+            .for_each(|record| spool.push(record).unwrap());
         spool.push(&record("d")).unwrap_err();
-        let kept = (0..spool.len()).map(|at| spool.record(at).unwrap());
-        assert_eq!(Vec::from_iter(kept), records);
+        let stored = (0..spool.len()).map(|position| spool.record(position).unwrap());
+        assert_eq!(Vec::from_iter(stored), records);
     }
 }

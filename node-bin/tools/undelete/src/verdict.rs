@@ -22,11 +22,11 @@ pub(super) enum Verdict {
     /// The Kubernetes object has a different value, which is kept. The value is encrypted or in an unknown format, so
     /// the object may be marked for deletion.
     Unreadable,
-    LeaseEnded,
+    LeaseExpired,
     /// The key belongs to a lock or an election. Its owner has released it, and another client may hold the lock now.
     Lock,
     /// The key is now attached to another lease, whose owner (such as an election leader) relies on its value.
-    Held,
+    HeldByOtherLease,
     /// The member or the client rejects even a transaction that contains only this key.
     TooLarge,
     /// The user lacks permission to attach the key to its lease.
@@ -47,40 +47,44 @@ pub(super) struct Rules {
     pub overwrites_up_to: Option<i64>,
     /// Whether to overwrite Kubernetes objects that are marked for deletion. Even a recent write to such an object is
     /// not worth keeping, because Kubernetes is about to delete it.
-    pub unmarks: bool,
+    pub overwrites_marked: bool,
 }
 
 impl Rules {
     /// Compares the source record with the current one. The caller must still check the lease.
-    pub(super) fn verdict(self, old: &KeyValue, present: Option<&KeyValue>) -> Verdict {
-        match present {
-            Some(present) if present.value == old.value => Verdict::Unchanged,
-            Some(present) if self.is_newly_marked(old, present) => Verdict::Unmark,
-            Some(present) if Some(present.mod_revision) > self.overwrites_up_to => {
+    pub(super) fn verdict(self, old: &KeyValue, current: Option<&KeyValue>) -> Verdict {
+        match current {
+            Some(current) if current.value == old.value => Verdict::Unchanged,
+            Some(current) if self.is_newly_marked(old, current) => Verdict::Unmark,
+            Some(current) if Some(current.mod_revision) > self.overwrites_up_to => {
                 // An object that was created again was not part of the deletion.
-                let has_survived = self.unmarks && present.create_revision == old.create_revision;
-                if has_survived && is_marked_for_deletion(&present.value).is_none() {
+                let has_survived =
+                    self.overwrites_marked && current.create_revision == old.create_revision;
+                if has_survived && is_marked_for_deletion(&current.value).is_none() {
                     Verdict::Unreadable
                 } else {
                     Verdict::Changed
                 }
             }
             _ if is_lock(old) => Verdict::Lock,
-            Some(present) if is_held(old, present) => Verdict::Held,
+            Some(current) if is_held_by_other_lease(old, current) => Verdict::HeldByOtherLease,
             Some(_) => Verdict::Overwrite,
             None => Verdict::Create,
         }
     }
 
-    fn is_newly_marked(self, old: &KeyValue, present: &KeyValue) -> bool {
+    fn is_newly_marked(self, old: &KeyValue, current: &KeyValue) -> bool {
         let is_marked = |record: &KeyValue| is_marked_for_deletion(&record.value) == Some(true);
-        self.unmarks && is_marked(present) && !is_marked(old) && !is_held(old, present)
+        self.overwrites_marked
+            && is_marked(current)
+            && !is_marked(old)
+            && !is_held_by_other_lease(old, current)
     }
 }
 
 /// Whether overwriting the key would detach it from its current lease, which determines its lifetime.
-fn is_held(old: &KeyValue, present: &KeyValue) -> bool {
-    present.lease != 0 && present.lease != old.lease
+fn is_held_by_other_lease(old: &KeyValue, current: &KeyValue) -> bool {
+    current.lease != 0 && current.lease != old.lease
 }
 
 /// Whether a key ends in its lease ID, as lock keys do (etcd: client/v3/concurrency, `%s/%x`). A short ID counts only
@@ -109,24 +113,24 @@ mod tests {
     #[test]
     fn only_values_from_before_the_command_are_overwritten() {
         let old = record("k", "old", 0, 2);
-        for (present, without, with) in [
+        for (current, without_overwrite, with_overwrite) in [
             (None, Create, Create),
             (Some(("old", 11)), Unchanged, Unchanged),
             (Some(("new", 10)), Changed, Overwrite),
             (Some(("new", 11)), Changed, Changed),
         ] {
-            let present = present.map(|(value, revision)| record("k", value, 0, revision));
+            let current = current.map(|(value, revision)| record("k", value, 0, revision));
             let verdict = |overwrites_up_to| {
                 Rules {
                     overwrites_up_to,
-                    unmarks: false,
+                    overwrites_marked: false,
                 }
-                .verdict(&old, present.as_ref())
+                .verdict(&old, current.as_ref())
             };
             assert_eq!(
                 [None, Some(10)].map(verdict),
-                [without, with],
-                "{present:?}"
+                [without_overwrite, with_overwrite],
+                "{current:?}"
             );
         }
     }
@@ -135,18 +139,18 @@ mod tests {
     fn a_key_that_another_lease_holds_is_never_overwritten() {
         let rules = Rules {
             overwrites_up_to: Some(10),
-            unmarks: false,
+            overwrites_marked: false,
         };
         for (old_lease, lease, expected) in [
-            (1, 2, Held),
-            (0, 2, Held),
+            (1, 2, HeldByOtherLease),
+            (0, 2, HeldByOtherLease),
             (1, 1, Overwrite),
             (1, 0, Overwrite),
         ] {
             let old = record("k", "old", old_lease, 2);
-            let present = record("k", "new", lease, 5);
+            let current = record("k", "new", lease, 5);
             assert_eq!(
-                rules.verdict(&old, Some(&present)),
+                rules.verdict(&old, Some(&current)),
                 expected,
                 "{old_lease}, {lease}"
             );
@@ -159,7 +163,7 @@ mod tests {
         const UPDATED: &str = r#"{"metadata":{"generation":2}}"#;
         const MARKED: &str = r#"{"metadata":{"deletionTimestamp":"1"}}"#;
         const MARKED_LATER: &str = r#"{"metadata":{"deletionTimestamp":"2"}}"#;
-        for (old, present, create_revision, expected) in [
+        for (old, current, create_revision, expected) in [
             (ACTIVE, MARKED, 0, Unmark),
             (ACTIVE, MARKED, 4, Unmark),
             (ACTIVE, UPDATED, 0, Changed),
@@ -168,21 +172,21 @@ mod tests {
             ("k8s:enc:1", "k8s:enc:2", 4, Changed),
         ] {
             let old = record("k", old, 0, 2);
-            let present = KeyValue {
+            let current = KeyValue {
                 create_revision,
-                ..record("k", present, 0, 5)
+                ..record("k", current, 0, 5)
             };
-            let verdict = |unmarks| {
+            let verdict = |overwrites_marked| {
                 Rules {
                     overwrites_up_to: None,
-                    unmarks,
+                    overwrites_marked,
                 }
-                .verdict(&old, Some(&present))
+                .verdict(&old, Some(&current))
             };
             assert_eq!(
                 [true, false].map(verdict),
                 [expected, Changed],
-                "{present:?}"
+                "{current:?}"
             );
         }
     }

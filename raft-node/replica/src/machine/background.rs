@@ -1,6 +1,6 @@
 //! Concurrent snapshots (Raft thesis, §5.1.1): writes a view of the state to a file on a background thread.
 //!
-//! Invariant: dropping a [`Writing`] joins its thread.
+//! Invariant: dropping a [`BackgroundWrite`] joins its thread.
 
 use std::{
     io::{self, Write},
@@ -21,40 +21,40 @@ use crate::{
     state::View,
 };
 
-pub(super) struct Writing {
+pub(super) struct BackgroundWrite {
     pub snapshot: Snapshot,
-    pub is_kept: bool,
-    pub begun: Instant,
+    pub is_durable: bool,
+    pub started_at: Instant,
     result: Receiver<io::Result<Arc<SnapshotFile>>>,
     is_cancelled: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Writing {
+impl BackgroundWrite {
     pub(super) fn start(
         snapshots: &Snapshots,
         bookmark: &Bookmark,
-        is_kept: bool,
+        is_durable: bool,
         view: View,
-    ) -> io::Result<Writing> {
-        let (done, result) = sync_channel(1);
+    ) -> io::Result<BackgroundWrite> {
+        let (result_tx, result) = sync_channel(1);
         let is_cancelled = Arc::<AtomicBool>::default();
         let snapshots = snapshots.clone();
-        let head = bookmark.head();
+        let header = bookmark.header();
         let flag = is_cancelled.clone();
         let write = move || {
-            let written = snapshots.write(&head, is_kept, |to| {
-                view(&mut Cancellable(to, &flag))?;
+            let written = snapshots.write(&header, is_durable, |writer| {
+                view(&mut Cancellable(writer, &flag))?;
                 // Check for cancellation again, because the application's view may have ignored the cancellation error
                 // and left the file incomplete.
-                Cancellable(to, &flag).flush()
+                Cancellable(writer, &flag).flush()
             });
-            let _ = done.send(written);
+            let _ = result_tx.send(written);
         };
-        Ok(Writing {
+        Ok(BackgroundWrite {
             snapshot: bookmark.snapshot(),
-            is_kept,
-            begun: Instant::now(),
+            is_durable,
+            started_at: Instant::now(),
             result,
             is_cancelled,
             thread: Some(
@@ -65,9 +65,9 @@ impl Writing {
         })
     }
 
-    /// Waits up to `within` for the thread to finish, and returns its result if it does.
-    pub(super) fn result(&self, within: Duration) -> Option<io::Result<Arc<SnapshotFile>>> {
-        match self.result.recv_timeout(within) {
+    /// Waits up to `timeout` for the thread to finish, and returns its result if it does.
+    pub(super) fn result(&self, timeout: Duration) -> Option<io::Result<Arc<SnapshotFile>>> {
+        match self.result.recv_timeout(timeout) {
             Ok(written) => Some(written),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => Some(Err(io::Error::other(
@@ -77,7 +77,7 @@ impl Writing {
     }
 }
 
-impl Drop for Writing {
+impl Drop for BackgroundWrite {
     fn drop(&mut self) {
         self.is_cancelled.store(true, Relaxed);
         // Panics are reported through `result`.

@@ -10,19 +10,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use raft_node::{Damage, Snapshot, SnapshotError};
+use raft_node::{Corruption, Snapshot, SnapshotError};
 
-use super::{Machine, background::Writing, change_state, give_up};
+use super::{Machine, background::BackgroundWrite, change_state, fail_fatally};
 use crate::{
     bookmark::Bookmark,
-    shared::{Backup, BackupWish, HashAgreement},
-    snapshots::{self, Opened, SnapshotFile, Snapshots},
+    shared::{Backup, BackupRequest, HashAgreement},
+    snapshots::{self, OpenedSnapshot, SnapshotFile, Snapshots},
     state::{Application, View},
 };
 
 /// Minimum delay before retrying a failed snapshot. Each attempt may block commands, so slower attempts get a longer
 /// delay.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of consecutive snapshot failures to tolerate for causes other than a full disk. If exceeded, the member shuts
 /// down, because its log would grow indefinitely without snapshots.
 const FAILURES_MAX: u32 = 30;
@@ -34,44 +34,44 @@ const OVERDUE_BYTES_MAX: usize = 256 << 20;
 const SEND_WAIT: Duration = Duration::from_millis(50);
 /// How long to defer log compaction after a snapshot for another member has been written in the background. This gives
 /// raft time to request the snapshot again, so that it can be sent.
-const UNSENT_MAX: Duration = Duration::from_secs(10);
+const UNSENT_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tracks how much of the state is saved, and the snapshots that hold it.
-pub(crate) struct Saved {
+pub(crate) struct SnapshotState {
     snapshots: Snapshots,
     /// The last snapshot written or read, unless the log may have been compacted past it.
     newest: Option<(Snapshot, Arc<SnapshotFile>)>,
-    writing: Option<Writing>,
+    background_write: Option<BackgroundWrite>,
     /// A durable snapshot that has not been passed to raft yet.
     ready: Option<Snapshot>,
     /// The time at which `newest` was completed, if it was written for another member and has not been sent yet.
-    unsent: Option<Instant>,
+    unsent_since: Option<Instant>,
     /// Number of bytes applied since raft requested a snapshot. Cleared once raft receives the snapshot.
-    pub(super) overdue: Option<usize>,
+    pub(super) overdue_bytes: Option<usize>,
     /// Index of the last commit of an `OnDisk` state.
-    committed: u64,
+    committed_index: u64,
     /// Whether an attempt to write `diverged.backup` has failed since startup.
-    cannot_keep: bool,
+    diverged_backup_failed: bool,
     failures: u32,
     retry_at: Option<Instant>,
     /// The damage that prevented a received snapshot file from being opened.
-    pub(super) damage: Option<Damage>,
+    pub(super) corruption: Option<Corruption>,
 }
 
-impl Saved {
-    pub(crate) fn new(snapshots: Snapshots, committed: u64) -> Saved {
-        Saved {
+impl SnapshotState {
+    pub(crate) fn new(snapshots: Snapshots, committed_index: u64) -> SnapshotState {
+        SnapshotState {
             snapshots,
             newest: None,
-            writing: None,
+            background_write: None,
             ready: None,
-            unsent: None,
-            overdue: None,
-            committed,
-            cannot_keep: false,
+            unsent_since: None,
+            overdue_bytes: None,
+            committed_index,
+            diverged_backup_failed: false,
             failures: 0,
             retry_at: None,
-            damage: None,
+            corruption: None,
         }
     }
 
@@ -79,13 +79,13 @@ impl Saved {
     pub(crate) fn restore<S: Application>(
         &mut self,
         old: Box<S>,
-        mut opened: Opened,
+        mut opened: OpenedSnapshot,
     ) -> io::Result<(Box<S>, Bookmark)> {
         let mut state = old.load_from(&mut opened.state)?;
         if S::HAS_DISK {
             state.commit_with(&opened.bookmark.to_bytes())?;
         }
-        self.committed = opened.bookmark.index;
+        self.committed_index = opened.bookmark.index;
         self.newest = Some((opened.bookmark.snapshot(), opened.file));
         Ok((state, opened.bookmark))
     }
@@ -97,102 +97,111 @@ impl Saved {
 
     /// Cancels any snapshot in progress, which drops the view and whatever it shares with the state.
     pub(super) fn cancel(&mut self) {
-        self.writing = None;
+        self.background_write = None;
         self.ready = None;
-        self.overdue = None;
+        self.overdue_bytes = None;
     }
 }
 
 impl<S: Application> Machine<S> {
     /// Makes the state durable. If this returns `None`, raft asks again on its next tick.
     pub(super) fn save(&mut self) -> Result<Option<Snapshot>, SnapshotError> {
-        let is_urgent = *self.saved.overdue.get_or_insert(0) > OVERDUE_BYTES_MAX;
+        let is_urgent = *self.snapshot_state.overdue_bytes.get_or_insert(0) > OVERDUE_BYTES_MAX;
         self.finish_writing(if is_urgent {
             Duration::MAX
         } else {
             Duration::ZERO
         })?;
-        if self.saved.ready.is_some() || self.saved.writing.is_some() {
+        if self.snapshot_state.ready.is_some() || self.snapshot_state.background_write.is_some() {
             // A snapshot is already finished or in progress.
         } else if S::HAS_DISK {
-            if is_urgent || self.saved.unsent.is_none_or(|at| at.elapsed() > UNSENT_MAX) {
-                self.commit_or_give_up();
-                self.saved.newest = None;
-                self.saved.ready = Some(self.bookmark.snapshot());
+            if is_urgent
+                || self
+                    .snapshot_state
+                    .unsent_since
+                    .is_none_or(|since| since.elapsed() > UNSENT_SNAPSHOT_TIMEOUT)
+            {
+                self.commit_or_fail();
+                self.snapshot_state.newest = None;
+                self.snapshot_state.ready = Some(self.bookmark.snapshot());
             }
-        } else if !self.is_pausing() {
+        } else if !self.is_backing_off() {
             match self.view() {
-                Some(view) => self.begin_writing(true, view)?,
-                None if is_urgent || self.shared.turn.may_write() => {
-                    let begun = Instant::now();
+                Some(view) => self.start_writing(true, view)?,
+                None if is_urgent || self.shared.snapshot_slot.may_write() => {
+                    let started = Instant::now();
                     let written = self.write_file(true);
-                    self.shared.turn.has_written(begun.elapsed());
+                    self.shared.snapshot_slot.record_write(started.elapsed());
                     written?;
                 }
                 None => {}
             }
         }
-        let ready = self.saved.ready.take();
-        self.saved.overdue.take_if(|_| ready.is_some());
+        let ready = self.snapshot_state.ready.take();
+        self.snapshot_state
+            .overdue_bytes
+            .take_if(|_| ready.is_some());
         Ok(ready)
     }
 
     /// Returns the newest snapshot file if it has the current membership, and otherwise writes a new one.
     pub(super) fn file_to_send(&mut self) -> Result<(Snapshot, Arc<SnapshotFile>), SnapshotError> {
-        let not_yet = |reason| SnapshotError::new("writing a snapshot", reason);
+        let unavailable = |reason| SnapshotError::new("writing a snapshot", reason);
         // A leader whose state hash differs from the majority's is about to transfer leadership, so it sends no
         // snapshot. In a tie, the leader still sends one, because no other state is more likely to be correct and the
         // cluster may need the recipient.
-        if *self.shared.standing.borrow() == HashAgreement::Outvoted {
-            return Err(not_yet("this member's state differs from the majority's"));
+        if *self.shared.hash_agreement.borrow() == HashAgreement::Outvoted {
+            return Err(unavailable(
+                "this member's state differs from the majority's",
+            ));
         }
         self.finish_writing(Duration::ZERO)?;
-        if self.sendable().is_none() && self.saved.writing.is_none() {
-            if self.is_pausing() {
-                return Err(not_yet(
+        if self.sendable().is_none() && self.snapshot_state.background_write.is_none() {
+            if self.is_backing_off() {
+                return Err(unavailable(
                     "the previous attempt to write a snapshot failed; waiting before retrying",
                 ));
             } else if self.is_ahead() {
-                return Err(not_yet("the log is still being replayed"));
+                return Err(unavailable("the log is still being replayed"));
             }
             // If the snapshot file is corrupt, also force a new local snapshot, because a restart may depend on that
             // file.
-            let unfit = self.saved.newest.take();
-            if unfit.is_some_and(|(_, file)| file.is_damaged())
+            let unsendable = self.snapshot_state.newest.take();
+            if unsendable.is_some_and(|(_, file)| file.is_corrupt())
                 && let Some(node) = self.shared.node()
             {
                 node.force_snapshot(self.bookmark.index);
             }
-            self.commit_or_give_up();
+            self.commit_or_fail();
             match self.view() {
-                Some(view) => self.begin_writing(false, view)?,
+                Some(view) => self.start_writing(false, view)?,
                 None => self.write_file(false)?,
             }
             self.finish_writing(SEND_WAIT)?;
         }
         let file = self
             .sendable()
-            .ok_or_else(|| not_yet("the snapshot is still being written"))?;
-        self.saved.unsent = None;
+            .ok_or_else(|| unavailable("the snapshot is still being written"))?;
+        self.snapshot_state.unsent_since = None;
         Ok(file)
     }
 
     fn sendable(&self) -> Option<(Snapshot, Arc<SnapshotFile>)> {
         let members = |snapshot: &Snapshot| snapshot.metadata.clone()?.conf_state;
-        let now = members(&self.bookmark.snapshot());
-        let newest = self.saved.newest.clone();
-        newest.filter(|(snapshot, file)| members(snapshot) == now && !file.is_damaged())
+        let current = members(&self.bookmark.snapshot());
+        let newest = self.snapshot_state.newest.clone();
+        newest.filter(|(snapshot, file)| members(snapshot) == current && !file.is_corrupt())
     }
 
     /// Writes a backup. If the state provides a view, returns the view to the requester instead, which then writes the
     /// backup itself.
-    pub(super) fn back_up(&mut self, BackupWish { path, reply }: BackupWish) {
-        self.commit_or_give_up();
-        let head = self.bookmark.head();
+    pub(super) fn back_up(&mut self, BackupRequest { path, reply }: BackupRequest) {
+        self.commit_or_fail();
+        let header = self.bookmark.header();
         let _ = reply.send(match self.view() {
-            Some(view) => Backup::View(head, view),
-            None => Backup::Written(snapshots::write_backup(&path, &head, |to| {
-                self.write_state(to)
+            Some(view) => Backup::View(header, view),
+            None => Backup::Written(snapshots::write_backup(&path, &header, |writer| {
+                self.write_state(writer)
             })),
         });
     }
@@ -200,19 +209,23 @@ impl<S: Application> Machine<S> {
     /// Saves the state as `diverged.backup` once it is known to differ from another member's. This member may hold the
     /// last correct copy, and a snapshot from the leader could overwrite it. A failed attempt is not retried until the
     /// next restart, because each attempt blocks commands.
-    pub(super) fn keep_if_different(&mut self) {
-        if self.shared.different.lock().is_empty() || self.is_ahead() || self.saved.cannot_keep {
+    pub(super) fn back_up_if_diverged(&mut self) {
+        if self.shared.differing_members.lock().is_empty()
+            || self.is_ahead()
+            || self.snapshot_state.diverged_backup_failed
+        {
             return;
         }
-        let snapshots = self.saved.snapshots.clone();
+        let snapshots = self.snapshot_state.snapshots.clone();
         if snapshots.has_diverged() {
             return;
         }
-        self.commit_or_give_up();
+        self.commit_or_fail();
         let id = self.shared.id;
         let path = snapshots.diverged_path();
-        let written = snapshots.write_diverged(&self.bookmark.head(), |to| self.write_state(to));
-        self.saved.cannot_keep = written.is_err();
+        let written =
+            snapshots.write_diverged(&self.bookmark.header(), |writer| self.write_state(writer));
+        self.snapshot_state.diverged_backup_failed = written.is_err();
         match written {
             Ok(()) => {
                 tracing::warn!(local_member_id = %id, path = %path.display(), "saved a copy of the state, because it differs from another member's")
@@ -224,40 +237,47 @@ impl<S: Application> Machine<S> {
     }
 
     pub(super) fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
-        self.keep_if_different();
+        self.back_up_if_diverged();
         // These hashes belong to the state that is being replaced.
         self.shared.hashes.lock().clear();
-        self.saved.cancel();
-        self.shared.turn.reset();
-        let path = self.saved.snapshots.path(snapshot.index());
-        let failed = |error| SnapshotError::new(format!("restoring {}", path.display()), error);
-        let opened = self.saved.snapshots.open(snapshot);
-        self.saved.damage = opened.as_ref().err().and_then(Damage::of_read);
-        let mut opened = opened.map_err(failed)?;
+        self.snapshot_state.cancel();
+        self.shared.snapshot_slot.reset();
+        let path = self.snapshot_state.snapshots.path(snapshot.index());
+        let restore_error =
+            |error| SnapshotError::new(format!("restoring {}", path.display()), error);
+        let opened = self.snapshot_state.snapshots.open(snapshot);
+        self.snapshot_state.corruption =
+            opened.as_ref().err().and_then(Corruption::from_read_error);
+        let mut opened = opened.map_err(restore_error)?;
         // A sender running an earlier release omits how the cluster was bootstrapped, so keep the local record.
-        let own = &self.bookmark.membership.beginning;
-        let sent = &mut opened.bookmark.membership.beginning;
-        if own.is_continued && !sent.is_continued {
-            sent.clone_from(own);
+        let local = &self.bookmark.membership.bootstrap_record;
+        let received = &mut opened.bookmark.membership.bootstrap_record;
+        if local.has_inherited_state && !received.has_inherited_state {
+            received.clone_from(local);
         }
         // Restore without holding the lock, so that readers can wait without blocking their threads.
         let old = self.shared.state.write().take();
-        let old = old.ok_or(io::ErrorKind::NotFound.into()).map_err(failed)?;
-        let (state, bookmark) = self.saved.restore(old, opened).map_err(failed)?;
+        let old = old
+            .ok_or(io::ErrorKind::NotFound.into())
+            .map_err(restore_error)?;
+        let (state, bookmark) = self
+            .snapshot_state
+            .restore(old, opened)
+            .map_err(restore_error)?;
         self.shared.subscribers.interrupt();
         *self.shared.state.write() = Some(state);
         self.bookmark = bookmark;
-        self.ahead = 0;
+        self.app_applied_index = 0;
         self.report_full_disk(false);
         Ok(())
     }
 
     /// Commits at shutdown so that the next start replays fewer commands. Skipped after a failure, because the state
     /// may not match the bookmark.
-    pub(super) fn commit_at_stop(&mut self) {
-        let is_whole = !thread::panicking() && self.shared.state.read().is_some();
-        if is_whole
-            && self.bookmark.index > self.saved.committed
+    pub(super) fn commit_on_shutdown(&mut self) {
+        let is_intact = !thread::panicking() && self.shared.state.read().is_some();
+        if is_intact
+            && self.bookmark.index > self.snapshot_state.committed_index
             && let Err(error) = self.commit()
         {
             tracing::warn!(local_member_id = %self.shared.id, %error, "failed to commit the state machine during shutdown");
@@ -268,49 +288,59 @@ impl<S: Application> Machine<S> {
         if S::HAS_DISK {
             let bookmark = self.bookmark.to_bytes();
             change_state(&self.shared, |state| state.commit_with(&bookmark))?;
-            self.saved.committed = self.bookmark.index;
+            self.snapshot_state.committed_index = self.bookmark.index;
         }
         Ok(())
     }
 
     /// Commits the state. A failure is fatal, because it is then unknown which commands the state contains.
-    fn commit_or_give_up(&mut self) {
+    fn commit_or_fail(&mut self) {
         if let Err(error) = self.commit() {
-            give_up(format!("cannot commit the state: {error}"));
+            fail_fatally(format!("cannot commit the state: {error}"));
         }
     }
 
-    fn is_pausing(&self) -> bool {
-        self.saved.retry_at.is_some_and(|at| Instant::now() < at)
+    fn is_backing_off(&self) -> bool {
+        self.snapshot_state
+            .retry_at
+            .is_some_and(|retry_at| Instant::now() < retry_at)
     }
 
     fn view(&self) -> Option<View> {
         self.shared.state.read().as_ref()?.view_to_save()
     }
 
-    fn write_state(&self, to: &mut dyn Write) -> io::Result<()> {
+    fn write_state(&self, writer: &mut dyn Write) -> io::Result<()> {
         let state = self.shared.state.read();
-        state.as_ref().ok_or(io::ErrorKind::NotFound)?.save_to(to)
+        state
+            .as_ref()
+            .ok_or(io::ErrorKind::NotFound)?
+            .save_to(writer)
     }
 
-    fn write_file(&mut self, is_kept: bool) -> Result<(), SnapshotError> {
-        let begun = Instant::now();
-        let head = self.bookmark.head();
+    fn write_file(&mut self, is_durable: bool) -> Result<(), SnapshotError> {
+        let started = Instant::now();
+        let header = self.bookmark.header();
         let written = self
-            .saved
+            .snapshot_state
             .snapshots
-            .write(&head, is_kept, |to| self.write_state(to));
-        self.note(self.bookmark.snapshot(), is_kept, begun, written)
+            .write(&header, is_durable, |writer| self.write_state(writer));
+        self.record_write_result(self.bookmark.snapshot(), is_durable, started, written)
     }
 
-    fn begin_writing(&mut self, is_kept: bool, view: View) -> Result<(), SnapshotError> {
+    fn start_writing(&mut self, is_durable: bool, view: View) -> Result<(), SnapshotError> {
         // An earlier attempt may have had no view and requested a slot for a blocking snapshot. Release that slot.
-        self.shared.turn.reset();
-        match Writing::start(&self.saved.snapshots, &self.bookmark, is_kept, view) {
-            Ok(writing) => self.saved.writing = Some(writing),
-            Err(error) => self.note(
+        self.shared.snapshot_slot.reset();
+        match BackgroundWrite::start(
+            &self.snapshot_state.snapshots,
+            &self.bookmark,
+            is_durable,
+            view,
+        ) {
+            Ok(writing) => self.snapshot_state.background_write = Some(writing),
+            Err(error) => self.record_write_result(
                 self.bookmark.snapshot(),
-                is_kept,
+                is_durable,
                 Instant::now(),
                 Err(error),
             )?,
@@ -318,41 +348,41 @@ impl<S: Application> Machine<S> {
         Ok(())
     }
 
-    fn finish_writing(&mut self, within: Duration) -> Result<(), SnapshotError> {
+    fn finish_writing(&mut self, timeout: Duration) -> Result<(), SnapshotError> {
         let written = self
-            .saved
-            .writing
+            .snapshot_state
+            .background_write
             .as_ref()
-            .and_then(|writing| writing.result(within));
+            .and_then(|writing| writing.result(timeout));
         let Some((writing, written)) =
-            written.and_then(|it| Some((self.saved.writing.take()?, it)))
+            written.and_then(|result| Some((self.snapshot_state.background_write.take()?, result)))
         else {
             return Ok(());
         };
-        self.note(
+        self.record_write_result(
             writing.snapshot.clone(),
-            writing.is_kept,
-            writing.begun,
+            writing.is_durable,
+            writing.started_at,
             written,
         )
     }
 
     /// Records the outcome of an attempt to write a snapshot file.
-    fn note(
+    fn record_write_result(
         &mut self,
         snapshot: Snapshot,
-        is_kept: bool,
-        begun: Instant,
+        is_durable: bool,
+        started: Instant,
         written: io::Result<Arc<SnapshotFile>>,
     ) -> Result<(), SnapshotError> {
         let error = match written {
             Ok(file) => {
-                self.saved.newest = Some((snapshot.clone(), file));
-                self.saved.failures = 0;
-                self.saved.retry_at = None;
-                self.saved.unsent = (!is_kept).then(Instant::now);
-                if is_kept {
-                    self.saved.ready = Some(snapshot);
+                self.snapshot_state.newest = Some((snapshot.clone(), file));
+                self.snapshot_state.failures = 0;
+                self.snapshot_state.retry_at = None;
+                self.snapshot_state.unsent_since = (!is_durable).then(Instant::now);
+                if is_durable {
+                    self.snapshot_state.ready = Some(snapshot);
                     self.report_full_disk(false);
                 }
                 return Ok(());
@@ -363,20 +393,21 @@ impl<S: Application> Machine<S> {
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
         );
-        // Report a full disk only for local snapshots (`is_kept`). Only a successful retry clears the fault, and a
+        // Report a full disk only for local snapshots (`is_durable`). Only a successful retry clears the fault, and a
         // snapshot for another member may never be retried.
-        if is_kept {
+        if is_durable {
             self.report_full_disk(is_full);
         }
-        self.saved.retry_at = Some(Instant::now() + RETRY_PAUSE.max(begun.elapsed() * 4));
-        self.saved.failures += u32::from(!is_full);
+        self.snapshot_state.retry_at =
+            Some(Instant::now() + MIN_RETRY_DELAY.max(started.elapsed() * 4));
+        self.snapshot_state.failures += u32::from(!is_full);
         let action = format!(
             "writing a snapshot in {}",
-            self.saved.snapshots.dir.display()
+            self.snapshot_state.snapshots.dir.display()
         );
         let error = SnapshotError::new(action, error);
-        if self.saved.failures > FAILURES_MAX {
-            give_up(error);
+        if self.snapshot_state.failures > FAILURES_MAX {
+            fail_fatally(error);
         }
         Err(error)
     }
@@ -385,7 +416,7 @@ impl<S: Application> Machine<S> {
         if let Some(node) = self.shared.node() {
             node.report_full_disk(is_full);
             if is_full {
-                node.give_back_space();
+                node.reclaim_space();
             }
         }
     }

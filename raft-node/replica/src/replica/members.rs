@@ -7,8 +7,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Replica;
 use crate::{
-    error::{Ended, Error, ErrorKind},
-    membership::{Change, Member, Membership, Refusal, check_url},
+    error::{Error, ErrorKind, ShutdownReason},
+    membership::{Change, Member, Membership, Rejection, check_url},
     port,
     state::Application,
 };
@@ -39,8 +39,11 @@ impl<S: Application> Replica<S> {
         id: impl Into<MemberId>,
         url: impl Into<String>,
     ) -> Result<(), Error> {
-        self.change(id.into(), Change::AddLearner(self.checked(url.into())?))
-            .await
+        self.change(
+            id.into(),
+            Change::AddLearner(self.validate_url(url.into())?),
+        )
+        .await
     }
 
     /// Promotes a learner to a voter. Waits for the learner to catch up, for at most the timeout.
@@ -49,7 +52,7 @@ impl<S: Application> Replica<S> {
     }
 
     /// Permanently removes a member, unless the responsive voters would no longer form a majority. The member [shuts
-    /// down](Replica::ended) when it learns of its removal, which may not happen until it next starts.
+    /// down](Replica::wait_for_shutdown) when it learns of its removal, which may not happen until it next starts.
     pub async fn remove(&self, id: impl Into<MemberId>) -> Result<(), Error> {
         self.change(id.into(), Change::Remove).await
     }
@@ -62,22 +65,22 @@ impl<S: Application> Replica<S> {
         url: impl Into<String>,
     ) -> Result<(), Error> {
         let id = id.into();
-        let url = self.checked(url.into())?;
+        let url = self.validate_url(url.into())?;
         if self.running.shared.url_of(id, url.clone()) != url {
-            let text = format!(
+            let message = format!(
                 "`addresses` overrides the URL of member {}; restart the members without that override first",
                 id.0
             );
-            return Err(ErrorKind::from(Refusal::Url(text)).into());
+            return Err(ErrorKind::from(Rejection::Url(message)).into());
         }
-        self.change(id, Change::Move(url)).await
+        self.change(id, Change::UpdateUrl(url)).await
     }
 
     /// Transfers leadership to another voter. This must be called on the leader. Commands wait during the transfer, for
     /// at most one election timeout.
-    pub async fn hand_over(&self, to: impl Into<MemberId>) -> Result<(), Error> {
+    pub async fn transfer_leadership(&self, to: impl Into<MemberId>) -> Result<(), Error> {
         let to = to.into();
-        let until = self.end_of_try(self.deadline());
+        let deadline = self.attempt_deadline(self.deadline());
         self.check_running()?;
         if self.status().leader == Some(to) {
             return Ok(());
@@ -86,14 +89,18 @@ impl<S: Application> Replica<S> {
         if let Err(error) = self.running.node.transfer_leadership(to).await {
             let is_member = self.running.shared.membership().member(to).is_some();
             return Err(Error::from(match error {
-                TransferError::NotVoter(_) if is_member => Refusal::NotVoter(to).into(),
-                TransferError::NotVoter(_) => Refusal::Unknown(to).into(),
-                TransferError::Stopped => self.why_stopped(until).await,
+                TransferError::NotVoter(_) if is_member => Rejection::NotVoter(to).into(),
+                TransferError::NotVoter(_) => Rejection::Unknown(to).into(),
+                TransferError::Stopped => self.stop_reason(deadline).await,
                 _ => ErrorKind::NotLeader,
             }));
         }
-        let elected = timeout_at(until, leadership.wait_for(|now| now.leader == Some(to))).await;
-        let is_elected = matches!(elected.map(|now| now.is_ok()), Ok(true));
+        let elected = timeout_at(
+            deadline,
+            leadership.wait_for(|current| current.leader == Some(to)),
+        )
+        .await;
+        let is_elected = matches!(elected.map(|current| current.is_ok()), Ok(true));
         is_elected
             .then_some(())
             .ok_or(Error::new(ErrorKind::Timeout, true))
@@ -106,7 +113,7 @@ impl<S: Application> Replica<S> {
         let mut excluded = Vec::from_iter(
             running
                 .shared
-                .different
+                .differing_members
                 .lock()
                 .iter()
                 .copied()
@@ -116,19 +123,19 @@ impl<S: Application> Replica<S> {
             excluded.clear();
         }
         // If the transfer fails, the remaining members elect a leader on their own.
-        running.move_to_successor(excluded, "a stop").await;
+        running.transfer_to_successor(excluded, "a stop").await;
     }
 
-    fn checked(&self, url: String) -> Result<String, ErrorKind> {
+    fn validate_url(&self, url: String) -> Result<String, ErrorKind> {
         check_url(&url, self.running.settings.has_tls)?;
         Ok(url)
     }
 
     async fn change(&self, id: MemberId, change: Change) -> Result<(), Error> {
-        let _request = self.begin_request()?;
+        let _request = self.track_request()?;
         let deadline = self.deadline();
         let mut may_still_apply = false;
-        let mut refusal = None;
+        let mut rejection = None;
         let mut first_index = None;
         loop {
             let Err(mut error) = self
@@ -142,22 +149,22 @@ impl<S: Application> Replica<S> {
                 == (
                     self.id(),
                     &Change::Remove,
-                    &ErrorKind::Ended(Ended::Removed),
+                    &ErrorKind::Ended(ShutdownReason::Removed),
                 )
             {
                 return Ok(());
             }
             match &error.kind {
-                ErrorKind::Refused(_) => refusal = Some(error.kind.clone()),
+                ErrorKind::Refused(_) => rejection = Some(error.kind.clone()),
                 // The last attempt merely ran into the deadline, so report why the previous attempt was rejected
                 // instead.
                 ErrorKind::Timeout if !error.may_still_apply => {
-                    error.kind = refusal.take().unwrap_or(error.kind)
+                    error.kind = rejection.take().unwrap_or(error.kind)
                 }
                 _ => {}
             }
             may_still_apply |= error.may_still_apply;
-            self.pause_after(
+            self.wait_before_retry(
                 Error {
                     may_still_apply,
                     ..error
@@ -178,24 +185,24 @@ impl<S: Application> Replica<S> {
         deadline: Instant,
     ) -> Result<(), Error> {
         let committed = *first_index.get_or_insert(self.catch_up(deadline).await?);
-        let now = self.running.shared.membership();
-        if now.has(id, change) {
+        let current = self.running.shared.membership();
+        if current.reflects(id, change) {
             return Ok(());
         }
-        let next = now.after(id, change).map_err(ErrorKind::from)?;
-        if now.conf_state().voters != next.conf_state().voters {
+        let next = current.with_change(id, change).map_err(ErrorKind::from)?;
+        if current.conf_state().voters != next.conf_state().voters {
             let promoted = (*change == Change::Promote).then_some((id, committed));
-            let checked = timeout_at(deadline, self.check_voters(&next, promoted)).await;
-            checked
+            let result = timeout_at(deadline, self.check_voters(&next, promoted)).await;
+            result
                 .map_err(|_| ErrorKind::Timeout)?
                 .map_err(ErrorKind::from)?;
         }
         if (id, change) == (self.id(), &Change::Remove) {
             self.step_down().await;
         }
-        let change = change.encode(self.running.shared.request_id(), id, Some(now.version));
+        let change = change.encode(self.running.shared.request_id(), id, Some(current.version));
         let proposal = self.running.node.propose_conf_change(change);
-        self.outcome(self.end_of_try(deadline), proposal)
+        self.await_outcome(self.attempt_deadline(deadline), proposal)
             .await
             .map(drop)
     }
@@ -206,33 +213,35 @@ impl<S: Application> Replica<S> {
         &self,
         next: &Membership,
         promoted: Option<(MemberId, u64)>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let voters: Vec<Member> = next.voters().collect();
         let others = voters.iter().filter(|voter| voter.id != self.id());
         let urls: Vec<String> = others
             .map(|voter| self.running.shared.url_of(voter.id, voter.url.clone()))
             .collect();
         let client = self.running.peers.config().client();
-        let answers = port::ask(&client, &urls, self.running.settings.report_timeout()).await;
-        let mut reports: Vec<_> = answers
+        let responses =
+            port::fetch_reports(&client, &urls, self.running.settings.report_timeout()).await;
+        let mut reports: Vec<_> = responses
             .into_iter()
             .flatten()
             .chain(port::report(&self.running.shared))
             .collect();
-        reports.retain(|report| report.is_well && report.cluster == self.running.shared.cluster.0);
-        let mut silent = Vec::new();
+        reports
+            .retain(|report| report.is_healthy && report.cluster == self.running.shared.cluster.0);
+        let mut unavailable = Vec::new();
         for voter in &voters {
             let report = reports.iter().find(|report| report.id == voter.id.0);
             if let Some((learner, index)) = promoted.filter(|(learner, _)| *learner == voter.id)
                 && !(voter.has_started && report.is_some_and(|report| report.applied >= index))
             {
-                return Err(Refusal::LearnerBehind(learner));
+                return Err(Rejection::LearnerBehind(learner));
             }
-            silent.extend(report.is_none().then_some(voter.id));
+            unavailable.extend(report.is_none().then_some(voter.id));
         }
-        match voters.len() - silent.len() > voters.len() / 2 {
+        match voters.len() - unavailable.len() > voters.len() / 2 {
             true => Ok(()),
-            false => Err(Refusal::NoMajority(silent)),
+            false => Err(Rejection::NoMajority(unavailable)),
         }
     }
 }

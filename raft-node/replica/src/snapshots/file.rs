@@ -19,7 +19,7 @@ pub(super) const CHECKSUM_BYTES: u64 = 4;
 const SYNC_BYTES: u64 = 16 << 20;
 
 /// A file that is being written. It is removed on drop unless it was given its final name.
-pub(super) struct Temporary {
+pub(super) struct TempFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     path: PathBuf,
@@ -30,10 +30,10 @@ pub(super) struct Temporary {
     failure: Option<io::Error>,
 }
 
-impl Temporary {
-    pub(super) fn create(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Temporary> {
+impl TempFile {
+    pub(super) fn create(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<TempFile> {
         let path = dir.join(format!("tmp-{:016x}", rand::random::<u64>()));
-        Ok(Temporary {
+        Ok(TempFile {
             file: disk.create(&path)?,
             disk: disk.clone(),
             dir: dir.into(),
@@ -60,7 +60,7 @@ impl Temporary {
     }
 
     /// Syncs the file and durably renames it to `path`, which must be in the same directory.
-    pub(super) fn keep_as(&self, path: &Path) -> io::Result<()> {
+    pub(super) fn persist(&self, path: &Path) -> io::Result<()> {
         self.file.sync_data()?;
         self.disk.rename(&self.path, path)?;
         self.disk.sync_dir(&self.dir)
@@ -78,13 +78,13 @@ impl Temporary {
     }
 }
 
-impl Write for Temporary {
+impl Write for TempFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let step = &bytes[..bytes.len().min(SYNC_BYTES as usize)];
+        let chunk = &bytes[..bytes.len().min(SYNC_BYTES as usize)];
         if self.failure.is_none() {
-            self.failure = self.append(step).err();
+            self.failure = self.append(chunk).err();
         }
-        self.check().map(|()| step.len())
+        self.check().map(|()| chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -92,7 +92,7 @@ impl Write for Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // This fails if the file was renamed. If it fails for another reason, the file is removed at the next startup.
         let _ = self.disk.remove(&self.path);
@@ -103,36 +103,36 @@ impl Drop for Temporary {
 pub(crate) struct SnapshotFile {
     file: Box<dyn DiskFile>,
     pub bytes: u64,
-    is_damaged: AtomicBool,
+    is_corrupt: AtomicBool,
 }
 
 impl SnapshotFile {
     pub(super) fn new(file: Box<dyn DiskFile>) -> io::Result<Arc<SnapshotFile>> {
         let bytes = file.size()?;
-        let is_damaged = AtomicBool::new(false);
+        let is_corrupt = AtomicBool::new(false);
         if bytes <= CHECKSUM_BYTES {
             return Err(invalid("the file is truncated"));
         }
         Ok(Arc::new(SnapshotFile {
             file,
             bytes,
-            is_damaged,
+            is_corrupt,
         }))
     }
 
     /// Returns whether any read of this file has failed.
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.is_damaged.load(Relaxed)
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Relaxed)
     }
 }
 
 /// Reads an entire file, including its checksum. If the checksum is wrong, the read that reaches it fails.
 pub(crate) struct Reader {
     file: Arc<SnapshotFile>,
-    at: u64,
+    position: u64,
     /// Offset up to which the checksum has been computed. Bytes that are re-read after a seek are not verified again
     /// here, only by the member that receives the snapshot.
-    summed: u64,
+    checksummed_up_to: u64,
     checksum: u32,
 }
 
@@ -140,42 +140,51 @@ impl Reader {
     pub(crate) fn new(file: Arc<SnapshotFile>) -> Reader {
         Reader {
             file,
-            at: 0,
-            summed: 0,
+            position: 0,
+            checksummed_up_to: 0,
             checksum: 0,
         }
     }
 
-    fn next(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let content = self.file.bytes - CHECKSUM_BYTES;
-        let is_content = self.at < content;
-        let left = if is_content { content } else { self.file.bytes } - self.at;
-        let wanted = left.min(buffer.len() as u64) as usize;
+    fn read_chunk(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let content_len = self.file.bytes - CHECKSUM_BYTES;
+        let is_content = self.position < content_len;
+        let remaining = if is_content {
+            content_len
+        } else {
+            self.file.bytes
+        } - self.position;
+        let wanted = remaining.min(buffer.len() as u64) as usize;
         if wanted == 0 {
             return Ok(0);
         }
-        let count = self.file.file.read_at(&mut buffer[..wanted], self.at)?;
+        let count = self
+            .file
+            .file
+            .read_at(&mut buffer[..wanted], self.position)?;
         let read = &buffer[..count];
         if count == 0 {
             return Err(invalid("the file is truncated"));
         } else if is_content {
-            let new = read
-                .get((self.summed - self.at) as usize..)
+            let new_bytes = read
+                .get((self.checksummed_up_to - self.position) as usize..)
                 .unwrap_or_default();
-            self.checksum = crc32c::crc32c_append(self.checksum, new);
-            self.summed += new.len() as u64;
-        } else if !self.checksum.to_be_bytes()[(self.at - content) as usize..].starts_with(read) {
+            self.checksum = crc32c::crc32c_append(self.checksum, new_bytes);
+            self.checksummed_up_to += new_bytes.len() as u64;
+        } else if !self.checksum.to_be_bytes()[(self.position - content_len) as usize..]
+            .starts_with(read)
+        {
             return Err(invalid("the file's checksum does not match"));
         }
-        self.at += count as u64;
+        self.position += count as u64;
         Ok(count)
     }
 }
 
 impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.next(buffer);
-        read.inspect_err(|_| self.file.is_damaged.store(true, Relaxed))
+        let result = self.read_chunk(buffer);
+        result.inspect_err(|_| self.file.is_corrupt.store(true, Relaxed))
     }
 }
 
@@ -189,10 +198,12 @@ impl SnapshotSource for Reader {
     }
 
     fn seek(&mut self, offset: u64) -> io::Result<()> {
-        if offset.min(self.file.bytes - CHECKSUM_BYTES) > self.summed || offset > self.file.bytes {
+        if offset.min(self.file.bytes - CHECKSUM_BYTES) > self.checksummed_up_to
+            || offset > self.file.bytes
+        {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        self.at = offset;
+        self.position = offset;
         Ok(())
     }
 }

@@ -10,11 +10,11 @@ use std::{cmp::Ordering, collections::BTreeMap, mem, sync::atomic::Ordering::Rel
 use raft_node::MemberId;
 use tokio::time::{sleep, timeout};
 
-use super::Running;
+use super::Supervisor;
 use crate::{
     entry::{self, Mark},
     metrics::states_differ,
-    port::Report,
+    port::StatusReport,
     shared::{Hash, HashAgreement},
     state::Application,
 };
@@ -22,7 +22,7 @@ use crate::{
 const ADVICE: &str = "stop writes, and determine which state is correct before you remove or add a member, because \
     the majority can also be wrong; the guide has the steps";
 
-impl<S: Application> Running<S> {
+impl<S: Application> Supervisor<S> {
     async fn propose_mark(&self) {
         let request = self.shared.request_id();
         let mark = entry::mark(request, self.shared.id, Mark::Compare);
@@ -38,43 +38,48 @@ impl<S: Application> Running<S> {
         loop {
             // Members rate-limit hashing, so space the `Mark::Compare` entries far enough apart that no member skips
             // one. Otherwise, members might never have hashes for the same index.
-            let half = (self.settings.compare_states_every / 2).max(*shared.hash_pause.lock());
-            sleep(half).await;
-            if !shared.offers_hash.load(Relaxed) {
+            let half_interval =
+                (self.settings.compare_states_interval / 2).max(*shared.hash_interval.lock());
+            sleep(half_interval).await;
+            if !shared.provides_hash.load(Relaxed) {
                 return;
             } else if self.node.status().leader == Some(shared.id) {
                 self.propose_mark().await;
             }
-            sleep(half).await;
-            let own = shared.hashes.lock().clone();
-            if own.is_empty() {
+            sleep(half_interval).await;
+            let local_hashes = shared.hashes.lock().clone();
+            if local_hashes.is_empty() {
                 continue;
             }
-            let reports = self.ask_members(|_| true).await;
+            let reports = self.fetch_member_reports(|_| true).await;
             let members = shared.membership();
-            last.others
+            last.remote
                 .retain(|id, _| members.member(MemberId(*id)).is_some());
-            if let Some(found) = compare(&own, &reports).filter(|found| found.overrules(&last)) {
-                last = found;
+            if let Some(comparison) =
+                compare(&local_hashes, &reports).filter(|comparison| comparison.supersedes(&last))
+            {
+                last = comparison;
             }
-            let standing = last.standing();
-            let different = last.different();
-            gauge.set(u8::from(!different.is_empty()));
-            shared.standing.send_replace(standing);
+            let agreement = last.agreement();
+            let differing_ids = last.differing_members();
+            gauge.set(u8::from(!differing_ids.is_empty()));
+            shared.hash_agreement.send_replace(agreement);
             let was_known =
-                !mem::replace(&mut *shared.different.lock(), different.clone()).is_empty();
-            if !was_known && !different.is_empty() {
+                !mem::replace(&mut *shared.differing_members.lock(), differing_ids.clone())
+                    .is_empty();
+            if !was_known && !differing_ids.is_empty() {
                 // Propose another `Mark::Compare` entry, because the apply thread saves the diverged state when it
                 // applies the next one.
                 self.propose_mark().await;
             }
-            if standing == HashAgreement::Outvoted && self.node.status().leader == Some(shared.id) {
-                self.hand_over(&reports, "state differs from the majority's")
+            if agreement == HashAgreement::Outvoted && self.node.status().leader == Some(shared.id)
+            {
+                self.transfer_to_healthy_voter(&reports, "state differs from the majority's")
                     .await;
             }
-            if !different.is_empty() {
+            if !differing_ids.is_empty() {
                 tracing::error!(
-                    local_member_id = %shared.id, index = last.own.index, ?different, ?standing, advice = ADVICE,
+                    local_member_id = %shared.id, index = last.local.index, different = ?differing_ids, standing = ?agreement, advice = ADVICE,
                     "the states of the members differ; check `apply` and `restore` for nondeterministic behavior"
                 );
             }
@@ -84,30 +89,33 @@ impl<S: Application> Running<S> {
 
 #[derive(Debug, Default, PartialEq)]
 struct Comparison {
-    own: Hash,
+    local: Hash,
     /// The other members' hashes at the same index, keyed by member ID.
-    others: BTreeMap<u64, u64>,
+    remote: BTreeMap<u64, u64>,
 }
 
 impl Comparison {
-    fn different(&self) -> Vec<u64> {
-        let different = self
-            .others
+    fn differing_members(&self) -> Vec<u64> {
+        let differing = self
+            .remote
             .iter()
-            .filter(|(_, hash)| **hash != self.own.hash);
-        different.map(|(id, _)| *id).collect()
+            .filter(|(_, hash)| **hash != self.local.hash);
+        differing.map(|(id, _)| *id).collect()
     }
 
-    fn standing(&self) -> HashAgreement {
-        let count = |hash: &u64| self.others.values().filter(|other| *other == hash).count();
-        let rivals = self.others.values().filter(|hash| **hash != self.own.hash);
-        match rivals
+    fn agreement(&self) -> HashAgreement {
+        let count = |hash: &u64| self.remote.values().filter(|other| *other == hash).count();
+        let differing_hashes = self
+            .remote
+            .values()
+            .filter(|hash| **hash != self.local.hash);
+        match differing_hashes
             .map(count)
             .max()
             .unwrap_or(0)
-            .cmp(&(count(&self.own.hash) + 1))
+            .cmp(&(count(&self.local.hash) + 1))
         {
-            Ordering::Less => HashAgreement::Sound,
+            Ordering::Less => HashAgreement::Majority,
             Ordering::Equal => HashAgreement::Tied,
             Ordering::Greater => HashAgreement::Outvoted,
         }
@@ -115,83 +123,91 @@ impl Comparison {
 
     /// Returns whether this result should replace `last`. A missing response from a member that is down must not turn a
     /// majority into a tie, or clear a known difference.
-    fn overrules(&self, last: &Comparison) -> bool {
-        let known = last.different();
-        let is_news = self.different().iter().any(|id| !known.contains(id));
-        let agrees_again = |id| self.others.get(id) == Some(&self.own.hash);
-        is_news || known.iter().all(agrees_again) || self.others.len() >= last.others.len()
+    fn supersedes(&self, last: &Comparison) -> bool {
+        let known = last.differing_members();
+        let has_new_difference = self
+            .differing_members()
+            .iter()
+            .any(|id| !known.contains(id));
+        let agrees_again = |id| self.remote.get(id) == Some(&self.local.hash);
+        has_new_difference
+            || known.iter().all(agrees_again)
+            || self.remote.len() >= last.remote.len()
     }
 }
 
 /// Compares hashes at each index that this member has hashed, and returns the most informative result. A result that
 /// shows a difference is preferred, then the one with the most members, then the newest.
-fn compare(own: &[Hash], reports: &[Report]) -> Option<Comparison> {
-    let at = |own: &Hash| {
-        let hash = |report: &Report| {
+fn compare(local_hashes: &[Hash], reports: &[StatusReport]) -> Option<Comparison> {
+    let compare_at_index = |local_hash: &Hash| {
+        let hash = |report: &StatusReport| {
             let other = report
                 .hashes
                 .iter()
-                .find(|other| other.index == own.index)?;
+                .find(|other| other.index == local_hash.index)?;
             Some((report.id, other.hash))
         };
         Comparison {
-            own: *own,
-            others: reports.iter().filter_map(hash).collect(),
+            local: *local_hash,
+            remote: reports.iter().filter_map(hash).collect(),
         }
     };
     // Rank differences first. Otherwise, an old index that includes a member that stopped long ago could hide a later
     // difference.
-    let rank = |found: &Comparison| {
+    let rank = |comparison: &Comparison| {
         (
-            !found.different().is_empty(),
-            found.others.len(),
-            found.own.index,
+            !comparison.differing_members().is_empty(),
+            comparison.remote.len(),
+            comparison.local.index,
         )
     };
-    let all = own.iter().map(at).filter(|found| !found.others.is_empty());
-    all.max_by_key(rank)
+    let comparisons = local_hashes
+        .iter()
+        .map(compare_at_index)
+        .filter(|comparison| !comparison.remote.is_empty());
+    comparisons.max_by_key(rank)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A member with the hash 1 at index 5 and the hash 2 at index 9, beside members 2, 3 and so on.
-    fn beside(others: &[&[(u64, u64)]]) -> Option<Comparison> {
-        let hashes = |all: &[(u64, u64)]| {
-            Vec::from_iter(all.iter().map(|&(index, hash)| Hash { index, hash }))
+    /// Compares a member that has hash 1 at index 5 and hash 2 at index 9 with members 2, 3 and so on.
+    fn compare_with_peers(peer_hashes: &[&[(u64, u64)]]) -> Option<Comparison> {
+        let hashes = |pairs: &[(u64, u64)]| {
+            Vec::from_iter(pairs.iter().map(|&(index, hash)| Hash { index, hash }))
         };
-        let report = |(id, all): (u64, &&[(u64, u64)])| Report {
+        let report = |(id, pairs): (u64, &&[(u64, u64)])| StatusReport {
             id,
-            hashes: hashes(all),
-            ..Report::default()
+            hashes: hashes(pairs),
+            ..StatusReport::default()
         };
         compare(
             &hashes(&[(5, 1), (9, 2)]),
-            &Vec::from_iter((2..).zip(others).map(report)),
+            &Vec::from_iter((2..).zip(peer_hashes).map(report)),
         )
     }
 
     #[test]
     fn only_equal_indexes_are_compared_and_only_equal_hashes_outvote() {
-        assert_eq!(beside(&[&[(7, 3)]]), None);
-        let standing = |others| beside(others).unwrap().standing();
+        assert_eq!(compare_with_peers(&[&[(7, 3)]]), None);
+        let agreement = |others| compare_with_peers(others).unwrap().agreement();
         assert_eq!(
-            standing(&[&[(5, 1)], &[(5, 1), (9, 3)]]),
+            agreement(&[&[(5, 1)], &[(5, 1), (9, 3)]]),
             HashAgreement::Tied
         );
-        assert_eq!(standing(&[&[(9, 2)], &[(9, 3)]]), HashAgreement::Sound);
-        assert_eq!(standing(&[&[(9, 4)], &[(9, 3)]]), HashAgreement::Tied);
-        assert_eq!(standing(&[&[(9, 3)], &[(9, 3)]]), HashAgreement::Outvoted);
+        assert_eq!(agreement(&[&[(9, 2)], &[(9, 3)]]), HashAgreement::Majority);
+        assert_eq!(agreement(&[&[(9, 4)], &[(9, 3)]]), HashAgreement::Tied);
+        assert_eq!(agreement(&[&[(9, 3)], &[(9, 3)]]), HashAgreement::Outvoted);
     }
 
     #[test]
     fn a_member_that_is_down_changes_no_result() {
-        let last = beside(&[&[(9, 2)], &[(9, 3)]]).unwrap();
-        let overrules = |others| beside(others).unwrap().overrules(&last);
-        assert!(!overrules(&[&[], &[(9, 3)]]));
-        assert!(!overrules(&[&[(9, 2)], &[]]));
-        assert!(overrules(&[&[(9, 3)], &[]]));
-        assert!(overrules(&[&[], &[(9, 2)]]));
+        let last = compare_with_peers(&[&[(9, 2)], &[(9, 3)]]).unwrap();
+        let supersedes = |others| compare_with_peers(others).unwrap().supersedes(&last);
+        assert!(!supersedes(&[&[], &[(9, 3)]]));
+        assert!(!supersedes(&[&[(9, 2)], &[]]));
+        assert!(supersedes(&[&[(9, 3)], &[]]));
+        assert!(supersedes(&[&[], &[(9, 2)]]));
     }
 }

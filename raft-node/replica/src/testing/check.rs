@@ -42,54 +42,55 @@ pub fn check_snapshots<S>(
 where
     S: Replicated<Output: PartialEq + Debug>,
 {
-    let mut copies = vec![copy_of(&state, 0)?];
+    let mut copies = vec![restored_copy(&state, 0)?];
     for (number, command) in commands.into_iter().enumerate() {
-        let unreadable = |error| {
+        let codec_error = |error| {
             format!("command {number} or its output cannot be encoded and decoded: {error}")
         };
         let mut outputs = Vec::new();
         for copy in &mut copies {
-            outputs.push(copy.apply(recoded(&command).map_err(unreadable)?));
+            outputs.push(copy.apply(round_trip(&command).map_err(codec_error)?));
         }
         let expected = state.apply(command);
-        if let Some((made, other)) = outputs
+        if let Some((restored_before, other)) = outputs
             .iter()
             .enumerate()
             .find(|(_, output)| **output != expected)
         {
             return Err(format!(
-                "command {number} gives {expected:?}, but {other:?} in a state that was restored before command {made}"
+                "command {number} gives {expected:?}, but {other:?} in a state that was restored before command {restored_before}"
             ));
         }
-        if let Some(made) = copies
+        if let Some(restored_before) = copies
             .iter()
             .position(|copy| copy.state_hash() != state.state_hash())
         {
             return Err(format!(
-                "command {number} leaves another hash in a state that was restored before command {made}"
+                "command {number} leaves another hash in a state that was restored before command {restored_before}"
             ));
         }
-        let repeated = recoded(&expected).map_err(unreadable)?;
-        if repeated != expected {
+        let decoded = round_trip(&expected).map_err(codec_error)?;
+        if decoded != expected {
             return Err(format!(
-                "the output {expected:?} of command {number} is decoded as {repeated:?}"
+                "the output {expected:?} of command {number} is decoded as {decoded:?}"
             ));
         }
-        copies.push(copy_of(&state, number + 1)?);
+        copies.push(restored_copy(&state, number + 1)?);
     }
     Ok(())
 }
 
-fn copy_of<S: Replicated>(state: &S, commands: usize) -> Result<S, String> {
-    let failed = |method, error| format!("`{method}` fails after {commands} commands: {error}");
+fn restored_copy<S: Replicated>(state: &S, command_count: usize) -> Result<S, String> {
+    let format_error =
+        |method, error| format!("`{method}` fails after {command_count} commands: {error}");
     let mut bytes = Vec::new();
     state
         .snapshot(&mut bytes)
-        .map_err(|error| failed("snapshot", error))?;
-    S::restore(&mut &bytes[..]).map_err(|error| failed("restore", error))
+        .map_err(|error| format_error("snapshot", error))?;
+    S::restore(&mut &bytes[..]).map_err(|error| format_error("restore", error))
 }
 
-fn recoded<T: Codec>(value: &T) -> std::io::Result<T> {
+fn round_trip<T: Codec>(value: &T) -> std::io::Result<T> {
     let mut bytes = Vec::new();
     value.encode(&mut bytes)?;
     decode_all(&bytes)

@@ -22,7 +22,7 @@ use transport_http::net::{
 pub(super) struct Network {
     memory: MemoryNetwork,
     /// One token per host and port, which is cancelled while that member is partitioned.
-    plugs: Arc<Mutex<BTreeMap<String, CancellationToken>>>,
+    partition_tokens: Arc<Mutex<BTreeMap<String, CancellationToken>>>,
 }
 
 fn address(id: MemberId) -> SocketAddr {
@@ -35,70 +35,78 @@ pub(super) fn url(id: MemberId) -> String {
 
 impl Network {
     /// Returns the connector and the listener for a member.
-    pub(super) fn join(&self, id: MemberId) -> (Port, MemoryListener) {
+    pub(super) fn join(&self, id: MemberId) -> (MemberConnector, MemoryListener) {
         let listener = self.memory.listen(address(id));
-        let port = Port {
+        let connector = MemberConnector {
             network: self.clone(),
-            own: address(id).to_string(),
+            local_address: address(id).to_string(),
         };
         (
-            port,
+            connector,
             listener.expect("a member that has stopped has closed its port"),
         )
     }
 
     /// Partitions a member, and returns whether it was already partitioned.
-    pub(super) fn cut(&self, id: MemberId) -> bool {
-        let plug = self.plug(&address(id).to_string());
-        let was_cut = plug.is_cancelled();
-        plug.cancel();
-        was_cut
+    pub(super) fn isolate(&self, id: MemberId) -> bool {
+        let token = self.partition_token(&address(id).to_string());
+        let was_isolated = token.is_cancelled();
+        token.cancel();
+        was_isolated
     }
 
     /// Reconnects one member.
-    pub(super) fn mend(&self, id: MemberId) {
-        self.plugs.lock().remove(&address(id).to_string());
+    pub(super) fn reconnect(&self, id: MemberId) {
+        self.partition_tokens
+            .lock()
+            .remove(&address(id).to_string());
     }
 
     pub(super) fn heal(&self) {
-        self.plugs.lock().retain(|_, plug| !plug.is_cancelled());
+        self.partition_tokens
+            .lock()
+            .retain(|_, token| !token.is_cancelled());
     }
 
-    fn plug(&self, address: &str) -> CancellationToken {
-        self.plugs.lock().entry(address.into()).or_default().clone()
+    fn partition_token(&self, address: &str) -> CancellationToken {
+        self.partition_tokens
+            .lock()
+            .entry(address.into())
+            .or_default()
+            .clone()
     }
 }
 
 /// The connector through which a member opens its connections.
-pub(super) struct Port {
+pub(super) struct MemberConnector {
     network: Network,
-    own: String,
+    local_address: String,
 }
 
-impl Connector for Port {
+impl Connector for MemberConnector {
     fn connect<'a>(
         &'a self,
-        to: &'a PeerUrl,
+        url: &'a PeerUrl,
         user_timeout: Duration,
     ) -> BoxFuture<'a, io::Result<BoxIo>> {
         Box::pin(async move {
-            let here = self.network.plug(&self.own);
-            let there = self.network.plug(to.authority());
-            if here.is_cancelled() || there.is_cancelled() {
+            let local_partition = self.network.partition_token(&self.local_address);
+            let remote_partition = self.network.partition_token(url.authority());
+            if local_partition.is_cancelled() || remote_partition.is_cancelled() {
                 return Err(io::ErrorKind::NetworkUnreachable.into());
             }
-            let mut far = self.network.memory.connect(to, user_timeout).await?;
-            let (near, mut cable) = duplex(CONNECTION_BYTES_MAX);
+            let mut remote_stream = self.network.memory.connect(url, user_timeout).await?;
+            let (client_stream, mut relay_stream) = duplex(CONNECTION_BYTES_MAX);
             // The task exits when the connection closes, or at the latest when the member's runtime shuts down.
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
-                    () = here.cancelled() => {}
-                    () = there.cancelled() => {}
-                    _ = copy_bidirectional(&mut cable, &mut far) => {}
+                    () = local_partition.cancelled() => {}
+                    () = remote_partition.cancelled() => {}
+                    _ = copy_bidirectional(&mut relay_stream, &mut remote_stream) => {}
                 }
             });
-            Ok(Box::new(near) as BoxIo)
+            Ok(Box::new(client_stream) as BoxIo)
         })
     }
 

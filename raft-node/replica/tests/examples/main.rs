@@ -1,7 +1,7 @@
-//! The examples, as three processes that are killed. This test program starts itself to run them.
+//! Runs each example as three processes and kills them. This test binary re-executes itself to run the examples.
 //!
-//! It is apart from the other tests: a new process holds all sockets and locks of its parent for a moment, so their
-//! restarts could find a port or a directory in use.
+//! It is separate from the other tests because a child process briefly holds all of its parent's sockets and locks, so
+//! a restart in another test could find a port or a directory in use.
 
 #[path = "../replica/addresses.rs"]
 mod addresses;
@@ -12,18 +12,18 @@ mod sqlite;
 
 use std::{env, path::Path, process::Command, sync::LazyLock, time::Duration};
 
-use testkit::{background::Background, process::eventually};
+use testkit::{background::BackgroundProcess, process::eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three for each test. All are found before the first process starts.
+/// Three URLs for each test. All ports are allocated before the first process starts.
 static URLS: LazyLock<Vec<(u64, String)>> = LazyLock::new(|| addresses::urls("http", 6));
 
 /// Set in the processes that run an example.
-const IS_EXAMPLE: &str = "RUNS_AN_EXAMPLE";
+const IS_EXAMPLE_ENV: &str = "RUNS_AN_EXAMPLE";
 
-/// It is killed when it is dropped.
-struct Process(Background);
+/// An example process, which is killed on drop.
+struct Process(BackgroundProcess);
 
 impl Process {
     fn start(test: &str, id: u64, root: &Path, members: &[(u64, String)]) -> Process {
@@ -32,45 +32,51 @@ impl Process {
         command
             .args(["--exact", test, "--nocapture"])
             .envs([
-                (IS_EXAMPLE, "1"),
+                (IS_EXAMPLE_ENV, "1"),
                 ("ID", &id.to_string()),
                 ("URLS", &urls.join(" ")),
             ])
             .env("DIR", root.join(id.to_string()));
-        let mut process = Background::start(&mut command).unwrap();
-        while !process.line_within(TIMEOUT).unwrap().ends_with("ready") {}
+        let mut process = BackgroundProcess::start(&mut command).unwrap();
+        while !process
+            .read_line_within(TIMEOUT)
+            .unwrap()
+            .ends_with("ready")
+        {}
         Process(process)
     }
 
-    fn ask(&mut self, line: &str) -> String {
-        self.0.say(line).unwrap();
-        self.0.line_within(TIMEOUT).unwrap()
+    fn request(&mut self, line: &str) -> String {
+        self.0.write_line(line).unwrap();
+        self.0.read_line_within(TIMEOUT).unwrap()
     }
 
-    /// Repeats a line that is safe to repeat until it is no error.
-    fn insist(&mut self, line: &str) -> String {
-        let ask = || match self.ask(line) {
-            answer if answer.starts_with("error") => Err(std::io::Error::other(answer).into()),
-            answer => Ok(answer),
+    /// Retries a request that is safe to repeat until it succeeds.
+    fn request_until_ok(&mut self, line: &str) -> String {
+        let attempt = || match self.request(line) {
+            response if response.starts_with("error") => {
+                Err(std::io::Error::other(response).into())
+            }
+            response => Ok(response),
         };
-        eventually(TIMEOUT, ask).unwrap()
+        eventually(TIMEOUT, attempt).unwrap()
     }
 }
 
 #[test]
 fn the_queue_survives_kills() {
-    if env::var_os(IS_EXAMPLE).is_some() {
+    if env::var_os(IS_EXAMPLE_ENV).is_some() {
         return queue::main().unwrap();
     }
     let root = tempfile::tempdir().unwrap();
     let members = &URLS[..3];
     let start = |id| Process::start("the_queue_survives_kills", id, root.path(), members);
     let [mut one, mut two, three] = [1, 2, 3].map(start);
-    // A repeated line pushes twice, so the list before the kills says what must survive.
-    one.insist("push a");
+    // A retried request may push twice, so the list read before the kills defines what must survive.
+    one.request_until_ok("push a");
     drop(three);
-    two.insist("push b");
-    let jobs = one.insist("list");
+    two.request_until_ok("push b");
+    let jobs = one.request_until_ok("list");
     assert!(
         jobs.starts_with("[\"a\"") && jobs.ends_with("\"b\"]"),
         "{jobs}"
@@ -78,13 +84,16 @@ fn the_queue_survives_kills() {
     drop((one, two));
 
     let [_two, mut three] = [2, 3].map(start);
-    let kept = three.insist("list");
-    assert!(kept.starts_with(jobs.trim_end_matches(']')), "{kept}");
+    let recovered = three.request_until_ok("list");
+    assert!(
+        recovered.starts_with(jobs.trim_end_matches(']')),
+        "{recovered}"
+    );
 }
 
 #[test]
 fn sqlite_survives_kills() {
-    if env::var_os(IS_EXAMPLE).is_some() {
+    if env::var_os(IS_EXAMPLE_ENV).is_some() {
         return sqlite::main().unwrap();
     }
     let root = tempfile::tempdir().unwrap();
@@ -92,21 +101,27 @@ fn sqlite_survives_kills() {
     let start = |id| Process::start("sqlite_survives_kills", id, root.path(), members);
     let [mut one, two, three] = [1, 2, 3].map(start);
     drop(three);
-    one.insist("create table if not exists jobs (name text primary key)");
+    one.request_until_ok("create table if not exists jobs (name text primary key)");
     assert_eq!(
-        one.insist("replace into jobs values ('a')"),
+        one.request_until_ok("replace into jobs values ('a')"),
         "1 rows changed"
     );
-    for wrong in [
+    for invalid_sql in [
         "commit",
         "insert or rollback into jobs values ('a')",
         "insert into jobs values ('a')",
         "drop it",
     ] {
-        assert!(one.ask(wrong).starts_with("error"), "{wrong}");
+        assert!(
+            one.request(invalid_sql).starts_with("error"),
+            "{invalid_sql}"
+        );
     }
     drop((one, two));
 
     let [_two, mut three] = [2, 3].map(start);
-    assert_eq!(three.insist("select name from jobs"), "[[Text(\"a\")]]");
+    assert_eq!(
+        three.request_until_ok("select name from jobs"),
+        "[[Text(\"a\")]]"
+    );
 }

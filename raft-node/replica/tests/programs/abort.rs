@@ -1,5 +1,5 @@
-//! A member whose commands cannot be read when they are applied. `cargo xtask check-crates --abort` builds it with
-//! `panic = "abort"`, and expects the cause in its output. It has no subscriber for logs.
+//! A member whose commands fail to decode when they are applied. `cargo xtask check-crates --abort` builds it with
+//! `panic = "abort"`, and expects the cause in its output. It installs no tracing subscriber.
 
 use std::{
     env,
@@ -17,7 +17,7 @@ impl Codec for Empty {
     }
 
     fn decode(_: &mut dyn Read) -> io::Result<Self> {
-        // `propose` reads it once, too.
+        // The first decode must succeed, because `propose` also decodes the command.
         static WAS_READ: AtomicBool = AtomicBool::new(false);
         match WAS_READ.swap(true, Relaxed) {
             false => Ok(Empty),

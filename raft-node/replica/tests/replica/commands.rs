@@ -1,4 +1,4 @@
-//! Commands, tokens and reads, with cuts and power losses.
+//! Tests of commands, tokens and reads under partitions and power losses.
 
 use std::{
     io::{self, Read, Write},
@@ -6,23 +6,25 @@ use std::{
 };
 
 use raft_node_replica::{
-    COMMAND_BYTES_MAX, Codec, Ended, ErrorKind, Raw, Replicated, Token, testing::Cluster,
+    COMMAND_BYTES_MAX, Codec, ErrorKind, Raw, Replicated, ShutdownReason, Token, testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::support::{List, POISON, awaited, cluster, fill, list, once, surely, until};
+use crate::support::{
+    List, POISON, apply_once, apply_range, cluster, read_list, retry_transient, until, with_timeout,
+};
 
 #[tokio::test]
-async fn each_member_takes_commands_and_reads_those_of_the_others() {
+async fn every_member_accepts_commands_and_reads_those_of_the_others() {
     let cluster = cluster(3).await;
     for number in 0..9 {
         assert_eq!(
-            once(&cluster.replica(1 + number % 3), number).await,
+            apply_once(&cluster.replica(1 + number % 3), number).await,
             number as usize
         );
         assert_eq!(
-            list(&cluster.replica(1 + (number + 1) % 3)).await,
+            read_list(&cluster.replica(1 + (number + 1) % 3)).await,
             Vec::from_iter(0..=number)
         );
     }
@@ -45,20 +47,21 @@ async fn acknowledged_commands_survive_power_losses_and_apply_once() {
         for id in 1..=3 {
             cluster.power_loss(id).await;
         }
-        let ends = clients.join_all().await;
+        let results = clients.join_all().await;
         for id in 1..=3 {
             cluster.restart(id).await;
         }
         let replica = cluster.replica(1);
-        for (number, token, before) in ends.into_iter().chain([first]) {
-            let position = surely(async || replica.propose_once(token, number).await).await;
-            assert!(before.is_err() || before == Ok(position));
+        for (number, token, first_result) in results.into_iter().chain([first]) {
+            let position =
+                retry_transient(async || replica.propose_once(token, number).await).await;
+            assert!(first_result.is_err() || first_result == Ok(position));
             acknowledged.push((position, number));
         }
     }
     acknowledged.sort_unstable();
     for id in 1..=3 {
-        let applied = list(&cluster.replica(id)).await;
+        let applied = read_list(&cluster.replica(id)).await;
         assert_eq!(
             Vec::from_iter(applied.into_iter().enumerate()),
             acknowledged
@@ -68,34 +71,34 @@ async fn acknowledged_commands_survive_power_losses_and_apply_once() {
 }
 
 #[tokio::test]
-async fn a_token_is_known_after_snapshots_and_at_a_new_member() {
+async fn tokens_survive_snapshots_and_reach_new_members() {
     let mut cluster = cluster(1).await;
     let replica = cluster.replica(1);
     let token = Token::from(7);
-    fill(&replica, 0..3).await;
+    apply_range(&replica, 0..3).await;
     assert_eq!(
-        surely(async || replica.propose_once(token, 3).await).await,
+        retry_transient(async || replica.propose_once(token, 3).await).await,
         3
     );
-    fill(&replica, 4..50).await;
+    apply_range(&replica, 4..50).await;
     until(|| replica.status().snapshot_index > 20).await;
     for replica in [cluster.restart(1).await, cluster.add_learner().await] {
         assert_eq!(
-            surely(async || replica.propose_once(token, 3).await).await,
+            retry_transient(async || replica.propose_once(token, 3).await).await,
             3
         );
-        assert_eq!(list(&replica).await, Vec::from_iter(0..50));
+        assert_eq!(read_list(&replica).await, Vec::from_iter(0..50));
     }
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn errors_of_a_member_that_is_cut_off_say_what_may_apply() {
-    let hurried =
+async fn errors_on_an_isolated_member_report_whether_the_command_may_apply() {
+    let short_timeout =
         |builder: raft_node_replica::Builder<List>| builder.timeout(Duration::from_millis(500));
-    let cluster = Cluster::start_with(3, |_| List::default(), hurried).await;
+    let cluster = Cluster::start_with(3, |_| List::default(), short_timeout).await;
     let leader = cluster.leader().await;
-    once(&leader, 0).await;
+    apply_once(&leader, 0).await;
     cluster.cut(leader.id());
     let first = leader.propose(1).await.unwrap_err();
     assert_eq!(
@@ -110,7 +113,7 @@ async fn errors_of_a_member_that_is_cut_off_say_what_may_apply() {
         (second.kind(), second.may_still_apply()),
         (&ErrorKind::NoLeader, false)
     );
-    once(&cluster.leader().await, 3).await;
+    apply_once(&cluster.leader().await, 3).await;
     assert_eq!(
         *leader.read(|_| ()).await.unwrap_err().kind(),
         ErrorKind::NoLeader
@@ -118,8 +121,8 @@ async fn errors_of_a_member_that_is_cut_off_say_what_may_apply() {
     assert_eq!(leader.read_local(|list| list.0.clone()).await, Ok(vec![0]));
 
     cluster.heal();
-    let applied = list(&leader).await;
-    // A connection that is being served at the moment of the cut may still take it along.
+    let applied = read_list(&leader).await;
+    // A connection that is being served when the partition starts may still deliver the first command.
     let has_first = applied == [0, 3, 1] || applied == [0, 1, 3];
     assert!(
         applied == [0, 3] || first.may_still_apply() && has_first,
@@ -129,25 +132,25 @@ async fn errors_of_a_member_that_is_cut_off_say_what_may_apply() {
     let last = leader.propose(4).await.unwrap_err();
     assert_eq!(
         (last.kind(), last.may_still_apply(), last.is_transient()),
-        (&ErrorKind::Ended(Ended::Stopped), false, false)
+        (&ErrorKind::Ended(ShutdownReason::Stopped), false, false)
     );
 }
 
 #[tokio::test]
-async fn a_panic_of_the_application_ends_the_member_and_hides_its_state() {
+async fn an_application_panic_shuts_down_the_member_and_fails_reads() {
     let cluster = cluster(1).await;
     let replica = cluster.replica(1);
     assert!(replica.propose(POISON).await.unwrap_err().may_still_apply());
-    let ended = awaited(replica.ended()).await;
-    assert!(ended.to_string().contains("poisoned"), "{ended}");
+    let reason = with_timeout(replica.wait_for_shutdown()).await;
+    assert!(reason.to_string().contains("poisoned"), "{reason}");
     assert_eq!(
         replica.read_local(|_| ()).await,
-        Err(ErrorKind::Ended(ended.clone()).into())
+        Err(ErrorKind::Ended(reason.clone()).into())
     );
-    assert_eq!(replica.stop().await, Err(ErrorKind::Ended(ended).into()));
+    assert_eq!(replica.stop().await, Err(ErrorKind::Ended(reason).into()));
 }
 
-/// Returns each command.
+/// A state that returns each command as its output.
 struct Echo<C>(std::marker::PhantomData<fn(C)>);
 
 impl<C: Codec> Replicated for Echo<C> {
@@ -168,11 +171,11 @@ impl<C: Codec> Replicated for Echo<C> {
 }
 
 #[tokio::test]
-async fn bytes_pass_up_to_the_limit() {
+async fn commands_are_accepted_up_to_the_size_limit() {
     let cluster = Cluster::start(1, |_| Echo::<Raw>(Default::default())).await;
     let replica = cluster.replica(1);
     for bytes in [0, COMMAND_BYTES_MAX] {
-        assert!(once(&replica, Raw(vec![7; bytes])).await == Raw(vec![7; bytes]));
+        assert!(apply_once(&replica, Raw(vec![7; bytes])).await == Raw(vec![7; bytes]));
     }
     let error = replica
         .propose(Raw(vec![7; COMMAND_BYTES_MAX + 1]))
@@ -184,22 +187,24 @@ async fn bytes_pass_up_to_the_limit() {
 }
 
 #[tokio::test]
-async fn a_command_that_cannot_be_read_back_never_reaches_the_log() {
+async fn an_undecodable_command_never_reaches_the_log() {
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Lopsided {
+    struct AsymmetricSerde {
         #[serde(skip_serializing_if = "String::is_empty")]
         text: String,
     }
-    let cluster = Cluster::start(1, |_| Echo::<Lopsided>(Default::default())).await;
+    let cluster = Cluster::start(1, |_| Echo::<AsymmetricSerde>(Default::default())).await;
     let replica = cluster.replica(1);
     let text = String::new();
-    let error = replica.propose(Lopsided { text }).await.unwrap_err();
+    let error = replica.propose(AsymmetricSerde { text }).await.unwrap_err();
     assert!(
         error.to_string().contains("missing field `text`"),
         "{error}"
     );
     assert_eq!(
-        once(&replica, Lopsided { text: "a".into() }).await.text,
+        apply_once(&replica, AsymmetricSerde { text: "a".into() })
+            .await
+            .text,
         "a"
     );
     cluster.stop().await;

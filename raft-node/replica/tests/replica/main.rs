@@ -1,16 +1,16 @@
-//! Replicas as their users see them: in the cluster for tests, and on real sockets and disks.
+//! Integration tests of the replica's public API, both in the test cluster and on real sockets and disks.
 
 mod addresses;
+mod applied_commands;
+mod bootstrap;
 mod commands;
 mod directories;
-mod following;
-mod founding;
 mod members;
-mod own_disk;
-mod released;
+mod persistent_state;
+mod pitfalls;
+mod release_compat;
 mod slow;
 mod snapshots;
 mod sockets;
 mod support;
-mod traps;
 mod views;

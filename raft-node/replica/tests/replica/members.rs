@@ -1,10 +1,14 @@
-//! Changes of the members and of the leader.
+//! Tests of membership changes and leadership transfers.
 
 use std::time::Duration;
 
-use raft_node_replica::{Ended, Error, ErrorKind, MemberId, Refusal, Replica, testing::Cluster};
+use raft_node_replica::{
+    Error, ErrorKind, MemberId, Rejection, Replica, ShutdownReason, testing::Cluster,
+};
 
-use crate::support::{List, awaited, cluster, fill, list, once, surely};
+use crate::support::{
+    List, apply_once, apply_range, cluster, read_list, retry_transient, with_timeout,
+};
 
 fn roles(replica: &Replica<List>) -> Vec<(u64, bool)> {
     replica
@@ -14,12 +18,12 @@ fn roles(replica: &Replica<List>) -> Vec<(u64, bool)> {
         .collect()
 }
 
-/// The reason for which a call is refused.
-async fn refusal(call: impl AsyncFn() -> Result<(), Error>) -> Refusal {
-    surely(async || {
-        let error = call().await.expect_err("a refusal");
+/// Returns the reason why a request is rejected.
+async fn rejection(request: impl AsyncFn() -> Result<(), Error>) -> Rejection {
+    retry_transient(async || {
+        let error = request().await.expect_err("a refusal");
         match error.kind() {
-            ErrorKind::Refused(refusal) if !error.may_still_apply() => Ok(refusal.clone()),
+            ErrorKind::Refused(reason) if !error.may_still_apply() => Ok(reason.clone()),
             _ => Err(error),
         }
     })
@@ -27,60 +31,69 @@ async fn refusal(call: impl AsyncFn() -> Result<(), Error>) -> Refusal {
 }
 
 #[tokio::test]
-async fn a_cluster_grows_from_one_member_and_shrinks_to_another() {
+async fn a_cluster_grows_from_one_member_and_shrinks_to_a_different_one() {
     let mut cluster = cluster(1).await;
     let one = cluster.replica(1);
-    fill(&one, 0..30).await;
+    apply_range(&one, 0..30).await;
     let two = cluster.add_learner().await;
     let three = cluster.add_learner().await;
-    once(&two, 30).await;
+    apply_once(&two, 30).await;
     assert_eq!(roles(&two), [(1, false), (2, true), (3, true)]);
     for id in [2, 3, 3] {
-        surely(async || two.promote(id).await).await;
+        retry_transient(async || two.promote(id).await).await;
     }
     assert_eq!(roles(&two), [(1, false), (2, false), (3, false)]);
 
-    surely(async || one.remove(1).await).await;
-    assert_eq!(awaited(one.ended()).await, Ended::Removed);
-    surely(async || two.remove(2).await).await;
-    assert_eq!(awaited(two.ended()).await, Ended::Removed);
+    retry_transient(async || one.remove(1).await).await;
+    assert_eq!(
+        with_timeout(one.wait_for_shutdown()).await,
+        ShutdownReason::Removed
+    );
+    retry_transient(async || two.remove(2).await).await;
+    assert_eq!(
+        with_timeout(two.wait_for_shutdown()).await,
+        ShutdownReason::Removed
+    );
     assert_eq!(
         *two.propose(0).await.unwrap_err().kind(),
-        ErrorKind::Ended(Ended::Removed)
+        ErrorKind::Ended(ShutdownReason::Removed)
     );
 
     cluster.power_loss(3).await;
     assert!(three.read_local(|_| ()).await.is_err());
     let three = cluster.restart(3).await;
-    once(&three, 31).await;
+    apply_once(&three, 31).await;
     assert_eq!(
-        (roles(&three), list(&three).await),
+        (roles(&three), read_list(&three).await),
         (vec![(3, false)], Vec::from_iter(0..32))
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn a_member_that_has_missed_its_removal_is_told() {
+async fn a_member_that_missed_its_removal_is_notified() {
     let cluster = cluster(3).await;
     cluster.cut(3);
-    surely(async || cluster.replica(1).remove(3).await).await;
+    retry_transient(async || cluster.replica(1).remove(3).await).await;
     cluster.heal();
-    assert_eq!(awaited(cluster.replica(3).ended()).await, Ended::Removed);
+    assert_eq!(
+        with_timeout(cluster.replica(3).wait_for_shutdown()).await,
+        ShutdownReason::Removed
+    );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn changes_that_are_impossible_or_unsafe_are_refused() {
-    let hurried =
+async fn impossible_or_unsafe_membership_changes_are_rejected() {
+    let short_timeout =
         |builder: raft_node_replica::Builder<List>| builder.timeout(Duration::from_millis(500));
-    let cluster = Cluster::start_with(3, |_| List::default(), hurried).await;
+    let cluster = Cluster::start_with(3, |_| List::default(), short_timeout).await;
     let one = cluster.replica(1);
     let url = "http://10.0.0.4:2380";
     for id in [0, 2] {
         assert_eq!(
-            refusal(async || one.add_learner(id, url).await).await,
-            Refusal::IdTaken(MemberId(id))
+            rejection(async || one.add_learner(id, url).await).await,
+            Rejection::IdTaken(MemberId(id))
         );
     }
     for url in [
@@ -90,65 +103,74 @@ async fn changes_that_are_impossible_or_unsafe_are_refused() {
         "http://10.0.0.2:2380",
     ] {
         assert!(matches!(
-            refusal(async || one.add_learner(4, url).await).await,
-            Refusal::Url(_)
+            rejection(async || one.add_learner(4, url).await).await,
+            Rejection::Url(_)
         ));
     }
     assert_eq!(
-        refusal(async || one.promote(4).await).await,
-        Refusal::Unknown(MemberId(4))
+        rejection(async || one.promote(4).await).await,
+        Rejection::Unknown(MemberId(4))
     );
     assert_eq!(
-        refusal(async || one.remove(4).await).await,
-        Refusal::Unknown(MemberId(4))
+        rejection(async || one.remove(4).await).await,
+        Rejection::Unknown(MemberId(4))
     );
 
-    surely(async || one.add_learner(4, url).await).await;
+    retry_transient(async || one.add_learner(4, url).await).await;
     assert_eq!(
-        refusal(async || one.promote(4).await).await,
-        Refusal::LearnerBehind(MemberId(4))
+        rejection(async || one.promote(4).await).await,
+        Rejection::LearnerBehind(MemberId(4))
     );
-    surely(async || one.remove(4).await).await;
+    retry_transient(async || one.remove(4).await).await;
     assert_eq!(
-        refusal(async || one.add_learner(4, url).await).await,
-        Refusal::IdTaken(MemberId(4))
+        rejection(async || one.add_learner(4, url).await).await,
+        Rejection::IdTaken(MemberId(4))
     );
 
     cluster.cut(3);
     assert_eq!(
-        refusal(async || one.remove(2).await).await,
-        Refusal::NoMajority(vec![MemberId(3)])
+        rejection(async || one.remove(2).await).await,
+        Rejection::NoMajority(vec![MemberId(3)])
     );
     for id in [3, 2] {
-        surely(async || one.remove(id).await).await;
+        retry_transient(async || one.remove(id).await).await;
     }
     assert_eq!(
-        refusal(async || one.remove(1).await).await,
-        Refusal::LastVoter
+        rejection(async || one.remove(1).await).await,
+        Rejection::LastVoter
     );
     cluster.stop().await;
 }
 
 #[tokio::test]
-async fn the_leader_hands_over() {
+async fn the_leader_transfers_leadership() {
     let cluster = cluster(3).await;
-    let first = cluster.leader().await.id();
-    let next = cluster.replica(1 + first.0 % 3);
-    let mut leadership = next.leadership();
-    let term = next.status().term;
-    awaited(async { while cluster.leader().await.hand_over(next.id()).await.is_err() {} }).await;
+    let old_leader = cluster.leader().await.id();
+    let successor = cluster.replica(1 + old_leader.0 % 3);
+    let mut leadership = successor.leadership();
+    let term = successor.status().term;
+    with_timeout(async {
+        while cluster
+            .leader()
+            .await
+            .transfer_leadership(successor.id())
+            .await
+            .is_err()
+        {}
+    })
+    .await;
     assert!(
-        awaited(leadership.wait_for(|now| now.is_self || now.term > term + 1))
+        with_timeout(leadership.wait_for(|current| current.is_self || current.term > term + 1))
             .await
             .is_ok()
     );
     let kind = cluster
-        .replica(first)
-        .hand_over(9)
+        .replica(old_leader)
+        .transfer_leadership(9)
         .await
         .unwrap_err()
         .kind()
         .clone();
-    assert!([ErrorKind::NotLeader, Refusal::Unknown(MemberId(9)).into()].contains(&kind));
+    assert!([ErrorKind::NotLeader, Rejection::Unknown(MemberId(9)).into()].contains(&kind));
     cluster.stop().await;
 }

@@ -1,4 +1,4 @@
-//! An application that takes long for a command or a snapshot.
+//! Tests of an application that is slow to apply a command or write a snapshot.
 
 use std::{
     io::{self, Read, Write},
@@ -12,21 +12,21 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use raft_node_replica::{Error, ErrorKind, Health, Replicated, Trouble, testing::Cluster};
+use raft_node_replica::{Error, ErrorKind, Fault, Health, Replicated, testing::Cluster};
 
-use crate::support::{TIMEOUT, awaited, once, surely, until};
+use crate::support::{TIMEOUT, apply_once, retry_transient, until, with_timeout};
 
-/// Holds the application until it is opened.
+/// Blocks the application until it is opened.
 #[derive(Default)]
 struct Gate {
     is_reached: AtomicBool,
     is_open: AtomicBool,
 }
 
-/// Waits at the gate in each snapshot, and in the command `true`.
-struct Slow(Arc<Gate>);
+/// A state that waits at the gate in every snapshot, and when it applies the command `true`.
+struct SlowState(Arc<Gate>);
 
-impl Slow {
+impl SlowState {
     fn wait(&self) {
         self.0.is_reached.store(true, SeqCst);
         while !self.0.is_open.load(SeqCst) {
@@ -35,12 +35,12 @@ impl Slow {
     }
 }
 
-impl Replicated for Slow {
+impl Replicated for SlowState {
     type Command = bool;
     type Output = ();
 
-    fn apply(&mut self, waits: bool) {
-        if waits {
+    fn apply(&mut self, should_wait: bool) {
+        if should_wait {
             self.wait();
         }
     }
@@ -55,15 +55,23 @@ impl Replicated for Slow {
     }
 }
 
-async fn cluster(voters: u64, timeout: Duration, commands: u64) -> (Cluster<Slow>, Arc<Gate>) {
+async fn cluster(
+    voters: u64,
+    timeout: Duration,
+    snapshot_count: u64,
+) -> (Cluster<SlowState>, Arc<Gate>) {
     let gate = Arc::<Gate>::default();
-    // The first state is saved at the start.
+    // The initial state is saved at startup.
     gate.is_open.store(true, SeqCst);
-    let own = gate.clone();
+    let state_gate = gate.clone();
     let cluster = Cluster::start_with(
         voters,
-        move |_| Slow(own.clone()),
-        move |builder| builder.timeout(timeout).snapshot_after(commands, u64::MAX),
+        move |_| SlowState(state_gate.clone()),
+        move |builder| {
+            builder
+                .timeout(timeout)
+                .snapshot_after(snapshot_count, u64::MAX)
+        },
     );
     let cluster = cluster.await;
     gate.is_open.store(false, SeqCst);
@@ -73,13 +81,13 @@ async fn cluster(voters: u64, timeout: Duration, commands: u64) -> (Cluster<Slow
 
 #[tokio::test]
 async fn a_slow_snapshot_causes_only_transient_errors() {
-    // A member without others never counts as stuck.
+    // A sole member is never reported as stuck.
     let (cluster, gate) = cluster(2, Duration::from_millis(500), 20).await;
-    // The follower has the first turn.
+    // The follower gets the snapshot slot first.
     let follower = 3 - cluster.leader().await.id().0;
     let replica = cluster.replica(follower);
-    let stuck = Health::Unwell(Trouble::Stuck);
-    awaited(async {
+    let stuck = Health::Unwell(Fault::Stuck);
+    with_timeout(async {
         while *replica.health().borrow() != stuck || !gate.is_reached.load(SeqCst) {
             if let Err(error) = replica.propose(false).await {
                 assert!(error.is_transient(), "{error}");
@@ -87,15 +95,15 @@ async fn a_slow_snapshot_causes_only_transient_errors() {
         }
     })
     .await;
-    // A member of this cluster would fail calls with it only after a minute.
-    assert!(Error::from(ErrorKind::Unwell(Trouble::Stuck)).is_transient());
+    // A member of this cluster would fail requests with this error only after a minute.
+    assert!(Error::from(ErrorKind::Unwell(Fault::Stuck)).is_transient());
     let error = replica.read(|_| ()).await.unwrap_err();
     assert!(error.is_transient(), "{error}");
     assert_eq!(replica.read_local(|_| ()).await, Ok(()));
 
     gate.is_open.store(true, SeqCst);
-    surely(async || replica.read(|_| ()).await).await;
-    once(&replica, false).await;
+    retry_transient(async || replica.read(|_| ()).await).await;
+    apply_once(&replica, false).await;
     cluster.stop().await;
 }
 
@@ -108,16 +116,16 @@ async fn readers_that_wait_for_a_command_do_not_block_their_thread() {
     until(|| gate.is_reached.load(SeqCst)).await;
 
     let mut first = pin!(replica.read_local(|_| ()));
-    let begun = Instant::now();
+    let started = Instant::now();
     assert_eq!(first.as_mut().now_or_never(), None);
-    // A millisecond for each would be too much.
+    // Blocking for even a millisecond per read would exceed the timeout.
     for _ in 0..TIMEOUT.as_millis() {
         assert_eq!(replica.read_local(|_| ()).now_or_never(), None);
     }
-    assert!(begun.elapsed() < TIMEOUT);
+    assert!(started.elapsed() < TIMEOUT);
 
     gate.is_open.store(true, SeqCst);
-    assert_eq!(awaited(first).await, Ok(()));
+    assert_eq!(with_timeout(first).await, Ok(()));
     assert_eq!(command.await.unwrap(), Ok(()));
     cluster.stop().await;
 }

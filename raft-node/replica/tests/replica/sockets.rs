@@ -1,4 +1,4 @@
-//! Members on real sockets: TLS, metrics, and a member that moves.
+//! Tests of members on real sockets: TLS, metrics and address changes.
 
 use std::fs;
 
@@ -11,19 +11,19 @@ use testkit::{
 
 use crate::{
     addresses::urls,
-    support::{List, awaited, builder, fill, list, surely, until},
+    support::{List, apply_range, builder, read_list, retry_transient, until, with_timeout},
 };
 
-/// A certificate for 127.0.0.1, its key, and its new authority.
+/// Returns a certificate for 127.0.0.1, its key, and the certificate of a new CA that signed it.
 fn certificate() -> [String; 3] {
     let authority = Authority::new("authority");
     let names = ["127.0.0.1".into()];
-    let (own, key) = authority.sign(CertificateParams::new(names).unwrap(), LEAF.keys);
-    [own, key, authority.pem()]
+    let (cert, key) = authority.sign(CertificateParams::new(names).unwrap(), LEAF.key_algorithm);
+    [cert, key, authority.pem()]
 }
 
 #[tokio::test]
-async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
+async fn members_with_tls_from_files_or_memory_reject_an_untrusted_peer() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("https", 3);
     let root = root.path();
@@ -31,96 +31,102 @@ async fn members_with_tls_from_files_and_from_memory_keep_a_stranger_out() {
     for (name, text) in [("cert", &cert), ("key", &key), ("ca", &ca)] {
         fs::write(root.join(name), text).unwrap();
     }
-    let first = |id| builder(id, root).bootstrap(members[..2].to_vec());
-    let one = first(1).tls_files(root.join("cert"), root.join("key"), root.join("ca"));
+    let initial_member = |id| builder(id, root).bootstrap(members[..2].to_vec());
+    let one = initial_member(1).tls_files(root.join("cert"), root.join("key"), root.join("ca"));
     let one = one.start(List::default()).await.unwrap();
-    let two = first(2)
+    let two = initial_member(2)
         .tls_pem(cert, key, ca.clone())
         .start(List::default())
         .await
         .unwrap();
-    fill(&one, 0..3).await;
-    assert_eq!(list(&two).await, [0, 1, 2]);
+    apply_range(&one, 0..3).await;
+    assert_eq!(read_list(&two).await, [0, 1, 2]);
 
-    surely(async || one.add_learner(3, &members[2].1).await).await;
+    retry_transient(async || one.add_learner(3, &members[2].1).await).await;
     let [cert, key, _] = certificate();
-    let stranger = builder(3, root)
+    let untrusted_peer = builder(3, root)
         .listen(&members[2].1)
         .join(&members[0].1)
         .tls_pem(cert, key, ca);
-    let started = stranger
+    let start_result = untrusted_peer
         .timeout(std::time::Duration::from_millis(1))
         .start(List::default())
         .await;
     assert!(
-        matches!(started, Err(StartError::Unreachable(_))),
-        "{started:?}"
+        matches!(start_result, Err(StartError::Unreachable(_))),
+        "{start_result:?}"
     );
 }
 
 #[tokio::test]
-async fn the_lack_of_a_leader_names_a_refused_certificate() {
+async fn a_no_leader_error_mentions_a_rejected_peer_certificate() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("https", 2);
     let start = async |id| {
         let [cert, key, ca] = certificate();
-        let first = builder(id, root.path()).bootstrap(members.clone());
-        let first = first
+        let initial_member = builder(id, root.path()).bootstrap(members.clone());
+        let initial_member = initial_member
             .tls_pem(cert, key, ca)
             .timeout(std::time::Duration::from_secs(1));
-        first.start(List::default()).await.unwrap()
+        initial_member.start(List::default()).await.unwrap()
     };
     let one = start(1).await;
     let _two = start(2).await;
-    let names_it =
+    let mentions_cause =
         |text: String| text.contains("member 2 at https") && text.contains("certificate");
-    awaited(async { while !names_it(one.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
+    with_timeout(async {
+        while !mentions_cause(one.read(|_| ()).await.unwrap_err().to_string()) {}
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn a_member_whose_own_certificate_is_refused_names_that_cause() {
+async fn a_member_whose_own_certificate_is_rejected_reports_that_cause() {
     let root = tempfile::tempdir().unwrap();
     let members = urls("https", 2);
     let authority = Authority::new("authority");
     let start = async |id, address: &str| {
         let names = CertificateParams::new([address.into()]).unwrap();
-        let (cert, key) = authority.sign(names, LEAF.keys);
-        let first = builder(id, root.path()).bootstrap(members.clone());
-        let first = first
+        let (cert, key) = authority.sign(names, LEAF.key_algorithm);
+        let initial_member = builder(id, root.path()).bootstrap(members.clone());
+        let initial_member = initial_member
             .tls_pem(cert, key, authority.pem())
             .timeout(std::time::Duration::from_secs(1));
-        first.start(List::default()).await.unwrap()
+        initial_member.start(List::default()).await.unwrap()
     };
     let _one = start(1, "127.0.0.1").await;
     let two = start(2, "127.0.0.9").await;
-    let names_it = |text: String| text.contains("rejected this member's certificate");
-    awaited(async { while !names_it(two.read(|_| ()).await.unwrap_err().to_string()) {} }).await;
+    let mentions_cause = |text: String| text.contains("rejected this member's certificate");
+    with_timeout(async {
+        while !mentions_cause(two.read(|_| ()).await.unwrap_err().to_string()) {}
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn all_members_get_new_addresses_while_they_are_down() {
     let root = tempfile::tempdir().unwrap();
-    let all = urls("http", 6);
-    let new = Vec::from_iter(all[3..].iter().map(|(id, url)| (id - 3, url.clone())));
-    let old = |id| builder(id, root.path()).bootstrap(all[..3].to_vec());
-    let moved = |id| old(id).addresses(new.clone());
-    let settled = |id: u64| old(id).listen(&new[id as usize - 1].1);
-    let rounds: [&dyn Fn(u64) -> _; 3] = [&old, &moved, &settled];
+    let all_urls = urls("http", 6);
+    let new_urls = Vec::from_iter(all_urls[3..].iter().map(|(id, url)| (id - 3, url.clone())));
+    let at_old_url = |id| builder(id, root.path()).bootstrap(all_urls[..3].to_vec());
+    let with_new_addresses = |id| at_old_url(id).addresses(new_urls.clone());
+    let at_new_url = |id: u64| at_old_url(id).listen(&new_urls[id as usize - 1].1);
+    let rounds: [&dyn Fn(u64) -> _; 3] = [&at_old_url, &with_new_addresses, &at_new_url];
     for (round, member) in (0..).zip(rounds) {
         let mut replicas = Vec::new();
         for id in 1..=3 {
             replicas.push(member(id).start(List::default()).await.unwrap());
         }
-        fill(&replicas[0], round..round + 1).await;
+        apply_range(&replicas[0], round..round + 1).await;
         for replica in &replicas {
-            assert_eq!(list(replica).await, Vec::from_iter(0..=round));
+            assert_eq!(read_list(replica).await, Vec::from_iter(0..=round));
             let urls = || {
                 replica
                     .members()
                     .into_iter()
                     .map(|member| (member.id.0, member.url))
             };
-            until(|| round == 0 || urls().eq(new.clone())).await;
+            until(|| round == 0 || urls().eq(new_urls.clone())).await;
         }
         for replica in replicas {
             replica.stop().await.unwrap();
@@ -138,25 +144,25 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
         .start(List::default())
         .await
         .unwrap();
-    surely(async || one.add_learner(2, &members[1].1).await).await;
+    retry_transient(async || one.add_learner(2, &members[1].1).await).await;
     let two = member(2)
         .listen(&members[1].1)
         .join(&members[0].1)
         .start(List::default())
         .await
         .unwrap();
-    fill(&two, 0..3).await;
+    apply_range(&two, 0..3).await;
     two.stop().await.unwrap();
 
-    surely(async || one.set_url(2, &members[2].1).await).await;
+    retry_transient(async || one.set_url(2, &members[2].1).await).await;
     let two = member(2)
         .listen(&members[2].1)
         .start(List::default())
         .await
         .unwrap();
-    assert_eq!(list(&two).await, [0, 1, 2]);
+    assert_eq!(read_list(&two).await, [0, 1, 2]);
     assert_eq!(two.members()[1].url, members[2].1);
-    surely(async || two.promote(2).await).await;
+    retry_transient(async || two.promote(2).await).await;
 
     let text = one.metrics();
     for series in [
@@ -174,7 +180,7 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
     ] {
         assert!(text.lines().any(|line| line == series), "{series}\n{text}");
     }
-    fill(&one, 3..4).await;
+    apply_range(&one, 3..4).await;
     assert!(
         one.metrics()
             .contains("\nreplica_proposal_duration_seconds_count 1\n")
@@ -190,16 +196,18 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
 }
 
 #[tokio::test]
-async fn a_restart_at_another_url_warns_with_both() {
-    let all = Warnings::of("raft_node_replica");
-    tracing::subscriber::set_global_default(all.clone()).unwrap();
+async fn a_restart_at_another_url_logs_a_warning_with_both_urls() {
+    let recorder = Warnings::for_target("raft_node_replica");
+    tracing::subscriber::set_global_default(recorder.clone()).unwrap();
     tracing::callsite::rebuild_interest_cache();
     let root = tempfile::tempdir().unwrap();
     let members = urls("http", 2);
-    let old = &members[0].1;
-    let new = &members[1].1;
-    for (url, count) in [(old, 0), (old, 0), (new, 1)] {
-        let member = builder(1, root.path()).bootstrap([(1, old)]).listen(url);
+    let old_url = &members[0].1;
+    let new_url = &members[1].1;
+    for (url, count) in [(old_url, 0), (old_url, 0), (new_url, 1)] {
+        let member = builder(1, root.path())
+            .bootstrap([(1, old_url)])
+            .listen(url);
         member
             .start(List::default())
             .await
@@ -207,10 +215,10 @@ async fn a_restart_at_another_url_warns_with_both() {
             .stop()
             .await
             .unwrap();
-        let warnings = all.texts();
-        let own = warnings
+        let warnings = recorder.texts();
+        let matching = warnings
             .iter()
-            .filter(|text| text.contains(old) && text.contains(url));
-        assert_eq!(own.count(), count, "{warnings:?}");
+            .filter(|text| text.contains(old_url) && text.contains(url));
+        assert_eq!(matching.count(), count, "{warnings:?}");
     }
 }

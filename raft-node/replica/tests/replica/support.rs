@@ -1,4 +1,4 @@
-//! The application of the tests, and ways to wait that do not depend on timing.
+//! The application that the tests replicate, and helpers that wait without depending on timing.
 
 use std::{
     io::{self, Read, Write},
@@ -7,14 +7,14 @@ use std::{
 };
 
 use raft_node_replica::{
-    Application, Builder, Codec, Error, ErrorKind, Refusal, Replica, Replicated, testing::Cluster,
+    Application, Builder, Codec, Error, ErrorKind, Rejection, Replica, Replicated, testing::Cluster,
 };
 use serde::{Deserialize, Serialize};
 pub(crate) use testkit::wait::until_true as until;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The numbers of all commands, in order. The output is the position.
+/// A state that lists the numbers of all commands, in order. A command's output is its position.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct List(pub Vec<u64>);
 
@@ -31,12 +31,12 @@ impl Replicated for List {
         self.0.len() - 1
     }
 
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-        self.encode(to)
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+        self.encode(writer)
     }
 
-    fn restore(from: &mut dyn Read) -> io::Result<Self> {
-        Self::decode(from)
+    fn restore(reader: &mut dyn Read) -> io::Result<Self> {
+        Self::decode(reader)
     }
 }
 
@@ -44,22 +44,22 @@ pub(crate) async fn cluster(voters: u64) -> Cluster<List> {
     Cluster::start(voters, |_| List::default()).await
 }
 
-pub(crate) async fn awaited<T>(event: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, event)
+pub(crate) async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future)
         .await
         .expect("no end within a minute")
 }
 
-/// Repeats a call after the errors that a slow machine can cause.
-pub(crate) async fn surely<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
+/// Retries a request after errors that a slow machine can cause.
+pub(crate) async fn retry_transient<T>(request: impl AsyncFn() -> Result<T, Error>) -> T {
     use ErrorKind::*;
-    awaited(async {
+    with_timeout(async {
         loop {
-            let error = match call().await {
+            let error = match request().await {
                 Ok(result) => return result,
                 Err(error) => error,
             };
-            let is_slow = matches!(error.kind(), Unwell(_) | Refused(Refusal::NoMajority(_)));
+            let is_slow = matches!(error.kind(), Unwell(_) | Refused(Rejection::NoMajority(_)));
             assert!(error.is_transient() || is_slow, "{error}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -67,26 +67,26 @@ pub(crate) async fn surely<T>(call: impl AsyncFn() -> Result<T, Error>) -> T {
     .await
 }
 
-/// Applies a command once.
-pub(crate) async fn once<S: Application<Command: Clone>>(
+/// Applies a command exactly once, retrying with the same token.
+pub(crate) async fn apply_once<S: Application<Command: Clone>>(
     replica: &Replica<S>,
     command: S::Command,
 ) -> S::Output {
     let token = replica.token();
-    surely(async || replica.propose_once(token, command.clone()).await).await
+    retry_transient(async || replica.propose_once(token, command.clone()).await).await
 }
 
-pub(crate) async fn fill(replica: &Replica<List>, numbers: std::ops::Range<u64>) {
+pub(crate) async fn apply_range(replica: &Replica<List>, numbers: std::ops::Range<u64>) {
     for number in numbers {
-        once(replica, number).await;
+        apply_once(replica, number).await;
     }
 }
 
-pub(crate) async fn list(replica: &Replica<List>) -> Vec<u64> {
-    surely(async || replica.read(|list| list.0.clone()).await).await
+pub(crate) async fn read_list(replica: &Replica<List>) -> Vec<u64> {
+    retry_transient(async || replica.read(|list| list.0.clone()).await).await
 }
 
-/// A member on real sockets and a real disk.
+/// Returns a builder for a member on real sockets and a real disk.
 pub(crate) fn builder<S: Application>(id: u64, root: &Path) -> Builder<S> {
     Replica::builder(id, root.join(id.to_string()))
         .segment_bytes(64 << 10)
@@ -95,7 +95,7 @@ pub(crate) fn builder<S: Application>(id: u64, root: &Path) -> Builder<S> {
         .catch_up_commands(5)
 }
 
-/// The second of the members, which joins the first.
-pub(crate) fn joiner<S: Application>(root: &Path, members: &[(u64, String)]) -> Builder<S> {
+/// Returns a builder for the second member, which joins the first.
+pub(crate) fn joining_member<S: Application>(root: &Path, members: &[(u64, String)]) -> Builder<S> {
     builder(2, root).listen(&members[1].1).join(&members[0].1)
 }

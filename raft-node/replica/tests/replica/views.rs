@@ -1,4 +1,4 @@
-//! Snapshots beside commands: in the background from a view, or else in turns.
+//! Tests of snapshots taken while commands run: in the background from a view, or otherwise one member at a time.
 
 use std::{
     io::{self, Read, Write},
@@ -12,26 +12,26 @@ use std::{
 
 use raft_node_replica::{Codec, Replica, Replicated, View, testing::Cluster};
 
-use crate::support::{awaited, once, surely, until};
+use crate::support::{apply_once, retry_transient, until, with_timeout};
 
-/// What the states of one test share.
+/// Data shared by all the states in one test.
 #[derive(Default)]
-struct Scene {
+struct Fixture {
     has_views: bool,
-    /// Views wait while it is set.
-    is_held: AtomicBool,
+    /// Views block while this is set.
+    is_blocked: AtomicBool,
     writers: AtomicUsize,
-    most_writers: AtomicUsize,
+    max_writers: AtomicUsize,
     replicas: Mutex<Vec<Replica<Counter>>>,
-    /// For each snapshot, whether its member has led.
-    by_leader: Mutex<Vec<bool>>,
+    /// For each snapshot, whether its member was the leader.
+    written_by_leader: Mutex<Vec<bool>>,
 }
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Counter {
     sum: u64,
     #[serde(skip)]
-    own: Option<(u64, Arc<Scene>)>,
+    own: Option<(u64, Arc<Fixture>)>,
 }
 
 impl Replicated for Counter {
@@ -43,101 +43,101 @@ impl Replicated for Counter {
         self.sum
     }
 
-    fn snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
-        if let Some((id, scene)) = self.own.as_ref().filter(|_| self.sum > 0) {
-            let replica = scene.replicas.lock().unwrap()[*id as usize - 1].clone();
-            scene
-                .by_leader
+    fn snapshot(&self, writer: &mut dyn Write) -> io::Result<()> {
+        if let Some((id, fixture)) = self.own.as_ref().filter(|_| self.sum > 0) {
+            let replica = fixture.replicas.lock().unwrap()[*id as usize - 1].clone();
+            fixture
+                .written_by_leader
                 .lock()
                 .unwrap()
                 .push(replica.leadership().borrow().is_self);
-            scene
-                .most_writers
-                .fetch_max(scene.writers.fetch_add(1, SeqCst) + 1, SeqCst);
+            fixture
+                .max_writers
+                .fetch_max(fixture.writers.fetch_add(1, SeqCst) + 1, SeqCst);
             thread::sleep(Duration::from_millis(300));
-            scene.writers.fetch_sub(1, SeqCst);
+            fixture.writers.fetch_sub(1, SeqCst);
         }
-        self.encode(to)
+        self.encode(writer)
     }
 
-    fn restore(from: &mut dyn Read) -> io::Result<Self> {
-        Self::decode(from)
+    fn restore(reader: &mut dyn Read) -> io::Result<Self> {
+        Self::decode(reader)
     }
 
     fn snapshot_view(&self) -> Option<View> {
         let sum = self.sum;
-        let scene = self.own.clone().filter(|own| own.1.has_views)?.1;
-        Some(Box::new(move |to| {
-            scene.writers.fetch_add(1, SeqCst);
-            while scene.is_held.load(SeqCst) {
+        let fixture = self.own.clone().filter(|context| context.1.has_views)?.1;
+        Some(Box::new(move |writer| {
+            fixture.writers.fetch_add(1, SeqCst);
+            while fixture.is_blocked.load(SeqCst) {
                 thread::sleep(Duration::from_millis(5));
-                to.flush()?;
+                writer.flush()?;
             }
-            Counter { sum, own: None }.encode(to)
+            Counter { sum, own: None }.encode(writer)
         }))
     }
 }
 
-async fn cluster(voters: u64, has_views: bool) -> (Cluster<Counter>, Arc<Scene>) {
-    let scene = Arc::new(Scene {
+async fn cluster(voters: u64, has_views: bool) -> (Cluster<Counter>, Arc<Fixture>) {
+    let fixture = Arc::new(Fixture {
         has_views,
-        ..Scene::default()
+        ..Fixture::default()
     });
-    let own = scene.clone();
+    let shared_fixture = fixture.clone();
     let state = move |id: raft_node_replica::MemberId| Counter {
         sum: 0,
-        own: Some((id.0, own.clone())),
+        own: Some((id.0, shared_fixture.clone())),
     };
     // Long enough that a busy machine causes no election.
     let cluster = Cluster::start_with(voters, state, |builder| {
         builder.election_timeout(Duration::from_secs(2))
     });
-    (cluster.await, scene)
+    (cluster.await, fixture)
 }
 
-async fn add(replica: &Replica<Counter>, commands: u64) {
+async fn increment(replica: &Replica<Counter>, commands: u64) {
     for _ in 0..commands {
-        once(replica, 1).await;
+        apply_once(replica, 1).await;
     }
 }
 
 #[tokio::test]
-async fn commands_go_on_while_a_view_is_written_for_a_start_a_backup_and_a_new_member() {
-    let (mut cluster, scene) = cluster(1, true).await;
+async fn commands_continue_while_a_view_is_written_for_a_snapshot_backup_or_new_member() {
+    let (mut cluster, fixture) = cluster(1, true).await;
     let one = cluster.replica(1);
     let root = tempfile::tempdir().unwrap();
-    scene.is_held.store(true, SeqCst);
-    add(&one, 25).await;
-    until(|| scene.writers.load(SeqCst) == 1).await;
-    let meanwhile = async {
-        until(|| scene.writers.load(SeqCst) == 2).await;
-        add(&one, 5).await;
+    fixture.is_blocked.store(true, SeqCst);
+    increment(&one, 25).await;
+    until(|| fixture.writers.load(SeqCst) == 1).await;
+    let concurrent_commands = async {
+        until(|| fixture.writers.load(SeqCst) == 2).await;
+        increment(&one, 5).await;
         assert_eq!(one.status().snapshot_index, 1);
-        scene.is_held.store(false, SeqCst);
+        fixture.is_blocked.store(false, SeqCst);
     };
-    let (backup, ()) = tokio::join!(one.backup(root.path().join("backup")), meanwhile);
+    let (backup, ()) = tokio::join!(one.backup(root.path().join("backup")), concurrent_commands);
     backup.unwrap();
     until(|| one.status().snapshot_index > 20).await;
 
-    scene.is_held.store(true, SeqCst);
-    let writers = scene.writers.load(SeqCst);
+    fixture.is_blocked.store(true, SeqCst);
+    let writers = fixture.writers.load(SeqCst);
     let two = cluster.add_learner().await;
-    until(|| scene.writers.load(SeqCst) > writers).await;
-    add(&one, 5).await;
-    scene.is_held.store(false, SeqCst);
+    until(|| fixture.writers.load(SeqCst) > writers).await;
+    increment(&one, 5).await;
+    fixture.is_blocked.store(false, SeqCst);
     assert_eq!(
-        surely(async || two.read(|counter| counter.sum).await).await,
+        retry_transient(async || two.read(|counter| counter.sum).await).await,
         35
     );
 
-    // A stop does not wait for the whole view.
-    scene.is_held.store(true, SeqCst);
-    let writers = scene.writers.load(SeqCst);
-    add(&one, 25).await;
-    until(|| scene.writers.load(SeqCst) > writers).await;
-    let one = awaited(cluster.restart(1)).await;
+    // Stopping does not wait for the view to finish writing.
+    fixture.is_blocked.store(true, SeqCst);
+    let writers = fixture.writers.load(SeqCst);
+    increment(&one, 25).await;
+    until(|| fixture.writers.load(SeqCst) > writers).await;
+    let one = with_timeout(cluster.restart(1)).await;
     assert_eq!(
-        surely(async || one.read(|counter| counter.sum).await).await,
+        retry_transient(async || one.read(|counter| counter.sum).await).await,
         60
     );
     cluster.stop().await;
@@ -148,23 +148,23 @@ async fn commands_go_on_while_a_view_is_written_for_a_start_a_backup_and_a_new_m
         builder.cluster_name("new").restore_from(&path)
     })
     .await;
-    assert_eq!(once(&restored.replica(1), 0).await, 25);
+    assert_eq!(apply_once(&restored.replica(1), 0).await, 25);
 }
 
 #[tokio::test]
-async fn members_without_a_view_take_turns_and_the_leader_hands_over() {
-    let (cluster, scene) = cluster(3, false).await;
+async fn snapshots_without_a_view_are_staggered_and_the_leader_transfers_leadership() {
+    let (cluster, fixture) = cluster(3, false).await;
     let replicas = Vec::from_iter((1..=3).map(|id| cluster.replica(id)));
-    scene.replicas.lock().unwrap().clone_from(&replicas);
-    add(&replicas[0], 20).await;
+    fixture.replicas.lock().unwrap().clone_from(&replicas);
+    increment(&replicas[0], 20).await;
     until(|| {
         replicas
             .iter()
             .all(|replica| replica.status().snapshot_index > 20)
     })
     .await;
-    assert_eq!(scene.most_writers.load(SeqCst), 1);
-    assert_eq!(*scene.by_leader.lock().unwrap(), [false; 3]);
+    assert_eq!(fixture.max_writers.load(SeqCst), 1);
+    assert_eq!(*fixture.written_by_leader.lock().unwrap(), [false; 3]);
     cluster.stop().await;
-    scene.replicas.lock().unwrap().clear();
+    fixture.replicas.lock().unwrap().clear();
 }

@@ -8,8 +8,8 @@ use transport_core::{
 use super::*;
 use crate::{
     disk::{Disk, fault::FaultDisk},
-    driver::harness::{Harness, from},
-    exchange::{ApplyTask, Event, FileTask},
+    driver::harness::{Harness, message_from},
+    messages::{ApplyTask, Event, FileTask},
     wal::{Metadata, Prepare, Wal, WalOptions},
 };
 
@@ -25,7 +25,7 @@ struct Leader {
 }
 
 #[derive(Debug, PartialEq)]
-enum Sent {
+enum Outgoing {
     EntriesAfter(u64),
     Snapshot,
     Nothing,
@@ -34,7 +34,7 @@ enum Sent {
 impl Leader {
     /// Entry 1 is from term 1, and entries 2 to 32 are from term 2. Member 2 has not responded yet.
     fn new(catch_up_entries: Option<u64>, image_bytes: u64) -> Leader {
-        let mut harness = Harness::with(3, |config| {
+        let mut harness = Harness::with_config(3, |config| {
             config.catch_up_entries = catch_up_entries.unwrap_or(0);
             config.append_bytes_max = 500;
         })
@@ -58,13 +58,13 @@ impl Leader {
         wal.append(None, &[testkit::raftpb::entry(1, 1, "")])
             .unwrap();
         let mut leader = Leader { harness, disk, wal };
-        leader.write(30);
+        leader.commit_entries(30);
         // As after an election, the first probe is at the end of the log.
         leader
             .harness
             .driver
             .cx
-            .raw
+            .raw_node
             .raft
             .mut_prs()
             .get_mut(2)
@@ -73,8 +73,8 @@ impl Leader {
         leader
     }
 
-    /// Commits an entry with member 3 in each tick. Returns what the WAL is to retain.
-    fn write(&mut self, ticks: u64) -> Retention {
+    /// Commits one entry per tick together with member 3. Returns the resulting WAL retention.
+    fn commit_entries(&mut self, ticks: u64) -> Retention {
         let harness = &mut self.harness;
         for id in 0..ticks {
             harness.propose(id);
@@ -104,16 +104,16 @@ impl Leader {
                 .snapshot_sender
                 .catch_up
                 .before_snapshot(&mut driver.cx, commit);
-            driver.cx.raw.mut_store().compact(commit).unwrap();
+            driver.cx.raw_node.mut_store().compact(commit).unwrap();
             harness.tick();
             harness.sent.clear();
         }
         harness.driver.snapshot_sender.catch_up.retention
     }
 
-    /// Lets member 2 reject an append, with the index and term at which its log ends.
+    /// Makes member 2 reject an append, hinting at the index and term at which its log ends.
     fn reject(&mut self, reject_hint: u64, log_term: u64) -> &mut Self {
-        let raft = &self.harness.driver.cx.raw.raft;
+        let raft = &self.harness.driver.cx.raw_node.raft;
         let term = raft.term;
         let index = raft.prs().get(2).unwrap().next_idx - 1;
         self.harness.receive(Message {
@@ -121,7 +121,7 @@ impl Leader {
             index,
             reject_hint,
             log_term,
-            ..from(2, MessageType::AppendResponse, term)
+            ..message_from(2, MessageType::AppendResponse, term)
         });
         self
     }
@@ -129,7 +129,7 @@ impl Leader {
     fn heartbeat(&mut self) -> &mut Self {
         let term = self.harness.driver.status().term;
         self.harness
-            .receive(from(2, MessageType::HeartbeatResponse, term));
+            .receive(message_from(2, MessageType::HeartbeatResponse, term));
         self
     }
 
@@ -143,12 +143,12 @@ impl Leader {
                 .transpose();
             self.harness.event(Event::WalRead(read));
         }
-        let mut appends = self.harness.sent(MessageType::Append);
+        let mut appends = self.harness.take_sent(MessageType::Append);
         appends.retain(|append| append.to == LAGGING.0);
         appends
     }
 
-    fn sent(&mut self) -> Sent {
+    fn next_outgoing(&mut self) -> Outgoing {
         let append = self
             .appends()
             .into_iter()
@@ -160,16 +160,18 @@ impl Leader {
             .any(|task| matches!(task, ApplyTask::Send(_)))
         {
             assert_eq!(append, None);
-            return Sent::Snapshot;
+            return Outgoing::Snapshot;
         }
-        append.map_or(Sent::Nothing, |append| Sent::EntriesAfter(append.index))
+        append.map_or(Outgoing::Nothing, |append| {
+            Outgoing::EntriesAfter(append.index)
+        })
     }
 
-    /// A leader that is sending a snapshot at index 40. Raft has asked for 32.
-    fn sending(image_bytes: u64) -> Leader {
+    /// Creates a leader that is sending a snapshot at index 40, although raft requested index 32.
+    fn sending_snapshot(image_bytes: u64) -> Leader {
         let mut leader = Leader::new(Some(0), image_bytes);
-        assert_eq!(leader.reject(2, 2).sent(), Sent::Snapshot);
-        assert_eq!(leader.write(8).catching_up, Some(32));
+        assert_eq!(leader.reject(2, 2).next_outgoing(), Outgoing::Snapshot);
+        assert_eq!(leader.commit_entries(8).catching_up, Some(32));
         leader.harness.event(Event::SnapshotImage {
             to: LAGGING,
             index: 40,
@@ -193,62 +195,72 @@ fn a_returning_follower_gets_entries_or_a_snapshot() {
             None,
             5000,
             (5, 2),
-            Sent::EntriesAfter(5),
+            Outgoing::EntriesAfter(5),
         ),
         (
             "the size is unknown",
             None,
             0,
             (5, 2),
-            Sent::EntriesAfter(5),
+            Outgoing::EntriesAfter(5),
         ),
         (
             "the snapshot is smaller",
             None,
             1000,
             (5, 2),
-            Sent::Snapshot,
+            Outgoing::Snapshot,
         ),
-        ("a new member", None, 5000, (0, 0), Sent::Snapshot),
+        ("a new member", None, 5000, (0, 0), Outgoing::Snapshot),
         (
             "a new member within the limit",
             Some(99),
             5000,
             (0, 0),
-            Sent::Snapshot,
+            Outgoing::Snapshot,
         ),
         (
             "within the limit",
             Some(27),
             1,
             (5, 2),
-            Sent::EntriesAfter(5),
+            Outgoing::EntriesAfter(5),
         ),
-        ("beyond the limit", Some(26), 5000, (5, 2), Sent::Snapshot),
+        (
+            "beyond the limit",
+            Some(26),
+            5000,
+            (5, 2),
+            Outgoing::Snapshot,
+        ),
         (
             "only the bootstrap entries match",
             None,
             5000,
             (25, 1),
-            Sent::Snapshot,
+            Outgoing::Snapshot,
         ),
         (
             "diverges beyond the limit",
             Some(26),
             5000,
             (25, 1),
-            Sent::Snapshot,
+            Outgoing::Snapshot,
         ),
     ] {
         let mut leader = Leader::new(limit, image_bytes);
-        assert_eq!(leader.reject(index, term).sent(), expected, "{case}");
+        assert_eq!(
+            leader.reject(index, term).next_outgoing(),
+            expected,
+            "{case}"
+        );
     }
 }
 
 #[test]
 fn each_entry_is_sent_once_and_within_the_window() {
     let mut leader = Leader::new(None, 0);
-    leader.write(300);
+    leader.commit_entries(300);
     let mut last = 5;
     let mut round_trips = 0;
     leader.reject(last, 2);
@@ -259,7 +271,7 @@ fn each_entry_is_sent_once_and_within_the_window() {
         }
         leader.harness.acknowledge(3, 332);
         leader.harness.tick();
-        assert_eq!(leader.heartbeat().sent(), Sent::Nothing);
+        assert_eq!(leader.heartbeat().next_outgoing(), Outgoing::Nothing);
         leader.harness.acknowledge(2, last);
         round_trips += 1;
         assert!(round_trips < 10, "appends are pipelined");
@@ -275,16 +287,19 @@ fn a_follower_gets_a_snapshot_if_the_wal_is_corrupt() {
         .disk
         .set_content(&Path::new(DIR).join(&names[1]), &[7; 64])
         .unwrap();
-    assert_eq!(leader.reject(5, 2).sent(), Sent::Snapshot);
+    assert_eq!(leader.reject(5, 2).next_outgoing(), Outgoing::Snapshot);
 }
 
 #[test]
 fn a_follower_gets_a_snapshot_if_a_read_hangs() {
     let mut leader = Leader::new(None, 0);
     leader.reject(5, 2).harness.files.clear();
-    for expected in [Sent::Nothing, Sent::Snapshot] {
-        assert_eq!(leader.write(31 * TICKS_PER_SECOND).catching_up, Some(5));
-        assert_eq!(leader.heartbeat().sent(), expected);
+    for expected in [Outgoing::Nothing, Outgoing::Snapshot] {
+        assert_eq!(
+            leader.commit_entries(31 * TICKS_PER_SECOND).catching_up,
+            Some(5)
+        );
+        assert_eq!(leader.heartbeat().next_outgoing(), expected);
     }
 }
 
@@ -292,7 +307,7 @@ fn a_follower_gets_a_snapshot_if_a_read_hangs() {
 fn an_absent_follower_causes_no_reads_and_no_extra_retention() {
     for (limit, absent) in [(None, Some(1)), (Some(10), Some(32)), (Some(0), None)] {
         let mut leader = Leader::new(limit, 0);
-        let retention = leader.write(10);
+        let retention = leader.commit_entries(10);
         assert_eq!((retention.absent, retention.catching_up), (absent, None));
         assert!(leader.harness.files.is_empty());
     }
@@ -300,100 +315,130 @@ fn an_absent_follower_causes_no_reads_and_no_extra_retention() {
 
 #[test]
 fn entries_are_retained_as_long_as_the_follower_advances() {
-    let mut leader = Leader::sending(1);
-    let retention = leader.write(2000);
+    let mut leader = Leader::sending_snapshot(1);
+    let retention = leader.commit_entries(2000);
     assert_eq!(
         (retention.catching_up, retention.bytes_max),
         (Some(40), RETAINED_BYTES)
     );
     leader.deliver_snapshot();
-    assert_eq!(leader.heartbeat().sent(), Sent::EntriesAfter(40));
-    for has in (40..2000).step_by(400) {
-        leader.harness.acknowledge(2, has);
-        assert_eq!(leader.sent(), Sent::EntriesAfter(has));
-        assert_eq!(leader.write(50 * TICKS_PER_SECOND).catching_up, Some(has));
+    assert_eq!(
+        leader.heartbeat().next_outgoing(),
+        Outgoing::EntriesAfter(40)
+    );
+    for acked_index in (40..2000).step_by(400) {
+        leader.harness.acknowledge(2, acked_index);
+        assert_eq!(leader.next_outgoing(), Outgoing::EntriesAfter(acked_index));
+        assert_eq!(
+            leader.commit_entries(50 * TICKS_PER_SECOND).catching_up,
+            Some(acked_index)
+        );
     }
-    assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
+    assert_eq!(
+        leader.commit_entries(12 * TICKS_PER_SECOND).catching_up,
+        None
+    );
 }
 
 #[test]
 fn a_large_snapshot_gets_more_space_and_more_time_to_install() {
     const BYTES: u64 = 200 * INSTALL_BYTES_PER_SECOND;
     for catches_up_first in [false, true] {
-        let mut leader = Leader::sending(BYTES);
+        let mut leader = Leader::sending_snapshot(BYTES);
         leader.deliver_snapshot();
         if catches_up_first {
             for _ in 0..3 * TICKS_PER_SECOND {
                 leader.harness.acknowledge(2, 40);
                 leader.harness.tick();
             }
-            assert!(!leader.harness.driver.snapshot_sender.catch_up.has(LAGGING));
+            assert!(
+                !leader
+                    .harness
+                    .driver
+                    .snapshot_sender
+                    .catch_up
+                    .contains(LAGGING)
+            );
             for _ in 0..3 * TICKS_PER_SECOND {
-                leader.heartbeat().write(1);
+                leader.heartbeat().commit_entries(1);
             }
         }
         leader.appends();
-        let retention = leader.write(250 * TICKS_PER_SECOND);
+        let retention = leader.commit_entries(250 * TICKS_PER_SECOND);
         assert_eq!(
             (retention.catching_up, retention.bytes_max),
             (Some(40), BYTES)
         );
-        assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
+        assert_eq!(
+            leader.commit_entries(12 * TICKS_PER_SECOND).catching_up,
+            None
+        );
     }
 }
 
 #[test]
 fn a_follower_that_exits_during_an_installation_gets_time_to_open_its_database() {
-    let mut leader = Leader::sending(100 * OPEN_BYTES_PER_SECOND);
+    let mut leader = Leader::sending_snapshot(100 * OPEN_BYTES_PER_SECOND);
     leader.deliver_snapshot();
     leader.appends();
-    assert_eq!(leader.write(70 * TICKS_PER_SECOND).catching_up, Some(40));
+    assert_eq!(
+        leader.commit_entries(70 * TICKS_PER_SECOND).catching_up,
+        Some(40)
+    );
     for _ in 0..3 {
-        leader.harness.event(Event::Refused(LAGGING));
-        assert_eq!(leader.write(50 * TICKS_PER_SECOND).catching_up, Some(40));
+        leader.harness.event(Event::ConnectionRefused(LAGGING));
+        assert_eq!(
+            leader.commit_entries(50 * TICKS_PER_SECOND).catching_up,
+            Some(40)
+        );
     }
-    assert_eq!(leader.write(12 * TICKS_PER_SECOND).catching_up, None);
+    assert_eq!(
+        leader.commit_entries(12 * TICKS_PER_SECOND).catching_up,
+        None
+    );
 }
 
 #[test]
 fn an_empty_member_that_loses_its_snapshot_gets_another() {
     let mut leader = Leader::new(None, 0);
-    assert_eq!(leader.reject(25, 1).sent(), Sent::Snapshot);
+    assert_eq!(leader.reject(25, 1).next_outgoing(), Outgoing::Snapshot);
     leader.deliver_snapshot();
-    leader.write(5 * TICKS_PER_SECOND);
+    leader.commit_entries(5 * TICKS_PER_SECOND);
     leader.heartbeat().appends();
-    assert_eq!(leader.reject(25, 1).sent(), Sent::Snapshot);
+    assert_eq!(leader.reject(25, 1).next_outgoing(), Outgoing::Snapshot);
 }
 
 #[test]
 fn a_leader_that_is_elected_again_continues_its_snapshot_if_the_transport_can() {
-    for (continues, expected, retained) in [(true, Sent::Nothing, 40), (false, Sent::Snapshot, 50)]
-    {
-        let mut leader = Leader::sending(1);
-        leader.harness.driver.snapshot_sender.survives_elections = continues;
-        leader.write(10);
+    for (can_continue, expected, retained) in [
+        (true, Outgoing::Nothing, 40),
+        (false, Outgoing::Snapshot, 50),
+    ] {
+        let mut leader = Leader::sending_snapshot(1);
+        leader.harness.driver.snapshot_sender.survives_elections = can_continue;
+        leader.commit_entries(10);
         while leader.harness.driver.is_leader() {
             leader.harness.tick();
         }
         leader.harness = leader.harness.elect();
-        assert_eq!(leader.reject(2, 2).sent(), expected);
-        assert_eq!(leader.write(30).catching_up, Some(retained));
+        assert_eq!(leader.reject(2, 2).next_outgoing(), expected);
+        assert_eq!(leader.commit_entries(30).catching_up, Some(retained));
     }
 }
 
 #[test]
 fn a_follower_that_is_catching_up_gets_a_snapshot_only_if_that_saves_enough() {
-    const IMAGE: u64 = 3 * PRESENT_BYTES_MIN;
-    for (image_bytes, advancing, after_snapshot) in [
+    const IMAGE: u64 = 3 * MIN_CATCH_UP_BYTES;
+    for (image_bytes, while_advancing, after_snapshot) in [
         (IMAGE, IMAGE, 4 * IMAGE),
-        (1, PRESENT_BYTES_MIN, PRESENT_BYTES_MIN),
+        (1, MIN_CATCH_UP_BYTES, MIN_CATCH_UP_BYTES),
         (0, u64::MAX, u64::MAX),
     ] {
         let mut leader = Leader::new(None, image_bytes);
         let driver = &mut leader.harness.driver;
         let catch_up = &mut driver.snapshot_sender.catch_up;
-        catch_up.sending(LAGGING, 9);
-        catch_up.arrived(Duration::ZERO, LAGGING);
+        catch_up.on_snapshot_sent(LAGGING, 9);
+        catch_up.on_snapshot_delivered(Duration::ZERO, LAGGING);
         assert_eq!(
             catch_up.wal_bytes_max(&driver.cx, LAGGING, 9),
             Some(after_snapshot)
@@ -401,16 +446,16 @@ fn a_follower_that_is_catching_up_gets_a_snapshot_only_if_that_saves_enough() {
         catch_up.installs.clear();
         assert_eq!(
             catch_up.wal_bytes_max(&driver.cx, LAGGING, 9),
-            Some(advancing)
+            Some(while_advancing)
         );
     }
 }
 
 #[test]
-fn a_delivered_snapshot_is_followed_by_an_entry_unless_there_is_one() {
+fn an_entry_is_appended_after_a_delivered_snapshot_unless_one_follows_already() {
     for later_entries in [0, 1] {
-        let mut leader = Leader::sending(1);
-        leader.write(later_entries);
+        let mut leader = Leader::sending_snapshot(1);
+        leader.commit_entries(later_entries);
         leader.deliver_snapshot();
         assert_eq!(leader.harness.driver.status().last_index, 41);
     }

@@ -1,4 +1,5 @@
-//! Single rules with one driver, and the invariants with clusters of drivers under seeded schedules in virtual time.
+//! Tests individual rules with one driver, and the invariants with clusters of drivers under seeded schedules in
+//! virtual time.
 
 use std::{mem, ops::Range};
 
@@ -7,82 +8,86 @@ use transport_core::raftpb::ConfState;
 
 use super::*;
 use crate::{
-    driver::harness::{Harness, append, from},
-    exchange::{ApplyTask, Event},
+    driver::harness::{Harness, append, message_from},
+    messages::{ApplyTask, Event},
 };
 
 const SEEDS: Range<u64> = 0..60;
 const TICK_MS: u64 = 100;
 const TIMEOUT_MS: u64 = 1000;
 
-/// Follows member 2 in term 2, and then finds that it refuses connections.
-fn refused(mut harness: Harness) -> Harness {
-    harness.receive(from(2, MessageType::Heartbeat, 2));
+/// Makes the member follow member 2 in term 2, and then reports that member 2 refuses connections.
+fn with_refusing_leader(mut harness: Harness) -> Harness {
+    harness.receive(message_from(2, MessageType::Heartbeat, 2));
     harness.persist();
-    harness.event(Event::Refused(MemberId(2)));
+    harness.event(Event::ConnectionRefused(MemberId(2)));
     harness
 }
 
 #[test]
 fn a_false_suspicion_only_delays_requests_and_resends_no_proposal() {
     let mut harness = Harness::new(3);
-    harness.receive(from(2, MessageType::Heartbeat, 2));
+    harness.receive(message_from(2, MessageType::Heartbeat, 2));
     harness.driver.read(harness.now, 7);
     harness.propose(1);
-    let mut harness = refused(harness);
+    let mut harness = with_refusing_leader(harness);
     harness.sent.clear();
     harness.propose(2);
     harness.tick();
     harness.persist();
-    assert_eq!(harness.sent(MessageType::RequestPreVote).len(), 2);
+    assert_eq!(harness.take_sent(MessageType::RequestPreVote).len(), 2);
     assert_eq!(harness.sent, []);
     assert_eq!(harness.driver.status().leader, Some(MemberId(2)));
 
-    harness.receive(from(2, MessageType::Heartbeat, 2));
-    let forwarded = harness.sent(MessageType::Propose);
+    harness.receive(message_from(2, MessageType::Heartbeat, 2));
+    let forwarded = harness.take_sent(MessageType::Propose);
     assert_eq!((forwarded.len(), forwarded[0].entries.len()), (1, 1));
-    assert_eq!(harness.sent(MessageType::ReadIndex).len(), 1);
+    assert_eq!(harness.take_sent(MessageType::ReadIndex).len(), 1);
     assert_eq!(harness.failed, []);
-    assert_eq!(harness.driver.due(), None);
+    assert_eq!(harness.driver.next_deadline(), None);
 }
 
 #[test]
-fn a_refusal_is_ignored_unless_it_could_lead_to_a_safe_election() {
-    assert!(refused(Harness::new(3)).driver.holds_proposals());
+fn a_refused_connection_is_ignored_unless_it_could_lead_to_a_safe_election() {
+    assert!(
+        with_refusing_leader(Harness::new(3))
+            .driver
+            .holds_proposals()
+    );
     let learner = ConfState {
         voters: vec![2, 3, 4],
         learners: vec![1],
         ..ConfState::default()
     };
     for harness in [
-        Harness::with(3, |config| config.pre_vote = false),
-        Harness::of(learner, |_| {}),
+        Harness::with_config(3, |config| config.pre_vote = false),
+        Harness::with_conf_state(learner, |_| {}),
         Harness::new(2),
         Harness::new(1),
     ] {
-        assert!(!refused(harness).driver.holds_proposals());
+        assert!(!with_refusing_leader(harness).driver.holds_proposals());
     }
-    let mut leader = Harness::new(3).lead();
+    let mut leader = Harness::new(3).become_leader();
     for id in 1..=3 {
-        leader.event(Event::Refused(MemberId(id)));
+        leader.event(Event::ConnectionRefused(MemberId(id)));
         assert!(!leader.driver.holds_proposals());
     }
 }
 
 #[test]
-fn an_ordinary_candidate_waits_for_the_election_timeout_as_before() {
-    for (context, ticks) in [(EARLY, 0), (CAMPAIGN_TRANSFER, 0), (b"", 10)] {
-        let mut harness = refused(Harness::new(3));
+fn an_ordinary_candidate_still_waits_for_the_election_timeout() {
+    for (context, ticks) in [(CAMPAIGN_EARLY, 0), (CAMPAIGN_TRANSFER, 0), (b"", 10)] {
+        let mut harness = with_refusing_leader(Harness::new(3));
         let granted_after = (0..20).find(|_| {
             harness.receive(Message {
                 index: 1,
                 log_term: 1,
                 context: context.into(),
-                ..from(3, MessageType::RequestVote, 3)
+                ..message_from(3, MessageType::RequestVote, 3)
             });
             harness.persist();
             harness.tick();
-            let responses = harness.sent(MessageType::RequestVoteResponse);
+            let responses = harness.take_sent(MessageType::RequestVoteResponse);
             responses.iter().any(|response| !response.reject)
         });
         assert_eq!(granted_after, Some(ticks), "{context:?}");
@@ -91,39 +96,42 @@ fn an_ordinary_candidate_waits_for_the_election_timeout_as_before() {
 
 #[test]
 fn the_suspected_leader_is_reported_until_the_election_timeout() {
-    let mut harness = refused(Harness::new(3));
+    let mut harness = with_refusing_leader(Harness::new(3));
     for _ in 0..9 {
         harness.tick();
         harness.persist();
         assert_eq!(harness.driver.status().leader, Some(MemberId(2)));
     }
     harness.driver.tick(harness.now, None);
-    let published = harness.driver.settle(harness.now).leadership;
-    assert_eq!(published.map(|now| now.leader), Some(None));
+    let published = harness.driver.run_until_idle(harness.now).leadership;
+    assert_eq!(published.map(|leadership| leadership.leader), Some(None));
 }
 
 #[test]
 fn the_campaign_waits_until_the_log_is_durable() {
     let mut harness = Harness::new(3);
     harness.receive(append(2, 1, 1, 1));
-    harness.event(Event::Refused(MemberId(2)));
+    harness.event(Event::ConnectionRefused(MemberId(2)));
     harness.tick();
-    assert_eq!(harness.driver.cx.raw.raft.state, StateRole::Follower);
+    assert_eq!(harness.driver.cx.raw_node.raft.state, StateRole::Follower);
     harness.persist();
     harness.tick();
-    assert_eq!(harness.driver.cx.raw.raft.state, StateRole::PreCandidate);
+    assert_eq!(
+        harness.driver.cx.raw_node.raft.state,
+        StateRole::PreCandidate
+    );
 }
 
 #[test]
-fn repeated_refusals_back_off_until_they_pause() {
+fn suspicions_back_off_while_connections_keep_being_refused() {
     let mut harness = Harness::new(3);
-    let mut suspected = Vec::new();
+    let mut suspicion_ticks = Vec::new();
     for tick in (0..100).chain([120]) {
         harness.now = Duration::from_millis(tick * TICK_MS);
-        harness = refused(harness);
-        suspected.extend(harness.driver.holds_proposals().then_some(tick));
+        harness = with_refusing_leader(harness);
+        suspicion_ticks.extend(harness.driver.holds_proposals().then_some(tick));
     }
-    assert_eq!(suspected, [0, 1, 2, 4, 8, 16, 32, 64, 120]);
+    assert_eq!(suspicion_ticks, [0, 1, 2, 4, 8, 16, 32, 64, 120]);
 }
 
 /// Drivers on a network that delays and reorders messages. Members are identified by their position.
@@ -136,7 +144,7 @@ struct Cluster {
     old_leader: usize,
     old_term: u64,
     /// The members that cannot exchange messages with the old leader.
-    cut_off: Vec<usize>,
+    partitioned: Vec<usize>,
 }
 
 impl Cluster {
@@ -144,8 +152,8 @@ impl Cluster {
     fn new(seed: u64) -> (Cluster, Vec<usize>) {
         let size = 3 + seed % 3;
         let member = |id| {
-            Harness::with(size, |it| {
-                (it.id, it.seed) = (MemberId(id), Some(seed * 10 + id))
+            Harness::with_config(size, |config| {
+                (config.id, config.seed) = (MemberId(id), Some(seed * 10 + id))
             })
         };
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -157,13 +165,13 @@ impl Cluster {
             in_transit: Vec::new(),
             old_leader: 0,
             old_term: 0,
-            cut_off: Vec::new(),
+            partitioned: Vec::new(),
         };
         cluster.old_leader = cluster.run_until_elected(20 * TIMEOUT_MS).unwrap();
         cluster.old_term = cluster.members[cluster.old_leader].driver.status().term;
         cluster.run_until_elected(3 * TICK_MS);
         let mut followers: Vec<_> = (0..size as usize)
-            .filter(|at| *at != cluster.old_leader)
+            .filter(|index| *index != cluster.old_leader)
             .collect();
         followers.rotate_left(cluster.rng.random_range(0..size as usize - 1));
         (cluster, followers)
@@ -173,34 +181,41 @@ impl Cluster {
     fn run_until_elected(&mut self, ms: u64) -> Option<usize> {
         (0..ms).find_map(|_| {
             self.step();
-            let is_new =
-                |it: &Harness| it.driver.is_leader() && it.driver.cx.term() > self.old_term;
+            let is_new = |member: &Harness| {
+                member.driver.is_leader() && member.driver.cx.term() > self.old_term
+            };
             self.members.iter().position(is_new)
         })
     }
 
     fn step(&mut self) {
         self.now_ms += 1;
-        for (at, member) in self.members.iter_mut().enumerate() {
+        for (index, member) in self.members.iter_mut().enumerate() {
             member.now = Duration::from_millis(self.now_ms);
-            let mut wakes = member.driver.due().is_some_and(|due| due <= member.now);
-            let has_arrived =
-                |(ms, it): &mut (u64, Message)| *ms <= self.now_ms && it.to == at as u64 + 1;
+            let mut should_wake = member
+                .driver
+                .next_deadline()
+                .is_some_and(|deadline| deadline <= member.now);
+            let has_arrived = |(ms, message): &mut (u64, Message)| {
+                *ms <= self.now_ms && message.to == index as u64 + 1
+            };
             for (_, message) in self.in_transit.extract_if(.., has_arrived) {
-                let ends = [at, message.from as usize - 1];
-                if !(ends.contains(&self.old_leader)
-                    && ends.iter().any(|end| self.cut_off.contains(end)))
+                let endpoints = [index, message.from as usize - 1];
+                if !(endpoints.contains(&self.old_leader)
+                    && endpoints
+                        .iter()
+                        .any(|endpoint| self.partitioned.contains(endpoint)))
                 {
-                    member.driver.message(member.now, message);
-                    wakes = true;
+                    member.driver.handle_message(member.now, message);
+                    should_wake = true;
                 }
             }
-            if self.now_ms % TICK_MS == at as u64 * 17 {
+            if self.now_ms % TICK_MS == index as u64 * 17 {
                 member.driver.tick(member.now, None);
-                wakes = true;
+                should_wake = true;
             }
-            if wakes {
-                member.settle();
+            if should_wake {
+                member.run_until_idle();
             }
             member.persist();
             for message in mem::take(&mut member.sent) {
@@ -212,9 +227,9 @@ impl Cluster {
         }
     }
 
-    fn refuse(&mut self, follower: usize) {
+    fn report_connection_refused(&mut self, follower: usize) {
         let leader = MemberId(self.old_leader as u64 + 1);
-        self.members[follower].event(Event::Refused(leader));
+        self.members[follower].event(Event::ConnectionRefused(leader));
     }
 
     fn knows_of_early_election(&self, member: usize) -> bool {
@@ -231,9 +246,9 @@ fn a_crashed_leader_is_replaced_in_one_term_before_the_election_timeout() {
         // The leader's last entry reaches only some followers.
         cluster.members[cluster.old_leader].propose(1);
         cluster.run_until_elected(cluster.latency_ms);
-        cluster.cut_off = followers.clone();
+        cluster.partitioned = followers.clone();
         for follower in followers {
-            cluster.refuse(follower);
+            cluster.report_connection_refused(follower);
             let delay = cluster.rng.random_range(0..30);
             cluster.run_until_elected(delay);
         }
@@ -251,15 +266,15 @@ fn a_crashed_leader_is_replaced_in_one_term_before_the_election_timeout() {
 fn a_suspecting_minority_changes_no_term_and_fails_no_proposal() {
     for seed in SEEDS {
         let (mut cluster, followers) = Cluster::new(seed);
-        let mut proposed = 0;
-        while proposed < 30 {
+        let mut proposal_count = 0;
+        while proposal_count < 30 {
             let follower = followers[cluster.rng.random_range(0..followers.len() / 2)];
-            cluster.refuse(follower);
-            proposed += 1;
-            cluster.members[follower].propose(proposed);
+            cluster.report_connection_refused(follower);
+            proposal_count += 1;
+            cluster.members[follower].propose(proposal_count);
             let delay = cluster.rng.random_range(0..2 * TICK_MS);
             cluster.run_until_elected(delay);
-            for status in cluster.members.iter().map(|it| it.driver.status()) {
+            for status in cluster.members.iter().map(|member| member.driver.status()) {
                 assert!(
                     status.term == cluster.old_term && status.leader.is_some(),
                     "seed {seed}"
@@ -271,69 +286,72 @@ fn a_suspecting_minority_changes_no_term_and_fails_no_proposal() {
             .driver
             .status()
             .committed;
-        assert_eq!(committed, 2 + proposed, "seed {seed}");
+        assert_eq!(committed, 2 + proposal_count, "seed {seed}");
     }
 }
 
 /// Members that get no reports behave like etcd. They lost the leader long ago, so they are already campaigning.
 #[test]
 fn the_winner_of_an_early_election_always_knows_that_it_was_early() {
-    let mut early = 0;
+    let mut early_elections = 0;
     for seed in SEEDS {
         let (mut cluster, followers) = Cluster::new(seed);
         let (unaware, aware) = followers.split_at(followers.len() / 2);
-        cluster.cut_off = unaware.into();
+        cluster.partitioned = unaware.into();
         let delay = cluster.rng.random_range(2 * TIMEOUT_MS..3 * TIMEOUT_MS);
         assert_eq!(cluster.run_until_elected(delay), None);
         for follower in aware {
-            cluster.cut_off.push(*follower);
-            cluster.refuse(*follower);
+            cluster.partitioned.push(*follower);
+            cluster.report_connection_refused(*follower);
         }
         if seed % 2 == 0 {
             cluster.members[unaware[0]]
                 .driver
                 .cx
-                .raw
+                .raw_node
                 .campaign()
                 .unwrap();
-            cluster.members[unaware[0]].settle();
+            cluster.members[unaware[0]].run_until_idle();
         }
         if let Some(winner) = cluster.run_until_elected(TIMEOUT_MS - 3 * TICK_MS) {
             assert!(
                 aware.contains(&winner) && cluster.knows_of_early_election(winner),
                 "seed {seed}"
             );
-            early += 1;
+            early_elections += 1;
         }
     }
-    assert!(early > SEEDS.end / 2);
+    assert!(early_elections > SEEDS.end / 2);
 }
 
 #[test]
 fn the_winner_keeps_serving_and_postpones_a_transfer_for_an_election_timeout() {
-    let mut harness = refused(Harness::new(3)).lead();
-    harness.driver.transfer(MemberId(3)).unwrap();
+    let mut harness = with_refusing_leader(Harness::new(3)).become_leader();
+    harness.driver.transfer_leadership(MemberId(3)).unwrap();
     for _ in 0..10 {
         harness.acknowledge(3, harness.driver.status().last_index);
-        assert_eq!(harness.sent(MessageType::TimeoutNow), []);
+        assert_eq!(harness.take_sent(MessageType::TimeoutNow), []);
         assert!(!harness.driver.holds_proposals());
         harness.tick();
     }
-    assert_eq!(harness.sent(MessageType::TimeoutNow).len(), 1);
+    assert_eq!(harness.take_sent(MessageType::TimeoutNow).len(), 1);
 }
 
 #[test]
-fn a_member_campaigns_after_all_if_the_candidate_that_it_supports_fails() {
-    let mut harness = refused(Harness::new(5));
+fn a_member_campaigns_if_the_candidate_that_it_supports_fails() {
+    let mut harness = with_refusing_leader(Harness::new(5));
     harness.receive(Message {
         index: 1,
         log_term: 1,
-        context: EARLY.into(),
-        ..from(3, MessageType::RequestPreVote, 3)
+        context: CAMPAIGN_EARLY.into(),
+        ..message_from(3, MessageType::RequestPreVote, 3)
     });
     for requests in [0, 4] {
         harness.tick();
         harness.persist();
-        assert_eq!(harness.sent(MessageType::RequestPreVote).len(), requests);
+        assert_eq!(
+            harness.take_sent(MessageType::RequestPreVote).len(),
+            requests
+        );
     }
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::{
     ProposeError,
     driver::{
-        harness::{Harness, append, from},
+        harness::{Harness, append, message_from},
         transfer::ANNOUNCEMENT,
     },
 };
@@ -19,7 +19,7 @@ const FENCE: Fence = Fence {
     token: 7,
 };
 
-fn advertising(mut heartbeat: Message) -> Message {
+fn with_fence_support(mut heartbeat: Message) -> Message {
     advertise(&mut heartbeat);
     heartbeat
 }
@@ -27,15 +27,15 @@ fn advertising(mut heartbeat: Message) -> Message {
 /// Makes a follower of member 2 forward a proposal, and returns the proposal's fence.
 fn forward(follower: &mut Harness, id: u64) -> Option<Fence> {
     follower.propose(id);
-    let sent = follower.sent(T::Propose);
+    let sent = follower.take_sent(T::Propose);
     assert_eq!(sent.len(), 1);
-    Fence::of(&sent[0])
+    Fence::from_proposal(&sent[0])
 }
 
 fn announcement() -> Message {
-    advertising(Message {
+    with_fence_support(Message {
         context: ANNOUNCEMENT.into(),
-        ..from(2, T::Heartbeat, TERM)
+        ..message_from(2, T::Heartbeat, TERM)
     })
 }
 
@@ -43,7 +43,7 @@ fn announcement() -> Message {
 fn announce(follower: &mut Harness) -> Fence {
     follower.sent.clear();
     follower.receive(announcement());
-    Fence::lifted_by(&follower.sent(T::HeartbeatResponse)[0])
+    Fence::lifted_by(&follower.take_sent(T::HeartbeatResponse)[0])
 }
 
 fn apply_entry_of_successor(follower: &mut Harness) {
@@ -58,7 +58,7 @@ fn apply_entry_of_successor(follower: &mut Harness) {
 
 fn follow(follower: &mut Harness, leader: u64, term: u64, ticks: usize) {
     for _ in 0..ticks {
-        follower.receive(advertising(from(leader, T::Heartbeat, term)));
+        follower.receive(with_fence_support(message_from(leader, T::Heartbeat, term)));
         follower.tick();
     }
 }
@@ -69,14 +69,17 @@ fn assert_waits_for_the_request_timeout(mut follower: Harness) {
     assert_eq!(follower.failed, []);
     follow(&mut follower, 3, TERM + 1, 10);
     assert_eq!(follower.failed, [(1, ProposeError::Timeout)]);
-    assert_eq!(follower.sent(T::Propose), [], "nothing is resent");
+    assert_eq!(follower.take_sent(T::Propose), [], "nothing is resent");
 }
 
 #[test]
 fn a_fenced_proposal_fails_as_soon_as_an_entry_of_a_later_term_is_applied() {
     let mut follower = Harness::new(3);
     follow(&mut follower, 2, TERM, 1);
-    assert_eq!(forward(&mut follower, 1).map(|it| it.term), Some(TERM));
+    assert_eq!(
+        forward(&mut follower, 1).map(|fence| fence.term),
+        Some(TERM)
+    );
     follow(&mut follower, 3, TERM + 1, 1);
     assert_eq!(follower.failed, [], "the successor may have inherited it");
     apply_entry_of_successor(&mut follower);
@@ -87,7 +90,7 @@ fn a_fenced_proposal_fails_as_soon_as_an_entry_of_a_later_term_is_applied() {
 fn a_proposal_to_a_leader_that_ignores_fences_waits_for_the_request_timeout() {
     let mut follower = Harness::new(3);
     follow(&mut follower, 2, TERM - 1, 1);
-    follower.receive(from(2, T::Heartbeat, TERM));
+    follower.receive(message_from(2, T::Heartbeat, TERM));
     assert_eq!(forward(&mut follower, 1), None);
     assert_waits_for_the_request_timeout(follower);
 }
@@ -116,7 +119,7 @@ fn a_late_announcement_lifts_the_fence_unless_the_proposal_has_failed() {
     apply_entry_of_successor(&mut follower);
     follower.sent.clear();
     follower.receive(announcement());
-    assert_eq!(follower.sent(T::HeartbeatResponse), []);
+    assert_eq!(follower.take_sent(T::HeartbeatResponse), []);
 }
 
 #[test]
@@ -131,31 +134,31 @@ fn a_follower_uses_a_new_fence_after_a_failed_transfer() {
     assert_eq!(follower.failed, [(2, ProposeError::LeaderLost)]);
 }
 
-/// A proposal from member 3.
-fn fenced(fence: Fence) -> Message {
+/// Returns a fenced proposal from member 3.
+fn fenced_proposal(fence: Fence) -> Message {
     Message {
         log_term: fence.term,
         index: fence.token,
         entries: vec![Entry::default()],
-        ..from(3, T::Propose, 0)
+        ..message_from(3, T::Propose, 0)
     }
 }
 
-/// The response of member 3 to an announcement.
-fn lifting(fence: Fence) -> Message {
+/// Returns member 3's response to an announcement, which lifts `fence`.
+fn lift_response(fence: Fence) -> Message {
     Message {
         log_term: fence.token,
         context: ANNOUNCEMENT.into(),
-        ..from(3, T::HeartbeatResponse, fence.term)
+        ..message_from(3, T::HeartbeatResponse, fence.term)
     }
 }
 
 /// A leader that has stopped waiting for the responses to its announcement.
 fn transferring_leader() -> Harness {
-    let mut leader = Harness::new(3).lead();
+    let mut leader = Harness::new(3).become_leader();
     leader.echoes_announcements = false;
-    leader.driver.transfer(MemberId(2)).unwrap();
-    while leader.sent(T::TimeoutNow).is_empty() {
+    leader.driver.transfer_leadership(MemberId(2)).unwrap();
+    while leader.take_sent(T::TimeoutNow).is_empty() {
         leader.tick();
     }
     leader
@@ -163,32 +166,32 @@ fn transferring_leader() -> Harness {
 
 #[test]
 fn a_leader_advertises_fences_and_appends_the_proposals_of_its_term() {
-    let mut leader = Harness::new(3).lead();
+    let mut leader = Harness::new(3).become_leader();
     leader.tick();
-    assert!(is_advertised(&leader.sent(T::Heartbeat)[0]));
-    leader.receive(fenced(FENCE));
+    assert!(is_advertised(&leader.take_sent(T::Heartbeat)[0]));
+    leader.receive(fenced_proposal(FENCE));
     assert_eq!(leader.driver.status().last_index, 3);
 }
 
 #[test]
 fn a_former_leader_neither_forwards_nor_appends_a_fenced_proposal() {
-    let mut harness = Harness::new(3).lead();
-    harness.receive(from(2, T::Heartbeat, TERM + 1));
-    harness.receive(fenced(FENCE));
-    assert_eq!(harness.sent(T::Propose), []);
+    let mut harness = Harness::new(3).become_leader();
+    harness.receive(message_from(2, T::Heartbeat, TERM + 1));
+    harness.receive(fenced_proposal(FENCE));
+    assert_eq!(harness.take_sent(T::Propose), []);
 
-    let mut elected_again = harness.lead();
-    let last_index = elected_again.driver.status().last_index;
-    elected_again.receive(fenced(FENCE));
-    assert_eq!(elected_again.driver.status().last_index, last_index);
+    let mut reelected = harness.become_leader();
+    let last_index = reelected.driver.status().last_index;
+    reelected.receive(fenced_proposal(FENCE));
+    assert_eq!(reelected.driver.status().last_index, last_index);
 }
 
 #[test]
-fn a_lifted_proposal_is_passed_on_whenever_the_response_arrives() {
+fn a_proposal_with_a_lifted_fence_is_forwarded_in_any_message_order() {
     let steps = [
-        fenced(FENCE),
-        lifting(FENCE),
-        from(2, T::Heartbeat, TERM + 1),
+        fenced_proposal(FENCE),
+        lift_response(FENCE),
+        message_from(2, T::Heartbeat, TERM + 1),
     ];
     for order in [
         [0, 1, 2],
@@ -202,41 +205,41 @@ fn a_lifted_proposal_is_passed_on_whenever_the_response_arrives() {
         for step in order {
             leader.receive(steps[step].clone());
         }
-        let passed_on = leader.sent(T::Propose);
-        let fences: Vec<_> = passed_on.iter().map(Fence::of).collect();
+        let forwarded = leader.take_sent(T::Propose);
+        let fences: Vec<_> = forwarded.iter().map(Fence::from_proposal).collect();
         assert_eq!(fences, [None], "{order:?}");
     }
 }
 
 #[test]
 fn a_held_proposal_is_not_released_by_lifting_another_fence() {
-    let of_earlier_process = Fence { token: 8, ..FENCE };
-    let of_earlier_term = Fence { term: 1, ..FENCE };
+    let earlier_process_fence = Fence { token: 8, ..FENCE };
+    let earlier_term_fence = Fence { term: 1, ..FENCE };
     let mut leader = transferring_leader();
-    leader.receive(fenced(FENCE));
-    leader.receive(lifting(of_earlier_process));
-    leader.receive(from(2, T::Heartbeat, TERM + 1));
-    leader.receive(lifting(of_earlier_term));
-    assert_eq!(leader.sent(T::Propose), []);
+    leader.receive(fenced_proposal(FENCE));
+    leader.receive(lift_response(earlier_process_fence));
+    leader.receive(message_from(2, T::Heartbeat, TERM + 1));
+    leader.receive(lift_response(earlier_term_fence));
+    assert_eq!(leader.take_sent(T::Propose), []);
 }
 
 #[test]
 fn a_fenced_proposal_waits_for_a_slow_response_until_the_request_timeout() {
-    for (ticks, passed_on) in [(60, 1), (70, 0)] {
+    for (ticks, expected_forwarded) in [(60, 1), (70, 0)] {
         let mut leader = transferring_leader();
-        leader.receive(fenced(FENCE));
+        leader.receive(fenced_proposal(FENCE));
         follow(&mut leader, 2, TERM + 1, ticks);
-        leader.receive(lifting(FENCE));
-        assert_eq!(leader.sent(T::Propose).len(), passed_on);
+        leader.receive(lift_response(FENCE));
+        assert_eq!(leader.take_sent(T::Propose).len(), expected_forwarded);
     }
 }
 
 #[test]
 fn a_failed_transfer_appends_a_fenced_proposal() {
     let mut leader = transferring_leader();
-    leader.receive(fenced(FENCE));
+    leader.receive(fenced_proposal(FENCE));
     for _ in 0..10 {
-        leader.receive(from(3, T::HeartbeatResponse, TERM));
+        leader.receive(message_from(3, T::HeartbeatResponse, TERM));
         leader.tick();
     }
     assert_eq!(leader.driver.status().last_index, 3);

@@ -3,28 +3,28 @@ use transport_core::MemberId;
 
 use super::*;
 use crate::{
-    driver::harness::{Harness, from},
-    exchange::Event,
+    driver::harness::{Harness, message_from},
     log::ENTRY_BYTES,
+    messages::Event,
 };
 
-/// Size of an entry of the harness.
-const ENTRY: usize = ENTRY_BYTES + 4;
-const WINDOW: usize = 10 * ENTRY;
+/// Size of an entry that the harness proposes.
+const ENTRY_SIZE: usize = ENTRY_BYTES + 4;
+const WINDOW_SIZE: usize = 10 * ENTRY_SIZE;
 
 fn leader() -> Harness {
-    let small = |config: &mut NodeConfig| {
-        config.append_bytes_max = 2 * ENTRY as u64;
-        config.inbox_bytes_max = 2 * WINDOW;
+    let small_window = |config: &mut NodeConfig| {
+        config.append_bytes_max = 2 * ENTRY_SIZE as u64;
+        config.inbox_bytes_max = 2 * WINDOW_SIZE;
     };
-    Harness::with(3, small).lead()
+    Harness::with_config(3, small_window).become_leader()
 }
 
-/// The appends to member 2. Member 3 stores and answers everything at once.
+/// Returns the appends sent to member 2. Member 3 stores and acknowledges everything immediately.
 fn appends(harness: &mut Harness) -> Vec<Message> {
     harness.acknowledge(3, harness.driver.status().last_index);
     harness.persist();
-    let mut sent = harness.sent(MessageType::Append);
+    let mut sent = harness.take_sent(MessageType::Append);
     harness.sent.clear();
     sent.retain(|append| append.to == 2);
     sent
@@ -32,11 +32,11 @@ fn appends(harness: &mut Harness) -> Vec<Message> {
 
 fn heartbeat_response(harness: &mut Harness) {
     let term = harness.driver.status().term;
-    harness.receive(from(2, MessageType::HeartbeatResponse, term));
+    harness.receive(message_from(2, MessageType::HeartbeatResponse, term));
 }
 
 #[test]
-fn reads_send_nothing_again_to_a_follower_whose_disk_hangs() {
+fn reads_cause_no_resends_to_a_follower_whose_disk_hangs() {
     for is_probing in [false, true] {
         let mut harness = match is_probing {
             true => Harness::new(3).elect(),
@@ -57,28 +57,32 @@ fn reads_send_nothing_again_to_a_follower_whose_disk_hangs() {
 }
 
 #[test]
-fn a_probe_is_not_repeated_if_its_answer_comes_with_a_heartbeat_response() {
+fn a_probe_is_not_repeated_if_its_response_arrives_with_a_heartbeat_response() {
     let mut harness = Harness::new(3).elect();
     let status = harness.driver.status();
     for kind in [MessageType::HeartbeatResponse, MessageType::AppendResponse] {
         let response = Message {
             index: status.last_index,
-            ..from(2, kind, status.term)
+            ..message_from(2, kind, status.term)
         };
-        harness.driver.message(harness.now, response);
+        harness.driver.handle_message(harness.now, response);
     }
-    assert!(appends(&mut harness).iter().all(|it| it.entries.is_empty()));
+    assert!(
+        appends(&mut harness)
+            .iter()
+            .all(|append| append.entries.is_empty())
+    );
 }
 
 #[test]
-fn a_follower_that_is_back_gets_the_next_entry_at_once() {
+fn a_reconnected_follower_gets_the_next_entry_immediately() {
     let mut harness = leader();
     harness.event(Event::Unreachable(MemberId(2)));
     appends(&mut harness);
     harness.tick();
     heartbeat_response(&mut harness);
-    let question = appends(&mut harness).remove(0);
-    harness.acknowledge(2, question.index);
+    let probe = appends(&mut harness).remove(0);
+    harness.acknowledge(2, probe.index);
     harness.propose(1);
     assert_eq!(appends(&mut harness)[0].entries.len(), 1);
 }
@@ -90,19 +94,19 @@ fn a_follower_that_needs_compacted_entries_gets_a_snapshot() {
     (0..30).for_each(|id| harness.propose(id));
     appends(&mut harness);
     harness.apply();
-    harness.driver.cx.raw.mut_store().compact(25).unwrap();
+    harness.driver.cx.raw_node.mut_store().compact(25).unwrap();
     harness.tick();
     heartbeat_response(&mut harness);
     // Its window is full, so it needs nothing until it has responded to an empty append.
     let empty = appends(&mut harness).remove(0);
     assert_eq!(empty.entries, []);
     harness.acknowledge(2, empty.index);
-    let state = harness.driver.cx.raw.raft.prs().get(2).unwrap().state;
+    let state = harness.driver.cx.raw_node.raft.prs().get(2).unwrap().state;
     assert_eq!(state, ProgressState::Snapshot);
 }
 
 #[test]
-fn what_a_follower_has_is_not_sent_again_if_only_its_answers_were_lost() {
+fn stored_entries_are_not_resent_if_only_the_responses_were_lost() {
     let mut harness = leader();
     (0..60).for_each(|id| harness.propose(id));
     for _ in 0..3 {
@@ -111,71 +115,88 @@ fn what_a_follower_has_is_not_sent_again_if_only_its_answers_were_lost() {
         harness.acknowledge(2, last.unwrap().index);
     }
     let sent = appends(&mut harness);
-    let has = sent[1].index;
+    let follower_last_index = sent[1].index;
     let rejected = sent[2].index;
     harness.receive(Message {
         reject: true,
         index: rejected,
-        reject_hint: has,
-        ..from(2, MessageType::AppendResponse, sent[0].term)
+        reject_hint: follower_last_index,
+        ..message_from(2, MessageType::AppendResponse, sent[0].term)
     });
-    assert_eq!(appends(&mut harness)[0].index, has);
+    assert_eq!(appends(&mut harness)[0].index, follower_last_index);
 }
 
-/// Member 2 behind a link that keeps the order, and may lose messages in both directions.
+/// Member 2 is behind a link that preserves order, but may lose messages in both directions.
 #[test]
 fn the_invariants_hold_on_a_slow_link_that_loses_messages() {
     for seed in 0..300 {
-        let mut random = SmallRng::seed_from_u64(seed);
-        let loses = seed % 2 == 1;
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let is_lossy = seed % 2 == 1;
         let mut harness = leader();
         let term = harness.driver.status().term;
-        let mut has = harness.driver.status().last_index;
-        let mut there = VecDeque::<Message>::new();
-        let mut back = VecDeque::new();
-        let mut highest = has;
+        let mut follower_last_index = harness.driver.status().last_index;
+        let mut to_follower = VecDeque::<Message>::new();
+        let mut to_leader = VecDeque::new();
+        let mut highest_sent = follower_last_index;
         for step in 0..1500 {
             let is_busy = step < 400;
-            let is_lost = is_busy && loses && random.random_bool(0.2);
-            match random.random_range(0..7) {
-                0 if is_busy => (0..random.random_range(1..4)).for_each(|id| harness.propose(id)),
-                1 if is_busy && random.random_bool(0.1) => {
+            let is_lost = is_busy && is_lossy && rng.random_bool(0.2);
+            match rng.random_range(0..7) {
+                0 if is_busy => (0..rng.random_range(1..4)).for_each(|id| harness.propose(id)),
+                1 if is_busy && rng.random_bool(0.1) => {
                     harness.event(Event::Unreachable(MemberId(2)));
                 }
-                2 if random.random_bool(0.3) => {
+                2 if rng.random_bool(0.3) => {
                     harness.tick();
                     heartbeat_response(&mut harness);
                 }
                 3 | 4 => {
-                    if let Some(append) = there.pop_front().filter(|_| !is_lost) {
-                        let reject = append.index > has;
-                        let end = append.entries.len() as u64;
-                        let index = append.index + if reject { 0 } else { end };
-                        has = if reject { has } else { has.max(index) };
-                        back.push_back(Message {
+                    if let Some(append) = to_follower.pop_front().filter(|_| !is_lost) {
+                        let reject = append.index > follower_last_index;
+                        let entry_count = append.entries.len() as u64;
+                        let index = append.index + if reject { 0 } else { entry_count };
+                        follower_last_index = if reject {
+                            follower_last_index
+                        } else {
+                            follower_last_index.max(index)
+                        };
+                        to_leader.push_back(Message {
                             reject,
                             index,
-                            reject_hint: if reject { has } else { 0 },
-                            ..from(2, MessageType::AppendResponse, term)
+                            reject_hint: if reject { follower_last_index } else { 0 },
+                            ..message_from(2, MessageType::AppendResponse, term)
                         });
                     }
                 }
                 5 | 6 => {
-                    let response = back.pop_front().filter(|_| !is_lost);
-                    response.into_iter().for_each(|it| harness.receive(it));
+                    let response = to_leader.pop_front().filter(|_| !is_lost);
+                    response
+                        .into_iter()
+                        .for_each(|response| harness.receive(response));
                 }
                 _ => {}
             }
             for append in appends(&mut harness) {
                 for entry in &append.entries {
-                    assert!(loses || entry.index > highest, "seed {seed}: sent twice");
-                    highest = highest.max(entry.index);
+                    assert!(
+                        is_lossy || entry.index > highest_sent,
+                        "seed {seed}: sent twice"
+                    );
+                    highest_sent = highest_sent.max(entry.index);
                 }
-                there.push_back(append);
+                to_follower.push_back(append);
             }
-            let on_the_link: usize = there.iter().map(|append| append.entries.len()).sum();
-            assert!(on_the_link * ENTRY <= WINDOW + 4 * ENTRY, "seed {seed}");
+            let entries_in_flight: usize =
+                to_follower.iter().map(|append| append.entries.len()).sum();
+            assert!(
+                entries_in_flight * ENTRY_SIZE <= WINDOW_SIZE + 4 * ENTRY_SIZE,
+                "seed {seed}"
+            );
         }
-        assert_eq!(has, harness.driver.status().last_index, "seed {seed}");
+        assert_eq!(
+            follower_last_index,
+            harness.driver.status().last_index,
+            "seed {seed}"
+        );
     }
 }

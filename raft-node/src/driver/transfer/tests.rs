@@ -6,8 +6,8 @@ use transport_core::{
 
 use super::*;
 use crate::{
-    driver::harness::{Harness, append, change, from},
-    exchange::Event,
+    driver::harness::{Harness, append, conf_change, message_from},
+    messages::Event,
 };
 
 /// The term in which the harness leads.
@@ -20,23 +20,23 @@ fn forwarded(data: impl Into<Bytes>) -> Message {
     };
     Message {
         entries: vec![entry],
-        ..from(3, T::Propose, 0)
+        ..message_from(3, T::Propose, 0)
     }
 }
 
 fn announcement(peer: u64, kind: T) -> Message {
     Message {
         context: ANNOUNCEMENT.into(),
-        ..from(peer, kind, TERM)
+        ..message_from(peer, kind, TERM)
     }
 }
 
-/// A leader that has begun a transfer to member 2.
-fn leader(followers_respond: bool) -> Harness {
-    let mut harness = Harness::new(3).lead();
+/// Returns a leader that has started a transfer to member 2.
+fn transferring_leader(followers_respond: bool) -> Harness {
+    let mut harness = Harness::new(3).become_leader();
     harness.echoes_announcements = followers_respond;
-    harness.driver.transfer(MemberId(2)).unwrap();
-    harness.settle();
+    harness.driver.transfer_leadership(MemberId(2)).unwrap();
+    harness.run_until_idle();
     harness
 }
 
@@ -45,74 +45,74 @@ fn vote_for_successor(harness: &mut Harness) {
         index: harness.driver.status().last_index,
         log_term: TERM,
         context: "CampaignTransfer".into(),
-        ..from(2, T::RequestVote, TERM + 1)
+        ..message_from(2, T::RequestVote, TERM + 1)
     });
 }
 
 #[test]
 fn proposals_sent_before_the_announcement_reach_the_successor() {
-    let mut harness = leader(false);
+    let mut harness = transferring_leader(false);
     harness.receive(announcement(2, T::HeartbeatResponse));
     harness.receive(forwarded("a"));
     harness.acknowledge(2, 3);
-    assert_eq!(harness.sent(T::TimeoutNow), []);
+    assert_eq!(harness.take_sent(T::TimeoutNow), []);
     harness.receive(announcement(3, T::HeartbeatResponse));
-    assert_eq!(harness.sent(T::TimeoutNow).len(), 1);
+    assert_eq!(harness.take_sent(T::TimeoutNow).len(), 1);
     assert_eq!(harness.driver.status().last_index, 3);
 }
 
 #[test]
 fn a_follower_that_does_not_respond_delays_the_transfer_only_briefly() {
-    let mut silent = leader(false);
+    let mut silent = transferring_leader(false);
     (0..ANNOUNCE_HEARTBEATS).for_each(|_| silent.tick());
-    assert_eq!(silent.sent(T::TimeoutNow).len(), 1);
+    assert_eq!(silent.take_sent(T::TimeoutNow).len(), 1);
 
-    let mut down = leader(false);
+    let mut down = transferring_leader(false);
     down.receive(announcement(2, T::HeartbeatResponse));
     down.event(Event::Unreachable(MemberId(3)));
-    assert_eq!(down.sent(T::TimeoutNow).len(), 1);
+    assert_eq!(down.take_sent(T::TimeoutNow).len(), 1);
 }
 
 #[test]
-fn an_unanswered_announcement_is_repeated() {
-    let mut harness = leader(false);
+fn an_unacknowledged_announcement_is_repeated() {
+    let mut harness = transferring_leader(false);
     harness.receive(announcement(2, T::HeartbeatResponse));
-    harness.sent(T::Heartbeat);
+    harness.take_sent(T::Heartbeat);
     harness.tick();
-    let heartbeats = harness.sent(T::Heartbeat).into_iter();
+    let heartbeats = harness.take_sent(T::Heartbeat).into_iter();
     let repeated = heartbeats.filter(|m| m.context == ANNOUNCEMENT);
     assert_eq!(repeated.map(|m| m.to).collect::<Vec<_>>(), [3]);
 }
 
 #[test]
 fn changing_the_target_appends_nothing_while_the_old_target_may_campaign() {
-    let mut harness = leader(true);
+    let mut harness = transferring_leader(true);
     harness.receive(forwarded("a"));
     harness.echoes_announcements = false;
-    harness.driver.transfer(MemberId(3)).unwrap();
+    harness.driver.transfer_leadership(MemberId(3)).unwrap();
     harness.receive(forwarded("b"));
     assert_eq!(harness.driver.status().last_index, 2);
-    assert_eq!(harness.driver.cx.raw.raft.lead_transferee, Some(3));
+    assert_eq!(harness.driver.cx.raw_node.raft.lead_transferee, Some(3));
 }
 
 #[test]
 fn late_proposals_are_forwarded_to_the_new_leader() {
-    let mut harness = leader(true);
+    let mut harness = transferring_leader(true);
     harness.receive(forwarded("a"));
     vote_for_successor(&mut harness);
     harness.receive(forwarded("b"));
-    harness.receive(from(2, T::Heartbeat, TERM + 1));
+    harness.receive(message_from(2, T::Heartbeat, TERM + 1));
     let expected = ["a", "b"].map(|data| Message {
         to: 2,
         ..forwarded(data)
     });
-    assert_eq!(harness.sent(T::Propose), expected);
+    assert_eq!(harness.take_sent(T::Propose), expected);
     assert_eq!(harness.driver.status().last_index, 2);
 }
 
 #[test]
 fn a_failed_transfer_appends_the_held_proposals() {
-    let mut harness = leader(true);
+    let mut harness = transferring_leader(true);
     harness.receive(forwarded("a"));
     for _ in 0..10 {
         assert_eq!(harness.driver.status().last_index, 2);
@@ -123,41 +123,44 @@ fn a_failed_transfer_appends_the_held_proposals() {
 
 #[test]
 fn held_proposals_are_bounded_in_size_and_age() {
-    let mut harness = leader(true);
+    let mut harness = transferring_leader(true);
     vote_for_successor(&mut harness);
     let large = Bytes::from(vec![0; HELD_BYTES_MAX / 4]);
     (0..10).for_each(|_| harness.receive(forwarded(large.clone())));
     assert_eq!(harness.driver.transfer.held.len(), 3);
     (0..10).for_each(|_| harness.tick());
     assert_eq!(harness.driver.transfer.held_bytes, 0);
-    harness.receive(from(2, T::Heartbeat, TERM + 1));
-    assert_eq!(harness.sent(T::Propose), []);
+    harness.receive(message_from(2, T::Heartbeat, TERM + 1));
+    assert_eq!(harness.take_sent(T::Propose), []);
 }
 
 #[test]
-fn every_proposal_leaves_at_most_once_in_order_and_in_time() {
+fn held_proposals_are_released_at_most_once_in_order_and_in_time() {
     for seed in 0..300 {
-        let mut harness = leader(seed % 2 == 0);
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut harness = transferring_leader(seed % 2 == 0);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let mut arrivals = Vec::new();
         let mut last = None;
         for _ in 0..100 {
-            match random.random_range(0..40) {
+            match rng.random_range(0..40) {
                 0 => vote_for_successor(&mut harness),
-                1 => harness.receive(from(2, T::Heartbeat, TERM + 1)),
+                1 => harness.receive(message_from(2, T::Heartbeat, TERM + 1)),
                 2..4 => drop(
                     harness
                         .driver
-                        .transfer(MemberId(random.random_range(1..=3))),
+                        .transfer_leadership(MemberId(rng.random_range(1..=3))),
                 ),
-                4..10 => harness.receive(from(3, T::HeartbeatResponse, TERM)),
+                4..10 => harness.receive(message_from(3, T::HeartbeatResponse, TERM)),
                 10..25 => harness.tick(),
                 _ => {
                     harness.receive(forwarded(vec![arrivals.len() as u8]));
                     arrivals.push(harness.now);
                 }
             }
-            let relayed = harness.sent(T::Propose).into_iter().flat_map(|m| m.entries);
+            let relayed = harness
+                .take_sent(T::Propose)
+                .into_iter()
+                .flat_map(|m| m.entries);
             let appended = harness.jobs.iter().flat_map(|job| job.entries.clone());
             for number in appended.chain(relayed).map(|entry| entry.data[0]) {
                 assert!(last.replace(number) < Some(number), "seed {seed}");
@@ -177,14 +180,17 @@ fn a_follower_queues_proposals_until_the_transfer_succeeds_or_times_out() {
     for (leader, term, ticks) in [(3, TERM + 1, 1), (2, TERM, 10)] {
         let mut harness = Harness::new(3);
         harness.receive(announcement(2, T::Heartbeat));
-        assert_eq!(harness.sent(T::HeartbeatResponse)[0].context, ANNOUNCEMENT);
+        assert_eq!(
+            harness.take_sent(T::HeartbeatResponse)[0].context,
+            ANNOUNCEMENT
+        );
         harness.propose(1);
         for _ in 0..ticks {
-            assert_eq!(harness.sent(T::Propose), []);
-            harness.receive(from(leader, T::Heartbeat, term));
+            assert_eq!(harness.take_sent(T::Propose), []);
+            harness.receive(message_from(leader, T::Heartbeat, term));
             harness.tick();
         }
-        assert_eq!(harness.sent(T::Propose)[0].to, leader);
+        assert_eq!(harness.take_sent(T::Propose)[0].to, leader);
     }
 }
 
@@ -193,7 +199,7 @@ fn a_new_leader_is_expected_for_one_election_timeout() {
     let mut follower = Harness::new(3);
     assert!(!follower.driver.expects_leader());
     follower.receive(announcement(3, T::Heartbeat));
-    for mut harness in [leader(true), follower] {
+    for mut harness in [transferring_leader(true), follower] {
         vote_for_successor(&mut harness);
         assert_eq!(harness.driver.status().leader, None);
         assert!(harness.driver.expects_leader());
@@ -202,28 +208,28 @@ fn a_new_leader_is_expected_for_one_election_timeout() {
     }
 }
 
-/// Asks a follower to campaign before it has applied a membership change, runs `meanwhile`, and applies the change. Returns
+/// Asks a follower to campaign before it has applied a membership change, runs `before_apply`, and applies the change. Returns
 /// whether the follower then campaigns for the transfer.
 fn campaigns_after(
     mut harness: Harness,
     (kind, member): (ConfChangeType, u64),
-    meanwhile: fn(&mut Harness),
+    before_apply: fn(&mut Harness),
 ) -> bool {
-    let change = change(kind as i32, member);
+    let change = conf_change(kind as i32, member);
     let mut message = append(TERM, 1, 1, 1);
     message.entries[0].entry_type = EntryType::ConfChange as i32;
     message.entries[0].data = change.encode_gogo();
     message.commit = 2;
     harness.receive(message);
     harness.persist();
-    harness.receive(from(2, T::TimeoutNow, TERM));
-    meanwhile(&mut harness);
+    harness.receive(message_from(2, T::TimeoutNow, TERM));
+    before_apply(&mut harness);
     harness.persist();
-    assert_eq!(harness.sent(T::RequestVote), []);
+    assert_eq!(harness.take_sent(T::RequestVote), []);
     harness.event(Event::ConfChange(change));
     harness.apply();
     harness.persist();
-    let votes = harness.sent(T::RequestVote);
+    let votes = harness.take_sent(T::RequestVote);
     votes.iter().any(|vote| vote.context == "CampaignTransfer")
 }
 
@@ -239,19 +245,19 @@ fn a_successor_campaigns_once_it_has_applied_a_membership_change() {
         learners: vec![1],
         ..ConfState::default()
     };
-    let learner = Harness::of(state, |_| {});
+    let learner = Harness::with_conf_state(state, |_| {});
     assert!(campaigns_after(learner, (AddNode, 1), |_| {}));
 }
 
 #[test]
 fn a_successor_does_not_campaign_for_a_transfer_that_has_ended() {
-    let endings: [fn(&mut Harness); 3] = [
+    let aborts: [fn(&mut Harness); 3] = [
         |harness| harness.now += harness.driver.cx.config.election_timeout(),
         |harness| harness.receive(append(TERM, 2, TERM, 1)),
-        |harness| harness.receive(from(3, T::Heartbeat, TERM + 1)),
+        |harness| harness.receive(message_from(3, T::Heartbeat, TERM + 1)),
     ];
-    for ending in endings {
+    for abort in aborts {
         let change = (ConfChangeType::AddLearnerNode, 4);
-        assert!(!campaigns_after(Harness::new(3), change, ending));
+        assert!(!campaigns_after(Harness::new(3), change, abort));
     }
 }

@@ -48,8 +48,8 @@ fn observe(observation: &Observation<'_>) {
         return;
     };
     let State { audit, disks } = &mut *state.borrow_mut();
-    let checked = audit.check(0, observation, |id, _| disks[&id.0].0.lock().clone());
-    if let Err(Violation { rule, evidence, .. }) = checked {
+    let result = audit.check(0, observation, |id, _| disks[&id.0].0.lock().clone());
+    if let Err(Violation { rule, evidence, .. }) = result {
         panic!("{rule}\n{evidence}");
     }
 }

@@ -1,9 +1,10 @@
 //! Enumerates crashes instead of sampling them.
 //!
-//! A short script runs once without faults. Meanwhile, each operation on the disk of one member, the *victim*, yields
-//! several crashes: a kill and a power loss before the operation, and a kill after each part of a write. Each distinct
-//! set of files that they leave is then restarted next to every subset of the other members, and then next to all of
-//! them. Finally, the victim is killed once more, in case the first crash has left something that only matters later.
+//! A short script runs once without faults. During that run, each disk operation of one member, the *victim*, yields
+//! several crashes: a kill and a power loss before the operation, and a kill after each part of a write. The victim is
+//! then restarted from each distinct set of files that they leave, first with every subset of the other members, and
+//! then with all of them. Finally, the victim is killed once more, in case the first crash has left something that only
+//! matters later.
 
 mod scripts;
 
@@ -29,7 +30,7 @@ struct Crashes {
     victim: u64,
     /// The number of disk operations so far.
     operations: usize,
-    /// Only the latest crash with each outcome is kept, because the victim has promised the most by then.
+    /// Only the latest crash with each outcome is retained, because the victim has acknowledged the most by then.
     by_outcome: BTreeMap<Outcome, Crash>,
 }
 
@@ -43,7 +44,7 @@ struct Crash {
 }
 
 impl Crashes {
-    fn of(victim: u64) -> Self {
+    fn new(victim: u64) -> Self {
         Crashes {
             victim,
             operations: 0,
@@ -52,48 +53,49 @@ impl Crashes {
     }
 
     /// Runs the world until `is_done`, and collects the crashes during that time.
-    fn during_steps(&mut self, world: &mut World, is_done: impl Fn(&World) -> bool) {
+    fn record_until(&mut self, world: &mut World, is_done: impl Fn(&World) -> bool) {
         for _ in 0..WAIT_MS_MAX {
             if is_done(world) {
                 return;
             }
-            self.during(world, World::step);
+            self.record_during(world, World::step);
         }
         panic!("the script is stuck: {}", world.describe());
     }
 
-    /// Collects the crashes during `action`, in which the victim must not write anything that it receives meanwhile.
-    fn during(&mut self, world: &mut World, action: impl FnOnce(&mut World)) {
+    /// Collects the crashes during `action`, in which the victim must not write anything that it receives during the
+    /// action.
+    fn record_during(&mut self, world: &mut World, action: impl FnOnce(&mut World)) {
         let before = world.fork();
         let disk = world.members[&self.victim].disk.0.lock().clone();
         let points = disk.record(|| action(world));
         for point in &points {
             self.operations += 1;
-            self.at(&before, point, &format!("operation {}", self.operations));
+            self.add_crashes_at(&before, point, &format!("operation {}", self.operations));
         }
         if !points.is_empty() {
-            let place = format!("the end of operation {}", self.operations);
-            self.at(&world.fork(), &disk.crash_point(), &place);
+            let location = format!("the end of operation {}", self.operations);
+            self.add_crashes_at(&world.fork(), &disk.crash_point(), &location);
         }
     }
 
-    fn at(&mut self, world: &World, point: &CrashPoint, place: &str) {
-        self.add(world, point.after_kill(), format!("a kill at {place}"));
-        let power_loss = format!("a power loss at {place}");
+    fn add_crashes_at(&mut self, world: &World, point: &CrashPoint, location: &str) {
+        self.add(world, point.after_kill(), format!("a kill at {location}"));
+        let power_loss = format!("a power loss at {location}");
         self.add(world, point.after_power_loss(), power_loss);
         for (length, disk) in point.after_short_writes() {
             self.add(
                 world,
                 disk,
-                format!("a kill after {length} bytes of {place}"),
+                format!("a kill after {length} bytes of {location}"),
             );
         }
     }
 
     fn add(&mut self, world: &World, disk: FaultDisk, description: String) {
-        let _context = Context(&description);
+        let _context = PanicContext(&description);
         let victim = &world.members[&self.victim];
-        let repaired = LogDisk::of(disk.crash_point().after_kill());
+        let repaired = LogDisk::from_disk(disk.crash_point().after_kill());
         drop(repaired.open(self.victim, &[]));
         let outcome = (repaired.files(), victim.machine.state.lock().applied.0);
         let world = world.fork();
@@ -103,28 +105,28 @@ impl Crashes {
             .insert(outcome, Crash { description, world });
     }
 
-    /// Restarts the victim after each crash, next to each subset of the other members. `outcomes_min` guards against a
-    /// script that no longer reaches its situation.
-    fn restart_next_to_every_subset(&self, outcomes_min: usize) {
+    /// Restarts the victim after each crash, with each subset of the other members. `outcomes_min` guards against a
+    /// script that no longer reaches the situation that it is meant to test.
+    fn restart_with_every_subset(&self, outcomes_min: usize) {
         let outcomes = self.by_outcome.len();
         println!("{} operations, {outcomes} outcomes", self.operations);
         assert!(outcomes >= outcomes_min);
         for crash in self.by_outcome.values() {
-            crash.restart_next_to_every_subset(self.victim);
+            crash.restart_with_every_subset(self.victim);
         }
     }
 }
 
 impl Crash {
-    fn restart_next_to_every_subset(&self, victim: u64) {
+    fn restart_with_every_subset(&self, victim: u64) {
         let members = self.world.members.iter();
-        let others = members.filter(|(id, member)| **id != victim && !member.gone);
+        let others = members.filter(|(id, member)| **id != victim && !member.has_left);
         let others: Vec<u64> = others.map(|(id, _)| *id).collect();
         for subset in 0..1 << others.len() {
             let chosen = (0..others.len()).filter(|bit| subset >> bit & 1 == 1);
             let chosen: Vec<u64> = chosen.map(|bit| others[bit]).collect();
             let description = &self.description;
-            let _context = Context(&format!(
+            let _context = PanicContext(&format!(
                 "{description} of member {victim}, and a restart next to {chosen:?}"
             ));
             self.world.fork().restart(victim, &chosen);
@@ -133,9 +135,9 @@ impl Crash {
 }
 
 /// Prints the crash that has led to a panic.
-struct Context<'a>(&'a str);
+struct PanicContext<'a>(&'a str);
 
-impl Drop for Context<'_> {
+impl Drop for PanicContext<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             eprintln!("failed after {}", self.0);
@@ -158,10 +160,10 @@ impl World {
         self.heal();
         self.crash(victim);
         self.heal();
-        self.check_end();
+        self.check_final_state();
     }
 
-    /// Runs until `is_done`, but at most for `ms`. Returns whether it is done.
+    /// Runs until `is_done`, for at most `ms` milliseconds. Returns whether `is_done` was reached.
     fn run_for(&mut self, ms: u32, is_done: impl Fn(&World) -> bool) -> bool {
         for _ in 0..ms {
             if is_done(self) {

@@ -9,10 +9,10 @@ use transport_core::{
 };
 
 use super::{MS, World};
-use crate::sim::received::State;
+use crate::sim::received_snapshots::State;
 
 pub(super) struct Delivery {
-    at: std::time::Duration,
+    due_at: std::time::Duration,
     pub message: Message,
     /// The body of a snapshot.
     body: Option<State>,
@@ -24,17 +24,17 @@ impl World {
         let now = self.now;
         let (due, later) = mem::take(&mut self.deliveries)
             .into_iter()
-            .partition(|p| p.at <= now);
+            .partition(|p| p.due_at <= now);
         self.deliveries = later;
         let due: Vec<Delivery> = due;
         for delivery in due {
             let Delivery { message, body, .. } = delivery;
             let from = message.from;
             let to = message.to;
-            let cut = self.cuts.contains(&(from.min(to), from.max(to)));
-            let target = self.members.get(&to).filter(|_| !cut);
+            let is_cut = self.cut_links.contains(&(from.min(to), from.max(to)));
+            let target = self.members.get(&to).filter(|_| !is_cut);
             let node = target.and_then(|m| Some((m, m.process.as_ref()?.node.clone())));
-            let arrives = node.is_some();
+            let is_delivered = node.is_some();
             let is_snapshot = body.is_some();
             if let Some((member, node)) = node {
                 if let Some(body) = body {
@@ -45,8 +45,8 @@ impl World {
             }
             if let Some(sender) = self.process(from) {
                 if is_snapshot {
-                    sender.node.report_snapshot(MemberId(to), arrives);
-                } else if !arrives {
+                    sender.node.report_snapshot(MemberId(to), is_delivered);
+                } else if !is_delivered {
                     sender.node.report_unreachable(MemberId(to));
                 }
             }
@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Takes the messages that a process has sent.
-    pub(super) fn collect(&mut self, from: u64) {
+    pub(super) fn collect_messages(&mut self, from: u64) {
         let Some(process) = self.process(from) else {
             return;
         };
@@ -62,29 +62,29 @@ impl World {
         let snapshots = mem::take(&mut *process.outbox.snapshots.lock());
         for (message, body) in snapshots {
             self.snapshots_sent += 1;
-            let at = self.now + self.rng.random_range(1..100) * MS;
+            let due_at = self.now + self.rng.random_range(1..100) * MS;
             self.deliveries.push(Delivery {
-                at,
+                due_at,
                 message,
                 body: Some(body),
             });
         }
         for message in sent {
             self.check_entries(&message);
-            if self.chance(self.scenario.lose) {
+            if self.chance(self.scenario.loss) {
                 continue;
             }
             // A forwarded proposal must not be duplicated: raft would append it twice.
-            let single = message.kind() == Some(MessageType::Propose);
-            let copies = 1 + u32::from(!single && self.chance(self.scenario.double));
+            let is_proposal = message.kind() == Some(MessageType::Propose);
+            let copies = 1 + u32::from(!is_proposal && self.chance(self.scenario.duplication));
             for _ in 0..copies {
-                let delay = if single && self.chance(self.scenario.late) {
+                let delay = if is_proposal && self.chance(self.scenario.late_proposal) {
                     self.rng.random_range(100..800)
                 } else {
                     self.rng.random_range(1..=self.scenario.delay_ms_max)
                 };
                 self.deliveries.push(Delivery {
-                    at: self.now + u32::try_from(delay).unwrap_or(1) * MS,
+                    due_at: self.now + u32::try_from(delay).unwrap_or(1) * MS,
                     message: message.clone(),
                     body: None,
                 });

@@ -11,17 +11,17 @@ impl World {
     /// Runs the WAL loop, unless the disk is busy.
     pub(super) fn write(&mut self, id: u64) {
         let stalls = self.chance(self.scenario.stall);
-        let pause = self.rng.random_range(0..4) * MS;
-        let stalled = self.rng.random_range(50..800) * MS;
+        let latency = self.rng.random_range(0..4) * MS;
+        let stall_time = self.rng.random_range(50..800) * MS;
         let now = self.now;
         let Some(process) = self.process(id) else {
             return;
         };
         process.write_files();
-        if now < process.wal_until || !process.writes() {
+        if now < process.wal_busy_until || !process.has_pending_writes() {
             return;
         }
-        process.wal_until = now + if stalls { stalled } else { pause };
+        process.wal_busy_until = now + if stalls { stall_time } else { latency };
         if !stalls && process.write().is_err() {
             // A failed write ends the process.
             self.failed_writes += 1;
@@ -33,25 +33,25 @@ impl World {
     pub(super) fn apply(&mut self, id: u64) {
         let stalls = self.chance(self.scenario.stall);
         let flush = self.chance(300);
-        let stalled = self.rng.random_range(20..400) * MS;
-        let install = self.rng.random_range(0..=self.scenario.install_ms_max);
+        let stall_time = self.rng.random_range(20..400) * MS;
+        let install_ms = self.rng.random_range(0..=self.scenario.install_ms_max);
         let now = self.now;
         let Some(process) = self.process(id) else {
             return;
         };
-        if now < process.apply_until {
+        if now < process.apply_busy_until {
             return;
         }
-        if process.installs_next() && process.installing.is_none() {
-            process.installing = Some(now);
-            process.apply_until = now + u32::try_from(install).unwrap_or(1) * MS;
+        if process.installs_next() && process.install_started_at.is_none() {
+            process.install_started_at = Some(now);
+            process.apply_busy_until = now + u32::try_from(install_ms).unwrap_or(1) * MS;
             return;
         }
         if stalls {
-            process.apply_until = now + stalled;
+            process.apply_busy_until = now + stall_time;
             return;
         }
-        process.installing = None;
+        process.install_started_at = None;
         if let Some(member) = self.members.get(&id) {
             let flush = flush && member.flushes;
             member.machine.flush.store(flush, Ordering::SeqCst);
@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Checks that all members apply the same entries.
-    pub(super) fn compare(&mut self, id: u64) {
+    pub(super) fn check_applied_entries(&mut self, id: u64) {
         let now = self.now;
         let Some(member) = self.members.get_mut(&id) else {
             return;
@@ -73,23 +73,23 @@ impl World {
         if member.machine.removed.lock().contains(&id) {
             process.removed_at.get_or_insert(now);
         }
-        let from = process.checked + 1;
+        let from = process.checked_index + 1;
         for (index, request) in process.state().log.range(from..) {
-            let first = self.truth.entry(*index).or_insert(*request);
+            let first = self.applied_requests.entry(*index).or_insert(*request);
             assert_eq!(first, request, "member {id} at index {index}");
         }
         let applied = process.state().applied.0;
-        process.checked = applied;
+        process.checked_index = applied;
     }
 
-    /// Runs the raft loop, then handles the answers to clients.
+    /// Runs the raft loop, then handles the responses to clients.
     pub(super) fn run_raft(&mut self, id: u64) {
         let now = self.now;
         let Some(process) = self.process(id) else {
             return;
         };
-        process.raft(now);
-        let (proposals, reads) = process.answers();
+        process.run_raft(now);
+        let (proposals, reads) = process.take_responses();
         for (request, result) in proposals {
             match result {
                 // Scripts make several changes with this ID.
@@ -112,13 +112,13 @@ impl World {
                 }
             }
         }
-        for (floor, result) in reads {
+        for (min_index, result) in reads {
             if let Ok(index) = result {
                 assert!(
-                    index >= floor,
-                    "a read got {index} after {floor} was acknowledged"
+                    index >= min_index,
+                    "a read got {index} after {min_index} was acknowledged"
                 );
-                self.reads_done += 1;
+                self.completed_reads += 1;
             }
         }
     }

@@ -3,9 +3,9 @@
 use super::*;
 
 /// Prints the seed of a run that panics.
-struct Seed(u64, &'static str);
+struct SeedGuard(u64, &'static str);
 
-impl Drop for Seed {
+impl Drop for SeedGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{} failed with seed {}", self.1, self.0);
@@ -14,8 +14,8 @@ impl Drop for Seed {
 }
 
 const BASELINE: Scenario = Scenario {
-    lose: 10,
-    double: 10,
+    loss: 10,
+    duplication: 10,
     delay_ms_max: 10,
     stall: 1,
     propose: 300,
@@ -24,12 +24,12 @@ const BASELINE: Scenario = Scenario {
 };
 
 const FAULTY: Scenario = Scenario {
-    lose: 50,
-    double: 30,
+    loss: 50,
+    duplication: 30,
     delay_ms_max: 40,
     crash: 1,
     stop: 1,
-    cut: 4,
+    partition: 4,
     stall: 10,
     install_ms_max: 500,
     snapshot_count: 15,
@@ -40,25 +40,25 @@ fn run(name: &'static str, seeds: std::ops::Range<u64>, scenario: &Scenario) -> 
     let end = seeds.start + (seeds.end - seeds.start) * seeds_factor();
     (seeds.start..end)
         .map(|seed| {
-            let _seed = Seed(seed, name);
+            let _seed = SeedGuard(seed, name);
             let mut world = World::new(seed, scenario.clone());
             for _ in 0..3_000 {
-                world.disturb();
+                world.inject_requests_and_faults();
                 world.step();
             }
             world.heal();
-            world.check_end();
+            world.check_final_state();
             world
         })
         .collect()
 }
 
 fn totals(worlds: &[World]) -> (usize, usize, usize, usize) {
-    let sum = |of: &dyn Fn(&World) -> usize| worlds.iter().map(of).sum();
+    let sum = |count: &dyn Fn(&World) -> usize| worlds.iter().map(count).sum();
     (
         sum(&|w| w.acknowledged.len()),
         sum(&|w| w.failed.len()),
-        sum(&|w| w.reads_done),
+        sum(&|w| w.completed_reads),
         sum(&|w| w.snapshots_sent),
     )
 }
@@ -85,31 +85,31 @@ fn no_acknowledged_proposal_is_lost_under_faults() {
 #[test]
 fn membership_changes_survive_faults() {
     let scenario = Scenario {
-        change: 50,
+        conf_change: 50,
         crash: 1,
-        cut: 2,
+        partition: 2,
         stall: 4,
-        lose: 20,
+        loss: 20,
         delay_ms_max: 15,
         ..FAULTY
     };
     let worlds = run("changes", 1000..1120, &scenario);
     let acknowledged = |w: &World| {
-        let changes = w.changes.iter();
+        let changes = w.conf_change_ids.iter();
         changes.filter(|c| w.acknowledged.contains_key(c)).count()
     };
     let changes: usize = worlds.iter().map(acknowledged).sum();
     let members = worlds.iter().flat_map(|w| w.members.values());
-    let gone = members.filter(|m| m.gone).count();
-    println!("{changes} changes, {gone} left");
-    assert!(changes > 300 && gone > 50);
+    let removed = members.filter(|m| m.has_left).count();
+    println!("{changes} changes, {removed} left");
+    assert!(changes > 300 && removed > 50);
 }
 
 #[test]
 fn members_catch_up_across_several_changes_without_a_snapshot() {
     let scenario = Scenario {
         members: 5,
-        change: 100,
+        conf_change: 100,
         crash: 4,
         propose: 30,
         snapshot_count: 10_000,
@@ -124,9 +124,9 @@ fn members_catch_up_across_several_changes_without_a_snapshot() {
 #[test]
 fn late_proposals_are_not_committed_after_they_have_failed() {
     let scenario = Scenario {
-        late: 200,
+        late_proposal: 200,
         transfer: 2,
-        cut: 3,
+        partition: 3,
         crash: 1,
         ..BASELINE
     };
@@ -147,7 +147,7 @@ fn clusters_of_one_two_and_five_members_survive_faults() {
 fn no_acknowledged_proposal_is_lost_on_faulty_disks() {
     let scenario = Scenario {
         disk_fails: true,
-        full: 2,
+        disk_full: 2,
         crash: 4,
         ..FAULTY
     };
@@ -165,21 +165,21 @@ fn no_acknowledged_proposal_is_lost_on_faulty_disks() {
     assert!(acknowledged > 4_000 && boots > 500 && failed > 20);
 }
 
-/// How every cluster grows: one voter adds learners and promotes them.
+/// The usual way to grow a cluster: a single voter adds learners and promotes them.
 #[test]
 fn a_sole_voter_and_its_learners_never_diverge() {
     let scenario = Scenario {
         members: 1,
-        change: 20,
+        conf_change: 20,
         crash: 4,
         stall: 20,
-        lose: 10,
-        cut: 0,
+        loss: 10,
+        partition: 0,
         ..FAULTY
     };
     let worlds = run("learners", 4000..4040, &scenario);
-    let learned = |world: &&World| world.entries.keys().any(|(index, _)| *index > 50);
-    assert!(worlds.iter().filter(learned).count() > 20);
+    let has_replicated = |world: &&World| world.entries.keys().any(|(index, _)| *index > 50);
+    assert!(worlds.iter().filter(has_replicated).count() > 20);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_slow_installation_does_not_delay_an_election() {
         install_ms_max: 6_000,
         leaderless_ms_max: 450,
         crash: 2,
-        lose: 0,
+        loss: 0,
         stall: 0,
         snapshot_count: 15,
         ..BASELINE
@@ -200,12 +200,17 @@ fn a_slow_installation_does_not_delay_an_election() {
 }
 
 #[test]
-fn a_seed_decides_everything() {
+fn a_run_is_deterministic_for_a_given_seed() {
     let digest = |seed| {
         let world = run("twice", seed..seed + 1, &FAULTY)
             .pop()
             .expect("one run");
-        (world.truth, world.acknowledged, world.now, world.reads_done)
+        (
+            world.applied_requests,
+            world.acknowledged,
+            world.now,
+            world.completed_reads,
+        )
     };
     assert_eq!(digest(7), digest(7));
     assert_ne!(digest(7), digest(8));

@@ -9,27 +9,29 @@ use transport_core::{MemberId, raftpb::ConfChange};
 use super::{MS, World};
 
 impl World {
-    /// Ends the process of a removed member once all remaining members have applied the removal. If it ended earlier,
-    /// two members might remain of which one never learns of the removal. That happens in Go etcd, too.
-    pub(super) fn leave(&mut self, id: u64) {
+    /// Stops the process of a removed member once all remaining members have applied the removal. If it stopped
+    /// earlier, two members might remain, one of which never learns of the removal. That happens in etcd, too.
+    pub(super) fn stop_if_removed(&mut self, id: u64) {
         let now = self.now;
         let Some(process) = self.members.get(&id).and_then(|m| m.process.as_ref()) else {
             return;
         };
         let mut remaining = process.state().voters.clone().into_iter();
-        let ready = process.removed_at.is_some_and(|at| now > at + 200 * MS)
+        let ready = process
+            .removed_at
+            .is_some_and(|removed_at| now > removed_at + 200 * MS)
             && remaining.all(|voter| {
                 let remaining = self.members.get(&voter).and_then(|m| m.process.as_ref());
-                remaining.is_some_and(|process| process.has_left(id))
+                remaining.is_some_and(|process| process.has_applied_removal(id))
             });
         if ready && let Some(member) = self.members.get_mut(&id) {
             member.process = None;
-            member.gone = true;
+            member.has_left = true;
         }
     }
 
     /// Makes random requests and injects random faults.
-    pub(super) fn disturb(&mut self) {
+    pub(super) fn inject_requests_and_faults(&mut self) {
         let scenario = self.scenario.clone();
         let alive = self.alive();
         if let Some(&id) = alive.choose(&mut self.rng) {
@@ -39,9 +41,9 @@ impl World {
             if self.chance(scenario.read) {
                 self.next_id += 1;
                 let acknowledged = self.acknowledged.values().max();
-                let floor = acknowledged.copied().unwrap_or_default();
+                let min_index = acknowledged.copied().unwrap_or_default();
                 if let Some(process) = self.process(id) {
-                    process.read(floor);
+                    process.read(min_index);
                 }
             }
             if self.chance(scenario.crash) {
@@ -50,8 +52,8 @@ impl World {
             if self.chance(scenario.stop) {
                 self.stop(id);
             }
-            if self.chance(scenario.change) && self.now > self.last_change + 100 * MS {
-                self.change(id);
+            if self.chance(scenario.conf_change) && self.now > self.last_change_at + 100 * MS {
+                self.propose_random_change(id);
             }
             if self.chance(scenario.transfer) {
                 self.transfer_to(id);
@@ -62,37 +64,37 @@ impl World {
             let down = self
                 .members
                 .get(&id)
-                .is_some_and(|m| m.process.is_none() && !m.gone);
+                .is_some_and(|m| m.process.is_none() && !m.has_left);
             if down && self.chance(5) {
                 self.boot(id);
             }
         }
-        if self.chance(scenario.cut) {
-            self.cut();
+        if self.chance(scenario.partition) {
+            self.change_partitions();
         }
-        if scenario.full > 0 && self.chance(scenario.full) {
+        if scenario.disk_full > 0 && self.chance(scenario.disk_full) {
             let is_full = self.rng.random();
             if let Some(member) = self.members.values_mut().choose(&mut self.rng) {
-                member.disk.fill(is_full);
+                member.disk.set_full(is_full);
             }
         }
     }
 
-    fn cut(&mut self) {
+    fn change_partitions(&mut self) {
         let ids: Vec<u64> = self.members.keys().copied().collect();
         match self.rng.random_range(0..3) {
-            0 => self.cuts.clear(),
+            0 => self.cut_links.clear(),
             1 => {
                 // Isolate one member.
-                let lonely = ids.choose(&mut self.rng).copied().unwrap_or_default();
-                let others = ids.iter().filter(|id| **id != lonely);
-                self.cuts
-                    .extend(others.map(|id| (lonely.min(*id), lonely.max(*id))));
+                let isolated = ids.choose(&mut self.rng).copied().unwrap_or_default();
+                let others = ids.iter().filter(|id| **id != isolated);
+                self.cut_links
+                    .extend(others.map(|id| (isolated.min(*id), isolated.max(*id))));
             }
             _ => {
                 let pair: Vec<u64> = ids.choose_multiple(&mut self.rng, 2).copied().collect();
                 if let [a, b] = pair[..] {
-                    self.cuts.insert((a.min(b), a.max(b)));
+                    self.cut_links.insert((a.min(b), a.max(b)));
                 }
             }
         }
@@ -124,12 +126,12 @@ impl World {
         request
     }
 
-    /// Proposes a random configuration change. The state machines refuse invalid ones.
-    fn change(&mut self, at: u64) {
-        self.last_change = self.now;
+    /// Proposes a random configuration change. The state machines reject invalid ones.
+    fn propose_random_change(&mut self, proposer: u64) {
+        self.last_change_at = self.now;
         self.next_id += 1;
         let request = self.next_id;
-        self.changes.insert(request);
+        self.conf_change_ids.insert(request);
         let newest = self.members.keys().max().copied().unwrap_or_default();
         let ids: Vec<u64> = self.members.keys().copied().collect();
         let node_id = ids.choose(&mut self.rng).copied().unwrap_or_default();
@@ -140,12 +142,12 @@ impl World {
             3 => (0, newest, "promote"),
             _ => (1, node_id, ""),
         };
-        self.propose_change(at, request, change_type, node_id, context);
+        self.propose_change(proposer, request, change_type, node_id, context);
     }
 
     pub(super) fn propose_change(
         &mut self,
-        at: u64,
+        proposer: u64,
         request: u64,
         change_type: i32,
         node_id: u64,
@@ -157,7 +159,7 @@ impl World {
             node_id,
             context: context.into(),
         };
-        if let Some(process) = self.process(at) {
+        if let Some(process) = self.process(proposer) {
             let node = process.node.clone();
             process.propose(
                 request,
@@ -165,7 +167,7 @@ impl World {
             );
         }
         if !self.members.contains_key(&node_id) {
-            // Start the new member's process at once, even if the change may fail.
+            // Start the new member's process immediately, even if the change may fail.
             self.add(node_id, &[]);
             self.boot(node_id);
         }

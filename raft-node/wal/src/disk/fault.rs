@@ -53,7 +53,7 @@ pub struct FaultDisk {
 struct State {
     /// An ordered map, so that the outcome of a crash depends only on the seed.
     nodes: BTreeMap<u64, Node>,
-    next_node: u64,
+    next_inode: u64,
     next_handle: u64,
     random: Random,
     plan: Plan,
@@ -71,13 +71,13 @@ impl FaultDisk {
     /// Creates an empty disk.
     pub fn new(seed: u64) -> Self {
         let nodes = BTreeMap::from([(ROOT, Node::Dir(Dir::default()))]);
-        FaultDisk::of(nodes, ROOT + 1, seed)
+        FaultDisk::from_nodes(nodes, ROOT + 1, seed)
     }
 
-    fn of(nodes: BTreeMap<u64, Node>, next_node: u64, seed: u64) -> Self {
+    fn from_nodes(nodes: BTreeMap<u64, Node>, next_inode: u64, seed: u64) -> Self {
         let state = State {
             nodes,
-            next_node,
+            next_inode,
             next_handle: 1,
             random: Random(seed),
             plan: Plan::default(),
@@ -119,15 +119,15 @@ impl FaultDisk {
         let state = &mut *self.state.lock();
         state.stopped = true;
         let State { nodes, random, .. } = state;
-        let survivors = nodes.iter().map(|(number, node)| {
+        let survivors = nodes.iter().map(|(inode, node)| {
             let survivor = match node {
-                Node::File(file) => Node::File(file.survivor(random)),
-                Node::Dir(dir) => Node::Dir(dir.survivor(random)),
+                Node::File(file) => Node::File(file.after_crash(random)),
+                Node::Dir(dir) => Node::Dir(dir.after_crash(random)),
             };
-            (*number, survivor)
+            (*inode, survivor)
         });
         let survivors = survivors.collect();
-        FaultDisk::of(survivors, state.next_node, state.random.next())
+        FaultDisk::from_nodes(survivors, state.next_inode, state.random.next())
     }
 
     /// Simulates killing the process. Returns the disk as the next process sees it, with everything that was written.
@@ -141,27 +141,27 @@ impl FaultDisk {
                 file.lock = None;
             }
         }
-        FaultDisk::of(nodes, state.next_node, state.random.next())
+        FaultDisk::from_nodes(nodes, state.next_inode, state.random.next())
     }
 
     /// Returns the current contents of a file.
     pub fn content(&self, path: &Path) -> io::Result<Vec<u8>> {
         let state = self.state.lock();
-        let number = state.resolve(path)?;
-        state.file(number).map(|file| file.content.clone())
+        let inode = state.resolve(path)?;
+        state.file(inode).map(|file| file.content.clone())
     }
 
     /// Replaces the contents of a file and makes them durable. This does not count as an operation and never triggers a
     /// fault.
     pub fn set_content(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.state.lock();
-        let number = match state.resolve(path) {
-            Ok(number) => number,
+        let inode = match state.resolve(path) {
+            Ok(inode) => inode,
             Err(_) => state.create(path)?,
         };
         let (dir, _) = state.resolve_parent(path)?;
         state.dir(dir)?.sync();
-        let file = state.file_mut(number)?;
+        let file = state.file_mut(inode)?;
         file.content = bytes.to_vec();
         file.durable = bytes.to_vec();
         file.dirty.clear();
@@ -179,87 +179,90 @@ impl std::fmt::Debug for FaultDisk {
 impl State {
     /// Counts an operation and returns the result that the fault plan assigns to it. If the inner result is an error,
     /// the caller applies the operation only partially.
-    fn begin(&mut self) -> io::Result<io::Result<()>> {
-        self.running()?;
+    fn start_operation(&mut self) -> io::Result<io::Result<()>> {
+        self.check_running()?;
         if let Some(mut points) = self.crash_points.take() {
-            points.push(CrashPoint::of(self));
+            points.push(CrashPoint::capture(self));
             self.crash_points = Some(points);
         }
         self.operations += 1;
         if self.plan.stop_at == Some(self.operations) {
             self.stopped = true;
-            return Ok(Err(stopped()));
+            return Ok(Err(stopped_error()));
         }
-        let failure = self.plan.fail_at.filter(|(at, _)| *at == self.operations);
+        let failure = self
+            .plan
+            .fail_at
+            .filter(|(operation, _)| *operation == self.operations);
         let injected = |(_, kind)| Err(io::Error::new(kind, "injected"));
         Ok(failure.map_or(Ok(()), injected))
     }
 
-    fn running(&self) -> io::Result<()> {
+    fn check_running(&self) -> io::Result<()> {
         if self.stopped {
-            return Err(stopped());
+            return Err(stopped_error());
         }
         Ok(())
     }
 
     fn resolve(&self, path: &Path) -> io::Result<u64> {
-        let mut number = ROOT;
-        for name in names(path) {
-            let Some(Node::Dir(dir)) = self.nodes.get(&number) else {
+        let mut inode = ROOT;
+        for name in path_components(path) {
+            let Some(Node::Dir(dir)) = self.nodes.get(&inode) else {
                 return Err(io::ErrorKind::NotADirectory.into());
             };
-            number = *dir.names.get(&name).ok_or(io::ErrorKind::NotFound)?;
+            inode = *dir.names.get(&name).ok_or(io::ErrorKind::NotFound)?;
         }
-        Ok(number)
+        Ok(inode)
     }
 
     fn resolve_parent(&self, path: &Path) -> io::Result<(u64, String)> {
-        let mut names = names(path);
+        let mut names = path_components(path);
         let last = names.pop().ok_or(io::ErrorKind::InvalidInput)?;
         let dir: std::path::PathBuf = names.iter().collect();
         Ok((self.resolve(&dir)?, last))
     }
 
-    fn dir(&mut self, number: u64) -> io::Result<&mut Dir> {
-        match self.nodes.get_mut(&number) {
+    fn dir(&mut self, inode: u64) -> io::Result<&mut Dir> {
+        match self.nodes.get_mut(&inode) {
             Some(Node::Dir(dir)) => Ok(dir),
             _ => Err(io::ErrorKind::NotADirectory.into()),
         }
     }
 
-    fn file(&self, number: u64) -> io::Result<&File> {
-        match self.nodes.get(&number) {
+    fn file(&self, inode: u64) -> io::Result<&File> {
+        match self.nodes.get(&inode) {
             Some(Node::File(file)) => Ok(file),
             _ => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
 
-    fn file_mut(&mut self, number: u64) -> io::Result<&mut File> {
-        match self.nodes.get_mut(&number) {
+    fn file_mut(&mut self, inode: u64) -> io::Result<&mut File> {
+        match self.nodes.get_mut(&inode) {
             Some(Node::File(file)) => Ok(file),
             _ => Err(io::ErrorKind::IsADirectory.into()),
         }
     }
 
     fn create(&mut self, path: &Path) -> io::Result<u64> {
-        if let Ok(number) = self.resolve(path) {
-            self.file_mut(number)?.set_length(0);
-            return Ok(number);
+        if let Ok(inode) = self.resolve(path) {
+            self.file_mut(inode)?.set_length(0);
+            return Ok(inode);
         }
         self.add(path, Node::File(File::default()))
     }
 
     fn add(&mut self, path: &Path, node: Node) -> io::Result<u64> {
         let (dir, name) = self.resolve_parent(path)?;
-        let number = self.next_node;
-        self.next_node += 1;
-        self.nodes.insert(number, node);
-        self.dir(dir)?.change(NameChange::Set(name, number));
-        Ok(number)
+        let inode = self.next_inode;
+        self.next_inode += 1;
+        self.nodes.insert(inode, node);
+        self.dir(dir)?.change(NameChange::Set(name, inode));
+        Ok(inode)
     }
 }
 
-fn names(path: &Path) -> Vec<String> {
+fn path_components(path: &Path) -> Vec<String> {
     path.components()
         .filter_map(|component| match component {
             Component::Normal(name) => Some(name.to_string_lossy().into_owned()),
@@ -268,7 +271,7 @@ fn names(path: &Path) -> Vec<String> {
         .collect()
 }
 
-fn stopped() -> io::Error {
+fn stopped_error() -> io::Error {
     io::Error::other("the disk has stopped")
 }
 
@@ -279,19 +282,19 @@ impl Disk for FaultDisk {
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.running()?;
+        state.check_running()?;
         if state.resolve(path).is_ok() {
             return Ok(());
         }
-        let result = state.begin()?;
-        let mut so_far = std::path::PathBuf::new();
-        for name in names(path) {
-            so_far.push(name);
-            if state.resolve(&so_far).is_err() {
-                state.add(&so_far, Node::Dir(Dir::default()))?;
+        let result = state.start_operation()?;
+        let mut prefix = std::path::PathBuf::new();
+        for name in path_components(path) {
+            prefix.push(name);
+            if state.resolve(&prefix).is_err() {
+                state.add(&prefix, Node::Dir(Dir::default()))?;
             }
             if result.is_ok() {
-                let (dir, _) = state.resolve_parent(&so_far)?;
+                let (dir, _) = state.resolve_parent(&prefix)?;
                 state.dir(dir)?.sync();
             }
         }
@@ -300,35 +303,35 @@ impl Disk for FaultDisk {
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state.lock();
-        let result = state.begin()?;
-        let number = state.create(path)?;
-        let handle = self.handle(&mut state, number);
+        let result = state.start_operation()?;
+        let inode = state.create(path)?;
+        let handle = self.handle(&mut state, inode);
         drop(state);
         result.map(|()| handle)
     }
 
     fn open(&self, path: &Path, _access: Access) -> io::Result<Box<dyn DiskFile>> {
         let mut state = self.state.lock();
-        state.running()?;
-        let number = state.resolve(path)?;
-        state.file(number)?;
-        Ok(self.handle(&mut state, number))
+        state.check_running()?;
+        let inode = state.resolve(path)?;
+        state.file(inode)?;
+        Ok(self.handle(&mut state, inode))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let result = state.begin()?;
+        let result = state.start_operation()?;
         let (dir, old) = state.resolve_parent(from)?;
         let (target, new) = state.resolve_parent(to)?;
-        let number = state.resolve(from)?;
-        if result.is_err() && !state.random.coin() {
+        let inode = state.resolve(from)?;
+        if result.is_err() && !state.random.flip_coin() {
             return result;
         } else if dir == target {
             state.dir(dir)?.change(NameChange::Rename(old, new));
             return result;
         }
         for (dir, change) in [
-            (target, NameChange::Set(new, number)),
+            (target, NameChange::Set(new, inode)),
             (dir, NameChange::Unset(old)),
         ] {
             let dir = state.dir(dir)?;
@@ -340,8 +343,8 @@ impl Disk for FaultDisk {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let state = self.state.lock();
-        let number = state.resolve(path)?;
-        state.file(number)?;
+        let inode = state.resolve(path)?;
+        state.file(inode)?;
         drop(state);
         self.remove_dir(path)
     }
@@ -349,7 +352,7 @@ impl Disk for FaultDisk {
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.resolve(path)?;
-        let result = state.begin()?;
+        let result = state.start_operation()?;
         let (dir, name) = state.resolve_parent(path)?;
         state.dir(dir)?.change(NameChange::Unset(name));
         result
@@ -357,40 +360,40 @@ impl Disk for FaultDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut state = self.state.lock();
-        state.running()?;
-        let number = state.resolve(dir)?;
-        Ok(state.dir(number)?.names.keys().cloned().collect())
+        state.check_running()?;
+        let inode = state.resolve(dir)?;
+        Ok(state.dir(inode)?.names.keys().cloned().collect())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         let state = self.state.lock();
-        state.running()?;
+        state.check_running()?;
         Ok(state.resolve(path).is_ok())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let number = state.resolve(dir)?;
-        let result = state.begin()?;
+        let inode = state.resolve(dir)?;
+        let result = state.start_operation()?;
         if result.is_ok() {
-            state.dir(number)?.sync();
+            state.dir(inode)?.sync();
         } else {
-            let changes = state.dir(number)?.changes.len() as u64;
-            let some = state.random.below(changes + 1) as usize;
-            state.dir(number)?.sync_some(some);
+            let changes = state.dir(inode)?.changes.len() as u64;
+            let durable_count = state.random.below(changes + 1) as usize;
+            state.dir(inode)?.sync_first(durable_count);
         }
         result
     }
 }
 
 impl FaultDisk {
-    fn handle(&self, state: &mut State, number: u64) -> Box<dyn DiskFile> {
+    fn handle(&self, state: &mut State, inode: u64) -> Box<dyn DiskFile> {
         let handle = state.next_handle;
         state.next_handle += 1;
         Box::new(FaultFile {
             state: self.state.clone(),
             resumed: self.resumed.clone(),
-            number,
+            inode,
             handle,
         })
     }

@@ -22,7 +22,7 @@ const DIR_MODE: u32 = 0o700;
 
 /// Retries a system call that fails with `EINTR`, which can happen to any call on network file systems and FUSE. The
 /// standard library only retries open, sync, truncate, and its read-exact and write-all methods.
-fn uninterrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+fn retry_on_eintr<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     loop {
         match call() {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -37,25 +37,25 @@ pub struct RealDisk;
 
 impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> Option<u64> {
-        let sizes = rustix::fs::statvfs(dir).ok()?;
+        let stats = rustix::fs::statvfs(dir).ok()?;
         // Some file systems do not report their size.
-        (sizes.f_blocks > 0).then(|| sizes.f_bavail.saturating_mul(sizes.f_frsize))
+        (stats.f_blocks > 0).then(|| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let is_dir = || uninterrupted(|| path.metadata()).is_ok_and(|found| found.is_dir());
+        let is_dir = || retry_on_eintr(|| path.metadata()).is_ok_and(|metadata| metadata.is_dir());
         if is_dir() {
             return Ok(());
         }
-        let above = parent(path);
-        if !self.exists(&above)? {
-            self.create_dir(&above)?;
+        let parent_dir = parent(path);
+        if !self.exists(&parent_dir)? {
+            self.create_dir(&parent_dir)?;
         }
-        match uninterrupted(|| DirBuilder::new().mode(DIR_MODE).create(path)) {
+        match retry_on_eintr(|| DirBuilder::new().mode(DIR_MODE).create(path)) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists && is_dir() => {}
             other => other?,
         }
-        self.sync_dir(&above)
+        self.sync_dir(&parent_dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
@@ -78,19 +78,19 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        uninterrupted(|| fs::rename(from, to))
+        retry_on_eintr(|| fs::rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        uninterrupted(|| fs::remove_file(path))
+        retry_on_eintr(|| fs::remove_file(path))
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        uninterrupted(|| fs::remove_dir_all(path))
+        retry_on_eintr(|| fs::remove_dir_all(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let entries: Vec<_> = uninterrupted(|| fs::read_dir(dir)?.collect())?;
+        let entries: Vec<_> = retry_on_eintr(|| fs::read_dir(dir)?.collect())?;
         let names = entries.iter().map(|entry| entry.file_name().into_string());
         let mut names: Vec<_> = names.flatten().collect();
         names.sort_unstable();
@@ -98,7 +98,7 @@ impl Disk for RealDisk {
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        uninterrupted(|| path.try_exists())
+        retry_on_eintr(|| path.try_exists())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -106,7 +106,7 @@ impl Disk for RealDisk {
         match File::open(dir)?.sync_all() {
             // Some file systems, such as SMB and virtual machine shared folders, cannot sync a directory.
             Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
-            synced => synced,
+            result => result,
         }
     }
 }
@@ -127,11 +127,11 @@ impl Drop for RealFile {
 
 impl DiskFile for RealFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(uninterrupted(|| self.0.metadata())?.len())
+        Ok(retry_on_eintr(|| self.0.metadata())?.len())
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        uninterrupted(|| self.0.read_at(buf, offset))
+        retry_on_eintr(|| self.0.read_at(buf, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -147,7 +147,7 @@ impl DiskFile for RealFile {
         let reserve = || fallocate(&self.0, FallocateFlags::empty(), current, size - current);
         match retry_on_intr(reserve) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.0.set_len(size),
-            reserved => Ok(reserved?),
+            result => Ok(result?),
         }
     }
 
@@ -160,7 +160,7 @@ impl DiskFile for RealFile {
     }
 
     fn identity(&self) -> io::Result<Option<(u64, u64)>> {
-        let file = uninterrupted(|| self.0.metadata())?;
+        let file = retry_on_eintr(|| self.0.metadata())?;
         Ok(Some((file.dev(), file.ino())))
     }
 
@@ -190,7 +190,7 @@ fn set_lock(file: &File, is_held: bool) -> Result<(), Errno> {
                 Unlock
             },
         ),
-        locked => locked,
+        result => result,
     })
 }
 
@@ -204,7 +204,7 @@ fn lock_records(file: &File, is_held: bool) -> Result<(), Errno> {
         libc,
     };
 
-    let whole = libc::flock {
+    let lock = libc::flock {
         l_type: if is_held {
             libc::F_WRLCK
         } else {
@@ -215,8 +215,8 @@ fn lock_records(file: &File, is_held: bool) -> Result<(), Errno> {
         l_len: 0,
         l_pid: 0,
     };
-    let locked = fcntl(file.as_raw_fd(), FcntlArg::F_OFD_SETLK(&whole));
-    locked
+    let result = fcntl(file.as_raw_fd(), FcntlArg::F_OFD_SETLK(&lock));
+    result
         .map(drop)
         .map_err(|error| Errno::from_raw_os_error(error as i32))
 }
@@ -231,14 +231,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lock_ends_although_a_child_process_still_has_the_file() {
+    fn dropping_a_file_releases_its_lock_even_if_a_child_process_inherited_it() {
         let dir = tempfile::tempdir().expect("directory");
         let path = dir.path().join("0.wal");
         let file = RealFile(File::create(&path).expect("create"), AtomicBool::new(false));
         assert!(file.try_lock().expect("lock"));
         let _inherited = file.0.try_clone().expect("dup");
         drop(file);
-        let again = RealDisk.open(&path, Access::ReadWrite).expect("open");
-        assert!(again.try_lock().expect("lock"));
+        let reopened = RealDisk.open(&path, Access::ReadWrite).expect("open");
+        assert!(reopened.try_lock().expect("lock"));
     }
 }

@@ -91,18 +91,18 @@ mod tests {
     use crate::disk::fault::FaultDisk;
 
     #[test]
-    fn everything_but_syncs_is_passed_on() {
-        let memory = FaultDisk::new(1);
-        let disk = Unsynced(memory.clone());
+    fn everything_except_syncs_reaches_the_inner_disk() {
+        let inner = FaultDisk::new(1);
+        let disk = Unsynced(inner.clone());
         let path = Path::new("file");
         let file = disk.create(path).unwrap();
         file.write_at(b"bytes", 0).unwrap();
-        let before = memory.operations();
+        let before = inner.operations();
         file.sync_data().unwrap();
         disk.sync_dir(Path::new(".")).unwrap();
-        assert_eq!(memory.operations(), before);
+        assert_eq!(inner.operations(), before);
         assert!(disk.exists(path).unwrap());
-        let after = memory.kill();
+        let after = inner.kill();
         assert_eq!(after.content(path).unwrap(), b"bytes");
     }
 }

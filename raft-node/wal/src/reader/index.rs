@@ -25,7 +25,7 @@ pub(super) struct Run {
     pub first: u64,
     pub last: u64,
     pub term: u64,
-    pub at: Location,
+    pub location: Location,
     /// The total size of the entries that were replayed before this run.
     bytes_before: u64,
 }
@@ -51,19 +51,20 @@ impl Index {
     }
 
     /// Adds an entry, which replaces all entries from its index on.
-    pub(super) fn append(&mut self, entry: &Entry, at: Location) {
+    pub(super) fn append(&mut self, entry: &Entry, location: Location) {
         let index = entry.index;
         let term = entry.term;
         let last = self.last();
         if index <= self.base.0 || index - 1 > last {
-            return self.restart(index, term);
+            return self.reset(index, term);
         }
         let bytes_before = self.bytes;
         self.bytes += entry.data.len() as u64 + ENTRY_BYTES;
         while self.runs.pop_back_if(|run| run.first >= index).is_some() {}
         if let Some(run) = self.runs.back_mut() {
             let fits = self.bytes - run.bytes_before <= self.run_bytes_max;
-            if index > last && fits && (run.term, run.at.segment) == (term, at.segment) {
+            if index > last && fits && (run.term, run.location.segment) == (term, location.segment)
+            {
                 run.last = index;
                 return;
             }
@@ -73,7 +74,7 @@ impl Index {
             first: index,
             last: index,
             term,
-            at,
+            location,
             bytes_before,
         });
     }
@@ -81,18 +82,18 @@ impl Index {
     /// Adds a snapshot. If the log does not contain its last entry, it came from a leader and replaced the log.
     pub(super) fn snapshot(&mut self, index: u64, term: u64) {
         if index >= self.base.0 && self.term_at(index) != Some(term) {
-            self.restart(index, term);
+            self.reset(index, term);
         }
     }
 
-    fn restart(&mut self, index: u64, term: u64) {
+    fn reset(&mut self, index: u64, term: u64) {
         self.base = (index, term);
         self.runs.clear();
     }
 
     /// Drops the runs in segments that have been purged.
-    pub(super) fn forget_before(&mut self, oldest: SegmentName) {
-        while let Some(run) = self.runs.pop_front_if(|run| run.at.segment < oldest) {
+    pub(super) fn discard_before(&mut self, oldest: SegmentName) {
+        while let Some(run) = self.runs.pop_front_if(|run| run.location.segment < oldest) {
             self.base = (run.last, run.term);
         }
     }
@@ -101,14 +102,14 @@ impl Index {
         self.runs.back().map_or(self.base.0, |run| run.last)
     }
 
-    pub(super) fn run_of(&self, index: u64) -> Option<&Run> {
-        let at = self.runs.partition_point(|run| run.last < index);
-        self.runs.get(at).filter(|run| run.first <= index)
+    pub(super) fn run_containing(&self, index: u64) -> Option<&Run> {
+        let position = self.runs.partition_point(|run| run.last < index);
+        self.runs.get(position).filter(|run| run.first <= index)
     }
 
     pub(super) fn term_at(&self, index: u64) -> Option<u64> {
-        let of_base = (index == self.base.0).then_some(self.base.1);
-        of_base.or_else(|| Some(self.run_of(index)?.term))
+        let base_term = (index == self.base.0).then_some(self.base.1);
+        base_term.or_else(|| Some(self.run_containing(index)?.term))
     }
 
     /// Returns the last index that is not known to have a higher term than `term`.
@@ -121,7 +122,11 @@ impl Index {
 
     /// Returns the size of the runs that contain the entries after `after`, up to `last`.
     pub(super) fn bytes_between(&self, after: u64, last: u64) -> u64 {
-        let before = |at| self.runs.get(at).map_or(self.bytes, |run| run.bytes_before);
+        let before = |position| {
+            self.runs
+                .get(position)
+                .map_or(self.bytes, |run| run.bytes_before)
+        };
         let from = self.runs.partition_point(|run| run.last <= after);
         let to = self.runs.partition_point(|run| run.first <= last);
         before(to).saturating_sub(before(from))

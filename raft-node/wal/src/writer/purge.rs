@@ -3,7 +3,7 @@
 //! Invariants: segments are removed oldest first. No segment is retained for a follower while the disk is nearly full.
 
 use super::Wal;
-use crate::{WalError, prepare::Tidy, segment::SegmentName};
+use crate::{WalError, prepare::Cleanup, segment::SegmentName};
 
 /// Nothing is retained for followers unless this many more segments fit on the disk. The state machine may share the
 /// disk, and the log grows by a few segments between two purges.
@@ -37,16 +37,16 @@ impl Wal {
     ///
     /// The snapshot's file and WAL record must both be durable.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
-        self.usable()?;
+        self.ensure_usable()?;
         for released in &mut self.released {
             released.is_recent = false;
         }
-        let kept_from = match self.segments.iter().position(|s| s.name.index >= index) {
+        let first_retained = match self.segments.iter().position(|s| s.name.index >= index) {
             Some(i) => i.saturating_sub(1),
             None => self.segments.len() - 1,
         };
         // Dropping the handle releases the lock.
-        for segment in self.segments.drain(..kept_from) {
+        for segment in self.segments.drain(..first_retained) {
             self.released.push_back(Released {
                 name: segment.name,
                 bytes: segment.file.size().unwrap_or(self.options.segment_bytes),
@@ -59,13 +59,13 @@ impl Wal {
     /// Sets which released segments are retained, and removes those that no longer are.
     #[doc(hidden)]
     pub fn retain(&mut self, retention: Retention) -> Result<(), WalError> {
-        self.usable()?;
+        self.ensure_usable()?;
         self.retention = retention;
         self.purge()
     }
 
     fn purge(&mut self) -> Result<(), WalError> {
-        if self.is_short() {
+        if self.is_low_on_space() {
             self.remove_released();
         }
         let names = self.released.iter().map(|segment| segment.name);
@@ -80,9 +80,9 @@ impl Wal {
             None => names.len(),
         };
         let reserve = self.options.segment_bytes.saturating_mul(FREE_SEGMENTS_MIN);
-        let has_room = (self.disk.free_bytes(&self.dir)).is_none_or(|free| free >= reserve);
-        let absent = first_needed(self.retention.absent.filter(|_| has_room));
-        let catching_up = first_needed(self.retention.catching_up.filter(|_| has_room));
+        let has_free_space = (self.disk.free_bytes(&self.dir)).is_none_or(|free| free >= reserve);
+        let absent = first_needed(self.retention.absent.filter(|_| has_free_space));
+        let catching_up = first_needed(self.retention.catching_up.filter(|_| has_free_space));
         let mut bytes: u64 = self.released.iter().map(|segment| segment.bytes).sum();
         let mut count = 0;
         for segment in &self.released {
@@ -96,28 +96,28 @@ impl Wal {
             count += 1;
         }
         let removals = self.take_released(count);
-        self.preparer.tidy(removals)
+        self.preparer.clean_up(removals)
     }
 
     /// Removes the released segments immediately. Returns whether it removed any.
     pub(super) fn remove_released(&mut self) -> bool {
         let removals = self.take_released(self.released.len());
-        let removes = !removals.is_empty();
+        let removed_any = !removals.is_empty();
         for removal in removals {
             removal.run(&*self.disk);
         }
-        removes
+        removed_any
     }
 
     /// Returns the removals of the oldest `count` segments, or none if all segments are to be retained.
-    fn take_released(&mut self, count: usize) -> Vec<Tidy> {
+    fn take_released(&mut self, count: usize) -> Vec<Cleanup> {
         if self.options.segments_max == 0 {
             return Vec::new();
         }
         let removal = |segment: Released| {
             let path = self.dir.join(segment.name.to_string());
             tracing::info!(path = %path.display(), "removing a released WAL segment");
-            Tidy::Remove(path)
+            Cleanup::Remove(path)
         };
         self.released.drain(..count).map(removal).collect()
     }

@@ -12,24 +12,24 @@ use transport_core::raftpb::HardState;
 use super::Wal;
 use crate::{
     WalError,
-    disk::{During, is_full, zero_fill},
+    disk::{DiskContext, is_full, zero_fill},
     frame,
-    mark::{MARK_BYTES, Marks},
-    prepare::Tidy,
+    prepare::Cleanup,
     segment::{Segment, SegmentName},
+    sync_mark::{MARK_BYTES, SyncMarks},
 };
 
 /// Maximum number of zero bytes flushed by a single WAL sync.
 pub(super) const FILL_BYTES_MAX: u64 = 256 << 10;
 /// Number of bytes to zero-fill in the next segment for each byte written to the second half of the current segment.
 /// This ratio ensures that the next segment is ready before it is needed.
-const SPARE_PER_BYTE: u64 = 3;
+const SPARE_FILL_RATIO: u64 = 3;
 
 /// After the disk was found to be nearly full, the log keeps its preallocated space to a minimum for this long.
-const SHORTAGE: Duration = Duration::from_secs(30);
+const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 /// While the disk is nearly full, new segments have this size, and the last segment keeps at most this much unused
 /// space.
-const SHORTAGE_BYTES: u64 = 4 << 20;
+const LOW_SPACE_BYTES: u64 = 4 << 20;
 /// Amount by which the last segment grows if there is no space for a new one.
 const GROWTH_BYTES: u64 = 64 << 10;
 
@@ -37,54 +37,56 @@ impl Wal {
     /// Frees the space that the log does not currently need: released segments, the preallocated next segment, and most
     /// of the unused part of the last segment. For the next 30 seconds, new segments are small and are not prepared in
     /// advance.
-    pub fn give_back_space(&mut self) -> Result<(), WalError> {
-        self.begin_shortage();
-        let kept = self.offset + SHORTAGE_BYTES;
-        if kept < self.capacity {
-            self.capacity = kept;
-            self.filled = self.filled.min(kept);
+    pub fn release_space(&mut self) -> Result<(), WalError> {
+        self.enter_low_space_mode();
+        let new_capacity = self.offset + LOW_SPACE_BYTES;
+        if new_capacity < self.capacity {
+            self.capacity = new_capacity;
+            self.zeroed_to = self.zeroed_to.min(new_capacity);
             let Segment { path, file, .. } = self.tail()?;
-            Tidy::Trim(path.clone(), file.clone(), kept).run(&*self.disk);
+            Cleanup::Truncate(path.clone(), file.clone(), new_capacity).run(&*self.disk);
         }
         Ok(())
     }
 
     /// Starts or extends a period of space shortage. Returns whether any segments were removed.
-    fn begin_shortage(&mut self) -> bool {
-        if !self.is_short() {
+    fn enter_low_space_mode(&mut self) -> bool {
+        if !self.is_low_on_space() {
             tracing::warn!(dir = %self.dir.display(), "the disk is almost full; releasing the WAL's preallocated space");
         }
-        self.short_until = Some(Instant::now() + SHORTAGE);
+        self.low_space_until = Some(Instant::now() + LOW_SPACE_PERIOD);
         self.preparer.discard();
         self.remove_released()
     }
 
-    pub(super) fn is_short(&self) -> bool {
-        self.short_until.is_some_and(|until| Instant::now() < until)
+    pub(super) fn is_low_on_space(&self) -> bool {
+        self.low_space_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Prepares space after a write of `bytes`. While syncs are small, it extends the current segment's zero-filled part
     /// if the records have reached its end, and requests more zero-filling of the next segment.
     pub(crate) fn fill_ahead(&mut self, bytes: u64) -> Result<(), WalError> {
-        self.sync_sizes.written(bytes);
-        let pays_off = self.sync_sizes.are_small();
-        if self.offset >= self.filled && pays_off && bytes < self.step.bytes() {
-            let to = self.capacity.min(self.offset + self.step.bytes());
+        self.sync_sizes.record_write(bytes);
+        let should_fill = self.sync_sizes.are_small();
+        if self.offset >= self.zeroed_to && should_fill && bytes < self.zero_step.bytes() {
+            let fill_end = self.capacity.min(self.offset + self.zero_step.bytes());
             let tail = self.tail()?;
-            match zero_fill(&*tail.file, self.offset, to) {
+            match zero_fill(&*tail.file, self.offset, fill_end) {
                 // The file system was unable to preallocate this space.
                 Err(error) if is_full(&error) => {}
-                filled => filled.during("zero", &tail.path)?,
+                filled => filled.context("zero", &tail.path)?,
             }
-            self.filled = to;
+            self.zeroed_to = fill_end;
             self.has_new_zeros = true;
         }
         // The next segment takes as much disk space as this one, so delay preparing it until this one is half full.
-        if self.offset > self.capacity / 2 && !self.is_short() {
-            if pays_off {
-                self.late_bytes += bytes;
+        if self.offset > self.capacity / 2 && !self.is_low_on_space() {
+            if should_fill {
+                self.second_half_bytes += bytes;
             }
-            self.preparer.prepare(self.late_bytes * SPARE_PER_BYTE);
+            self.preparer
+                .prepare(self.second_half_bytes * SPARE_FILL_RATIO);
         }
         Ok(())
     }
@@ -103,16 +105,16 @@ impl Wal {
         if self.offset.saturating_add(bytes) <= self.capacity {
             return Ok(());
         }
-        let made = self.make_space(bytes);
-        self.failed |= matches!(&made, Err(error) if !matches!(error, WalError::Full { .. }));
-        made
+        let result = self.make_space(bytes);
+        self.failed |= matches!(&result, Err(error) if !matches!(error, WalError::Full { .. }));
+        result
     }
 
     fn make_space(&mut self, bytes: u64) -> Result<(), WalError> {
-        let mut head = Vec::new();
-        self.put_head(&mut head, self.marks);
-        let is_used = self.offset > head.len() as u64;
-        if is_used && !self.cut()? && !(self.begin_shortage() && self.cut()?) {
+        let mut header = Vec::new();
+        self.put_header(&mut header, self.marks);
+        let is_used = self.offset > header.len() as u64;
+        if is_used && !self.cut()? && !(self.enter_low_space_mode() && self.cut()?) {
             // There is no space for a new segment, so grow the current one. Small entries must still be accepted,
             // because applying them may free space.
             let end = self.offset.saturating_add(bytes + GROWTH_BYTES);
@@ -122,7 +124,10 @@ impl Wal {
         }
         // Also grow the segment for a batch that is larger than an entire segment.
         let end = self.offset.saturating_add(bytes);
-        if end <= self.capacity || self.grow(end)? || (self.begin_shortage() && self.grow(end)?) {
+        if end <= self.capacity
+            || self.grow(end)?
+            || (self.enter_low_space_mode() && self.grow(end)?)
+        {
             return Ok(());
         }
         Err(WalError::Full {
@@ -142,17 +147,17 @@ impl Wal {
             Err(error) if is_full(&error) => Ok(false),
             grown => Ok(grown
                 .map(|()| true)
-                .during("reserve space for", &tail.path)?),
+                .context("reserve space for", &tail.path)?),
         }
     }
 
     /// Encodes the next segment's header (CRC, metadata and hard state). Returns the running CRC after it.
-    fn put_head(&self, head: &mut Vec<u8>, marks: Marks) -> u32 {
+    fn put_header(&self, header: &mut Vec<u8>, marks: SyncMarks) -> u32 {
         let mut crc = self.crc;
-        marks.put(head, crc, 0);
-        frame::put_metadata(head, &mut crc, &self.metadata);
+        marks.put(header, crc, 0);
+        frame::put_metadata(header, &mut crc, &self.metadata);
         if self.hard_state != HardState::default() {
-            frame::put_state(head, &mut crc, &self.hard_state);
+            frame::put_state(header, &mut crc, &self.hard_state);
         }
         crc
     }
@@ -169,58 +174,58 @@ impl Wal {
         encode: impl FnOnce(&mut Vec<u8>, &mut u32),
     ) -> Result<bool, WalError> {
         self.sync()?;
-        let full = self.tail()?;
+        let old_tail = self.tail()?;
         let name = SegmentName {
-            seq: full.name.seq + 1,
+            seq: old_tail.name.seq + 1,
             index: self.last_index + 1,
         };
-        let full_path = full.path.clone();
-        let full_file = full.file.clone();
+        let old_path = old_tail.path.clone();
+        let old_file = old_tail.file.clone();
         let path = self.dir.join(name.to_string());
         let mut size = self.options.segment_bytes;
-        if self.is_short() {
-            size = size.min(SHORTAGE_BYTES);
+        if self.is_low_on_space() {
+            size = size.min(LOW_SPACE_BYTES);
         }
         let spare = match self.preparer.take(size) {
             Err(error) if is_full(&error.source) => return Ok(false),
             taken => taken?,
         };
-        let temporary = spare.path;
+        let temp_path = spare.path;
         let file = spare.file;
         let mut next = Segment {
             name,
-            path: temporary.clone(),
+            path: temp_path.clone(),
             file: file.clone(),
         };
         next.lock()?;
-        let mut head = Vec::new();
-        let marks = Marks::random();
-        let mut crc = self.put_head(&mut head, marks);
-        encode(&mut head, &mut crc);
-        file.write_at(&head, 0).during("write", &temporary)?;
-        self.sync_file(&*file, &temporary)?;
+        let mut header = Vec::new();
+        let marks = SyncMarks::random();
+        let mut crc = self.put_header(&mut header, marks);
+        encode(&mut header, &mut crc);
+        file.write_at(&header, 0).context("write", &temp_path)?;
+        self.sync_file(&*file, &temp_path)?;
         self.disk
-            .rename(&temporary, &path)
-            .during("rename to", &path)?;
-        self.disk.sync_dir(&self.dir).during("sync", &self.dir)?;
+            .rename(&temp_path, &path)
+            .context("rename to", &path)?;
+        self.disk.sync_dir(&self.dir).context("sync", &self.dir)?;
         self.options
             .metrics
             .write_bytes
-            .increment(head.len() as f64);
+            .increment(header.len() as f64);
         self.preparer
-            .tidy(vec![Tidy::Trim(full_path, full_file, self.offset)])?;
+            .clean_up(vec![Cleanup::Truncate(old_path, old_file, self.offset)])?;
         tracing::info!(path = %path.display(), "created a new WAL segment");
         next.path = path;
         self.segments.push_back(next);
         self.capacity = spare.size;
-        self.filled = spare.filled;
-        self.offset = head.len() as u64;
-        self.late_bytes = 0;
+        self.zeroed_to = spare.filled;
+        self.offset = header.len() as u64;
+        self.second_half_bytes = 0;
         self.crc = crc;
         self.marks = marks;
         self.is_cut_due = false;
         if spare.size < size {
-            self.begin_shortage();
+            self.enter_low_space_mode();
         }
         Ok(true)
     }

@@ -1,10 +1,9 @@
 //! The log and the snapshot files through the public API.
 
-mod calls;
+mod api;
+mod corruption;
 mod crash;
-mod damage;
-mod go;
-mod marks;
+mod etcd_compat;
 mod model;
 mod reader;
 mod salvage;
@@ -12,3 +11,4 @@ mod snap;
 mod snapshot_records;
 mod space;
 mod support;
+mod sync_marks;

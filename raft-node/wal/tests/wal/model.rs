@@ -8,19 +8,19 @@ use raft_node_wal::{
     disk::{Disk, fault::FaultDisk},
 };
 
-use crate::support::{Found, Model, Origin, create, dir, entries, options, snapshot, state};
+use crate::support::{LogState, Model, Origin, create, dir, entries, options, snapshot, state};
 
 #[derive(Clone, Debug)]
 enum Action {
     Append {
-        back: u64,
+        rewind: u64,
         count: u64,
         len: usize,
         commit: bool,
     },
     Sync,
     Snapshot {
-        back: u64,
+        rewind: u64,
     },
     Reopen {
         crash: bool,
@@ -30,9 +30,9 @@ enum Action {
 fn actions() -> impl Strategy<Value = Vec<Action>> {
     let action = prop_oneof![
         6 => (0..4u64, 0..6u64, 0..700usize, any::<bool>())
-            .prop_map(|(back, count, len, commit)| Action::Append { back, count, len, commit }),
+            .prop_map(|(rewind, count, len, commit)| Action::Append { rewind, count, len, commit }),
         2 => Just(Action::Sync),
-        1 => (0..6u64).prop_map(|back| Action::Snapshot { back }),
+        1 => (0..6u64).prop_map(|rewind| Action::Snapshot { rewind }),
         2 => any::<bool>().prop_map(|crash| Action::Reopen { crash }),
     ];
     proptest::collection::vec(action, 1..50)
@@ -42,23 +42,23 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_sequence_of_calls_equals_the_model(actions in actions(), seed: u64, small: bool) {
-        let segment_bytes = if small { 1024 } else { 4096 };
+    fn any_sequence_of_operations_matches_the_model(actions in actions(), seed: u64, small_segments: bool) {
+        let segment_bytes = if small_segments { 1024 } else { 4096 };
         let mut disk = FaultDisk::new(seed);
         let mut shared: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut wal = create(&shared, segment_bytes).expect("create");
         let mut model = Model::default();
         let mut term = 1;
         for action in actions {
-            let now = model.found();
+            let current = model.log_state();
             match action {
-                Action::Append { back, count, len, commit } => {
-                    let floor = now.hard_state.commit.max(now.start.index);
-                    let from = (now.last_index() + 1).saturating_sub(back).max(floor + 1);
-                    term += u64::from(from <= now.last_index());
+                Action::Append { rewind, count, len, commit } => {
+                    let floor = current.hard_state.commit.max(current.start.index);
+                    let from = (current.last_index() + 1).saturating_sub(rewind).max(floor + 1);
+                    term += u64::from(from <= current.last_index());
                     let batch = if count == 0 { vec![] } else { entries(term, from..=from + count - 1, len) };
-                    let last = batch.last().map_or(now.last_index(), |e| e.index);
-                    let hard_state = commit.then(|| state(term, 1, last.max(now.hard_state.commit)));
+                    let last = batch.last().map_or(current.last_index(), |e| e.index);
+                    let hard_state = commit.then(|| state(term, 1, last.max(current.hard_state.commit)));
                     wal.append(hard_state.as_ref(), &batch).expect("append");
                     model.append(hard_state.as_ref(), &batch);
                 }
@@ -66,10 +66,10 @@ proptest! {
                     wal.sync().expect("sync");
                     model.acknowledge();
                 }
-                Action::Snapshot { back } => {
-                    let index = now.hard_state.commit.saturating_sub(back);
-                    if let Some(of) = now.entries.iter().find(|e| e.index == index) {
-                        let taken = snapshot(index, of.term);
+                Action::Snapshot { rewind } => {
+                    let index = current.hard_state.commit.saturating_sub(rewind);
+                    if let Some(entry) = current.entries.iter().find(|e| e.index == index) {
+                        let taken = snapshot(index, entry.term);
                         wal.save_snapshot(&taken).expect("save");
                         model.save_snapshot(&taken, Origin::Taken);
                         wal.sync().expect("sync");
@@ -89,10 +89,10 @@ proptest! {
                     let start = wal::snapshots(&*shared, dir()).expect("snapshots").pop();
                     let replay;
                     (wal, replay) = Wal::open(shared.clone(), dir(), start.clone(), options(segment_bytes)).expect("open");
-                    model.restart(&Found::of(start, &replay)).map_err(TestCaseError::fail)?;
+                    model.restart(&LogState::from_replay(start, &replay)).map_err(TestCaseError::fail)?;
                 }
             }
-            prop_assert_eq!(wal.last_index(), model.found().last_index());
+            prop_assert_eq!(wal.last_index(), model.log_state().last_index());
         }
     }
 }

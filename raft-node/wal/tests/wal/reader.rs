@@ -12,8 +12,8 @@ use rand::{Rng, SeedableRng, rngs::SmallRng};
 use transport_core::raftpb::Entry;
 
 use crate::{
-    go::{GO_WAL, first_segment},
-    support::{METADATA, dir, entry, options, path_of, snapshot, state},
+    etcd_compat::{ETCD_WAL, first_segment},
+    support::{METADATA, dir, entry, options, snapshot, state, wal_path},
 };
 
 const SEGMENT_BYTES: u64 = 2048;
@@ -29,7 +29,7 @@ struct Member {
     term: u64,
     commit: u64,
     /// Index of the last received snapshot.
-    received: u64,
+    received_index: u64,
 }
 
 impl Member {
@@ -41,7 +41,7 @@ impl Member {
         };
         disk.create_dir(dir()).unwrap();
         if is_from_etcd {
-            disk.set_content(&first_segment(), GO_WAL).unwrap();
+            disk.set_content(&first_segment(), ETCD_WAL).unwrap();
         } else {
             Wal::create(Arc::new(disk.clone()), dir(), METADATA, options.clone()).unwrap();
         }
@@ -54,11 +54,11 @@ impl Member {
             log: [vec![Entry::default()], replay.entries].concat(),
             term: replay.hard_state.term.max(1),
             commit: replay.hard_state.commit,
-            received: 0,
+            received_index: 0,
         }
     }
 
-    fn last(&self) -> u64 {
+    fn last_index(&self) -> u64 {
         self.log.len() as u64 - 1
     }
 
@@ -68,18 +68,20 @@ impl Member {
 
     /// Replaces up to `replaced` uncommitted entries in the model with `count` new ones, which it returns.
     fn extend(&mut self, replaced: u64, count: u64, bytes: usize) -> Vec<Entry> {
-        let kept = self.last().saturating_sub(replaced).max(self.commit);
+        let last_retained = self.last_index().saturating_sub(replaced).max(self.commit);
         self.term += u64::from(replaced > 0);
-        self.log.truncate(kept as usize + 1);
-        let new = (kept + 1..=kept + count)
+        self.log.truncate(last_retained as usize + 1);
+        let new = (last_retained + 1..=last_retained + count)
             .map(|index| entry(self.term, index, vec![self.term as u8; bytes]));
         self.log.extend(new);
-        self.log[kept as usize + 1..].to_vec()
+        self.log[last_retained as usize + 1..].to_vec()
     }
 
     fn append(&mut self, replaced: u64, count: u64, bytes: usize, uncommitted: u64) {
         let entries = self.extend(replaced, count, bytes);
-        self.commit = self.commit.max(self.last().saturating_sub(uncommitted));
+        self.commit = self
+            .commit
+            .max(self.last_index().saturating_sub(uncommitted));
         self.wal
             .append(Some(&state(self.term, 1, self.commit)), &entries)
             .unwrap();
@@ -98,8 +100,8 @@ impl Member {
     /// The snapshot may end before, at or after the end of the log that it replaces.
     fn receive_snapshot(&mut self, replaced: u64, count: u64) {
         self.extend(replaced, count, 1);
-        self.commit = self.last();
-        self.received = self.last();
+        self.commit = self.last_index();
+        self.received_index = self.last_index();
         self.take_snapshot();
     }
 
@@ -146,7 +148,7 @@ impl Member {
         let gap = names
             .windows(2)
             .rposition(|pair| number(&pair[0][..16]) + 1 != number(&pair[1][..16]));
-        number(&names[gap.map_or(0, |at| at + 1)][17..33]).max(self.received)
+        number(&names[gap.map_or(0, |position| position + 1)][17..33]).max(self.received_index)
     }
 
     fn query(&self, start: Start) -> Query {
@@ -159,11 +161,11 @@ impl Member {
     }
 
     fn expected_start(&self, start: &Start) -> u64 {
-        let agreed = start
+        let matching = start
             .after
             .clone()
             .rfind(|index| self.position(*index).1 <= start.term_max);
-        agreed.unwrap_or(*start.after.start())
+        matching.unwrap_or(*start.after.start())
     }
 
     /// Reads a chunk and compares it with the model. Returns its last index.
@@ -186,21 +188,21 @@ impl Member {
         Ok(())
     }
 
-    fn has_all(&self, after: u64) -> bool {
+    fn can_read_all(&self, after: u64) -> bool {
         self.read_all(&mut Reader::new(CHUNK_BYTES), after).is_ok()
     }
 
-    fn damage(&self, rng: &mut SmallRng) {
+    fn corrupt(&self, rng: &mut SmallRng) {
         let names = self.segments();
-        let path = path_of(&names[rng.random_range(0..names.len())]);
+        let path = wal_path(&names[rng.random_range(0..names.len())]);
         let mut bytes = self.disk.content(&path).unwrap();
-        let at = rng.random_range(0..bytes.len());
+        let offset = rng.random_range(0..bytes.len());
         match rng.random_range(0..5) {
             0 => return self.disk.remove(&path).unwrap(),
-            1 => bytes.truncate(at),
-            2 => bytes[at / 8 * 8..].fill(0),
-            3 => bytes.chunks_mut(512).nth(at / 512).unwrap().fill(0),
-            _ => bytes[at] ^= 1 << rng.random_range(0..8),
+            1 => bytes.truncate(offset),
+            2 => bytes[offset / 8 * 8..].fill(0),
+            3 => bytes.chunks_mut(512).nth(offset / 512).unwrap().fill(0),
+            _ => bytes[offset] ^= 1 << rng.random_range(0..8),
         }
         self.disk.set_content(&path, &bytes).unwrap();
     }
@@ -210,14 +212,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_reader_returns_the_committed_entries_that_the_wal_has_and_no_others(
+    fn a_reader_returns_exactly_the_committed_entries_in_the_wal(
         seed: u64, steps in 1..80, segments_max in 0..6usize, is_from_etcd: bool,
     ) {
         let rng = &mut SmallRng::seed_from_u64(seed);
         let mut member = Member::new(seed, segments_max, is_from_etcd);
-        let mut reused = Reader::new(CHUNK_BYTES);
+        let mut reused_reader = Reader::new(CHUNK_BYTES);
         for _ in 0..steps {
-            member.step(rng, &mut reused);
+            member.step(rng, &mut reused_reader);
             if member.commit == 0 {
                 continue;
             }
@@ -229,7 +231,7 @@ proptest! {
             };
             let is_complete = member.expected_start(&start) >= member.complete_after();
             let mut query = Query { anchor: member.position(anchor), ..member.query(start) };
-            for reader in [&mut Reader::new(CHUNK_BYTES), &mut reused] {
+            for reader in [&mut Reader::new(CHUNK_BYTES), &mut reused_reader] {
                 let read = member.read(reader, &query);
                 prop_assert!(read.is_ok() || !is_complete, "{query:?}: {read:?}");
             }
@@ -237,10 +239,11 @@ proptest! {
             prop_assert!(member.read(&mut Reader::new(CHUNK_BYTES), &query).is_err(), "the anchor is from another log");
         }
         let after = member.complete_after();
-        member.read_all(&mut reused, after).unwrap();
-        member.damage(rng);
-        // One reader has scanned the WAL before the damage. Either may fail, but `read` checks whatever they return.
-        for reader in [&mut Reader::new(CHUNK_BYTES), &mut reused] {
+        member.read_all(&mut reused_reader, after).unwrap();
+        member.corrupt(rng);
+        // One reader scanned the WAL before it was corrupted. Either reader may fail, but `read` checks whatever they
+        // return.
+        for reader in [&mut Reader::new(CHUNK_BYTES), &mut reused_reader] {
             let _ = member.read_all(reader, after);
         }
     }
@@ -251,28 +254,28 @@ proptest! {
         absent in proptest::option::of(1..60u64), catching_up in proptest::option::of(1..60u64),
     ) {
         let mut member = Member::new(0, segments_max, false);
-        // The same log without any purge shows what each follower needs.
-        let mut complete = Member::new(0, 0, false);
+        // An identical log that is never purged shows which segments each follower needs.
+        let mut unpurged = Member::new(0, 0, false);
         member.wal.retain(Retention { absent, catching_up, bytes_max }).unwrap();
         for _ in 0..30 {
-            for member in [&mut member, &mut complete] {
+            for member in [&mut member, &mut unpurged] {
                 member.append(0, 3, 200, 0);
                 member.take_snapshot();
                 member.take_snapshot();
             }
-            let all = complete.segments();
+            let all_segments = unpurged.segments();
             let needed = |index: Option<u64>| index.map_or(1, |index| {
-                1 + all.iter().filter(|name| u64::from_str_radix(&name[17..33], 16).unwrap() > index).count()
+                1 + all_segments.iter().filter(|name| u64::from_str_radix(&name[17..33], 16).unwrap() > index).count()
             });
             let released_bytes = |count: usize| -> u64 {
-                let names = all[all.len() - count..all.len() - 1].iter();
-                names.map(|name| complete.disk.content(&path_of(name)).unwrap().len() as u64).sum()
+                let names = all_segments[all_segments.len() - count..all_segments.len() - 1].iter();
+                names.map(|name| unpurged.disk.content(&wal_path(name)).unwrap().len() as u64).sum()
             };
-            let fitting = (1..=needed(catching_up)).rfind(|count| released_bytes(*count) <= bytes_max).unwrap();
-            let kept = fitting.max(needed(absent).min(segments_max));
-            prop_assert_eq!(&member.segments()[..], &all[all.len() - kept..]);
+            let within_byte_limit = (1..=needed(catching_up)).rfind(|count| released_bytes(*count) <= bytes_max).unwrap();
+            let retained = within_byte_limit.max(needed(absent).min(segments_max));
+            prop_assert_eq!(&member.segments()[..], &all_segments[all_segments.len() - retained..]);
             for index in absent.into_iter().chain(catching_up) {
-                prop_assert_eq!(member.has_all(index), needed(Some(index)) <= kept);
+                prop_assert_eq!(member.can_read_all(index), needed(Some(index)) <= retained);
             }
         }
         member.wal.retain(Retention::default()).unwrap();
@@ -289,13 +292,13 @@ fn nothing_is_retained_while_the_disk_is_nearly_full() {
         bytes_max: u64::MAX,
     };
     member.wal.retain(retention).unwrap();
-    for is_short in [false, true] {
+    for is_low_on_space in [false, true] {
         for _ in 0..20 {
             member.append(0, 3, 200, 0);
             member.take_snapshot();
         }
-        assert_eq!(member.segments().len() == 1, is_short);
-        member.wal.give_back_space().unwrap();
+        assert_eq!(member.segments().len() == 1, is_low_on_space);
+        member.wal.release_space().unwrap();
         assert_eq!(member.segments().len(), 1);
     }
 }
@@ -310,15 +313,15 @@ fn retained_segments_never_fill_the_disk() {
         bytes_max: u64::MAX,
     };
     member.wal.retain(retention).unwrap();
-    let mut most_segments = 0;
+    let mut max_segments = 0;
     for _ in 0..300 {
         member.append(0, 1, 200, 0);
         member.take_snapshot();
-        most_segments = most_segments.max(member.segments().len());
-        let free = member.disk.free_bytes(&path_of("")).unwrap();
+        max_segments = max_segments.max(member.segments().len());
+        let free = member.disk.free_bytes(&wal_path("")).unwrap();
         assert!(free >= 2 * SEGMENT_BYTES, "{free}");
     }
-    assert!(most_segments > 5);
+    assert!(max_segments > 5);
 }
 
 /// The CRC does not cover a record's type or length, so a flipped bit could hide the record that overwrites an entry.
@@ -333,13 +336,13 @@ fn no_flipped_bit_changes_the_entries() {
     member.append(0, 2, 3, 1);
     member.append(1, 2, 3, 0);
     let intact = member.disk.content(&first_segment()).unwrap();
-    let used = intact.iter().rposition(|byte| *byte != 0).unwrap();
-    for bit in 0..8 * used {
+    let used_len = intact.iter().rposition(|byte| *byte != 0).unwrap();
+    for bit in 0..8 * used_len {
         let mut bytes = intact.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
         member.disk.set_content(&first_segment(), &bytes).unwrap();
-        assert!(!member.has_all(1), "bit {bit} hides the gap");
-        member.has_all(member.received);
+        assert!(!member.can_read_all(1), "bit {bit} hides the gap");
+        member.can_read_all(member.received_index);
         for after in 1..5 {
             let query = Query {
                 anchor: member.position(5),
@@ -366,7 +369,7 @@ fn a_large_segment_is_scanned_in_steps() {
 }
 
 #[test]
-fn the_sizes_of_later_segments_decide_without_a_scan() {
+fn too_large_is_detected_from_segment_sizes_without_a_scan() {
     let mut member = Member::new(0, 0, false);
     member.append(0, 20, 1 << 20, 0);
     let mut query = member.query(Start::after(1));
@@ -376,7 +379,7 @@ fn the_sizes_of_later_segments_decide_without_a_scan() {
         member.read(&mut Reader::new(CHUNK_BYTES), &query).unwrap(),
         2
     );
-    // One call could not scan that much.
+    // A single call could not scan this much data.
     query.total_bytes_max = 18 << 20;
     let read = Reader::new(CHUNK_BYTES).read(&member.disk, dir(), &query);
     assert!(matches!(read, Err(Unavailable::TooLarge)));

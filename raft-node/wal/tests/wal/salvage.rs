@@ -1,11 +1,11 @@
-//! Tests of reading a damaged log.
+//! Tests of reading a corrupt log.
 
 use std::sync::Arc;
 
 use raft_node_wal::{
     Wal,
     disk::fault::FaultDisk,
-    salvage::{self, Flaw, LogRemains},
+    salvage::{self, Defect, SalvagedLog},
 };
 
 use testkit::raftpb::conf_change;
@@ -13,25 +13,25 @@ use transport_core::raftpb::{ConfChangeType, Entry, EntryType};
 
 use crate::support::{METADATA, dir, entry, options, snapshot, state};
 
-const FIRST: &str = "0000000000000000-0000000000000000.wal";
+const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
-/// Writes a log, overwrites each of these texts in it, and reads it.
-fn read(write: impl FnOnce(&mut Wal), lost: &[&str]) -> LogRemains {
+/// Writes a log, zeroes each of the `lost` strings in it, and salvages it.
+fn salvage_after_loss(write: impl FnOnce(&mut Wal), lost: &[&str]) -> SalvagedLog {
     let disk = FaultDisk::new(0);
     let mut wal = Wal::create(Arc::new(disk.clone()), dir(), METADATA, options(1 << 16)).unwrap();
     write(&mut wal);
     wal.close().unwrap();
-    let path = dir().join(FIRST);
+    let path = dir().join(FIRST_SEGMENT);
     let mut bytes = disk.content(&path).unwrap();
     for text in lost.iter().map(|text| text.as_bytes()) {
-        let at = bytes.windows(text.len()).position(|bytes| bytes == text);
-        bytes[at.unwrap()..][..text.len()].fill(0);
+        let offset = bytes.windows(text.len()).position(|bytes| bytes == text);
+        bytes[offset.unwrap()..][..text.len()].fill(0);
     }
     disk.set_content(&path, &bytes).unwrap();
     salvage::read(&disk, dir(), &mut drop).unwrap()
 }
 
-fn committed(log: &LogRemains) -> Vec<(u64, u64)> {
+fn committed(log: &SalvagedLog) -> Vec<(u64, u64)> {
     log.committed.values().map(|e| (e.term, e.index)).collect()
 }
 
@@ -45,17 +45,17 @@ fn entries_before_and_after_a_hole_are_found() {
         }
         wal.append(None, &[entry(2, 4, "four")]).unwrap();
     };
-    assert_eq!(read(write, &[]).flaws, []);
-    let log = read(write, &["two"]);
+    assert_eq!(salvage_after_loss(write, &[]).flaws, []);
+    let log = salvage_after_loss(write, &["two"]);
     assert_eq!(committed(&log), [(2, 1), (2, 3)]);
     assert_eq!(log.uncommitted, [entry(2, 4, "four")]);
-    assert!(matches!(log.flaws[..], [(_, Flaw::Hole(_))]), "{log:?}");
-    let log = read(write, &["four"]);
-    assert!(log.uncommitted.is_empty() && matches!(log.flaws[..], [(_, Flaw::End(_))]));
+    assert!(matches!(log.flaws[..], [(_, Defect::Hole(_))]), "{log:?}");
+    let log = salvage_after_loss(write, &["four"]);
+    assert!(log.uncommitted.is_empty() && matches!(log.flaws[..], [(_, Defect::End(_))]));
 }
 
 #[test]
-fn a_commit_after_a_hole_does_not_count_for_an_entry_before_it() {
+fn a_commit_after_a_hole_does_not_commit_an_entry_before_it() {
     let write = |wal: &mut Wal| {
         wal.append(
             Some(&state(2, 1, 1)),
@@ -67,8 +67,8 @@ fn a_commit_after_a_hole_does_not_count_for_an_entry_before_it() {
         wal.sync().unwrap();
         wal.append(Some(&state(3, 2, 2)), &[]).unwrap();
     };
-    assert_eq!(committed(&read(write, &[])), [(2, 1), (3, 2)]);
-    let log = read(write, &["winner"]);
+    assert_eq!(committed(&salvage_after_loss(write, &[])), [(2, 1), (3, 2)]);
+    let log = salvage_after_loss(write, &["winner"]);
     assert_eq!((committed(&log), log.commit), (vec![(2, 1)], 2));
     assert!(log.uncommitted.is_empty());
 }
@@ -81,7 +81,7 @@ fn entries_that_a_snapshot_has_replaced_are_not_committed_by_it() {
             wal.append(Some(&state(2, 1, 1)), &entries).unwrap();
             wal.save_snapshot(&snapshot(index, 3)).unwrap();
         };
-        let log = read(write, &[]);
+        let log = salvage_after_loss(write, &[]);
         assert_eq!((committed(&log), log.commit), (vec![(2, 1)], index));
     }
 }
@@ -105,7 +105,7 @@ fn a_membership_change_commits_the_one_before_it() {
         ];
         wal.append(Some(&state(2, 1, 0)), &entries).unwrap();
     };
-    let log = read(write, &[]);
+    let log = salvage_after_loss(write, &[]);
     assert_eq!((committed(&log), log.commit), (vec![(2, 1), (2, 2)], 2));
     assert_eq!(log.uncommitted.len(), 2);
 }

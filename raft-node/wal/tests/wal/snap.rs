@@ -1,4 +1,4 @@
-//! Snapshot files in etcd's format: saved atomically, and renamed if they are broken.
+//! Snapshot files in etcd's format: they are saved atomically, and renamed if they are corrupt.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -19,32 +19,32 @@ fn snapshot(index: u64, term: u64, data: &str) -> Snapshot {
     raftpb::snapshot(index, term, raftpb::voters(&[1, 2, 3]), data.to_owned())
 }
 
-fn memory() -> (FaultDisk, Snapshotter) {
+fn memory_snapshotter() -> (FaultDisk, Snapshotter) {
     let disk = FaultDisk::new(3);
     disk.create_dir(Path::new("snap")).expect("create");
     let snapshotter = Snapshotter::new(Arc::new(disk.clone()), "snap", SnapMetrics::default());
     (disk, snapshotter)
 }
 
-fn names(disk: &FaultDisk) -> Vec<String> {
+fn file_names(disk: &FaultDisk) -> Vec<String> {
     disk.list(Path::new("snap")).expect("list")
 }
 
-/// Finds the newest snapshot and renames broken files, as a start does.
-fn newest(snapshotter: &Snapshotter, recorded: &[WalSnapshot]) -> Option<Snapshot> {
+/// Finds the newest snapshot and renames corrupt files, as a member does at startup.
+fn load_newest(snapshotter: &Snapshotter, recorded: &[WalSnapshot]) -> Option<Snapshot> {
     let (newest, broken) = snapshotter.find_newest(recorded).expect("find");
     snapshotter.mark_broken(&broken).expect("rename");
     newest
 }
 
-/// A file of etcd 3.5.30, after members were removed.
+/// The fixture was written by etcd 3.5.30 after members had been removed.
 #[test]
-fn a_snapshot_file_of_etcd_is_read() {
+fn reads_a_snapshot_file_written_by_etcd() {
     let bytes = include_bytes!("../fixtures/member.snap");
-    let (disk, snapshotter) = memory();
+    let (disk, snapshotter) = memory_snapshotter();
     let path = Path::new("snap/0000000000000002-000000000000003e.snap");
     disk.set_content(path, bytes).expect("write");
-    let found = newest(&snapshotter, &[recorded(0, 0), recorded(62, 2)]).expect("a snapshot");
+    let found = load_newest(&snapshotter, &[recorded(0, 0), recorded(62, 2)]).expect("a snapshot");
     let metadata = found.metadata.clone().expect("metadata");
     assert_eq!((metadata.term, metadata.index), (2, 62));
     let voters = metadata.conf_state.expect("configuration").voters;
@@ -56,19 +56,22 @@ fn a_snapshot_file_of_etcd_is_read() {
     assert_eq!(voters, ids);
     assert!(found.data.starts_with(b"{\"Root\":{\"Path\":\"/\""));
     // A saved copy has the same content and name.
-    let (copy, again) = memory();
-    again.save(&found).expect("save");
+    let (copy_disk, copy_snapshotter) = memory_snapshotter();
+    copy_snapshotter.save(&found).expect("save");
     assert_eq!(
-        names(&copy),
+        file_names(&copy_disk),
         [path.file_name().expect("name").to_string_lossy()]
     );
-    assert_eq!(newest(&again, &[recorded(62, 2)]), Some(found));
+    assert_eq!(
+        load_newest(&copy_snapshotter, &[recorded(62, 2)]),
+        Some(found)
+    );
 }
 
 #[test]
 fn the_newest_recorded_snapshot_is_found() {
-    let (_, snapshotter) = memory();
-    assert_eq!(newest(&snapshotter, &[recorded(0, 0)]), None);
+    let (_, snapshotter) = memory_snapshotter();
+    assert_eq!(load_newest(&snapshotter, &[recorded(0, 0)]), None);
     snapshotter
         .save(&Snapshot::default())
         .expect("nothing to save");
@@ -79,7 +82,7 @@ fn the_newest_recorded_snapshot_is_found() {
     }
     let position = |records: &[(u64, u64)]| {
         let records: Vec<_> = records.iter().map(|(i, t)| recorded(*i, *t)).collect();
-        let found = newest(&snapshotter, &records);
+        let found = load_newest(&snapshotter, &records);
         found.and_then(|s| s.metadata).map(|m| (m.index, m.term))
     };
     assert_eq!(position(&[(5, 1), (20, 2), (300, 2)]), Some((300, 2)));
@@ -88,31 +91,31 @@ fn the_newest_recorded_snapshot_is_found() {
 }
 
 #[test]
-fn broken_files_are_renamed_and_an_older_one_is_used() {
-    let (disk, snapshotter) = memory();
+fn corrupt_files_are_renamed_and_an_older_one_is_used() {
+    let (disk, snapshotter) = memory_snapshotter();
     snapshotter.save(&snapshot(5, 1, "old")).expect("save");
     snapshotter.save(&snapshot(9, 1, "new")).expect("save");
     let path = Path::new("snap/0000000000000001-0000000000000009.snap");
-    let whole = disk.content(path).expect("content");
+    let intact = disk.content(path).expect("content");
     let records = [recorded(5, 1), recorded(9, 1)];
-    let mut harmless = 0;
-    for bit in 0..whole.len() * 8 {
-        let mut flipped = whole.clone();
+    let mut harmless_flips = 0;
+    for bit in 0..intact.len() * 8 {
+        let mut flipped = intact.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         disk.set_content(path, &flipped).expect("flip");
-        let found = newest(&snapshotter, &records);
+        let found = load_newest(&snapshotter, &records);
         if found == Some(snapshot(9, 1, "new")) {
             // The bits above the 32nd in the crc's varint have no meaning.
-            harmless += 1;
+            harmless_flips += 1;
             continue;
         }
         assert_eq!(found, Some(snapshot(5, 1, "old")), "bit {bit}");
-        let aside = Path::new("snap/0000000000000001-0000000000000009.snap.broken");
-        assert_eq!(disk.content(aside).expect("put aside"), flipped);
+        let broken_path = Path::new("snap/0000000000000001-0000000000000009.snap.broken");
+        assert_eq!(disk.content(broken_path).expect("put aside"), flipped);
     }
-    assert!(harmless <= 8, "{harmless}");
-    for length in 0..whole.len() {
-        disk.set_content(path, &whole[..length]).expect("cut");
+    assert!(harmless_flips <= 8, "{harmless_flips}");
+    for length in 0..intact.len() {
+        disk.set_content(path, &intact[..length]).expect("cut");
         let error = snap::read(&disk, path).expect_err("cut");
         assert!(
             matches!(error, SnapError::Broken { .. }),
@@ -136,22 +139,22 @@ fn a_snapshot_file_is_saved_atomically() {
             Snapshotter::new(Arc::new(disk.clone()), "snap", SnapMetrics::default())
         };
         open(&disk).save(&old).expect("save");
-        let at = disk.operations() + 1 + seed % 6;
+        let fault_operation = disk.operations() + 1 + seed % 6;
         disk.plan(if seed % 2 == 0 {
             Plan {
-                stop_at: Some(at),
+                stop_at: Some(fault_operation),
                 ..Plan::default()
             }
         } else {
             Plan {
-                fail_at: Some((at, io::ErrorKind::StorageFull)),
+                fail_at: Some((fault_operation, io::ErrorKind::StorageFull)),
                 ..Plan::default()
             }
         });
         let saved = open(&disk).save(&new).is_ok();
-        let after = open(&disk.crash());
-        after.remove_temporaries().expect("clean");
-        let found = newest(&after, &records).expect("one");
+        let restarted = open(&disk.crash());
+        restarted.remove_temporaries().expect("clean");
+        let found = load_newest(&restarted, &records).expect("one");
         assert!(found == new || found == old && !saved, "seed {seed}");
         found_new += u32::from(found == new);
     }
@@ -160,7 +163,7 @@ fn a_snapshot_file_is_saved_atomically() {
 
 #[test]
 fn old_files_databases_and_leftovers_are_removed() {
-    let (disk, snapshotter) = memory();
+    let (disk, snapshotter) = memory_snapshotter();
     for index in 1..=7 {
         snapshotter.save(&snapshot(index, 1, "{}")).expect("save");
         let database = format!("snap/{index:016x}.snap.db");
@@ -174,22 +177,25 @@ fn old_files_databases_and_leftovers_are_removed() {
     snapshotter.remove_temporaries().expect("clean");
     snapshotter.release_dbs(6).expect("release");
     snapshotter.purge(0).expect("purge");
-    assert_eq!(names(&disk).len(), 7 + 2 + 3);
+    assert_eq!(file_names(&disk).len(), 7 + 2 + 3);
     snapshotter.purge(5).expect("purge");
-    let left = names(&disk);
+    let remaining = file_names(&disk);
     let expected: Vec<String> = (3..=7)
         .map(|index| format!("0000000000000001-{index:016x}.snap"))
         .chain(["0000000000000006.snap.db", "0000000000000007.snap.db"].map(String::from))
         .chain(["0x.snap.db", "db", "note"].map(String::from))
         .collect();
-    assert_eq!(left.len(), expected.len());
-    assert!(expected.iter().all(|name| left.contains(name)), "{left:?}");
+    assert_eq!(remaining.len(), expected.len());
+    assert!(
+        expected.iter().all(|name| remaining.contains(name)),
+        "{remaining:?}"
+    );
 }
 
 #[test]
 fn snapshot_files_work_on_the_real_disk() {
-    let home = tempfile::tempdir().expect("tempdir");
-    let dir = home.path().join("member/snap");
+    let temp_dir = tempfile::tempdir().expect("tempdir");
+    let dir = temp_dir.path().join("member/snap");
     RealDisk.create_dir(&dir).expect("create");
     let snapshotter = Snapshotter::new(Arc::new(RealDisk), &dir, SnapMetrics::default());
     let saved = snapshot(300, 7, "{}");
@@ -198,5 +204,5 @@ fn snapshot_files_work_on_the_real_disk() {
         RealDisk.list(&dir).expect("list"),
         ["0000000000000007-000000000000012c.snap"]
     );
-    assert_eq!(newest(&snapshotter, &[recorded(300, 7)]), Some(saved));
+    assert_eq!(load_newest(&snapshotter, &[recorded(300, 7)]), Some(saved));
 }

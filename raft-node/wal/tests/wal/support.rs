@@ -52,16 +52,16 @@ pub(crate) fn snapshot(index: u64, term: u64) -> WalSnapshot {
 }
 
 /// An empty disk, and the same disk as a trait object.
-pub(crate) fn memory() -> (FaultDisk, Arc<dyn Disk>) {
+pub(crate) fn memory_disk() -> (FaultDisk, Arc<dyn Disk>) {
     let disk = FaultDisk::new(7);
     (disk.clone(), Arc::new(disk))
 }
 
-pub(crate) fn names(disk: &Arc<dyn Disk>) -> Vec<String> {
+pub(crate) fn file_names(disk: &Arc<dyn Disk>) -> Vec<String> {
     disk.list(dir()).expect("list")
 }
 
-pub(crate) fn path_of(name: &str) -> PathBuf {
+pub(crate) fn wal_path(name: &str) -> PathBuf {
     dir().join(name)
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, segment_bytes: u64) -> Result<(Wal, Rep
 pub(crate) enum Record {
     Entry(Entry),
     State(HardState),
-    /// Taken of the log's own entries, or received to replace them.
+    /// A snapshot taken locally of the log's entries, or received from the leader to replace them.
     Snapshot(WalSnapshot, Origin),
 }
 
@@ -109,9 +109,9 @@ pub(crate) struct Model {
     pub acknowledged: usize,
 }
 
-/// The state of a log after a start.
+/// The state of a log after it has been opened.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Found {
+pub(crate) struct LogState {
     pub start: WalSnapshot,
     pub hard_state: HardState,
     pub entries: Vec<Entry>,
@@ -130,21 +130,21 @@ impl Model {
 
     /// Adds a snapshot record, and the hard state that commits it.
     pub(crate) fn save_snapshot(&mut self, snapshot: &WalSnapshot, origin: Origin) {
-        let before = fold(&self.records).hard_state;
+        let before = replay_records(&self.records).hard_state;
         self.records
             .push(Record::Snapshot(snapshot.clone(), origin));
         if before.commit < snapshot.index {
-            let newer = snapshot.term > before.term;
+            let is_newer_term = snapshot.term > before.term;
             self.records.push(Record::State(HardState {
                 term: before.term.max(snapshot.term),
-                vote: if newer { 0 } else { before.vote },
+                vote: if is_newer_term { 0 } else { before.vote },
                 commit: snapshot.index,
             }));
         }
     }
 
     /// The last snapshot received, if the hard state after its record is missing.
-    pub(crate) fn half_received(&self) -> Option<WalSnapshot> {
+    pub(crate) fn incomplete_snapshot(&self) -> Option<WalSnapshot> {
         match self.records.last() {
             Some(Record::Snapshot(snapshot, Origin::Received)) => Some(snapshot.clone()),
             _ => None,
@@ -155,21 +155,21 @@ impl Model {
         self.acknowledged = self.records.len();
     }
 
-    pub(crate) fn found(&self) -> Found {
-        fold(&self.records)
+    pub(crate) fn log_state(&self) -> LogState {
+        replay_records(&self.records)
     }
 
     /// Checks what a restart found: all acknowledged records, and possibly some of the later ones, in order. All of
     /// it is durable from now on.
-    pub(crate) fn restart(&mut self, found: &Found) -> Result<(), String> {
+    pub(crate) fn restart(&mut self, recovered: &LogState) -> Result<(), String> {
         let survived = (self.acknowledged..=self.records.len())
             .rev()
-            .find(|n| fold(&self.records[..*n]) == *found);
+            .find(|n| replay_records(&self.records[..*n]) == *recovered);
         let Some(survived) = survived else {
             return Err(format!(
-                "found {found:?}\nwhich is none of the states from {:?}\nto {:?}",
-                fold(&self.records[..self.acknowledged]),
-                self.found()
+                "found {recovered:?}\nwhich is none of the states from {:?}\nto {:?}",
+                replay_records(&self.records[..self.acknowledged]),
+                self.log_state()
             ));
         };
         self.records.truncate(survived);
@@ -178,19 +178,19 @@ impl Model {
     }
 }
 
-impl Found {
+impl LogState {
     pub(crate) fn last_index(&self) -> u64 {
         self.entries.last().map_or(self.start.index, |e| e.index)
     }
 
     /// The highest term in the log.
     pub(crate) fn last_term(&self) -> u64 {
-        let of_log = self.entries.last().map_or(self.start.term, |e| e.term);
-        of_log.max(self.hard_state.term)
+        let log_term = self.entries.last().map_or(self.start.term, |e| e.term);
+        log_term.max(self.hard_state.term)
     }
 
-    pub(crate) fn of(start: Option<WalSnapshot>, replay: &Replay) -> Found {
-        Found {
+    pub(crate) fn from_replay(start: Option<WalSnapshot>, replay: &Replay) -> LogState {
+        LogState {
             start: start.unwrap_or_default(),
             hard_state: replay.hard_state,
             entries: replay.entries.clone(),
@@ -198,7 +198,7 @@ impl Found {
     }
 }
 
-fn fold(records: &[Record]) -> Found {
+fn replay_records(records: &[Record]) -> LogState {
     let mut log: BTreeMap<u64, Entry> = BTreeMap::new();
     let mut hard_state = HardState::default();
     let mut snapshots: Vec<(WalSnapshot, Origin)> = vec![];
@@ -212,7 +212,7 @@ fn fold(records: &[Record]) -> Found {
             Record::State(state) => hard_state = *state,
             Record::Snapshot(snapshot, origin) => snapshots.push((snapshot.clone(), *origin)),
         }
-        // A snapshot counts once its index is committed.
+        // A snapshot takes effect once its index is committed.
         while let Some((snapshot, origin)) = snapshots.first()
             && snapshot.index <= hard_state.commit
         {
@@ -223,7 +223,7 @@ fn fold(records: &[Record]) -> Found {
             snapshots.remove(0);
         }
     }
-    Found {
+    LogState {
         entries: log
             .into_values()
             .filter(|e| e.index > start.index)

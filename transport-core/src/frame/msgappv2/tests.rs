@@ -6,7 +6,7 @@ fn decoder() -> MsgAppDecoder {
     MsgAppDecoder::new(MemberId(2), MemberId(1))
 }
 
-fn fail(bytes: &[u8]) -> FrameError {
+fn decode_error(bytes: &[u8]) -> FrameError {
     let mut decoder = decoder();
     decoder.feed(Bytes::copy_from_slice(bytes));
     let error = decoder.next().unwrap_err();
@@ -21,22 +21,22 @@ fn frame(tag: u8, numbers: &[u64]) -> Vec<u8> {
 }
 
 #[test]
-fn bytes_that_crash_go_members_are_stream_errors() {
+fn input_that_crashes_etcd_is_a_stream_error() {
     let limit = FRAME_BYTES_MAX;
     let length = u64::MAX;
-    assert_eq!(fail(&[3]), FrameError::UnknownTag(3));
+    assert_eq!(decode_error(&[3]), FrameError::UnknownTag(3));
     let too_long = FrameError::TooLong { length, limit };
-    assert_eq!(fail(&frame(FULL, &[u64::MAX])), too_long);
-    assert_eq!(fail(&frame(COMPACT, &[u64::MAX])), too_long);
+    assert_eq!(decode_error(&frame(FULL, &[u64::MAX])), too_long);
+    assert_eq!(decode_error(&frame(COMPACT, &[u64::MAX])), too_long);
     let limit = limit - 8;
     let too_long = FrameError::TooLong { length, limit };
-    assert_eq!(fail(&frame(COMPACT, &[1, u64::MAX])), too_long);
+    assert_eq!(decode_error(&frame(COMPACT, &[1, u64::MAX])), too_long);
     let count = ENTRIES_MAX + 1;
     let bytes = 8 * count;
     let too_many = FrameError::Decode(DecodeError::TooManyEntries { count, bytes });
-    assert_eq!(fail(&frame(COMPACT, &[count as u64])), too_many);
+    assert_eq!(decode_error(&frame(COMPACT, &[count as u64])), too_many);
     let garbage = [&frame(FULL, &[2])[..], &[0xff, 0xff]].concat();
-    assert!(matches!(fail(&garbage), FrameError::Decode(_)));
+    assert!(matches!(decode_error(&garbage), FrameError::Decode(_)));
 }
 
 #[test]
@@ -51,26 +51,26 @@ fn lengths_are_bounded_over_the_whole_frame() {
 }
 
 #[test]
-fn an_append_that_would_lose_a_field_goes_out_whole() {
+fn an_append_that_would_lose_a_field_is_sent_as_a_full_frame() {
     let plain = Message {
         msg_type: MessageType::Append as i32,
         ..Message::default()
     };
-    let odd = Message {
+    let with_context = Message {
         context: Bytes::from_static(b"x"),
         ..plain.clone()
     };
     let first_byte = |message: &Message| {
-        let mut to = BytesMut::new();
-        MsgAppEncoder::new().encode(message, &mut to).unwrap();
-        to[0]
+        let mut dst = BytesMut::new();
+        MsgAppEncoder::new().encode(message, &mut dst).unwrap();
+        dst[0]
     };
     assert_eq!(first_byte(&plain), COMPACT);
-    assert_eq!(first_byte(&odd), FULL);
+    assert_eq!(first_byte(&with_context), FULL);
 }
 
 #[test]
-fn both_ends_count_the_same_bytes() {
+fn encoder_and_decoder_count_the_same_bytes() {
     let append = |index: u64, entries: u64| Message {
         msg_type: MessageType::Append as i32,
         to: 2,
@@ -79,10 +79,10 @@ fn both_ends_count_the_same_bytes() {
         log_term: 5,
         index,
         entries: (1..=entries)
-            .map(|at| Entry {
+            .map(|n| Entry {
                 term: 5,
-                index: index + at,
-                data: vec![7; 300 * at as usize].into(),
+                index: index + n,
+                data: vec![7; 300 * n as usize].into(),
                 ..Entry::default()
             })
             .collect(),
@@ -90,7 +90,7 @@ fn both_ends_count_the_same_bytes() {
     };
     let mut encoder = MsgAppEncoder::new();
     let mut decoder = decoder();
-    // Full, compact, compact and empty, and the heartbeat.
+    // A full frame, a compact frame, an empty compact frame, and a link heartbeat.
     let sent = [
         append(9, 1),
         append(10, 3),
@@ -107,14 +107,14 @@ fn both_ends_count_the_same_bytes() {
 }
 
 #[test]
-fn other_kinds_are_refused() {
+fn other_message_types_are_rejected() {
     let vote = Message {
         msg_type: MessageType::RequestVote as i32,
         to: 2,
         ..Message::default()
     };
-    let mut to = BytesMut::new();
-    let refused = MsgAppEncoder::new().encode(&vote, &mut to);
-    assert_eq!(refused, Err(EncodeError::NotAppend(5)));
-    assert!(to.is_empty());
+    let mut dst = BytesMut::new();
+    let result = MsgAppEncoder::new().encode(&vote, &mut dst);
+    assert_eq!(result, Err(EncodeError::NotAppend(5)));
+    assert!(dst.is_empty());
 }

@@ -15,7 +15,7 @@ use transport_http::{ClusterId, MemberId, Message, RaftEvent, Transport, Transpo
 async fn serve(
     grpc: Routes,
     transport: Transport,
-    port: TcpIncoming,
+    incoming: TcpIncoming,
 ) -> Result<(), tonic::transport::Error> {
     let routes = grpc
         .into_axum_router()
@@ -24,7 +24,7 @@ async fn serve(
     Server::builder()
         .accept_http1(true)
         .add_routes(routes.into())
-        .serve_with_incoming(port.with_nodelay(Some(true)))
+        .serve_with_incoming(incoming.with_nodelay(Some(true)))
         .await
 }
 
@@ -32,17 +32,17 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let start = |id| {
         let config = TransportConfig::new(MemberId(id), ClusterId(1));
         let (transport, events) = Transport::start_with_events(config)?;
-        let port = TcpIncoming::bind("127.0.0.1:0".parse()?)?;
-        let urls = [format!("http://{}", port.local_addr()?)];
+        let incoming = TcpIncoming::bind("127.0.0.1:0".parse()?)?;
+        let urls = [format!("http://{}", incoming.local_addr()?)];
         let (_, health) = tonic_health::server::health_reporter();
-        tokio::spawn(serve(Routes::new(health), transport.clone(), port));
+        tokio::spawn(serve(Routes::new(health), transport.clone(), incoming));
         Ok::<_, Box<dyn Error>>((transport, events, urls))
     };
-    let (one, _, urls_of_one) = start(1)?;
-    let (two, mut events, urls_of_two) = start(2)?;
-    let mut links = one.link_events();
-    one.add_peer(MemberId(2), &urls_of_two)?;
-    two.add_peer(MemberId(1), &urls_of_one)?;
+    let (transport1, _, urls1) = start(1)?;
+    let (transport2, mut events, urls2) = start(2)?;
+    let mut links = transport1.link_events();
+    transport1.add_peer(MemberId(2), &urls2)?;
+    transport2.add_peer(MemberId(1), &urls1)?;
     println!("link: {:?}", links.recv().await);
 
     // Type 8 is a heartbeat.
@@ -53,16 +53,16 @@ async fn run() -> Result<(), Box<dyn Error>> {
         term: 1,
         ..Message::default()
     };
-    one.send(vec![message.clone()]);
+    transport1.send(vec![message.clone()]);
     assert_eq!(events.recv().await, Some(RaftEvent::Message(message)));
 
-    let [url] = urls_of_two;
+    let [url] = urls2;
     let mut client = HealthClient::new(Endpoint::from_shared(url)?.connect().await?);
     client.check(HealthCheckRequest::default()).await?;
     println!("member 2 has received a Raft message and served an RPC");
 
-    one.stop().await;
-    two.stop().await;
+    transport1.stop().await;
+    transport2.stop().await;
     Ok(())
 }
 

@@ -21,33 +21,37 @@ const DATAGRAM_BYTES_MAX: u16 = 1232;
 pub(super) async fn exchange(
     server: SocketAddr,
     name: &Name<Vec<u8>>,
-    kind: Rtype,
+    record_type: Rtype,
     settings: &Settings,
 ) -> io::Result<Message<Vec<u8>>> {
-    let query = query(name, kind, settings)?;
+    let query = build_query(name, record_type, settings)?;
     if !settings.tcp_only {
-        let response = timeout(settings.timeout, over_udp(server, &query)).await??;
+        let response = timeout(settings.timeout, exchange_udp(server, &query)).await??;
         if !response.header().tc() {
             return Ok(response);
         }
     }
-    timeout(settings.timeout, over_tcp(server, &query)).await?
+    timeout(settings.timeout, exchange_tcp(server, &query)).await?
 }
 
-fn query(name: &Name<Vec<u8>>, kind: Rtype, settings: &Settings) -> io::Result<Message<Vec<u8>>> {
+fn build_query(
+    name: &Name<Vec<u8>>,
+    record_type: Rtype,
+    settings: &Settings,
+) -> io::Result<Message<Vec<u8>>> {
     let mut query = MessageBuilder::new_vec().question();
     let header = query.header_mut();
     header.set_random_id();
     header.set_rd(true);
     header.set_ad(settings.trust_ad);
-    query.push((name, kind)).map_err(io::Error::other)?;
+    query.push((name, record_type)).map_err(io::Error::other)?;
     let mut query = query.additional();
     if settings.edns {
-        let added = query.opt(|opt| {
+        let result = query.opt(|opt| {
             opt.set_udp_payload_size(DATAGRAM_BYTES_MAX);
             Ok(())
         });
-        added.map_err(io::Error::other)?;
+        result.map_err(io::Error::other)?;
     }
     Ok(query.into_message())
 }
@@ -62,7 +66,10 @@ pub(crate) fn connect_udp(remote: SocketAddr) -> io::Result<net::UdpSocket> {
     Ok(socket)
 }
 
-async fn over_udp(server: SocketAddr, query: &Message<Vec<u8>>) -> io::Result<Message<Vec<u8>>> {
+async fn exchange_udp(
+    server: SocketAddr,
+    query: &Message<Vec<u8>>,
+) -> io::Result<Message<Vec<u8>>> {
     let socket = connect_udp(server)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
@@ -72,25 +79,28 @@ async fn over_udp(server: SocketAddr, query: &Message<Vec<u8>>) -> io::Result<Me
         let length = socket.recv(&mut bytes).await?;
         bytes.truncate(length);
         // A stray or forged datagram must not divert the query to the next server.
-        if let Some(response) = response_to(query, bytes) {
+        if let Some(response) = parse_matching_response(query, bytes) {
             return Ok(response);
         }
     }
 }
 
-async fn over_tcp(server: SocketAddr, query: &Message<Vec<u8>>) -> io::Result<Message<Vec<u8>>> {
+async fn exchange_tcp(
+    server: SocketAddr,
+    query: &Message<Vec<u8>>,
+) -> io::Result<Message<Vec<u8>>> {
     let length = u16::try_from(query.as_slice().len()).map_err(io::Error::other)?;
     let frame = [&length.to_be_bytes(), query.as_slice()].concat();
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(&frame).await?;
     let mut bytes = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut bytes).await?;
-    response_to(query, bytes)
+    parse_matching_response(query, bytes)
         .ok_or_else(|| io::Error::other("the response does not match the query"))
 }
 
 /// Returns the message if it is a response with the query's ID and question.
-fn response_to(query: &Message<Vec<u8>>, bytes: Vec<u8>) -> Option<Message<Vec<u8>>> {
+fn parse_matching_response(query: &Message<Vec<u8>>, bytes: Vec<u8>) -> Option<Message<Vec<u8>>> {
     Message::from_octets(bytes)
         .ok()
         .filter(|response| response.is_answer(query))

@@ -16,21 +16,21 @@ pub fn parse_resolv_conf(file: &str, host: &str) -> (Vec<SocketAddr>, Vec<String
 
 /// Parses a message as the response to each type of query. Returns all addresses and host names that it yields.
 pub fn parse_response(bytes: &[u8]) -> Vec<String> {
-    let answer = |kind| {
+    let answer = |record_type| {
         let message = Message::from_octets(bytes.to_vec()).ok()?;
-        Answer::from_response(message, kind).ok().flatten()
+        Answer::from_response(message, record_type).ok().flatten()
     };
-    let mut found: Vec<String> = Vec::new();
+    let mut results: Vec<String> = Vec::new();
     if let Some(answer) = answer(Rtype::A).or(answer(Rtype::AAAA)) {
         let addresses = answer.addresses().unwrap_or_default();
-        found.extend(addresses.iter().map(ToString::to_string));
+        results.extend(addresses.iter().map(ToString::to_string));
     }
     if let Some(answer) = answer(Rtype::SRV) {
         let services = answer.services().unwrap_or_default();
-        found.extend(services.into_iter().map(|(host, _)| host));
+        results.extend(services.into_iter().map(|(host, _)| host));
     }
     if let Some(answer) = answer(Rtype::PTR) {
-        found.extend(answer.names().unwrap_or_default());
+        results.extend(answer.names().unwrap_or_default());
     }
-    found
+    results
 }

@@ -45,8 +45,8 @@ pub(super) struct Settings {
 impl Settings {
     /// Reads the system's settings. Blocks.
     pub(super) fn system() -> Settings {
-        static NOT_RELOADED: OnceLock<Settings> = OnceLock::new();
-        if let Some(settings) = NOT_RELOADED.get() {
+        static CACHED_SETTINGS: OnceLock<Settings> = OnceLock::new();
+        if let Some(settings) = CACHED_SETTINGS.get() {
             return settings.clone();
         }
         let read = |path| system_files::read(path).unwrap_or_default();
@@ -59,7 +59,7 @@ impl Settings {
             .find_map(|pair| pair.strip_prefix("netedns0="))
             != Some("0");
         if settings.no_reload {
-            NOT_RELOADED.get_or_init(|| settings.clone());
+            CACHED_SETTINGS.get_or_init(|| settings.clone());
         }
         settings
     }
@@ -75,8 +75,8 @@ impl Settings {
         };
         // Only an entire line can be a comment, and it is skipped like any other unknown line.
         for line in file.lines() {
-            let words: Vec<&str> = line.split_ascii_whitespace().collect();
-            match &words[..] {
+            let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+            match &fields[..] {
                 ["nameserver", server, ..] if settings.servers.len() < SERVERS_MAX => {
                     settings.servers.extend(parse_address(server, PORT));
                 }
@@ -85,7 +85,9 @@ impl Settings {
                     let names = names.iter().filter(|name| **name != ".");
                     settings.search = names.map(ToString::to_string).collect();
                 }
-                ["options", options @ ..] => options.iter().for_each(|option| settings.set(option)),
+                ["options", options @ ..] => options
+                    .iter()
+                    .for_each(|option| settings.apply_option(option)),
                 _ => {}
             }
         }
@@ -104,13 +106,13 @@ impl Settings {
         settings
     }
 
-    fn set(&mut self, option: &str) {
+    fn apply_option(&mut self, option: &str) {
         match option.split_once(':') {
-            Some(("ndots", value)) => self.ndots = number(value).min(NDOTS_MAX),
+            Some(("ndots", value)) => self.ndots = parse_number(value).min(NDOTS_MAX),
             Some(("timeout", value)) => {
-                self.timeout = Duration::from_secs(number(value).max(1) as u64)
+                self.timeout = Duration::from_secs(parse_number(value).max(1) as u64)
             }
-            Some(("attempts", value)) => self.attempts = number(value).max(1),
+            Some(("attempts", value)) => self.attempts = parse_number(value).max(1),
             _ => match option {
                 "rotate" => self.rotate = true,
                 "single-request" | "single-request-reopen" => self.single_request = true,
@@ -124,7 +126,7 @@ impl Settings {
 }
 
 /// The value of the leading digits, or zero if there are none.
-fn number(text: &str) -> usize {
+fn parse_number(text: &str) -> usize {
     let digits = text.chars().map_while(|c| c.to_digit(10));
     digits.fold(0, |number, digit| {
         (number * 10 + digit as usize).min(NUMBER_MAX)

@@ -19,7 +19,7 @@ impl Answer {
     /// Returns `None` if the records definitely do not exist, and an error if the next server should be asked.
     pub(super) fn from_response(
         response: Message<Vec<u8>>,
-        kind: Rtype,
+        record_type: Rtype,
     ) -> io::Result<Option<Answer>> {
         let header = response.header();
         let counts = response.header_counts();
@@ -30,7 +30,7 @@ impl Answer {
                 Err(io::Error::other("recursion is not available"))
             }
             OptRcode::NOERROR => {
-                let found = has_record(&response, kind).map_err(malformed)?;
+                let found = has_record(&response, record_type).map_err(malformed)?;
                 Ok(found.then_some(Answer(response)))
             }
             code => Err(io::Error::other(format!("responded with {code}"))),
@@ -43,12 +43,12 @@ impl Answer {
         let section = self.0.answer().map_err(malformed)?;
         let v4 = section.limit_to::<A>().map_while(Result::ok);
         let v6 = section.limit_to::<Aaaa>().map_while(Result::ok);
-        let mut found: Vec<_> = v4.map(|record| record.data().addr().into()).collect();
-        found.extend(v6.map(|record| IpAddr::from(record.data().addr())));
-        if found.is_empty() {
+        let mut addresses: Vec<_> = v4.map(|record| record.data().addr().into()).collect();
+        addresses.extend(v6.map(|record| IpAddr::from(record.data().addr())));
+        if addresses.is_empty() {
             return Err(malformed(ParseError::form_error("invalid address record")));
         }
-        Ok(found)
+        Ok(addresses)
     }
 
     /// The host and port of each SRV record. One invalid record is an error, because a partial list of members would
@@ -79,12 +79,12 @@ impl Answer {
 }
 
 /// Checks only the record headers. A server that has the record has answered, even if the record's data is cut short.
-fn has_record(response: &Message<Vec<u8>>, kind: Rtype) -> Result<bool, ParseError> {
+fn has_record(response: &Message<Vec<u8>>, record_type: Rtype) -> Result<bool, ParseError> {
     let mut parser = Parser::from_ref(response.as_slice());
     parser.seek(response.answer()?.pos())?;
     for _ in 0..response.header_counts().ancount() {
         let header = RecordHeader::parse_ref(&mut parser)?;
-        if header.rtype() == kind {
+        if header.rtype() == record_type {
             return Ok(true);
         }
         parser.advance(header.rdlen().into())?;

@@ -10,14 +10,14 @@ use super::*;
 #[derive(Clone, Copy)]
 enum Server {
     /// Owns these names, each with an IPv4 address. Like some appliances, it answers NXDOMAIN to AAAA queries.
-    Knows(&'static [(&'static str, &'static str)]),
+    Authoritative(&'static [(&'static str, &'static str)]),
     /// Responds with this code, no records, and no recursion.
     Empty(Rcode),
     Silent,
 }
 
 /// Starts servers on loopback, and returns a client for them with these further lines of `resolv.conf`.
-async fn network(servers: &[Server], lines: &str) -> (Dns, JoinSet<()>) {
+async fn start_servers(servers: &[Server], lines: &str) -> (Dns, JoinSet<()>) {
     let mut settings = Settings::parse(lines, "");
     let mut tasks = JoinSet::new();
     settings.servers.clear();
@@ -45,7 +45,7 @@ async fn serve(socket: UdpSocket, server: Server) {
         let response = match server {
             Server::Silent => continue,
             Server::Empty(code) => start(code),
-            Server::Knows(hosts) => {
+            Server::Authoritative(hosts) => {
                 let mut response = start(Rcode::NOERROR);
                 for (host, address) in hosts {
                     let reverse = Name::<Vec<u8>>::reverse_from_addr(address.parse().unwrap());
@@ -67,18 +67,18 @@ async fn serve(socket: UdpSocket, server: Server) {
     }
 }
 
-const PRIVATE: Server = Server::Knows(&[
+const PRIVATE: Server = Server::Authoritative(&[
     ("etcd-0.etcd.corp.test", "10.0.0.1"),
     ("both.test", "10.0.0.2"),
     ("both.test.corp.test", "10.0.0.3"),
     ("alias.test", "10.0.0.2"),
 ]);
-const PUBLIC: Server = Server::Knows(&[("both.test", "192.0.2.1")]);
+const PUBLIC: Server = Server::Authoritative(&[("both.test", "192.0.2.1")]);
 
 async fn resolve(servers: &[Server], lines: &str, host: &str) -> String {
-    let (dns, _servers) = network(servers, lines).await;
+    let (dns, _servers) = start_servers(servers, lines).await;
     match dns.addresses(host).await {
-        Ok(found) => format!("{found:?}"),
+        Ok(addresses) => format!("{addresses:?}"),
         Err(error) => error.to_string(),
     }
 }
@@ -102,7 +102,7 @@ async fn ndots_decides_the_order_but_never_skips_the_search_list() {
 async fn the_first_server_with_a_definite_response_decides() {
     for (first, expected) in [
         (PRIVATE, "[10.0.0.2]"),
-        (Server::Knows(&[]), "no such host"),
+        (Server::Authoritative(&[]), "no such host"),
         (Server::Empty(Rcode::SERVFAIL), "[192.0.2.1]"),
         (Server::Empty(Rcode::REFUSED), "[192.0.2.1]"),
         (Server::Empty(Rcode::NOERROR), "[192.0.2.1]"),
@@ -110,13 +110,13 @@ async fn the_first_server_with_a_definite_response_decides() {
         assert_eq!(resolve(&[first, PUBLIC], "", "both.test").await, expected);
     }
     let lines = "options timeout:1 attempts:5";
-    let found = resolve(&[Server::Silent, PUBLIC], lines, "both.test").await;
-    assert_eq!(found, "[192.0.2.1]");
+    let addresses = resolve(&[Server::Silent, PUBLIC], lines, "both.test").await;
+    assert_eq!(addresses, "[192.0.2.1]");
 }
 
 #[tokio::test]
 async fn a_reverse_lookup_returns_all_names_of_an_address() {
-    let (dns, _servers) = network(&[PRIVATE, PUBLIC], "").await;
+    let (dns, _servers) = start_servers(&[PRIVATE, PUBLIC], "").await;
     let names = |address: &str| dns.names(address.parse().unwrap());
     assert_eq!(
         names("10.0.0.2").await.unwrap(),
@@ -151,12 +151,18 @@ fn a_corrupted_response_never_panics_or_yields_an_invalid_host() {
         .unwrap();
     let intact = response.finish();
     let mut accepted = 0;
-    for (at, byte) in (0..intact.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+    for (offset, byte) in
+        (0..intact.len()).flat_map(|offset| (0..=255).map(move |byte| (offset, byte)))
+    {
         let mut bytes = intact.clone();
-        bytes[at] = byte;
+        bytes[offset] = byte;
         let response = Message::from_octets(bytes).unwrap();
         if let Ok(Some(answer)) = Answer::from_response(response, Rtype::A) {
-            assert!(!answer.addresses().is_ok_and(|found| found.is_empty()));
+            assert!(
+                !answer
+                    .addresses()
+                    .is_ok_and(|addresses| addresses.is_empty())
+            );
             let services = answer.services().unwrap_or_default();
             assert!(
                 !services

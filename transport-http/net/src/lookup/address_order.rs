@@ -16,12 +16,13 @@ pub(super) fn sort(addresses: &mut [SocketAddr]) {
         address.set_ip(address.ip().to_canonical());
     }
     // Rule 1: a destination without a route has no preference, and sorts last.
-    addresses
-        .sort_by_cached_key(|&to| Reverse(source(to).map(|from| Preference::new(from, to.ip()))));
+    addresses.sort_by_cached_key(|&to| {
+        Reverse(source_address(to).map(|from| Preference::new(from, to.ip())))
+    });
 }
 
 /// The source address that the kernel would choose. Connecting a UDP socket sends nothing.
-fn source(mut destination: SocketAddr) -> Option<IpAddr> {
+fn source_address(mut destination: SocketAddr) -> Option<IpAddr> {
     // Some systems reject port 0.
     destination.set_port(53);
     Some(connect_udp(destination).ok()?.local_addr().ok()?.ip())

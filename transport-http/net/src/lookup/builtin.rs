@@ -27,17 +27,17 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     }
     let mut failure = no_such_host();
     for source in nsswitch::sources() {
-        let mut found = match source {
+        let mut addresses = match source {
             // An I/O error must not let DNS override an entry in the file.
             Source::Files => hosts::addresses(host, port)?,
-            Source::Dns => addresses_in_dns(host, port).unwrap_or_else(|error| {
+            Source::Dns => lookup_in_dns(host, port).unwrap_or_else(|error| {
                 failure = error;
                 Vec::new()
             }),
         };
-        if !found.is_empty() {
-            address_order::sort(&mut found);
-            return Ok(found);
+        if !addresses.is_empty() {
+            address_order::sort(&mut addresses);
+            return Ok(addresses);
         }
     }
     Err(io::Error::new(
@@ -46,11 +46,11 @@ pub fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     ))
 }
 
-fn addresses_in_dns(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+fn lookup_in_dns(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     let resolve = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let found = runtime.block_on(Dns::system().addresses(host))?;
-        Ok(found.into_iter().map(|ip| (ip, port).into()).collect())
+        let ips = runtime.block_on(Dns::system().addresses(host))?;
+        Ok(ips.into_iter().map(|ip| (ip, port).into()).collect())
     };
     // Use a separate thread, because the caller may already be inside a tokio runtime, and runtimes cannot be nested.
     thread::scope(|scope| {
@@ -64,13 +64,13 @@ fn addresses_in_dns(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
 /// with the hosts file if the name servers fail.
 pub(super) async fn names(address: IpAddr) -> io::Result<Vec<String>> {
     for source in spawn_blocking(nsswitch::sources).await? {
-        let mut found = match source {
+        let mut names = match source {
             Source::Files => hosts::names(address).await?,
             Source::Dns => spawn_blocking(Dns::system).await?.names(address).await?,
         };
-        if !found.is_empty() {
-            found.retain(|name| is_domain_name(name));
-            return Ok(found);
+        if !names.is_empty() {
+            names.retain(|name| is_domain_name(name));
+            return Ok(names);
         }
     }
     Ok(Vec::new())

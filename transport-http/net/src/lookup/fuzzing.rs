@@ -6,8 +6,8 @@ use super::{hosts, nsswitch};
 
 /// Returns the addresses that a hosts file lists for `host`.
 pub fn hosts_addresses(file: &str, host: &str) -> Vec<IpAddr> {
-    let found = hosts::addresses_in(file, host, 0);
-    found.iter().map(SocketAddr::ip).collect()
+    let addresses = hosts::addresses_in(file, host, 0);
+    addresses.iter().map(SocketAddr::ip).collect()
 }
 
 /// Returns the names that a hosts file lists for `address`.
@@ -17,5 +17,5 @@ pub fn hosts_names(file: &str, address: IpAddr) -> Vec<String> {
 
 /// Returns the number of sources that a lookup would consult with this `nsswitch.conf` file.
 pub fn nsswitch_source_count(file: &str) -> usize {
-    nsswitch::sources_in(file).len()
+    nsswitch::parse_sources(file).len()
 }

@@ -45,9 +45,9 @@ pub(super) fn names_in(file: &str, address: IpAddr) -> Vec<String> {
 /// All pairs of an address and a name, in file order.
 fn entries(file: &str) -> impl Iterator<Item = (&str, &str)> {
     system_files::uncommented_lines(file).flat_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        let address = words.next().unwrap_or_default();
-        words.map(move |name| (address, name))
+        let mut fields = line.split_ascii_whitespace();
+        let address = fields.next().unwrap_or_default();
+        fields.map(move |name| (address, name))
     })
 }
 
@@ -61,11 +61,11 @@ mod tests {
     #[cfg(feature = "dns")]
     #[test]
     fn a_host_matches_regardless_of_case_but_not_in_comments() {
-        let found = |host| format!("{:?}", addresses_in(FILE, host, 1));
-        assert_eq!(found("m7.EXAMPLE"), "[10.0.0.7:1, [::7]:1]");
-        assert_eq!(found("m7"), "[10.0.0.7:1]");
-        assert_eq!(found("m7."), "[]");
-        assert_eq!(found("m8"), "[]");
+        let lookup = |host| format!("{:?}", addresses_in(FILE, host, 1));
+        assert_eq!(lookup("m7.EXAMPLE"), "[10.0.0.7:1, [::7]:1]");
+        assert_eq!(lookup("m7"), "[10.0.0.7:1]");
+        assert_eq!(lookup("m7."), "[]");
+        assert_eq!(lookup("m8"), "[]");
     }
 
     #[test]

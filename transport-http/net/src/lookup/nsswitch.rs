@@ -14,10 +14,10 @@ pub(super) enum Source {
 
 /// The sources to consult, in order. Blocks.
 pub(super) fn sources() -> Vec<Source> {
-    sources_in(&system_files::read("/etc/nsswitch.conf").unwrap_or_default())
+    parse_sources(&system_files::read("/etc/nsswitch.conf").unwrap_or_default())
 }
 
-pub(super) fn sources_in(file: &str) -> Vec<Source> {
+pub(super) fn parse_sources(file: &str) -> Vec<Source> {
     let modules = host_modules(file).unwrap_or_default();
     if modules.is_empty() {
         return vec![Source::Files, Source::Dns];
@@ -77,7 +77,7 @@ mod tests {
             ("hosts: resolve files myhostname", &[Dns, Files]),
             ("hosts: dns\nmalformed", &[Files, Dns]),
         ] {
-            assert_eq!(sources_in(file), expected, "{file}");
+            assert_eq!(parse_sources(file), expected, "{file}");
         }
     }
 }

@@ -44,8 +44,8 @@ impl Member {
         let mut config = TransportConfig::new(MemberId(id), ClusterId(0xfeed));
         config.read_timeout = Duration::from_secs(1);
         let (transport, events) = Transport::start_with_events(config).unwrap();
-        let (proposals, proposed) = mpsc::channel(1024);
-        let (view, seen) = watch::channel(View::default());
+        let (proposals, proposals_rx) = mpsc::channel(1024);
+        let (view, view_rx) = watch::channel(View::default());
         let node = Node {
             raft: raft_node(id),
             transport: transport.clone(),
@@ -55,8 +55,8 @@ impl Member {
             id,
             transport,
             proposals,
-            view: seen,
-            node: tokio::spawn(node.run(events, proposed)),
+            view: view_rx,
+            node: tokio::spawn(node.run(events, proposals_rx)),
             listener: listener.into_std().unwrap(),
             port: None,
         };
@@ -70,29 +70,29 @@ impl Member {
 
     pub(crate) fn open_port(&mut self) {
         let listener = TcpListener::from_std(self.listener.try_clone().unwrap()).unwrap();
-        let closing = CancellationToken::new();
-        let other = |_| async { Response::new(PeerBody::empty()) };
+        let close_token = CancellationToken::new();
+        let fallback = |_| async { Response::new(PeerBody::empty()) };
         let transport = self.transport.clone();
-        let shutdown = closing.clone();
-        let serving = tokio::spawn(serve_peers(listener, transport, other, shutdown));
-        self.port = Some((closing, serving));
+        let shutdown = close_token.clone();
+        let server_task = tokio::spawn(serve_peers(listener, transport, fallback, shutdown));
+        self.port = Some((close_token, server_task));
     }
 
     /// Closes all connections that the other members have opened, and so the streams that carry this member's messages.
     pub(crate) async fn close_port(&mut self) {
-        if let Some((closing, serving)) = self.port.take() {
-            closing.cancel();
-            serving.await.unwrap();
+        if let Some((close_token, server_task)) = self.port.take() {
+            close_token.cancel();
+            server_task.await.unwrap();
         }
     }
 
     pub(crate) async fn stop(mut self) {
         self.transport.stop().await;
-        // The node ends by itself, because there are no more events.
+        // The node exits on its own once the event channel closes.
         self.node.await.unwrap();
-        if let Some((closing, serving)) = self.port.take() {
-            closing.cancel();
-            serving.await.unwrap();
+        if let Some((close_token, server_task)) = self.port.take() {
+            close_token.cancel();
+            server_task.await.unwrap();
         }
     }
 }
@@ -121,36 +121,33 @@ struct Node {
 }
 
 impl Node {
-    async fn run(mut self, mut events: RaftEvents, mut proposed: mpsc::Receiver<u64>) {
+    async fn run(mut self, mut events: RaftEvents, mut proposals_rx: mpsc::Receiver<u64>) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = ticks.tick() => { self.raft.tick(); }
-                Some(number) = proposed.recv() => self.propose(number),
+                Some(number) = proposals_rx.recv() => self.propose(number),
                 event = events.recv() => match event {
                     Some(event) => self.step(event),
                     None => return,
                 },
             }
-            // Handles everything that waits before the next Ready, so that one append contains many proposals.
+            // Drains everything pending before the next Ready, so that one append contains many proposals.
             while let Some(event) = events.try_recv() {
                 self.step(event);
             }
-            while let Ok(number) = proposed.try_recv() {
+            while let Ok(number) = proposals_rx.try_recv() {
                 self.propose(number);
             }
             self.handle_ready();
         }
     }
 
-    /// Raft may refuse a message, but the conversion must work.
+    /// Raft may reject a message, but the conversion must succeed.
     fn step(&mut self, event: RaftEvent) {
-        let stepped = event.step(&mut self.raft);
-        assert!(
-            !matches!(stepped, Err(StepError::Unknown(_))),
-            "{stepped:?}"
-        );
+        let result = event.step(&mut self.raft);
+        assert!(!matches!(result, Err(StepError::Unknown(_))), "{result:?}");
     }
 
     /// If this member is not the leader, the proposal may be lost. The proposer then tries again.
@@ -171,12 +168,14 @@ impl Node {
             // These messages must wait until the entries above are durable. In memory, they are.
             let persisted = ready.take_persisted_messages();
             self.transport.send_raft(persisted).unwrap();
-            let mut light = self.raft.advance(ready);
-            if let Some(commit) = light.commit_index() {
+            let mut light_ready = self.raft.advance(ready);
+            if let Some(commit) = light_ready.commit_index() {
                 storage.wl().mut_hard_state().set_commit(commit);
             }
-            self.transport.send_raft(light.take_messages()).unwrap();
-            self.apply(&light.take_committed_entries());
+            self.transport
+                .send_raft(light_ready.take_messages())
+                .unwrap();
+            self.apply(&light_ready.take_committed_entries());
             self.raft.advance_apply();
         }
         let leader = self.raft.raft.leader_id;

@@ -1,15 +1,15 @@
-//! A request to the peer port, and the expected answer.
+//! A request to the peer port, and the expected response.
 
 use transport_core::raftpb::Message;
 use transport_http::ProcessError;
 
 use super::{
     Member,
-    common::raw::{Head, Raw, request},
+    common::raw::{Head, RawConnection, request},
 };
 
-/// A check in one of etcd's handlers, numbered from 1 in the handler's order. The number after the last check is the
-/// success.
+/// A check in one of etcd's handlers, numbered from 1 in the handler's order. The number after the last check stands
+/// for success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rule {
     /// Versions and cluster. Every handler checks them after the method.
@@ -23,7 +23,7 @@ pub(crate) enum Rule {
     /// `/raft/probing`.
     Probing(u8),
     /// All other paths.
-    Elsewhere(u8),
+    OtherPath(u8),
 }
 
 impl Rule {
@@ -35,13 +35,13 @@ impl Rule {
             Rule::Pipeline(last) => (Rule::Pipeline, last),
             Rule::Snapshot(last) => (Rule::Snapshot, last),
             Rule::Probing(last) => (Rule::Probing, last),
-            Rule::Elsewhere(last) => (Rule::Elsewhere, last),
+            Rule::OtherPath(last) => (Rule::OtherPath, last),
         };
         (1..=last).map(rule)
     }
 }
 
-/// A request and its expected answer.
+/// A request and its expected response.
 pub(crate) struct Case {
     pub rule: Rule,
     pub name: &'static str,
@@ -50,34 +50,34 @@ pub(crate) struct Case {
     headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
     /// Announced bytes that are not sent before the sender closes its side.
-    missing: usize,
+    missing_bytes: usize,
     /// The result of `Raft::process`.
-    pub raft: Result<(), ProcessError>,
+    pub raft_result: Result<(), ProcessError>,
     status: u16,
-    answer: Answer,
+    expected_body: ExpectedBody,
     /// Expected headers with their values. With an empty value, the header must be missing.
-    expected: Vec<(&'static str, &'static str)>,
+    expected_headers: Vec<(&'static str, &'static str)>,
     /// The exact names of all headers.
-    names: Option<Vec<&'static str>>,
+    header_names: Option<Vec<&'static str>>,
     /// The message that must reach raft.
     pub delivered: Option<Message>,
     /// The member that must be a remote afterwards.
     pub introduced: Option<u64>,
 }
 
-/// The expected body of an answer.
-enum Answer {
+/// The expected body of a response.
+enum ExpectedBody {
     Text(String),
     /// The beginning and the end of the body. The text between them varies.
-    Around(&'static str, &'static str),
-    /// The first chunk of a body without end.
-    Endless(&'static [u8]),
+    PrefixAndSuffix(&'static str, &'static str),
+    /// The first chunk of a streaming body.
+    Streaming(&'static [u8]),
 }
 
 pub(crate) const PLAIN: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
 const NOSNIFF: (&str, &str) = ("x-content-type-options", "nosniff");
 
-/// A request of a compatible peer that is answered with an error text. The methods below change it.
+/// A request from a compatible peer that gets an error text in response. The builder methods below adjust it.
 pub(crate) fn case(
     rule: Rule,
     name: &'static str,
@@ -92,12 +92,12 @@ pub(crate) fn case(
         path: path.to_string(),
         headers: Vec::new(),
         body: Vec::new(),
-        missing: 0,
-        raft: Ok(()),
+        missing_bytes: 0,
+        raft_result: Ok(()),
         status,
-        answer: Answer::Text(text.to_string()),
-        expected: vec![PLAIN, NOSNIFF],
-        names: None,
+        expected_body: ExpectedBody::Text(text.to_string()),
+        expected_headers: vec![PLAIN, NOSNIFF],
+        header_names: None,
         delivered: None,
         introduced: None,
     }
@@ -115,40 +115,44 @@ impl Case {
         self
     }
 
-    pub(crate) fn missing(mut self, bytes: usize) -> Self {
-        self.missing = bytes;
+    pub(crate) fn missing_bytes(mut self, bytes: usize) -> Self {
+        self.missing_bytes = bytes;
         self
     }
 
-    pub(crate) fn raft(mut self, answer: ProcessError) -> Self {
-        self.raft = Err(answer);
+    pub(crate) fn raft_error(mut self, error: ProcessError) -> Self {
+        self.raft_result = Err(error);
         self
     }
 
-    pub(crate) fn around(mut self, begin: &'static str, end: &'static str) -> Self {
-        self.answer = Answer::Around(begin, end);
+    pub(crate) fn expect_prefix_and_suffix(
+        mut self,
+        prefix: &'static str,
+        suffix: &'static str,
+    ) -> Self {
+        self.expected_body = ExpectedBody::PrefixAndSuffix(prefix, suffix);
         self
     }
 
-    pub(crate) fn endless(mut self, first: &'static [u8]) -> Self {
-        self.answer = Answer::Endless(first);
+    pub(crate) fn expect_first_chunk(mut self, first: &'static [u8]) -> Self {
+        self.expected_body = ExpectedBody::Streaming(first);
         self
     }
 
     /// Expects these headers besides those of an error.
-    pub(crate) fn expect(mut self, expected: &[(&'static str, &'static str)]) -> Self {
-        self.expected.extend(expected);
+    pub(crate) fn expect_headers(mut self, expected: &[(&'static str, &'static str)]) -> Self {
+        self.expected_headers.extend(expected);
         self
     }
 
     /// Expects these headers instead of those of an error.
-    pub(crate) fn only(mut self, expected: &[(&'static str, &'static str)]) -> Self {
-        self.expected = expected.to_vec();
+    pub(crate) fn expect_only_headers(mut self, expected: &[(&'static str, &'static str)]) -> Self {
+        self.expected_headers = expected.to_vec();
         self
     }
 
-    pub(crate) fn names(mut self, names: &[&'static str]) -> Self {
-        self.names = Some(names.to_vec());
+    pub(crate) fn expect_header_names(mut self, names: &[&'static str]) -> Self {
+        self.header_names = Some(names.to_vec());
         self
     }
 
@@ -163,72 +167,72 @@ impl Case {
     }
 
     /// The name for failed assertions.
-    pub(crate) fn what(&self) -> String {
+    pub(crate) fn label(&self) -> String {
         let Case { rule, name, .. } = self;
         format!("{rule:?}, {name} ({} {})", self.method, self.path)
     }
 
-    /// Sends the request and checks the answer.
+    /// Sends the request and checks the response.
     pub(crate) async fn check(&self, member: &Member) {
-        let what = self.what();
-        let mut raw = self.ask(member).await;
-        let head = raw.head().await;
-        let head = head.unwrap_or_else(|| panic!("{what}: no answer"));
-        assert_eq!(head.status(), self.status, "{what}: {head:?}");
+        let label = self.label();
+        let mut raw = self.send_request(member).await;
+        let head = raw.read_head().await;
+        let head = head.unwrap_or_else(|| panic!("{label}: no answer"));
+        assert_eq!(head.status(), self.status, "{label}: {head:?}");
         self.check_headers(&head);
-        match &self.answer {
-            Answer::Text(text) => {
-                let body = raw.body(&head).await;
-                assert_eq!(String::from_utf8_lossy(&body), *text, "{what}");
+        match &self.expected_body {
+            ExpectedBody::Text(text) => {
+                let body = raw.read_body(&head).await;
+                assert_eq!(String::from_utf8_lossy(&body), *text, "{label}");
             }
-            Answer::Around(begin, end) => {
-                let body = String::from_utf8(raw.body(&head).await).unwrap();
-                let fits = body.starts_with(begin) && body.ends_with(end);
+            ExpectedBody::PrefixAndSuffix(prefix, suffix) => {
+                let body = String::from_utf8(raw.read_body(&head).await).unwrap();
+                let is_match = body.starts_with(prefix) && body.ends_with(suffix);
                 assert!(
-                    fits && body.len() > begin.len() + end.len(),
-                    "{what}: {body}"
+                    is_match && body.len() > prefix.len() + suffix.len(),
+                    "{label}: {body}"
                 );
             }
-            Answer::Endless(first) => {
-                let chunk = raw.chunk().await.unwrap();
-                assert_eq!(chunk.as_deref(), Some(*first), "{what}");
+            ExpectedBody::Streaming(first) => {
+                let chunk = raw.read_chunk().await.unwrap();
+                assert_eq!(chunk.as_deref(), Some(*first), "{label}");
             }
         }
     }
 
-    async fn ask(&self, member: &Member) -> Raw {
+    async fn send_request(&self, member: &Member) -> RawConnection {
         let headers = self.headers.iter();
         let mut headers: Vec<_> = headers
             .map(|(name, value)| (*name, value.as_str()))
             .collect();
-        let length = (self.body.len() + self.missing).to_string();
+        let length = (self.body.len() + self.missing_bytes).to_string();
         if self.method != "GET" {
             headers.push(("Content-Length", &length));
         }
-        let mut raw = Raw::connect(member.address).await;
+        let mut raw = RawConnection::connect(member.address).await;
         let head = request(self.method, &self.path, &headers);
         raw.write([head.as_bytes(), &self.body].concat()).await;
-        if self.missing > 0 {
-            raw.end().await;
+        if self.missing_bytes > 0 {
+            raw.shutdown().await;
         }
         raw
     }
 
     fn check_headers(&self, head: &Head) {
-        let what = self.what();
-        for (name, value) in &self.expected {
+        let label = self.label();
+        for (name, value) in &self.expected_headers {
             let found = head.header(name).unwrap_or_default();
-            assert_eq!(found, *value, "{what}: {name}");
+            assert_eq!(found, *value, "{label}: {name}");
         }
-        if let Some(expected) = &self.names {
+        if let Some(expected) = &self.header_names {
             let lines = head.text.lines().skip(1);
             let mut names: Vec<_> = lines
                 .filter_map(|line| Some(line.split_once(':')?.0))
                 .collect();
             names.sort_unstable();
-            assert_eq!(names, *expected, "{what}");
+            assert_eq!(names, *expected, "{label}");
         }
-        assert!(head.header("date").is_some(), "{what}");
-        assert_ne!(head.status(), 403, "{what}: a Go member would stop");
+        assert!(head.header("date").is_some(), "{label}");
+        assert_ne!(head.status(), 403, "{label}: a Go member would stop");
     }
 }

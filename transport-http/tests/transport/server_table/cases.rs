@@ -1,7 +1,7 @@
 //! The checks that all handlers share, probes, and paths without a handler.
 
 use super::{
-    CLUSTER_TEXT, NO_CLUSTER, NO_VERSION, PEER, TELLS_CLUSTER, TELLS_VERSION,
+    CLUSTER_HEADER, CLUSTER_TEXT, NO_CLUSTER_HEADER, NO_VERSION_HEADER, PEER, VERSION_HEADER,
     case::{Case, PLAIN, Rule, case},
     stream_path,
 };
@@ -9,27 +9,33 @@ use super::{
 /// The second check of each handler: versions and cluster.
 pub(crate) fn compatibility() -> Vec<Case> {
     let mut cases = Vec::new();
-    for (own, method, path, tells_version) in [
+    for (handler_rule, method, path, version_header) in [
         (
             Rule::Stream(2),
             "GET",
             stream_path("message", PEER),
-            TELLS_VERSION,
+            VERSION_HEADER,
         ),
-        (Rule::Pipeline(2), "POST", "/raft".to_owned(), NO_VERSION),
+        (
+            Rule::Pipeline(2),
+            "POST",
+            "/raft".to_owned(),
+            NO_VERSION_HEADER,
+        ),
         (
             Rule::Snapshot(2),
             "POST",
             "/raft/snapshot".to_owned(),
-            NO_VERSION,
+            NO_VERSION_HEADER,
         ),
     ] {
-        let refused = |rule, name, text: &str| {
-            case(rule, name, (method, &path), 412, text).expect(&[TELLS_CLUSTER, tells_version])
+        let rejected = |rule, name, text: &str| {
+            case(rule, name, (method, &path), 412, text)
+                .expect_headers(&[CLUSTER_HEADER, version_header])
         };
-        let older = |name| refused(Rule::Compatibility(1), name, "incompatible version\n");
-        let newer = |name| refused(Rule::Compatibility(2), name, "incompatible version\n");
-        let foreign = |name| refused(Rule::Compatibility(3), name, "cluster ID mismatch\n");
+        let older = |name| rejected(Rule::Compatibility(1), name, "incompatible version\n");
+        let newer = |name| rejected(Rule::Compatibility(2), name, "incompatible version\n");
+        let foreign = |name| rejected(Rule::Compatibility(3), name, "cluster ID mismatch\n");
         cases.extend([
             older("sender below our minimum").header("X-Server-Version", "2.3.0"),
             older("no version means 2.0.0").header("X-Server-Version", ""),
@@ -41,10 +47,14 @@ pub(crate) fn compatibility() -> Vec<Case> {
             foreign("another cluster").header("X-Etcd-Cluster-ID", "1"),
             foreign("no cluster").header("X-Etcd-Cluster-ID", ""),
             foreign("the cluster padded").header("X-Etcd-Cluster-ID", format!("0{CLUSTER_TEXT}")),
-            refused(own, "before all that follows", "incompatible version\n")
-                .header("X-Server-Version", "2.3.0")
-                .header("X-Etcd-Cluster-ID", "1")
-                .header("X-Raft-To", "1"),
+            rejected(
+                handler_rule,
+                "before all that follows",
+                "incompatible version\n",
+            )
+            .header("X-Server-Version", "2.3.0")
+            .header("X-Etcd-Cluster-ID", "1")
+            .header("X-Raft-To", "1"),
         ]);
     }
     cases
@@ -53,8 +63,8 @@ pub(crate) fn compatibility() -> Vec<Case> {
 pub(crate) fn probing() -> Vec<Case> {
     let probe = |name, method| {
         case(Rule::Probing(1), name, (method, "/raft/probing"), 200, "")
-            .around("{\"OK\":true,\"Now\":\"20", "Z\"}\n")
-            .only(&[PLAIN])
+            .expect_prefix_and_suffix("{\"OK\":true,\"Now\":\"20", "Z\"}\n")
+            .expect_only_headers(&[PLAIN])
     };
     vec![
         probe("healthy, and the time", "GET"),
@@ -66,25 +76,26 @@ pub(crate) fn probing() -> Vec<Case> {
     ]
 }
 
-pub(crate) fn elsewhere() -> Vec<Case> {
+pub(crate) fn other_paths() -> Vec<Case> {
     let unknown = |name, method, path| {
         case(
-            Rule::Elsewhere(1),
+            Rule::OtherPath(1),
             name,
             (method, path),
             404,
             "404 page not found\n",
         )
     };
-    let not_ours = |name, path: &str| {
+    let fallback_case = |name, path: &str| {
         let fallback = format!("fallback {path}\n");
-        case(Rule::Elsewhere(2), name, ("GET", path), 418, fallback).only(&[])
+        case(Rule::OtherPath(2), name, ("GET", path), 418, fallback).expect_only_headers(&[])
     };
     vec![
-        unknown("unknown under our prefix", "GET", "/raft/foo").expect(&[NO_CLUSTER]),
+        unknown("unknown under our prefix", "GET", "/raft/foo")
+            .expect_headers(&[NO_CLUSTER_HEADER]),
         unknown("our prefix and a slash", "GET", "/raft/"),
         unknown("deeper than snapshot", "POST", "/raft/snapshot/x"),
-        not_ours("not ours", "/raftx"),
-        not_ours("not ours either", "/version"),
+        fallback_case("not ours", "/raftx"),
+        fallback_case("not ours either", "/version"),
     ]
 }

@@ -8,15 +8,15 @@ use transport_core::{
 use transport_http::ProcessError;
 
 use super::{
-    LIMIT, LOCAL, NO_CLUSTER, NO_VERSION, PEER, TELLS_CLUSTER,
+    CLUSTER_HEADER, LOCAL, NO_CLUSTER_HEADER, NO_VERSION_HEADER, PEER, POST_BODY_LIMIT,
     case::{Case, Rule, case},
     common::{append, message},
 };
 
 /// Test cases. A test listener accepts connections at `urls`.
 pub(crate) fn cases(urls: &str) -> Vec<Case> {
-    let mut cases = refused();
-    cases.extend(refused_by_raft());
+    let mut cases = rejected();
+    cases.extend(rejected_by_raft());
     cases.extend(delivered(urls));
     cases
 }
@@ -27,69 +27,73 @@ fn encoded(message: &Message) -> Vec<u8> {
     bytes.to_vec()
 }
 
-fn refused() -> Vec<Case> {
+fn rejected() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["GET", "PUT", "DELETE"] {
-        let asked = (method, "/raft");
+        let request_line = (method, "/raft");
         cases.push(
             case(
                 Rule::Pipeline(1),
                 "only POST",
-                asked,
+                request_line,
                 405,
                 "Method Not Allowed\n",
             )
             .header("X-Etcd-Cluster-ID", "")
-            .expect(&[("allow", "POST"), NO_CLUSTER, NO_VERSION]),
+            .expect_headers(&[("allow", "POST"), NO_CLUSTER_HEADER, NO_VERSION_HEADER]),
         );
     }
-    let refused = |check, name, text| {
-        let asked = ("POST", "/raft");
-        case(Rule::Pipeline(check), name, asked, 400, text).expect(&[TELLS_CLUSTER, NO_VERSION])
+    let rejected = |check, name, text| {
+        let request_line = ("POST", "/raft");
+        case(Rule::Pipeline(check), name, request_line, 400, text)
+            .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
     };
-    let unread = |name| refused(3, name, "error reading raft message\n");
-    let whole = encoded(&append(PEER, LOCAL, 3, 10));
+    let unreadable = |name| rejected(3, name, "error reading raft message\n");
+    let full_body = encoded(&append(PEER, LOCAL, 3, 10));
     cases.extend([
-        unread("a body that ends early").body(&whole[..]).missing(1),
-        unread("a body that never begins").missing(10),
-        unread("a body over the limit").body(vec![0; LIMIT + 1]),
-        unread("entries that take more than the limit").body(b"\x3a\x02\x10\x01".repeat(LIMIT / 8)),
-        refused(4, "garbage", "error unmarshalling raft message\n").body("garbage"),
-        refused(4, "half a message", "error unmarshalling raft message\n")
-            .body(&whole[..whole.len() - 1]),
+        unreadable("a body that ends early")
+            .body(&full_body[..])
+            .missing_bytes(1),
+        unreadable("a body that never begins").missing_bytes(10),
+        unreadable("a body over the limit").body(vec![0; POST_BODY_LIMIT + 1]),
+        unreadable("entries that take more than the limit")
+            .body(b"\x3a\x02\x10\x01".repeat(POST_BODY_LIMIT / 8)),
+        rejected(4, "garbage", "error unmarshalling raft message\n").body("garbage"),
+        rejected(4, "half a message", "error unmarshalling raft message\n")
+            .body(&full_body[..full_body.len() - 1]),
     ]);
     cases
 }
 
-/// etcd intends to answer the first two with 403, but never does, because it checks for a method that the error does
-/// not have.
-fn refused_by_raft() -> Vec<Case> {
-    let heard = append(PEER, LOCAL, 3, 10);
-    let refused = |check, name, error| {
+/// etcd intends to respond to the first two with 403, but never does, because it checks for a method that the error
+/// does not have.
+fn rejected_by_raft() -> Vec<Case> {
+    let received = append(PEER, LOCAL, 3, 10);
+    let rejected = |check, name, error| {
         let text = "error processing raft message\n";
         case(Rule::Pipeline(check), name, ("POST", "/raft"), 500, text)
-            .body(encoded(&heard))
-            .raft(error)
-            .delivers(heard.clone())
-            .expect(&[TELLS_CLUSTER, NO_VERSION])
+            .body(encoded(&received))
+            .raft_error(error)
+            .delivers(received.clone())
+            .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
     };
     vec![
-        refused(
+        rejected(
             5,
             "a sender raft knows as removed",
             ProcessError::Removed(MemberId(PEER)),
         ),
-        refused(5, "meant for another", ProcessError::NotForUs(MemberId(9))),
-        refused(6, "raft has stopped", ProcessError::Stopped),
-        refused(6, "raft is busy", ProcessError::Dropped("busy".to_owned())),
+        rejected(5, "meant for another", ProcessError::NotForUs(MemberId(9))),
+        rejected(6, "raft has stopped", ProcessError::Stopped),
+        rejected(6, "raft is busy", ProcessError::Dropped("busy".to_owned())),
     ]
 }
 
 fn delivered(urls: &str) -> Vec<Case> {
     let delivered = |name| {
-        case(Rule::Pipeline(7), name, ("POST", "/raft"), 204, "").only(&[
-            TELLS_CLUSTER,
-            NO_VERSION,
+        case(Rule::Pipeline(7), name, ("POST", "/raft"), 204, "").expect_only_headers(&[
+            CLUSTER_HEADER,
+            NO_VERSION_HEADER,
             ("content-length", ""),
         ])
     };

@@ -5,7 +5,7 @@ use transport_core::{MemberId, frame::snapshot::encode_envelope, raftpb::Message
 use transport_http::ProcessError;
 
 use super::{
-    LOCAL, NO_CLUSTER, NO_VERSION, PEER, REMOVED, TELLS_CLUSTER,
+    CLUSTER_HEADER, LOCAL, NO_CLUSTER_HEADER, NO_VERSION_HEADER, PEER, REMOVED,
     case::{Case, Rule, case},
     common::{append, snapshot},
 };
@@ -16,15 +16,15 @@ const NOT_PROTOBUF: [u8; 10] = [0, 0, 0, 0, 0, 0, 0, 2, 0xff, 0xff];
 /// Test cases. A test listener accepts connections at `urls`.
 pub(crate) fn cases(urls: &str) -> Vec<Case> {
     let mut cases = malformed();
-    cases.extend(unsaved());
-    cases.extend(refused_by_raft());
+    cases.extend(save_failures());
+    cases.extend(rejected_by_raft());
     cases.extend(delivered(urls));
     cases
 }
 
-fn refused(check: u8, name: &'static str, status: u16, text: impl ToString) -> Case {
+fn rejected(check: u8, name: &'static str, status: u16, text: impl ToString) -> Case {
     case(Rule::Snapshot(check), name, ("POST", PATH), status, text)
-        .expect(&[TELLS_CLUSTER, NO_VERSION])
+        .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
 }
 
 fn with_database(message: &Message) -> Vec<u8> {
@@ -32,19 +32,19 @@ fn with_database(message: &Message) -> Vec<u8> {
 }
 
 fn malformed() -> Vec<Case> {
-    let mut over = BytesMut::new();
-    over.put_u64((64 << 20) + 1);
-    let whole = encode_envelope(&snapshot(PEER, LOCAL, 7));
-    let without = Message {
+    let mut oversized_length = BytesMut::new();
+    oversized_length.put_u64((64 << 20) + 1);
+    let full_envelope = encode_envelope(&snapshot(PEER, LOCAL, 7));
+    let without_snapshot = Message {
         snapshot: None,
         ..snapshot(PEER, LOCAL, 7)
     };
     let malformed = |check, name, cause: &str| {
         let text = format!("failed to decode raft message ({cause})\n");
-        refused(check, name, 400, text)
+        rejected(check, name, 400, text)
     };
     let too_long = |name| malformed(3, name, "rafthttp: error limit exceeded");
-    let short = |name| malformed(4, name, "unexpected EOF");
+    let truncated = |name| malformed(4, name, "unexpected EOF");
     vec![
         case(
             Rule::Snapshot(1),
@@ -53,76 +53,77 @@ fn malformed() -> Vec<Case> {
             405,
             "Method Not Allowed\n",
         )
-        .expect(&[("allow", "POST"), NO_CLUSTER]),
+        .expect_headers(&[("allow", "POST"), NO_CLUSTER_HEADER]),
         too_long("an absurd length").body([0xff; 8]),
-        too_long("a length over the limit").body(over),
-        short("no body"),
-        short("no envelope").body("garbage"),
-        short("half an envelope").body(&whole[..20]),
+        too_long("a length over the limit").body(oversized_length),
+        truncated("no body"),
+        truncated("no envelope").body("garbage"),
+        truncated("half an envelope").body(&full_envelope[..20]),
         malformed(4, "an envelope that ends early", "")
-            .around("failed to decode raft message (", ")\n")
-            .body(&whole[..20])
-            .missing(whole.len() - 20),
+            .expect_prefix_and_suffix("failed to decode raft message (", ")\n")
+            .body(&full_envelope[..20])
+            .missing_bytes(full_envelope.len() - 20),
         malformed(4, "not protobuf", "")
-            .around("failed to decode raft message (", ")\n")
+            .expect_prefix_and_suffix("failed to decode raft message (", ")\n")
             .body(NOT_PROTOBUF),
-        malformed(4, "no snapshot in it", "snapshot is missing").body(encode_envelope(&without)),
-        refused(5, "another kind", 400, "wrong raft message type\n")
+        malformed(4, "no snapshot in it", "snapshot is missing")
+            .body(encode_envelope(&without_snapshot)),
+        rejected(5, "another kind", 400, "wrong raft message type\n")
             .body(encode_envelope(&append(PEER, LOCAL, 3, 10))),
     ]
 }
 
-fn unsaved() -> Vec<Case> {
+fn save_failures() -> Vec<Case> {
     vec![
-        refused(
+        rejected(
             6,
             "no index",
             500,
             "failed to save KV snapshot (the snapshot has no index)\n",
         )
         .body(encode_envelope(&snapshot(PEER, LOCAL, 0))),
-        refused(6, "a database that ends early", 500, "")
-            .around("failed to save KV snapshot (", ")\n")
+        rejected(6, "a database that ends early", 500, "")
+            .expect_prefix_and_suffix("failed to save KV snapshot (", ")\n")
             .body(with_database(&snapshot(PEER, LOCAL, 5)))
-            .missing(1),
+            .missing_bytes(1),
     ]
 }
 
-fn refused_by_raft() -> Vec<Case> {
-    let heard = snapshot(PEER, LOCAL, 9);
-    let refused_with = |name, error: ProcessError| {
+fn rejected_by_raft() -> Vec<Case> {
+    let received = snapshot(PEER, LOCAL, 9);
+    let rejected_with = |name, error: ProcessError| {
         let text = format!("failed to process raft message ({error})\n");
-        refused(7, name, 500, text)
-            .body(with_database(&heard))
-            .raft(error)
-            .delivers(heard.clone())
+        rejected(7, name, 500, text)
+            .body(with_database(&received))
+            .raft_error(error)
+            .delivers(received.clone())
     };
-    // These two are refused before the database is received. The texts are those of raft.
-    let unasked = |name, error: ProcessError, message: &Message| {
+    // These two are rejected before the database is received. The error texts are raft's.
+    let rejected_early = |name, error: ProcessError, message: &Message| {
         let text = format!("failed to process raft message ({error})\n");
-        refused(7, name, 500, text).body(encode_envelope(message))
+        rejected(7, name, 500, text).body(encode_envelope(message))
     };
     vec![
-        unasked(
+        rejected_early(
             "not for us",
             ProcessError::NotForUs(MemberId(9)),
             &snapshot(PEER, 9, 7),
         ),
-        unasked(
+        rejected_early(
             "from a removed member",
             ProcessError::Removed(MemberId(REMOVED)),
             &snapshot(REMOVED, LOCAL, 7),
         ),
-        refused_with(
+        rejected_with(
             "a sender raft knows as removed",
             ProcessError::Removed(MemberId(PEER)),
         ),
-        refused_with(
+        rejected_with(
             "meant for another, says raft",
             ProcessError::NotForUs(MemberId(9)),
         ),
-        refused_with("raft has stopped", ProcessError::Stopped),
-        refused_with("raft is busy", ProcessError::Dropped("busy".to_owned())),
+        rejected_with("raft has stopped", ProcessError::Stopped),
+        rejected_with("raft is busy", ProcessError::Dropped("busy".to_owned())),
     ]
 }
 
@@ -132,7 +133,7 @@ fn delivered(urls: &str) -> Vec<Case> {
         case(Rule::Snapshot(8), name, ("POST", PATH), 204, "")
             .body(with_database(&message))
             .delivers(message)
-            .only(&[TELLS_CLUSTER, NO_VERSION, ("content-length", "")])
+            .expect_only_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER, ("content-length", "")])
     };
     vec![
         delivered("a snapshot", 7),

@@ -1,20 +1,20 @@
 //! GET `/raft/stream/…`.
 
 use super::{
-    LOCAL, NO_CLUSTER, NO_VERSION, PEER, REMOVED, TELLS_CLUSTER, TELLS_VERSION,
+    CLUSTER_HEADER, LOCAL, NO_CLUSTER_HEADER, NO_VERSION_HEADER, PEER, REMOVED, VERSION_HEADER,
     case::{Case, Rule, case},
     stream_path,
 };
 
 /// Test cases. A test listener accepts connections at `urls`.
 pub(crate) fn cases(urls: &str) -> Vec<Case> {
-    let mut cases = refused_before_the_sender();
-    cases.extend(refused_for_sender_or_receiver(urls));
+    let mut cases = rejected_before_sender_check();
+    cases.extend(rejected_for_sender_or_receiver(urls));
     cases.extend(accepted());
     cases
 }
 
-fn refused(
+fn rejected(
     check: u8,
     name: &'static str,
     path: impl ToString,
@@ -22,41 +22,48 @@ fn refused(
     text: &'static str,
 ) -> Case {
     case(Rule::Stream(check), name, ("GET", path), status, text)
-        .expect(&[TELLS_CLUSTER, TELLS_VERSION])
+        .expect_headers(&[CLUSTER_HEADER, VERSION_HEADER])
 }
 
-fn refused_before_the_sender() -> Vec<Case> {
+fn rejected_before_sender_check() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["PUT", "POST", "DELETE"] {
-        let asked = (method, stream_path("message", PEER));
+        let request_line = (method, stream_path("message", PEER));
         cases.push(
             case(
                 Rule::Stream(1),
                 "only GET",
-                asked,
+                request_line,
                 405,
                 "Method Not Allowed\n",
             )
             .header("X-Server-Version", "")
-            .expect(&[("allow", "GET"), NO_CLUSTER, NO_VERSION]),
+            .expect_headers(&[("allow", "GET"), NO_CLUSTER_HEADER, NO_VERSION_HEADER]),
         );
     }
     for kind in ["strange", "message/message", "msgApp", ""] {
         let path = stream_path(kind, PEER);
-        cases.push(refused(3, "neither stream", path, 404, "invalid path\n"));
+        cases.push(rejected(3, "neither stream", path, 404, "invalid path\n"));
     }
     for from in ["", "xyz", "0x1", "-1", "+1", "11112222333344445"] {
         let path = format!("/raft/stream/message/{from}");
-        cases.push(refused(4, "sender is no id", path, 404, "invalid from\n"));
+        cases.push(rejected(4, "sender is no id", path, 404, "invalid from\n"));
     }
-    let asked = ("GET", "/raft/stream");
+    let request_line = ("GET", "/raft/stream");
     let moved = "<a href=\"/raft/stream/\">Moved Permanently</a>.\n\n";
     cases.extend([
-        refused(3, "no kind", "/raft/stream/", 404, "invalid path\n"),
-        case(Rule::Stream(3), "the mux adds the slash", asked, 301, moved).only(&[
+        rejected(3, "no kind", "/raft/stream/", 404, "invalid path\n"),
+        case(
+            Rule::Stream(3),
+            "the mux adds the slash",
+            request_line,
+            301,
+            moved,
+        )
+        .expect_only_headers(&[
             ("location", "/raft/stream/"),
             ("content-type", "text/html; charset=utf-8"),
-            NO_CLUSTER,
+            NO_CLUSTER_HEADER,
         ]),
         case(
             Rule::Stream(3),
@@ -65,14 +72,14 @@ fn refused_before_the_sender() -> Vec<Case> {
             301,
             "",
         )
-        .only(&[("location", "/raft/stream/?a=b")]),
+        .expect_only_headers(&[("location", "/raft/stream/?a=b")]),
     ]);
     cases
 }
 
-fn refused_for_sender_or_receiver(urls: &str) -> Vec<Case> {
+fn rejected_for_sender_or_receiver(urls: &str) -> Vec<Case> {
     let unknown = |name, from| {
-        refused(
+        rejected(
             6,
             name,
             stream_path("message", from),
@@ -80,10 +87,10 @@ fn refused_for_sender_or_receiver(urls: &str) -> Vec<Case> {
             "error sender not found\n",
         )
     };
-    let to_another =
-        |name, kind| refused(7, name, stream_path(kind, PEER), 412, "to field mismatch\n");
+    let misaddressed =
+        |name, kind| rejected(7, name, stream_path(kind, PEER), 412, "to field mismatch\n");
     vec![
-        refused(
+        rejected(
             5,
             "removed sender",
             stream_path("msgapp", REMOVED),
@@ -94,24 +101,24 @@ fn refused_for_sender_or_receiver(urls: &str) -> Vec<Case> {
         unknown("unknown sender that can be answered", 0x71)
             .header("X-PeerURLs", urls)
             .introduces(0x71),
-        to_another("meant for another", "message").header("X-Raft-To", "1"),
-        to_another("meant for nobody", "msgapp"),
-        to_another("our id padded", "message").header("X-Raft-To", format!("0{LOCAL:x}")),
+        misaddressed("meant for another", "message").header("X-Raft-To", "1"),
+        misaddressed("meant for nobody", "msgapp"),
+        misaddressed("our id padded", "message").header("X-Raft-To", format!("0{LOCAL:x}")),
     ]
 }
 
 fn accepted() -> Vec<Case> {
-    // Upper case and leading zeros in the path are accepted, as in Go.
+    // Upper case and leading zeros in the path are accepted, as in etcd.
     let accepted = |name, kind: &str| {
         let path = format!("/raft/stream/{kind}/0{PEER:X}");
         case(Rule::Stream(8), name, ("GET", path), 200, "")
             .header("X-Raft-To", format!("{LOCAL:x}"))
-            .only(&[
-                TELLS_CLUSTER,
-                TELLS_VERSION,
+            .expect_only_headers(&[
+                CLUSTER_HEADER,
+                VERSION_HEADER,
                 ("transfer-encoding", "chunked"),
             ])
-            .names(&[
+            .expect_header_names(&[
                 "Date",
                 "Transfer-Encoding",
                 "X-Etcd-Cluster-Id",
@@ -124,7 +131,7 @@ fn accepted() -> Vec<Case> {
         &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8],
     ];
     vec![
-        accepted("appends", "msgapp").endless(link_heartbeat[0]),
-        accepted("messages", "message").endless(link_heartbeat[1]),
+        accepted("appends", "msgapp").expect_first_chunk(link_heartbeat[0]),
+        accepted("messages", "message").expect_first_chunk(link_heartbeat[1]),
     ]
 }

@@ -4,7 +4,7 @@
 //! length too.
 
 use rcgen::PKCS_ED25519;
-use testkit::authority::{Authority, Files, LEAF, Leaf};
+use testkit::authority::{Authority, LEAF, Leaf, TlsFiles};
 use transport_http::tls::TlsSettings;
 
 use super::message::Id;
@@ -19,18 +19,18 @@ const NAMES: [&[&str]; 5] = [
 ];
 
 /// The certificate files of all members, by number.
-pub(crate) struct Certificates(Vec<Files>);
+pub(crate) struct Certificates(Vec<TlsFiles>);
 
 impl Certificates {
     pub(crate) fn new() -> Certificates {
-        let authority = Authority::with_keys("simulation", &PKCS_ED25519);
+        let authority = Authority::with_key_algorithm("simulation", &PKCS_ED25519);
         let keys = &PKCS_ED25519;
         let files = NAMES.map(|names| {
-            Files::new(
+            TlsFiles::new(
                 &authority,
                 Leaf {
                     names,
-                    keys,
+                    key_algorithm: keys,
                     ..LEAF
                 },
             )

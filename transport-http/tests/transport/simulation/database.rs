@@ -14,14 +14,14 @@ use transport_core::raftpb::Message;
 use transport_http::{SnapshotSink, SnapshotSource, SnapshotWriter};
 
 use super::{
-    member::{Place, now},
+    member::{MemberContext, now},
     message::Stamp,
 };
 
 /// Size of the transport's reads.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Most bytes that a source returns at once.
-const READ_BYTES: usize = 100_000;
+/// Maximum number of bytes that a source returns per read.
+const MAX_READ_BYTES: usize = 100_000;
 
 impl Stamp {
     /// Size of the database of this stamp: 0, small, about one or two chunks, or up to a few chunks.
@@ -39,7 +39,7 @@ impl Stamp {
     }
 
     /// Whether reading fails before the end.
-    pub(crate) fn breaks_off(&self) -> bool {
+    pub(crate) fn source_fails(&self) -> bool {
         self.number.is_multiple_of(7)
     }
 
@@ -53,21 +53,21 @@ impl Stamp {
 /// The source for the database of a stamp.
 pub(crate) struct Source {
     length: u64,
-    left: Bytes,
+    remaining: Bytes,
     fails: bool,
 }
 
 impl Source {
     pub(crate) fn new(stamp: &Stamp) -> Source {
-        let mut left = stamp.database();
-        let length = left.len() as u64;
-        if stamp.breaks_off() {
-            left.truncate(left.len() / 2);
+        let mut remaining = stamp.database();
+        let length = remaining.len() as u64;
+        if stamp.source_fails() {
+            remaining.truncate(remaining.len() / 2);
         }
         Source {
             length,
-            left,
-            fails: stamp.breaks_off(),
+            remaining,
+            fails: stamp.source_fails(),
         }
     }
 }
@@ -78,11 +78,11 @@ impl SnapshotSource for Source {
     }
 
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.left.is_empty() && self.fails {
+        if self.remaining.is_empty() && self.fails {
             return Err(io::Error::other("the disk is broken"));
         }
-        let read = buf.len().min(self.left.len()).min(READ_BYTES);
-        self.left.copy_to_slice(&mut buf[..read]);
+        let read = buf.len().min(self.remaining.len()).min(MAX_READ_BYTES);
+        self.remaining.copy_to_slice(&mut buf[..read]);
         Ok(read)
     }
 
@@ -92,16 +92,20 @@ impl SnapshotSource for Source {
 }
 
 /// Compares a received database with the generated one.
-pub(crate) struct Shelf(pub Arc<Place>);
+pub(crate) struct CheckingSink(pub Arc<MemberContext>);
 
-impl SnapshotSink for Shelf {
+impl SnapshotSink for CheckingSink {
     fn create(&self, message: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
-        let place = Arc::clone(&self.0);
-        let Some(stamp) = place.ledger.lock().begin(now(), place.id, message) else {
+        let context = Arc::clone(&self.0);
+        let Some(stamp) = context
+            .ledger
+            .lock()
+            .record_snapshot_start(now(), context.id, message)
+        else {
             return Err(io::ErrorKind::InvalidData.into());
         };
-        Ok(Box::new(Receiving {
-            place,
+        Ok(Box::new(CheckingWriter {
+            context,
             stamp,
             bytes: Vec::new(),
         }))
@@ -112,23 +116,23 @@ impl SnapshotSink for Shelf {
     }
 }
 
-struct Receiving {
-    place: Arc<Place>,
+struct CheckingWriter {
+    context: Arc<MemberContext>,
     stamp: Stamp,
     bytes: Vec<u8>,
 }
 
-impl SnapshotWriter for Receiving {
+impl SnapshotWriter for CheckingWriter {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.bytes.extend_from_slice(chunk);
         Ok(())
     }
 
     fn commit(self: Box<Self>) -> io::Result<u64> {
-        let place = &self.place;
+        let context = &self.context;
         let stamp = &self.stamp;
-        let mut ledger = place.ledger.lock();
-        ledger.store(now(), place.id, stamp, &self.bytes);
+        let mut ledger = context.ledger.lock();
+        ledger.store(now(), context.id, stamp, &self.bytes);
         Ok(self.bytes.len() as u64)
     }
 }

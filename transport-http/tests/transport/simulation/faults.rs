@@ -23,12 +23,12 @@ use super::{
     MEMBERS,
     certificates::Certificates,
     ledger::Ledger,
-    member::{Place, live, others},
+    member::{MemberContext, other_members, run_member},
     message::Id,
     network::{Network, host},
 };
 
-/// Virtual time of one step, and the least delay of the network.
+/// Virtual time of one step, and the minimum network delay.
 const STEP: Duration = Duration::from_millis(20);
 const LATENCY: Duration = Duration::from_millis(50);
 const LATENCY_SLOW: Duration = Duration::from_millis(900);
@@ -39,12 +39,12 @@ const RECOVERY_WITH_TLS: Duration = RECOVERY.saturating_add(Duration::from_milli
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum LinkState {
-    Well,
+    Healthy,
     Cut,
     /// From the first member to the second.
-    CutThere,
+    CutForward,
     /// From the second member to the first.
-    CutBack,
+    CutBackward,
     Held,
     Slow,
 }
@@ -53,26 +53,26 @@ pub(crate) enum LinkState {
 pub(crate) enum MemberState {
     Up,
     Killed,
-    Off,
+    PoweredOff,
     Stopped,
 }
 
 struct Link {
     ends: (Id, Id),
     state: LinkState,
-    due: Duration,
+    next_change_at: Duration,
     /// Whether both members are running and the link works.
     usable: bool,
 }
 
 struct Member {
-    place: Arc<Place>,
+    context: Arc<MemberContext>,
     state: MemberState,
-    due: Duration,
+    next_change_at: Duration,
 }
 
 /// A running simulation.
-pub(crate) struct Weather {
+pub(crate) struct Simulation {
     sim: Sim<'static>,
     random: SmallRng,
     network: Arc<Network>,
@@ -86,11 +86,11 @@ pub(crate) struct Weather {
     pub events: BTreeMap<String, u64>,
 }
 
-impl Weather {
-    pub(crate) fn new(seed: u64, length: Duration, secure: bool) -> Weather {
+impl Simulation {
+    pub(crate) fn new(seed: u64, duration: Duration, use_tls: bool) -> Simulation {
         let mut sim = turmoil::Builder::new()
             .rng_seed(seed)
-            .simulation_duration(length * 2)
+            .simulation_duration(duration * 2)
             .tick_duration(STEP)
             .min_message_latency(Duration::from_millis(1))
             .max_message_latency(LATENCY)
@@ -100,63 +100,63 @@ impl Weather {
         let network = Arc::<Network>::default();
         let ledger = Arc::<Mutex<Ledger>>::default();
         let mut random = SmallRng::seed_from_u64(seed);
-        let certificates = secure.then(Certificates::new);
+        let certificates = use_tls.then(Certificates::new);
         let mut members = Vec::new();
         for id in 1..=MEMBERS {
-            let place = Arc::new(Place {
+            let context = Arc::new(MemberContext {
                 id,
                 seed,
                 network: Arc::clone(&network),
                 ledger: Arc::clone(&ledger),
                 tls: certificates.as_ref().map(|all| all.settings(id)),
-                life: AtomicU64::new(0),
+                incarnation: AtomicU64::new(0),
                 alive: AtomicBool::new(true),
                 stop: Mutex::default(),
             });
-            let software = Arc::clone(&place);
-            sim.host(host(id), move || live(Arc::clone(&software)));
+            let host_context = Arc::clone(&context);
+            sim.host(host(id), move || run_member(Arc::clone(&host_context)));
             members.push(Member {
-                place,
+                context,
                 state: MemberState::Up,
-                due: uptime(&mut random),
+                next_change_at: uptime(&mut random),
             });
         }
         let pairs = (1..=MEMBERS).flat_map(|a| (a + 1..=MEMBERS).map(move |b| (a, b)));
         let links = pairs.map(|ends| Link {
             ends,
-            state: LinkState::Well,
-            due: calm(&mut random),
+            state: LinkState::Healthy,
+            next_change_at: healthy_duration(&mut random),
             usable: false,
         });
         let links = links.collect();
-        let mut weather = Weather {
+        let mut simulation = Simulation {
             sim,
             random,
             network,
             ledger,
             links,
             members,
-            recovery: if secure { RECOVERY_WITH_TLS } else { RECOVERY },
+            recovery: if use_tls { RECOVERY_WITH_TLS } else { RECOVERY },
             _certificates: certificates,
             events: BTreeMap::new(),
         };
-        weather.settle();
-        weather
+        simulation.update_expectations();
+        simulation
     }
 
-    /// Runs for `length` of virtual time, or until a guarantee is violated.
-    pub(crate) fn run(&mut self, length: Duration) {
-        while self.sim.elapsed() < length {
+    /// Runs for `duration` of virtual time, or until a guarantee is violated.
+    pub(crate) fn run(&mut self, duration: Duration) {
+        while self.sim.elapsed() < duration {
             for index in 0..self.links.len() {
-                if self.links[index].due <= self.sim.elapsed() {
+                if self.links[index].next_change_at <= self.sim.elapsed() {
                     self.change_link(index);
-                    self.settle();
+                    self.update_expectations();
                 }
             }
             for index in 0..self.members.len() {
-                if self.members[index].due <= self.sim.elapsed() {
+                if self.members[index].next_change_at <= self.sim.elapsed() {
                     self.change_member(index);
-                    self.settle();
+                    self.update_expectations();
                 }
             }
             self.sim.step().expect("no member fails by itself");
@@ -173,151 +173,152 @@ impl Weather {
         let now = self.sim.elapsed();
         if self.is_off(ends.0) || self.is_off(ends.1) {
             // The link stays cut.
-            self.links[index].due = now + Duration::from_secs(1);
+            self.links[index].next_change_at = now + Duration::from_secs(1);
             return;
         }
-        if state != LinkState::Well {
-            self.links[index].due = now + calm(&mut self.random);
-            return self.set_link(index, LinkState::Well);
+        if state != LinkState::Healthy {
+            self.links[index].next_change_at = now + healthy_duration(&mut self.random);
+            return self.set_link(index, LinkState::Healthy);
         }
         let state = match self.random.random_range(0..11) {
             0..3 => LinkState::Cut,
-            3 => LinkState::CutThere,
-            4 => LinkState::CutBack,
+            3 => LinkState::CutForward,
+            4 => LinkState::CutBackward,
             5..7 => LinkState::Held,
             7 => LinkState::Slow,
             _ => {
                 self.reset(index);
-                self.links[index].due = now + calm(&mut self.random);
+                self.links[index].next_change_at = now + healthy_duration(&mut self.random);
                 return;
             }
         };
         self.set_link(index, state);
-        self.links[index].due = now + trouble(&mut self.random);
+        self.links[index].next_change_at = now + fault_duration(&mut self.random);
     }
 
     fn set_link(&mut self, index: usize, state: LinkState) {
         self.links[index].state = state;
-        self.shape_link(index);
-        self.note(&format!("{state:?}"), self.links[index].ends);
+        self.apply_link_state(index);
+        self.record_event(&format!("{state:?}"), self.links[index].ends);
     }
 
     /// Applies the state of the link to the simulated network.
-    fn shape_link(&mut self, index: usize) {
+    fn apply_link_state(&mut self, index: usize) {
         let Link { ends, state, .. } = self.links[index];
         let a = &host(ends.0)[..];
         let b = &host(ends.1)[..];
         self.sim.release(a, b);
         self.sim.set_link_max_message_latency(a, b, LATENCY);
         match state {
-            LinkState::Well => {}
+            LinkState::Healthy => {}
             LinkState::Cut => self.sim.partition(a, b),
-            LinkState::CutThere => self.sim.partition_oneway(a, b),
-            LinkState::CutBack => self.sim.partition_oneway(b, a),
+            LinkState::CutForward => self.sim.partition_oneway(a, b),
+            LinkState::CutBackward => self.sim.partition_oneway(b, a),
             LinkState::Held => self.sim.hold(a, b),
             LinkState::Slow => self.sim.set_link_max_message_latency(a, b, LATENCY_SLOW),
         }
-        let open = matches!(state, LinkState::Well | LinkState::Slow);
+        let open = matches!(state, LinkState::Healthy | LinkState::Slow);
         self.network.set_open(ends.0, ends.1, open);
     }
 
     /// Resets the connections of the link, at one or both ends.
     fn reset(&mut self, index: usize) {
         let (a, b) = self.links[index].ends;
-        let at = self.random.random_range(0..3);
-        if at != 0 {
+        let side = self.random.random_range(0..3);
+        if side != 0 {
             self.network.reset(a, b);
         }
-        if at != 1 {
+        if side != 1 {
             self.network.reset(b, a);
         }
         // Messages need new connections from now on.
         self.links[index].usable = false;
-        self.note("Reset", (a, b));
+        self.record_event("Reset", (a, b));
     }
 
     fn change_member(&mut self, index: usize) {
         let now = self.sim.elapsed();
-        let id = self.members[index].place.id;
+        let id = self.members[index].context.id;
         if self.members[index].state != MemberState::Up {
             self.start(index);
-            self.members[index].due = now + uptime(&mut self.random);
+            self.members[index].next_change_at = now + uptime(&mut self.random);
             return;
         }
         let state = match self.random.random_range(0..3) {
             0 => MemberState::Killed,
-            1 => MemberState::Off,
+            1 => MemberState::PoweredOff,
             _ => MemberState::Stopped,
         };
         self.members[index].state = state;
-        self.note(&format!("{state:?}"), (id, id));
+        self.record_event(&format!("{state:?}"), (id, id));
         match state {
             MemberState::Up => {}
             MemberState::Killed => {
                 self.crash(index);
                 self.network.set_refusing(id, true);
                 // The operating system closes its sockets.
-                for link in self.links_of(id) {
-                    self.shape_link(link);
+                for link in self.link_indexes(id) {
+                    self.apply_link_state(link);
                 }
-                others(id).for_each(|other| self.network.reset(other, id));
+                other_members(id).for_each(|other| self.network.reset(other, id));
             }
-            MemberState::Off => {
+            MemberState::PoweredOff => {
                 self.crash(index);
-                for link in self.links_of(id) {
+                for link in self.link_indexes(id) {
                     self.set_link(link, LinkState::Cut);
                 }
             }
             MemberState::Stopped => {
                 self.network.set_refusing(id, true);
-                self.members[index].place.stop.lock().cancel();
+                self.members[index].context.stop.lock().cancel();
             }
         }
         // This is enough time for a normal stop.
-        self.members[index].due = now + Duration::from_secs(3) + trouble(&mut self.random);
+        self.members[index].next_change_at =
+            now + Duration::from_secs(3) + fault_duration(&mut self.random);
     }
 
     /// Kills a member. The last packets of its sockets are dropped, because the order in which a runtime drops its
     /// tasks varies between runs.
     fn crash(&mut self, index: usize) {
-        let place = &self.members[index].place;
-        place.alive.store(false, Ordering::Relaxed);
-        for other in others(place.id) {
-            self.sim.partition(host(place.id), host(other));
+        let context = &self.members[index].context;
+        context.alive.store(false, Ordering::Relaxed);
+        for other in other_members(context.id) {
+            self.sim.partition(host(context.id), host(other));
         }
-        self.sim.crash(host(place.id));
-        self.ledger.lock().killed(place.id);
+        self.sim.crash(host(context.id));
+        self.ledger.lock().record_kill(context.id);
     }
 
     fn start(&mut self, index: usize) {
-        let place = Arc::clone(&self.members[index].place);
-        let id = place.id;
+        let context = Arc::clone(&self.members[index].context);
+        let id = context.id;
         let state = self.members[index].state;
         if state == MemberState::Stopped && self.sim.is_host_running(host(id)) {
             let violation = format!("{:?}: {id} did not stop in time", self.sim.elapsed());
             self.ledger.lock().violations.push(violation);
         }
-        if state == MemberState::Off {
-            for link in self.links_of(id) {
-                self.set_link(link, LinkState::Well);
+        if state == MemberState::PoweredOff {
+            for link in self.link_indexes(id) {
+                self.set_link(link, LinkState::Healthy);
             }
         }
-        *place.stop.lock() = CancellationToken::new();
-        place.alive.store(true, Ordering::Relaxed);
+        *context.stop.lock() = CancellationToken::new();
+        context.alive.store(true, Ordering::Relaxed);
         self.sim.bounce(host(id));
         self.network.set_refusing(id, false);
         self.members[index].state = MemberState::Up;
-        self.note("Started", (id, id));
+        self.record_event("Started", (id, id));
     }
 
-    fn links_of(&self, id: Id) -> Vec<usize> {
+    fn link_indexes(&self, id: Id) -> Vec<usize> {
         let all = self.links.iter().enumerate();
-        let of = all.filter(|(_, link)| link.ends.0 == id || link.ends.1 == id);
-        of.map(|(index, _)| index).collect()
+        let matching = all.filter(|(_, link)| link.ends.0 == id || link.ends.1 == id);
+        matching.map(|(index, _)| index).collect()
     }
 
-    /// Tells the ledger which links have started or stopped working.
-    fn settle(&mut self) {
+    /// Notifies the ledger of links that have started or stopped working.
+    fn update_expectations(&mut self) {
         let now = millis(self.sim.elapsed());
         let up: Vec<bool> = self
             .members
@@ -327,34 +328,35 @@ impl Weather {
         let mut ledger = self.ledger.lock();
         for link in &mut self.links {
             let (a, b) = link.ends;
-            let usable = link.state == LinkState::Well && up[a as usize - 1] && up[b as usize - 1];
+            let usable =
+                link.state == LinkState::Healthy && up[a as usize - 1] && up[b as usize - 1];
             if usable && !link.usable {
-                ledger.owe(now, a, b);
-                ledger.owe(now, b, a);
+                ledger.expect_delivery(now, a, b);
+                ledger.expect_delivery(now, b, a);
             } else if !usable {
-                ledger.excuse(a, b);
-                ledger.excuse(b, a);
+                ledger.cancel_expectation(a, b);
+                ledger.cancel_expectation(b, a);
             }
             link.usable = usable;
         }
     }
 
     fn is_off(&self, id: Id) -> bool {
-        self.members[id as usize - 1].state == MemberState::Off
+        self.members[id as usize - 1].state == MemberState::PoweredOff
     }
 
-    fn note(&mut self, event: &str, whom: (Id, Id)) {
+    fn record_event(&mut self, event: &str, members: (Id, Id)) {
         let now = millis(self.sim.elapsed());
-        self.ledger.lock().note((now, event, whom));
+        self.ledger.lock().record_event((now, event, members));
         *self.events.entry(event.to_owned()).or_default() += 1;
     }
 }
 
-impl Drop for Weather {
+impl Drop for Simulation {
     fn drop(&mut self) {
-        // The end of the simulation also ends the members. These events are not recorded.
+        // Dropping the simulation also stops the members. These events are not recorded.
         for member in &self.members {
-            member.place.alive.store(false, Ordering::Relaxed);
+            member.context.alive.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -364,7 +366,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// How long a link works.
-fn calm(random: &mut SmallRng) -> Duration {
+fn healthy_duration(random: &mut SmallRng) -> Duration {
     Duration::from_millis(random.random_range(1_000..60_000))
 }
 
@@ -374,7 +376,7 @@ fn uptime(random: &mut SmallRng) -> Duration {
 }
 
 /// How long a fault lasts: very short, about as long as the timeouts, or long.
-fn trouble(random: &mut SmallRng) -> Duration {
+fn fault_duration(random: &mut SmallRng) -> Duration {
     Duration::from_millis(match random.random_range(0..10) {
         0..3 => random.random_range(20..1_000),
         3..7 => random.random_range(1_000..8_000),

@@ -11,15 +11,15 @@ use std::{
 use transport_core::raftpb::Message;
 
 use super::{
-    message::{Class, Id, Stamp, Way},
+    message::{Channel, Class, Id, Stamp},
     snapshots::Snapshots,
 };
 
-type Flow = (Id, Id, Way, Class);
+type Flow = (Id, Id, Channel, Class);
 
 #[derive(Default)]
 pub(crate) struct Ledger {
-    /// The newest message sent on each flow: run of the sender, and number.
+    /// The newest message sent on each flow: the sender's incarnation, and the message number.
     sent: HashMap<Flow, (u64, u64)>,
     /// The newest message received on each flow.
     arrived: HashMap<Flow, (u64, u64)>,
@@ -32,7 +32,7 @@ pub(crate) struct Ledger {
     pub recoveries: Vec<u64>,
     pub violations: Vec<String>,
     /// Number of received messages by channel and class.
-    pub arrivals: BTreeMap<(Way, Class), u64>,
+    pub arrivals: BTreeMap<(Channel, Class), u64>,
     trace: DefaultHasher,
 }
 
@@ -43,63 +43,74 @@ impl Ledger {
         now: u64,
         from: Id,
         to: Id,
-        life: u64,
-        way: Way,
+        incarnation: u64,
+        channel: Channel,
         class: Class,
     ) -> Stamp {
-        let newest = self.sent.entry((from, to, way, class)).or_default();
+        let newest = self.sent.entry((from, to, channel, class)).or_default();
         *newest = match *newest {
-            (of_life, number) if of_life == life => (life, number + 1),
-            _ => (life, 1),
+            (last_incarnation, number) if last_incarnation == incarnation => {
+                (incarnation, number + 1)
+            }
+            _ => (incarnation, 1),
         };
         let stamp = Stamp {
             from,
             to,
-            life,
-            way,
+            incarnation,
+            channel,
             class,
             number: newest.1,
             sent_at: now,
         };
         if class == Class::Snapshot {
-            self.snapshots.sent(stamp);
+            self.snapshots.record_send(stamp);
         }
         stamp
     }
 
-    /// Checks a message that reached the raft of `at`.
-    pub(crate) fn arrive(&mut self, now: u64, at: Id, message: &Message) {
-        let Some(stamp) = Stamp::read(message) else {
-            return self.violation(now, at, "was never sent", message);
+    /// Checks a message that reached the raft of `member`.
+    pub(crate) fn record_arrival(&mut self, now: u64, member: Id, message: &Message) {
+        let Some(stamp) = Stamp::from_message(message) else {
+            return self.record_violation(now, member, "was never sent", message);
         };
-        (now, at, stamp).hash(&mut self.trace);
-        *self.arrivals.entry((stamp.way, stamp.class)).or_default() += 1;
-        let flow = (stamp.from, stamp.to, stamp.way, stamp.class);
-        let which = (stamp.life, stamp.number);
-        if stamp.to != at {
-            self.violation(now, at, "is for another member", &stamp);
+        (now, member, stamp).hash(&mut self.trace);
+        *self
+            .arrivals
+            .entry((stamp.channel, stamp.class))
+            .or_default() += 1;
+        let flow = (stamp.from, stamp.to, stamp.channel, stamp.class);
+        let sequence = (stamp.incarnation, stamp.number);
+        if stamp.to != member {
+            self.record_violation(now, member, "is for another member", &stamp);
         }
-        if self.sent.get(&flow).is_none_or(|newest| which > *newest) {
-            self.violation(now, at, "is not sent yet", &stamp);
+        if self.sent.get(&flow).is_none_or(|newest| sequence > *newest) {
+            self.record_violation(now, member, "is not sent yet", &stamp);
         }
         if stamp.class == Class::Snapshot
-            && let Some(wrong) = self.snapshots.step(stamp)
+            && let Some(problem) = self.snapshots.step(stamp)
         {
-            self.violation(now, at, wrong, &stamp);
+            self.record_violation(now, member, problem, &stamp);
         }
-        if matches!(stamp.way, Way::Pipeline | Way::Snapshot) {
-            let key = (stamp.from, stamp.to, stamp.class, stamp.life, stamp.number);
+        if matches!(stamp.channel, Channel::Pipeline | Channel::Snapshot) {
+            let key = (
+                stamp.from,
+                stamp.to,
+                stamp.class,
+                stamp.incarnation,
+                stamp.number,
+            );
             if !self.posted.insert(key) {
-                self.violation(now, at, "was posted twice", &stamp);
+                self.record_violation(now, member, "was posted twice", &stamp);
             }
         } else {
             let newest = self.arrived.entry(flow).or_default();
-            if which == *newest {
-                self.violation(now, at, "came twice on a stream", &stamp);
-            } else if which < *newest {
-                self.violation(now, at, "came out of order on a stream", &stamp);
+            if sequence == *newest {
+                self.record_violation(now, member, "came twice on a stream", &stamp);
+            } else if sequence < *newest {
+                self.record_violation(now, member, "came out of order on a stream", &stamp);
             } else {
-                *newest = which;
+                *newest = sequence;
             }
         }
         let link = (stamp.from, stamp.to);
@@ -113,13 +124,18 @@ impl Ledger {
         }
     }
 
-    /// Checks a snapshot whose database starts to arrive at `at`. Returns its stamp, if it has one.
-    pub(crate) fn begin(&mut self, now: u64, at: Id, message: &Message) -> Option<Stamp> {
-        let stamp = Stamp::read(message).filter(|stamp| stamp.class == Class::Snapshot);
+    /// Checks a snapshot whose database starts to arrive at `member`. Returns its stamp, if it has one.
+    pub(crate) fn record_snapshot_start(
+        &mut self,
+        now: u64,
+        member: Id,
+        message: &Message,
+    ) -> Option<Stamp> {
+        let stamp = Stamp::from_message(message).filter(|stamp| stamp.class == Class::Snapshot);
         match &stamp {
-            None => self.violation(now, at, "was never sent", message),
-            Some(stamp) if stamp.to != at => {
-                self.violation(now, at, "is for another member", stamp);
+            None => self.record_violation(now, member, "was never sent", message),
+            Some(stamp) if stamp.to != member => {
+                self.record_violation(now, member, "is for another member", stamp);
             }
             Some(_) => {}
         }
@@ -127,61 +143,77 @@ impl Ledger {
     }
 
     /// Checks a complete database.
-    pub(crate) fn store(&mut self, now: u64, at: Id, stamp: &Stamp, bytes: &[u8]) {
-        (now, at, stamp, bytes).hash(&mut self.trace);
-        if let Some(wrong) = self.snapshots.store(*stamp, bytes) {
-            self.violation(now, at, wrong, stamp);
+    pub(crate) fn store(&mut self, now: u64, member: Id, stamp: &Stamp, bytes: &[u8]) {
+        (now, member, stamp, bytes).hash(&mut self.trace);
+        if let Some(problem) = self.snapshots.store(*stamp, bytes) {
+            self.record_violation(now, member, problem, stamp);
         }
     }
 
     /// Checks a report about a snapshot to raft.
-    pub(crate) fn reported(&mut self, now: u64, from: Id, to: Id, life: u64, finished: bool) {
+    pub(crate) fn record_report(
+        &mut self,
+        now: u64,
+        from: Id,
+        to: Id,
+        incarnation: u64,
+        finished: bool,
+    ) {
         (now, from, to, finished).hash(&mut self.trace);
-        if let Some(wrong) = self.snapshots.reported((from, to, life), finished) {
-            self.violation(now, from, wrong, &("a snapshot to", to));
+        if let Some(problem) = self
+            .snapshots
+            .record_report((from, to, incarnation), finished)
+        {
+            self.record_violation(now, from, problem, &("a snapshot to", to));
         }
     }
 
     /// Checks the result that the sender of a snapshot received.
-    pub(crate) fn ended(&mut self, now: u64, stamp: Stamp, accepted: bool) {
-        if let Some(wrong) = self.snapshots.ended(stamp, accepted) {
-            self.violation(now, stamp.from, wrong, &stamp);
+    pub(crate) fn record_outcome(&mut self, now: u64, stamp: Stamp, accepted: bool) {
+        if let Some(problem) = self.snapshots.record_outcome(stamp, accepted) {
+            self.record_violation(now, stamp.from, problem, &stamp);
         }
     }
 
     /// A member was stopped normally.
-    pub(crate) fn stopped(&mut self, now: u64, id: Id, life: u64) {
+    pub(crate) fn record_stop(&mut self, now: u64, id: Id, incarnation: u64) {
         (now, id, "stopped").hash(&mut self.trace);
-        for to in self.snapshots.unequal(id, life) {
-            let which = ("snapshots to", to);
-            self.violation(now, id, "were not reported once each as they ended", &which);
+        for to in self.snapshots.mismatched_receivers(id, incarnation) {
+            let subject = ("snapshots to", to);
+            self.record_violation(
+                now,
+                id,
+                "were not reported once each as they ended",
+                &subject,
+            );
         }
     }
 
     /// A member was killed.
-    pub(crate) fn killed(&mut self, id: Id) {
-        self.snapshots.forget(id);
+    pub(crate) fn record_kill(&mut self, id: Id) {
+        self.snapshots.discard_sender(id);
     }
 
     /// From now on, a message from `from` must reach `to` within the limit.
-    pub(crate) fn owe(&mut self, now: u64, from: Id, to: Id) {
+    pub(crate) fn expect_delivery(&mut self, now: u64, from: Id, to: Id) {
         (now, from, to, "expected").hash(&mut self.trace);
         self.expected.insert((from, to), now);
     }
 
     /// The link has failed again, so no message is expected.
-    pub(crate) fn excuse(&mut self, from: Id, to: Id) {
+    pub(crate) fn cancel_expectation(&mut self, from: Id, to: Id) {
         self.expected.remove(&(from, to));
     }
 
-    pub(crate) fn is_owed(&self, from: Id, to: Id) -> bool {
+    pub(crate) fn is_delivery_expected(&self, from: Id, to: Id) -> bool {
         self.expected.contains_key(&(from, to))
     }
 
-    /// Links that have delivered no message for longer than `limit`, and transfers whose end is overdue.
+    /// Records a violation for each link that has delivered no message for longer than `limit`, and for each transfer
+    /// whose outcome is overdue.
     pub(crate) fn check_expected(&mut self, now: u64, limit: u64) {
         for stamp in self.snapshots.overdue(now) {
-            self.violation(now, stamp.from, "is not reported", &stamp);
+            self.record_violation(now, stamp.from, "is not reported", &stamp);
         }
         let late = self
             .expected
@@ -200,7 +232,7 @@ impl Ledger {
     }
 
     /// Records another event that must be the same in two runs of a seed.
-    pub(crate) fn note(&mut self, event: impl Hash) {
+    pub(crate) fn record_event(&mut self, event: impl Hash) {
         event.hash(&mut self.trace);
     }
 
@@ -209,9 +241,15 @@ impl Ledger {
         self.trace.finish()
     }
 
-    fn violation(&mut self, now: u64, at: Id, what: &str, which: &dyn std::fmt::Debug) {
+    fn record_violation(
+        &mut self,
+        now: u64,
+        member: Id,
+        problem: &str,
+        subject: &dyn std::fmt::Debug,
+    ) {
         self.violations
-            .push(format!("{now} ms, at {at}: {which:?} {what}"));
+            .push(format!("{now} ms, at {member}: {subject:?} {problem}"));
     }
 }
 
@@ -221,29 +259,33 @@ mod tests {
 
     const FLOW: (Id, Id, u64) = (1, 2, 1);
 
-    fn sent(ledger: &mut Ledger, count: usize, way: Way) -> Vec<Message> {
-        let (from, to, life) = FLOW;
+    fn send_messages(ledger: &mut Ledger, count: usize, channel: Channel) -> Vec<Message> {
+        let (from, to, incarnation) = FLOW;
         (0..count)
-            .map(|_| ledger.send(0, from, to, life, way, Class::Append).message())
+            .map(|_| {
+                ledger
+                    .send(0, from, to, incarnation, channel, Class::Append)
+                    .message()
+            })
             .collect()
     }
 
-    fn violations(arrive: impl FnOnce(&mut Ledger)) -> usize {
+    fn count_violations(scenario: impl FnOnce(&mut Ledger)) -> usize {
         let mut ledger = Ledger::default();
-        arrive(&mut ledger);
+        scenario(&mut ledger);
         ledger.violations.len()
     }
 
     #[test]
     fn ordered_and_lost_messages_are_no_violation() {
-        let count = violations(|ledger| {
-            let messages = sent(ledger, 5, Way::MsgApp);
+        let count = count_violations(|ledger| {
+            let messages = send_messages(ledger, 5, Channel::MsgApp);
             for index in [0, 1, 3, 4] {
-                ledger.arrive(0, 2, &messages[index]);
+                ledger.record_arrival(0, 2, &messages[index]);
             }
             // After a restart, the sender starts again with 1.
-            let again = ledger.send(0, 1, 2, 2, Way::MsgApp, Class::Append);
-            ledger.arrive(0, 2, &again.message());
+            let after_restart = ledger.send(0, 1, 2, 2, Channel::MsgApp, Class::Append);
+            ledger.record_arrival(0, 2, &after_restart.message());
         });
         assert_eq!(count, 0);
     }
@@ -251,10 +293,10 @@ mod tests {
     #[test]
     fn a_stream_that_repeats_or_reorders_is_caught() {
         for order in [vec![0, 0], vec![1, 0], vec![0, 2, 1]] {
-            let count = violations(|ledger| {
-                let messages = sent(ledger, 3, Way::Message);
+            let count = count_violations(|ledger| {
+                let messages = send_messages(ledger, 3, Channel::Message);
                 for index in &order {
-                    ledger.arrive(0, 2, &messages[*index]);
+                    ledger.record_arrival(0, 2, &messages[*index]);
                 }
             });
             assert_eq!(count, 1, "{order:?}");
@@ -262,12 +304,12 @@ mod tests {
     }
 
     #[test]
-    fn posts_may_come_in_any_order_but_once_only() {
+    fn posts_may_arrive_in_any_order_but_only_once() {
         for (order, expected) in [(vec![1, 0], 0), (vec![0, 1, 0], 1)] {
-            let count = violations(|ledger| {
-                let messages = sent(ledger, 2, Way::Pipeline);
+            let count = count_violations(|ledger| {
+                let messages = send_messages(ledger, 2, Channel::Pipeline);
                 for index in &order {
-                    ledger.arrive(0, 2, &messages[*index]);
+                    ledger.record_arrival(0, 2, &messages[*index]);
                 }
             });
             assert_eq!(count, expected, "{order:?}");
@@ -275,32 +317,32 @@ mod tests {
     }
 
     #[test]
-    fn an_invented_a_changed_and_a_misled_message_are_caught() {
+    fn spurious_modified_and_misrouted_messages_are_caught() {
         let mut other = Ledger::default();
-        let early = sent(&mut other, 2, Way::MsgApp).remove(1);
-        let count = violations(|ledger| {
-            let message = sent(ledger, 1, Way::MsgApp).remove(0);
-            ledger.arrive(0, 2, &early);
+        let early = send_messages(&mut other, 2, Channel::MsgApp).remove(1);
+        let count = count_violations(|ledger| {
+            let message = send_messages(ledger, 1, Channel::MsgApp).remove(0);
+            ledger.record_arrival(0, 2, &early);
             let mut changed = message.clone();
             changed.commit += 1;
-            ledger.arrive(0, 2, &changed);
-            ledger.arrive(0, 2, &Message::default());
+            ledger.record_arrival(0, 2, &changed);
+            ledger.record_arrival(0, 2, &Message::default());
         });
         assert_eq!(count, 3);
-        let count = violations(|ledger| {
-            let message = sent(ledger, 1, Way::MsgApp).remove(0);
-            ledger.arrive(0, 3, &message);
+        let count = count_violations(|ledger| {
+            let message = send_messages(ledger, 1, Channel::MsgApp).remove(0);
+            ledger.record_arrival(0, 3, &message);
         });
         assert_eq!(count, 1);
     }
 
     #[test]
-    fn a_healed_link_must_carry_something_sent_since() {
+    fn a_healed_link_must_deliver_a_message_sent_after_healing() {
         let run = |sent_at: u64| {
-            violations(|ledger| {
-                let before = ledger.send(sent_at, 1, 2, 1, Way::MsgApp, Class::Append);
-                ledger.owe(100, 1, 2);
-                ledger.arrive(150, 2, &before.message());
+            count_violations(|ledger| {
+                let before = ledger.send(sent_at, 1, 2, 1, Channel::MsgApp, Class::Append);
+                ledger.expect_delivery(100, 1, 2);
+                ledger.record_arrival(150, 2, &before.message());
                 ledger.check_expected(1100, 1000);
                 ledger.check_expected(1101, 1000);
             })

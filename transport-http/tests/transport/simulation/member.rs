@@ -31,23 +31,23 @@ use transport_http::{
 
 use super::{
     MEMBERS,
-    database::{Shelf, Source},
+    database::{CheckingSink, Source},
     ledger::Ledger,
-    message::{Class, Id, SMALL_CLASSES, Way},
+    message::{Channel, Class, Id, SMALL_CLASSES},
     network::{Network, PORT, SimAcceptor, SimConnector, url},
 };
 
-/// Time between two chances to send a message.
-const PACE: Duration = Duration::from_millis(50);
-/// Of this many chances, one sends a message to each other member.
+/// Interval between ticks, each of which may send messages.
+const SEND_INTERVAL: Duration = Duration::from_millis(50);
+/// One tick in this many sends a burst of messages to a given member.
 const BURST_ONE_IN: u32 = 20;
-/// Of this many chances, one sends a snapshot.
+/// One tick in this many sends a snapshot.
 const SNAPSHOT_ONE_IN: u32 = 4000;
-/// Of this many snapshots, one is sent twice at the same time, and one of the two must be refused.
-const SECOND_ONE_IN: u32 = 10;
+/// One snapshot in this many is sent twice concurrently, and one of the two must be rejected.
+const DUPLICATE_SNAPSHOT_ONE_IN: u32 = 10;
 
 /// The state that a member shares with the simulation.
-pub(crate) struct Place {
+pub(crate) struct MemberContext {
     pub id: Id,
     pub seed: u64,
     pub network: Arc<Network>,
@@ -55,7 +55,7 @@ pub(crate) struct Place {
     /// The TLS settings, if TLS is used.
     pub tls: Option<TlsSettings>,
     /// Number of starts.
-    pub life: AtomicU64,
+    pub incarnation: AtomicU64,
     /// Cleared before the member is killed. Its later events are not recorded.
     pub alive: AtomicBool,
     /// Stops the running member normally.
@@ -68,97 +68,101 @@ pub(crate) fn now() -> u64 {
 }
 
 /// Runs until `stop`, or until the simulation kills it.
-pub(crate) async fn live(place: Arc<Place>) -> turmoil::Result {
-    let life = place.life.fetch_add(1, Ordering::Relaxed) + 1;
-    let stop = place.stop.lock().clone();
+pub(crate) async fn run_member(context: Arc<MemberContext>) -> turmoil::Result {
+    let incarnation = context.incarnation.fetch_add(1, Ordering::Relaxed) + 1;
+    let stop = context.stop.lock().clone();
     let listener = turmoil::net::TcpListener::bind(("0.0.0.0", PORT)).await?;
-    let observer = Observer::new(&place);
-    let mut config = TransportConfig::new(MemberId(place.id), ClusterId(7));
+    let observer = Observer::new(&context);
+    let mut config = TransportConfig::new(MemberId(context.id), ClusterId(7));
     config.recorder = SharedRecorder::new(observer.clone());
-    config.snapshot_sink = Arc::new(Shelf(Arc::clone(&place)));
+    config.snapshot_sink = Arc::new(CheckingSink(Arc::clone(&context)));
     // Short deadlines, so that the end of a snapshot is known soon and not after ten minutes.
     config.limits.snapshot_chunk_timeout = Duration::from_secs(5);
     config.limits.snapshot_answer_timeout = Duration::from_secs(10);
     let connector = SimConnector {
-        local: place.id,
-        network: Arc::clone(&place.network),
+        local: context.id,
+        network: Arc::clone(&context.network),
     };
     let acceptor = SimAcceptor {
-        local: place.id,
+        local: context.id,
         listener,
-        network: Arc::clone(&place.network),
+        network: Arc::clone(&context.network),
     };
-    let tls = place.tls.clone();
+    let tls = context.tls.clone();
     let tls = tls.map(|settings| Tls::load_with(settings, &config.recorder, None));
     let tls = tls.transpose()?;
     config.connector = match &tls {
         Some(tls) => Arc::new(TlsConnector::over(Arc::new(connector), tls.clone())),
         None => Arc::new(connector),
     };
-    let checker = Arc::new(Checker {
-        place: Arc::clone(&place),
-        life,
+    let checker = Arc::new(CheckingRaft {
+        context: Arc::clone(&context),
+        incarnation,
     });
     let transport = Transport::start(config, checker)?;
-    for other in others(place.id) {
-        transport.add_peer(MemberId(other), &[url(other, place.tls.is_some())])?;
+    for other in other_members(context.id) {
+        transport.add_peer(MemberId(other), &[url(other, context.tls.is_some())])?;
     }
-    let closing = CancellationToken::new();
+    let shutdown = CancellationToken::new();
     let port = match tls {
-        Some(tls) => serve(TlsAcceptor::new(acceptor, tls), &transport, &closing),
-        None => serve(acceptor, &transport, &closing),
+        Some(tls) => serve(TlsAcceptor::new(acceptor, tls), &transport, &shutdown),
+        None => serve(acceptor, &transport, &shutdown),
     };
     let mut snapshots = JoinSet::new();
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        () = talk(&place, life, &transport, &observer, &mut snapshots) => {}
+        () = generate_traffic(&context, incarnation, &transport, &observer, &mut snapshots) => {}
     }
     transport.stop().await;
-    while let Some(waited) = snapshots.join_next().await {
-        waited?;
+    while let Some(result) = snapshots.join_next().await {
+        result?;
     }
-    closing.cancel();
+    shutdown.cancel();
     port.await?;
-    place.ledger.lock().stopped(now(), place.id, life);
+    context
+        .ledger
+        .lock()
+        .record_stop(now(), context.id, incarnation);
     Ok(())
 }
 
 fn serve(
     acceptor: impl Acceptor,
-    transport: &Transport<Checker>,
-    closing: &CancellationToken,
+    transport: &Transport<CheckingRaft>,
+    shutdown: &CancellationToken,
 ) -> JoinHandle<()> {
     let not_found = |_| async {
         let mut response = Response::new(PeerBody::empty());
         *response.status_mut() = StatusCode::NOT_FOUND;
         response
     };
-    let served = serve_peers(acceptor, transport.clone(), not_found, closing.clone());
-    tokio::spawn(served)
+    let server = serve_peers(acceptor, transport.clone(), not_found, shutdown.clone());
+    tokio::spawn(server)
 }
 
-pub(crate) fn others(id: Id) -> impl Iterator<Item = Id> {
+pub(crate) fn other_members(id: Id) -> impl Iterator<Item = Id> {
     (1..=MEMBERS).filter(move |other| *other != id)
 }
 
 /// Sends messages from time to time, and continuously over a link that has just been repaired.
-async fn talk(
-    place: &Arc<Place>,
-    life: u64,
-    transport: &Transport<Checker>,
+async fn generate_traffic(
+    context: &Arc<MemberContext>,
+    incarnation: u64,
+    transport: &Transport<CheckingRaft>,
     observer: &Observer,
     snapshots: &mut JoinSet<()>,
 ) {
-    let mut random = SmallRng::seed_from_u64(place.seed ^ (place.id << 32) ^ (life << 40));
-    let mut pace = tokio::time::interval(PACE);
+    let mut random =
+        SmallRng::seed_from_u64(context.seed ^ (context.id << 32) ^ (incarnation << 40));
+    let mut ticker = tokio::time::interval(SEND_INTERVAL);
     loop {
-        pace.tick().await;
-        for to in others(place.id) {
+        ticker.tick().await;
+        for to in other_members(context.id) {
             if random.random_ratio(1, SNAPSHOT_ONE_IN) {
-                send_snapshot(place, life, transport, to, snapshots);
-                if random.random_ratio(1, SECOND_ONE_IN) {
-                    send_snapshot(place, life, transport, to, snapshots);
+                send_snapshot(context, incarnation, transport, to, snapshots);
+                if random.random_ratio(1, DUPLICATE_SNAPSHOT_ONE_IN) {
+                    send_snapshot(context, incarnation, transport, to, snapshots);
                 }
             }
             let classes: Vec<Class> = if random.random_ratio(1, BURST_ONE_IN) {
@@ -166,7 +170,7 @@ async fn talk(
                 (0..random.random_range(1..=length))
                     .map(|_| SMALL_CLASSES[random.random_range(0..SMALL_CLASSES.len())])
                     .collect()
-            } else if place.ledger.lock().is_owed(place.id, to) {
+            } else if context.ledger.lock().is_delivery_expected(context.id, to) {
                 vec![Class::Control]
             } else {
                 continue;
@@ -176,9 +180,11 @@ async fn talk(
                 .map(|class| {
                     // The transport will pick the same channel, because no other task runs between this line and
                     // `send`.
-                    let way = observer.way(to, class);
-                    let mut ledger = place.ledger.lock();
-                    ledger.send(now(), place.id, to, life, way, class).message()
+                    let channel = observer.channel(to, class);
+                    let mut ledger = context.ledger.lock();
+                    ledger
+                        .send(now(), context.id, to, incarnation, channel, class)
+                        .message()
                 })
                 .collect();
             transport.send(messages);
@@ -188,22 +194,26 @@ async fn talk(
 
 /// Sends a snapshot, and waits for its result in a task of its own.
 fn send_snapshot(
-    place: &Arc<Place>,
-    life: u64,
-    transport: &Transport<Checker>,
+    context: &Arc<MemberContext>,
+    incarnation: u64,
+    transport: &Transport<CheckingRaft>,
     to: Id,
     snapshots: &mut JoinSet<()>,
 ) {
-    let stamp = place
-        .ledger
-        .lock()
-        .send(now(), place.id, to, life, Way::Snapshot, Class::Snapshot);
-    let (done, ended) = oneshot::channel();
-    let place = Arc::clone(place);
+    let stamp = context.ledger.lock().send(
+        now(),
+        context.id,
+        to,
+        incarnation,
+        Channel::Snapshot,
+        Class::Snapshot,
+    );
+    let (done, outcome) = oneshot::channel();
+    let context = Arc::clone(context);
     snapshots.spawn(async move {
         // If there is no result, the ledger reports it as overdue.
-        if let Ok(accepted) = ended.await {
-            place.ledger.lock().ended(now(), stamp, accepted);
+        if let Ok(accepted) = outcome.await {
+            context.ledger.lock().record_outcome(now(), stamp, accepted);
         }
     });
     transport.send_snapshot(OutgoingSnapshot {
@@ -214,15 +224,18 @@ fn send_snapshot(
 }
 
 /// A raft that only checks its messages.
-struct Checker {
-    place: Arc<Place>,
-    life: u64,
+struct CheckingRaft {
+    context: Arc<MemberContext>,
+    incarnation: u64,
 }
 
-impl Raft for Checker {
+impl Raft for CheckingRaft {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
-        let place = &self.place;
-        place.ledger.lock().arrive(now(), place.id, &message);
+        let context = &self.context;
+        context
+            .ledger
+            .lock()
+            .record_arrival(now(), context.id, &message);
         Ok(())
     }
 
@@ -231,17 +244,17 @@ impl Raft for Checker {
     }
 
     fn report_unreachable(&self, id: MemberId) {
-        if self.place.alive.load(Ordering::Relaxed) {
-            let event = (now(), self.place.id, id.0, "unreachable");
-            self.place.ledger.lock().note(event);
+        if self.context.alive.load(Ordering::Relaxed) {
+            let event = (now(), self.context.id, id.0, "unreachable");
+            self.context.ledger.lock().record_event(event);
         }
     }
 
     fn report_snapshot(&self, id: MemberId, status: SnapshotStatus) {
-        if self.place.alive.load(Ordering::Relaxed) {
+        if self.context.alive.load(Ordering::Relaxed) {
             let finished = status == SnapshotStatus::Finish;
-            let mut ledger = self.place.ledger.lock();
-            ledger.reported(now(), self.place.id, id.0, self.life, finished);
+            let mut ledger = self.context.ledger.lock();
+            ledger.record_report(now(), self.context.id, id.0, self.incarnation, finished);
         }
     }
 }
@@ -255,26 +268,26 @@ struct Observer {
 }
 
 impl Observer {
-    fn new(place: &Place) -> Observer {
+    fn new(context: &MemberContext) -> Observer {
         Observer {
             gauges: Arc::default(),
-            ledger: Arc::clone(&place.ledger),
+            ledger: Arc::clone(&context.ledger),
         }
     }
 
-    fn has(&self, to: Id, stream: &str) -> bool {
+    fn has_stream(&self, to: Id, stream: &str) -> bool {
         let gauges = self.gauges.lock();
         let gauge = gauges.get(&format!("{} {stream}", MemberId(to)));
         gauge.is_some_and(|bits| f64::from_bits(bits.load(Ordering::Relaxed)) == 1.0)
     }
 
-    fn way(&self, to: Id, class: Class) -> Way {
-        if class == Class::Append && self.has(to, "streamMsgAppV2") {
-            Way::MsgApp
-        } else if self.has(to, "streamMsg") {
-            Way::Message
+    fn channel(&self, to: Id, class: Class) -> Channel {
+        if class == Class::Append && self.has_stream(to, "streamMsgAppV2") {
+            Channel::MsgApp
+        } else if self.has_stream(to, "streamMsg") {
+            Channel::Message
         } else {
-            Way::Pipeline
+            Channel::Pipeline
         }
     }
 }
@@ -288,12 +301,12 @@ impl Recorder for Observer {
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
         let labels: Vec<&str> = key.labels().map(|label| label.value()).collect();
-        let is_of_network = matches!(labels[..], [_, "closed" | "timeout"]);
-        if key.name() != "rafthttp_handshake_failures_total" || is_of_network {
+        let is_network_fault = matches!(labels[..], [_, "closed" | "timeout"]);
+        if key.name() != "rafthttp_handshake_failures_total" || is_network_fault {
             return Counter::noop();
         }
-        Counter::from_arc(Arc::new(Breaches {
-            what: format!("a handshake failed: {}", labels.join(" ")),
+        Counter::from_arc(Arc::new(ViolationCounter {
+            description: format!("a handshake failed: {}", labels.join(" ")),
             ledger: Arc::clone(&self.ledger),
         }))
     }
@@ -315,18 +328,18 @@ impl Recorder for Observer {
 }
 
 /// A counter that must stay at 0.
-struct Breaches {
-    what: String,
+struct ViolationCounter {
+    description: String,
     ledger: Arc<Mutex<Ledger>>,
 }
 
-impl CounterFn for Breaches {
+impl CounterFn for ViolationCounter {
     fn increment(&self, count: u64) {
-        // Some series begin at 0.
+        // Some series are initialized to 0.
         if count == 0 {
             return;
         }
-        let violation = format!("{} ms: {}", now(), self.what);
+        let violation = format!("{} ms: {}", now(), self.description);
         self.ledger.lock().violations.push(violation);
     }
 

@@ -11,12 +11,12 @@ pub(crate) type Id = u64;
 
 /// The channel of a message. Messages on different channels may overtake each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Way {
+pub(crate) enum Channel {
     /// The append stream.
     MsgApp,
     /// The message stream.
     Message,
-    /// A POST of its own.
+    /// A separate POST.
     Pipeline,
     /// A POST with a database.
     Snapshot,
@@ -34,7 +34,12 @@ pub(crate) enum Class {
     Snapshot,
 }
 
-const WAYS: [Way; 4] = [Way::MsgApp, Way::Message, Way::Pipeline, Way::Snapshot];
+const CHANNELS: [Channel; 4] = [
+    Channel::MsgApp,
+    Channel::Message,
+    Channel::Pipeline,
+    Channel::Snapshot,
+];
 const CLASSES: [Class; 6] = [
     Class::Append,
     Class::Propose,
@@ -52,8 +57,8 @@ pub(crate) struct Stamp {
     pub from: Id,
     pub to: Id,
     /// Number of starts of the sender.
-    pub life: u64,
-    pub way: Way,
+    pub incarnation: u64,
+    pub channel: Channel,
     pub class: Class,
     /// Number of the message, from 1, for each combination of the fields above.
     pub number: u64,
@@ -71,15 +76,15 @@ impl Stamp {
             from: self.from,
             to: self.to,
             // Terms grow, as in raft. A heartbeat with an older term would be merged into a newer one.
-            term: self.life,
+            term: self.incarnation,
             commit: self.number,
             ..Message::default()
         };
         match self.class {
             Class::Append => Message {
-                log_term: self.life,
+                log_term: self.incarnation,
                 index: self.number - 1,
-                entries: vec![self.entry(self.life, self.number)],
+                entries: vec![self.entry(self.incarnation, self.number)],
                 ..message
             },
             Class::Propose => Message {
@@ -89,7 +94,7 @@ impl Stamp {
                 ..message
             },
             Class::Snapshot => {
-                let snapshot = raftpb::snapshot(self.number, self.life, None, self.encode());
+                let snapshot = raftpb::snapshot(self.number, self.incarnation, None, self.encode());
                 Message {
                     snapshot: Some(Box::new(snapshot)),
                     ..message
@@ -103,7 +108,7 @@ impl Stamp {
     }
 
     /// The stamp of a received message, if the message is exactly the generated one.
-    pub(crate) fn read(message: &Message) -> Option<Stamp> {
+    pub(crate) fn from_message(message: &Message) -> Option<Stamp> {
         let data = match (message.entries.first(), &message.snapshot) {
             (Some(entry), _) => &entry.data,
             (None, Some(snapshot)) => &snapshot.data,
@@ -146,8 +151,8 @@ impl Stamp {
         for field in [
             self.from,
             self.to,
-            self.life,
-            self.way as u64,
+            self.incarnation,
+            self.channel as u64,
             self.class as u64,
             self.number,
             self.sent_at,
@@ -162,12 +167,12 @@ impl Stamp {
         for (field, bytes) in fields.iter_mut().zip(bytes.get(..STAMP_BYTES)?.chunks(8)) {
             *field = u64::from_be_bytes(bytes.try_into().ok()?);
         }
-        let [from, to, life, way, class, number, sent_at] = fields;
+        let [from, to, incarnation, channel, class, number, sent_at] = fields;
         Some(Stamp {
             from,
             to,
-            life,
-            way: *WAYS.get(way as usize)?,
+            incarnation,
+            channel: *CHANNELS.get(channel as usize)?,
             class: *CLASSES.get(class as usize)?,
             number: (number > 0).then_some(number)?,
             sent_at,

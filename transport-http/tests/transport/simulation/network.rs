@@ -24,15 +24,15 @@ use turmoil::net::{TcpListener, TcpStream};
 use super::{MEMBERS, message::Id};
 
 pub(crate) const PORT: u16 = 2380;
-/// The bytes that a socket accepts per write, in turn: all, one segment, a few lines.
-const PIECES: [usize; 3] = [usize::MAX, 1460, 200];
+/// The number of bytes that a socket accepts per write, assigned round-robin: everything, one segment, or a few lines.
+const WRITE_LIMITS: [usize; 3] = [usize::MAX, 1460, 200];
 
 pub(crate) fn host(id: Id) -> String {
     format!("m{id}")
 }
 
-pub(crate) fn url(id: Id, secure: bool) -> String {
-    let scheme = if secure { "https" } else { "http" };
+pub(crate) fn url(id: Id, use_tls: bool) -> String {
+    let scheme = if use_tls { "https" } else { "http" };
     format!("{scheme}://{}:{PORT}", host(id))
 }
 
@@ -89,7 +89,7 @@ impl Network {
     }
 
     /// Waits for the time until a SYN is sent again.
-    async fn reach(&self, from: Id, to: Id) -> io::Result<()> {
+    async fn wait_until_reachable(&self, from: Id, to: Id) -> io::Result<()> {
         loop {
             let changed = self.changed.notified();
             {
@@ -112,7 +112,7 @@ impl Network {
         Socket {
             stream,
             reset: Box::pin(token.cancelled_owned()),
-            piece: PIECES[state.connections % PIECES.len()],
+            write_limit: WRITE_LIMITS[state.connections % WRITE_LIMITS.len()],
         }
     }
 }
@@ -128,7 +128,9 @@ impl Connector for SimConnector {
         Box::pin(async move {
             let remote = (1..=MEMBERS).find(|id| host(*id) == url.host());
             let remote = remote.ok_or(io::ErrorKind::NotFound)?;
-            self.network.reach(self.local, remote).await?;
+            self.network
+                .wait_until_reachable(self.local, remote)
+                .await?;
             let stream = TcpStream::connect((url.host(), url.port())).await?;
             Ok(Box::new(self.network.wrap(stream, self.local, remote)) as BoxIo)
         })
@@ -157,7 +159,7 @@ impl Acceptor for SimAcceptor {
 struct Socket {
     stream: TcpStream,
     reset: Pin<Box<WaitForCancellationFutureOwned>>,
-    piece: usize,
+    write_limit: usize,
 }
 
 impl Socket {
@@ -187,8 +189,8 @@ impl AsyncWrite for Socket {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.poll_reset(cx)?;
-        let taken = buf.len().min(self.piece);
-        Pin::new(&mut self.stream).poll_write(cx, &buf[..taken])
+        let len = buf.len().min(self.write_limit);
+        Pin::new(&mut self.stream).poll_write(cx, &buf[..len])
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,4 +1,4 @@
-//! Snapshots inside messages that are lost. Raft sends a member nothing until it knows how the member's snapshot ended.
+//! Lost snapshot messages. Raft sends a member nothing until it learns the outcome of that member's snapshot.
 
 use super::*;
 use crate::common::raw::fake_peer;
@@ -13,7 +13,7 @@ async fn a_snapshot_message_to_an_unknown_member_is_reported() {
 
 #[tokio::test]
 async fn snapshot_messages_to_a_peer_that_is_removed_are_reported_once() {
-    // More than are posted at the same time.
+    // More than can be posted concurrently.
     const COUNT: usize = 10;
     let (_silent, urls) = fake_peer().await;
     let mut a = Member::start(1).await;
@@ -23,7 +23,7 @@ async fn snapshot_messages_to_a_peer_that_is_removed_are_reported_once() {
     a.transport.remove_peer(MemberId(2));
     let failed = Report::Snapshot(MemberId(2), SnapshotStatus::Failure);
     for _ in 0..COUNT {
-        assert_eq!(a.report().await, failed);
+        assert_eq!(a.next_report().await, failed);
     }
     a.transport.stop().await;
     assert!(a.reports.try_recv().is_err());

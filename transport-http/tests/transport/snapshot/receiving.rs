@@ -3,10 +3,10 @@
 use super::*;
 
 #[tokio::test]
-async fn only_so_many_are_received_at_once() {
+async fn concurrent_snapshot_receives_are_limited() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |config| config.limits.snapshot_receives = 1).await;
-    let mut first = Raw::connect(b.address).await;
+    let mut first = RawConnection::connect(b.address).await;
     first
         .write(request(
             "POST",
@@ -15,105 +15,106 @@ async fn only_so_many_are_received_at_once() {
         ))
         .await;
     first
-        .write(chunk(&encode_envelope(&snapshot(1, 2, 7))))
+        .write(encode_chunk(&encode_envelope(&snapshot(1, 2, 7))))
         .await;
     let inflights = "etcd_network_snapshot_receive_inflights_total{From=1}";
-    b.until_metric(inflights, 1.0).await;
-    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
+    b.wait_for_metric(inflights, 1.0).await;
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::with_len(10));
     assert!(!accepted(done).await);
     // The first snapshot is not disturbed.
-    first.write(chunk(b"database")).await;
+    first.write(encode_chunk(b"database")).await;
     first.write("0\r\n\r\n").await;
-    assert_eq!(first.head().await.unwrap().status(), 204);
-    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
+    assert_eq!(first.read_head().await.unwrap().status(), 204);
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::with_len(10));
     assert!(accepted(done).await);
     assert_eq!(
-        names(dir.path()),
+        file_names(dir.path()),
         ["0000000000000007.snap.db", "0000000000000008.snap.db"]
     );
     a.stop().await;
     b.stop().await;
 }
 
-/// A request of a snapshot whose database has started to arrive at `b`. The test sends the rest.
-async fn half_received(b: &Member) -> Raw {
-    let mut raw = Raw::connect(b.address).await;
+/// Starts a snapshot request and waits until `b` is receiving its database. The test sends the rest.
+async fn start_partial_upload(b: &Member) -> RawConnection {
+    let mut raw = RawConnection::connect(b.address).await;
     let chunked = [("Transfer-Encoding", "chunked")];
     raw.write(request("POST", "/raft/snapshot", &chunked)).await;
-    raw.write(chunk(&encode_envelope(&snapshot(1, 2, 7)))).await;
-    raw.write(chunk(&[1; 100_000])).await;
+    raw.write(encode_chunk(&encode_envelope(&snapshot(1, 2, 7))))
+        .await;
+    raw.write(encode_chunk(&[1; 100_000])).await;
     let inflights = "etcd_network_snapshot_receive_inflights_total{From=1}";
-    b.until_metric(inflights, 1.0).await;
+    b.wait_for_metric(inflights, 1.0).await;
     raw
 }
 
 #[tokio::test]
 async fn stopping_does_not_wait_for_a_snapshot_that_is_being_received() {
     let dir = tempfile::tempdir().unwrap();
-    let (a, b) = pair(dir.path(), common::endless).await;
-    let mut raw = half_received(&b).await;
-    soon("the stop", b.transport.stop()).await;
-    assert_eq!(names(dir.path()), Vec::<String>::new());
-    assert_eq!(raw.head().await.unwrap().status(), 500);
+    let (a, b) = pair(dir.path(), common::long_timeouts).await;
+    let mut raw = start_partial_upload(&b).await;
+    with_timeout("the stop", b.transport.stop()).await;
+    assert_eq!(file_names(dir.path()), Vec::<String>::new());
+    assert_eq!(raw.read_head().await.unwrap().status(), 500);
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
-async fn a_sender_that_trickles_loses_its_place() {
+async fn a_trickling_sender_loses_its_receive_slot() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |config| {
         config.limits.snapshot_receives = 1;
         config.limits.body_progress_window = Duration::from_millis(200);
     })
     .await;
-    let mut raw = half_received(&b).await;
+    let mut raw = start_partial_upload(&b).await;
     let head = loop {
         // The sender is never silent for the read timeout, and never finishes.
         tokio::select! {
-            head = raw.head() => break head.unwrap(),
+            head = raw.read_head() => break head.unwrap(),
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
         }
-        raw.write(chunk(b"x")).await;
+        raw.write(encode_chunk(b"x")).await;
     };
     assert_eq!(head.status(), 500);
-    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::with_len(10));
     assert!(accepted(done).await);
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
-async fn a_sender_that_goes_away_leaves_nothing() {
+async fn a_sender_that_disconnects_leaves_no_file_behind() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = pair(dir.path(), |_| {}).await;
-    let raw = half_received(&b).await;
+    let raw = start_partial_upload(&b).await;
     drop(raw);
-    b.until_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
+    b.wait_for_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
         .await;
     b.transport.stop().await;
-    assert_eq!(names(dir.path()), Vec::<String>::new());
+    assert_eq!(file_names(dir.path()), Vec::<String>::new());
     assert!(b.messages.is_empty());
     a.stop().await;
     b.stop().await;
 }
 
-/// Records the size of the largest piece. Can refuse to commit.
-struct Watching {
+/// Records the size of the largest chunk. Can be set to fail the commit.
+struct RecordingSink {
     largest: Arc<Mutex<usize>>,
-    commits: bool,
+    commit_succeeds: bool,
 }
 
-impl SnapshotSink for Watching {
+impl SnapshotSink for RecordingSink {
     fn create(&self, _: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
-        Ok(Box::new(Watching {
+        Ok(Box::new(RecordingSink {
             largest: Arc::clone(&self.largest),
-            commits: self.commits,
+            commit_succeeds: self.commit_succeeds,
         }))
     }
 }
 
-impl SnapshotWriter for Watching {
+impl SnapshotWriter for RecordingSink {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         let mut largest = self.largest.lock().unwrap();
         *largest = chunk.len().max(*largest);
@@ -121,7 +122,7 @@ impl SnapshotWriter for Watching {
     }
 
     fn commit(self: Box<Self>) -> io::Result<u64> {
-        if self.commits {
+        if self.commit_succeeds {
             Ok(0)
         } else {
             Err(io::Error::other("no space left on device"))
@@ -130,22 +131,22 @@ impl SnapshotWriter for Watching {
 }
 
 #[tokio::test]
-async fn the_database_is_never_whole_in_memory_and_a_failed_commit_is_answered() {
-    for commits in [true, false] {
+async fn the_database_is_streamed_in_chunks_and_a_failed_commit_is_reported() {
+    for commit_succeeds in [true, false] {
         let largest = Arc::new(Mutex::new(0));
-        let watching = Arc::new(Watching {
+        let recording_sink = Arc::new(RecordingSink {
             largest: Arc::clone(&largest),
-            commits,
+            commit_succeeds,
         });
         let a = Member::start(1).await;
-        let mut b = Member::start_full(2, |_| {}, watching).await;
-        a.add(&b);
-        let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(16 << 20));
-        assert_eq!(accepted(done).await, commits);
+        let mut b = Member::start_with_sink(2, |_| {}, recording_sink).await;
+        a.add_peer(&b);
+        let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(16 << 20));
+        assert_eq!(accepted(done).await, commit_succeeds);
         let largest = *largest.lock().unwrap();
         assert!(largest > 0 && largest <= 1 << 20, "{largest}");
-        if commits {
-            b.message().await;
+        if commit_succeeds {
+            b.next_message().await;
         }
         assert!(b.messages.is_empty());
         a.stop().await;
@@ -154,9 +155,9 @@ async fn the_database_is_never_whole_in_memory_and_a_failed_commit_is_answered()
 }
 
 #[derive(Clone)]
-struct Filling(Arc<Mutex<u64>>);
+struct LimitedDisk(Arc<Mutex<u64>>);
 
-impl SnapshotSink for Filling {
+impl SnapshotSink for LimitedDisk {
     fn create(&self, _: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
         Ok(Box::new(self.clone()))
     }
@@ -166,7 +167,7 @@ impl SnapshotSink for Filling {
     }
 }
 
-impl SnapshotWriter for Filling {
+impl SnapshotWriter for LimitedDisk {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         *self.0.lock().unwrap() -= chunk.len() as u64;
         Ok(())
@@ -178,24 +179,24 @@ impl SnapshotWriter for Filling {
 }
 
 #[tokio::test]
-async fn a_full_disk_takes_no_snapshot_and_is_not_filled_by_one() {
+async fn a_snapshot_is_rejected_when_free_space_falls_below_the_reserve() {
     const RESERVE: u64 = 100 << 20;
     let free = Arc::new(Mutex::new(RESERVE - 1));
-    let filling = Filling(Arc::clone(&free));
+    let disk = LimitedDisk(Arc::clone(&free));
     let a = Member::start(1).await;
     let reserve = |config: &mut TransportConfig| {
         config.limits.snapshot_disk_reserve_bytes = RESERVE;
     };
-    let b = Member::start_full(2, reserve, Arc::new(filling)).await;
-    a.add(&b);
-    b.add(&a);
+    let b = Member::start_with_sink(2, reserve, Arc::new(disk)).await;
+    a.add_peer(&b);
+    b.add_peer(&a);
     for (before, bytes, is_accepted) in [
         (RESERVE - 1, 10, false),
         (RESERVE, 10, true),
         (RESERVE + (8 << 20), 100 << 20, false),
     ] {
         *free.lock().unwrap() = before;
-        let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(bytes));
+        let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(bytes));
         assert_eq!(accepted(done).await, is_accepted, "{before} {bytes}");
         // The free space is checked every MiB, so the transfer fails long before its end.
         assert!(*free.lock().unwrap() + (1 << 20) > RESERVE - 10);
@@ -206,12 +207,12 @@ async fn a_full_disk_takes_no_snapshot_and_is_not_filled_by_one() {
 
 #[tokio::test]
 async fn a_snapshot_needs_little_more_space_than_its_size() {
-    let filling = Filling(Arc::new(Mutex::new(24 << 20)));
+    let disk = LimitedDisk(Arc::new(Mutex::new(24 << 20)));
     let a = Member::start(1).await;
-    let b = Member::start_full(2, |_| {}, Arc::new(filling)).await;
-    a.add(&b);
-    b.add(&a);
-    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(20 << 20));
+    let b = Member::start_with_sink(2, |_| {}, Arc::new(disk)).await;
+    a.add_peer(&b);
+    b.add_peer(&a);
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(20 << 20));
     assert!(accepted(done).await);
     a.stop().await;
     b.stop().await;
@@ -219,7 +220,7 @@ async fn a_snapshot_needs_little_more_space_than_its_size() {
 
 #[cfg(unix)]
 #[test]
-fn a_directory_knows_what_is_free() {
+fn snap_dir_reports_free_space() {
     let dir = tempfile::tempdir().unwrap();
     let free = sink(dir.path(), &TestRecorder::default()).free_bytes();
     assert!(free.unwrap().is_some_and(|free| free > 0));

@@ -1,4 +1,4 @@
-//! Transfers that resume and are compressed, on a network in memory with a paused clock.
+//! Resumed and compressed transfers, on an in-memory network with a paused clock.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -12,9 +12,9 @@ use crate::common::memory::listen;
 const RATE: u64 = 1 << 20;
 
 /// A database in memory that counts the bytes that are read.
-struct Seekable(io::Cursor<Vec<u8>>, Arc<AtomicU64>);
+struct SeekableSource(io::Cursor<Vec<u8>>, Arc<AtomicU64>);
 
-impl SnapshotSource for Seekable {
+impl SnapshotSource for SeekableSource {
     fn len(&self) -> u64 {
         self.0.get_ref().len() as u64
     }
@@ -37,11 +37,11 @@ impl SnapshotSource for Seekable {
 
 /// The committed databases. Each unfinished one holds a clone.
 #[derive(Clone, Default)]
-struct Shelf(Arc<Mutex<Vec<Vec<u8>>>>);
+struct MemorySink(Arc<Mutex<Vec<Vec<u8>>>>);
 
-impl SnapshotSink for Shelf {
+impl SnapshotSink for MemorySink {
     fn create(&self, _: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
-        Ok(Box::new(Unfinished(self.clone(), Vec::new())))
+        Ok(Box::new(MemoryWriter(self.clone(), Vec::new())))
     }
 
     fn blocks(&self) -> bool {
@@ -49,44 +49,44 @@ impl SnapshotSink for Shelf {
     }
 }
 
-struct Unfinished(Shelf, Vec<u8>);
+struct MemoryWriter(MemorySink, Vec<u8>);
 
-impl SnapshotWriter for Unfinished {
+impl SnapshotWriter for MemoryWriter {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.1.extend_from_slice(chunk);
         Ok(())
     }
 
     fn commit(self: Box<Self>) -> io::Result<u64> {
-        let Unfinished(shelf, bytes) = *self;
-        shelf.0.lock().unwrap().push(bytes.clone());
+        let MemoryWriter(store, bytes) = *self;
+        store.0.lock().unwrap().push(bytes.clone());
         Ok(bytes.len() as u64)
     }
 }
 
-fn member(net: &MemoryNetwork, id: u64, shelf: &Shelf, compresses: bool) -> Member {
+fn member(net: &MemoryNetwork, id: u64, store: &MemorySink, compresses: bool) -> Member {
     let listener = listen(net, id);
     let configure = |config: &mut TransportConfig| {
         config.connector = Arc::new(net.clone());
         config.limits.snapshot_bytes_per_second = RATE;
         config.compresses_snapshots = compresses;
     };
-    let sink = Arc::new(shelf.clone());
+    let sink = Arc::new(store.clone());
     Member::start_on(id, listener.local_addr(), listener, configure, sink)
 }
 
-/// Member 1 sends to member 2, which has the shelf.
-fn pair(compresses: bool) -> (MemoryNetwork, Member, Member, Shelf) {
+/// Member 1 sends to member 2, which writes to the returned sink.
+fn pair(compresses: bool) -> (MemoryNetwork, Member, Member, MemorySink) {
     let net = MemoryNetwork::default();
-    let shelf = Shelf::default();
-    let a = member(&net, 1, &Shelf::default(), true);
-    let b = member(&net, 2, &shelf, compresses);
-    a.add(&b);
-    b.add(&a);
-    (net, a, b, shelf)
+    let store = MemorySink::default();
+    let a = member(&net, 1, &MemorySink::default(), true);
+    let b = member(&net, 2, &store, compresses);
+    a.add_peer(&b);
+    b.add_peer(&a);
+    (net, a, b, store)
 }
 
-fn noise(seed: u64, bytes: u64) -> Vec<u8> {
+fn random_bytes(seed: u64, bytes: u64) -> Vec<u8> {
     let mut content = vec![0; bytes as usize];
     SmallRng::seed_from_u64(seed).fill(&mut content[..]);
     content
@@ -95,49 +95,52 @@ fn noise(seed: u64, bytes: u64) -> Vec<u8> {
 /// Returns the outcome, and the number of bytes that were read.
 fn send(from: &Member, term: u64, content: &[u8]) -> (oneshot::Receiver<bool>, Arc<AtomicU64>) {
     let (done, outcome) = oneshot::channel();
-    let read = Arc::<AtomicU64>::default();
+    let bytes_read = Arc::<AtomicU64>::default();
     let message = snapshot(from.id.0, 2, 7);
     from.transport.send_snapshot(OutgoingSnapshot {
         message: Message { term, ..message },
-        source: Box::new(Seekable(io::Cursor::new(content.into()), read.clone())),
+        source: Box::new(SeekableSource(
+            io::Cursor::new(content.into()),
+            bytes_read.clone(),
+        )),
         done: Some(done),
     });
-    (outcome, read)
+    (outcome, bytes_read)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_goes_on_after_each_break_and_arrives_once() {
+async fn a_snapshot_resumes_after_each_disconnect_and_arrives_once() {
     for seed in 0..12 {
-        let (net, a, mut b, shelf) = pair(true);
+        let (net, a, mut b, store) = pair(true);
         let mut random = SmallRng::seed_from_u64(seed);
-        let content = noise(seed, random.random_range(0..6 * RATE));
-        let (mut outcome, read) = send(&a, 1, &content);
-        let mut breaks = 0;
+        let content = random_bytes(seed, random.random_range(0..6 * RATE));
+        let (mut outcome, bytes_read) = send(&a, 1, &content);
+        let mut disconnects = 0;
         let is_accepted = loop {
             tokio::select! {
                 is_accepted = &mut outcome => break is_accepted.unwrap(),
                 () = sleep(Duration::from_millis(random.random_range(1..2500))) => net.cut(),
             }
-            breaks += 1;
+            disconnects += 1;
         };
         assert!(
-            is_accepted && *shelf.0.lock().unwrap() == [content.clone()],
+            is_accepted && *store.0.lock().unwrap() == [content.clone()],
             "seed {seed}"
         );
         assert!(
-            read.load(Relaxed) <= content.len() as u64 + breaks * (512 << 10),
+            bytes_read.load(Relaxed) <= content.len() as u64 + disconnects * (512 << 10),
             "seed {seed}"
         );
-        assert_eq!(b.message().await.term, 1);
+        assert_eq!(b.next_message().await.term, 1);
         assert!(b.messages.try_recv().is_err());
         assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=2}"), 0.0);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_transfer_outlives_two_breaks_in_a_row_and_a_late_one() {
+async fn a_long_transfer_survives_two_consecutive_disconnects_and_a_late_one() {
     let (net, a, _b, _) = pair(true);
-    let (outcome, read) = send(&a, 1, &noise(0, 70 * RATE));
+    let (outcome, bytes_read) = send(&a, 1, &random_bytes(0, 70 * RATE));
     sleep(Duration::from_secs(1)).await;
     for _ in 0..2 {
         net.cut();
@@ -145,28 +148,28 @@ async fn a_long_transfer_outlives_two_breaks_in_a_row_and_a_late_one() {
     }
     sleep(Duration::from_secs(63)).await;
     net.cut();
-    assert!(outcome.await.unwrap() && read.load(Relaxed) < 73 * RATE);
+    assert!(outcome.await.unwrap() && bytes_read.load(Relaxed) < 73 * RATE);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_repeated() {
-    let (net, a, mut b, shelf) = pair(true);
+async fn a_lost_response_is_repeated() {
+    let (net, a, mut b, store) = pair(true);
     b.raft.gate.forget_permits(usize::MAX);
     let (outcome, _) = send(&a, 1, b"database");
     sleep(Duration::from_secs(1)).await;
     net.cut();
     b.raft.gate.add_permits(9);
     assert!(outcome.await.unwrap());
-    assert_eq!(shelf.0.lock().unwrap().len(), 1);
-    b.message().await;
+    assert_eq!(store.0.lock().unwrap().len(), 1);
+    b.next_message().await;
     assert!(b.messages.try_recv().is_err());
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_ends_show_the_progress() {
+async fn both_ends_export_progress_metrics() {
     let (_net, a, b, _) = pair(true);
-    let (outcome, _) = send(&a, 1, &noise(0, 3 * RATE));
-    let shown = |name: &str| {
+    let (outcome, _) = send(&a, 1, &random_bytes(0, 3 * RATE));
+    let progress = |name: &str| {
         let ends = [
             (&a, "Remote=2,direction=send"),
             (&b, "Remote=1,direction=receive"),
@@ -174,41 +177,41 @@ async fn both_ends_show_the_progress() {
         ends.map(|(end, labels)| end.recorder.value(&format!("{name}{{{labels}}}")) as u64 / RATE)
     };
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(shown("rafthttp_snapshot_bytes"), [3, 3]);
-    assert_eq!(shown("rafthttp_snapshot_transferred_bytes"), [1, 1]);
+    assert_eq!(progress("rafthttp_snapshot_bytes"), [3, 3]);
+    assert_eq!(progress("rafthttp_snapshot_transferred_bytes"), [1, 1]);
     assert!(outcome.await.unwrap());
-    assert_eq!(shown("rafthttp_snapshot_transferred_bytes"), [0, 0]);
+    assert_eq!(progress("rafthttp_snapshot_transferred_bytes"), [0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_receiver_that_restarts_gets_the_database_from_its_beginning() {
-    let (net, a, b, shelf) = pair(true);
-    let content = noise(0, 3 * RATE);
+    let (net, a, b, store) = pair(true);
+    let content = random_bytes(0, 3 * RATE);
     let (outcome, _) = send(&a, 1, &content);
     sleep(Duration::from_secs(1)).await;
     net.cut();
     b.stop().await;
-    let _again = member(&net, 2, &shelf, true);
+    let _restarted = member(&net, 2, &store, true);
     assert!(outcome.await.unwrap());
-    assert!(*shelf.0.lock().unwrap() == [content]);
+    assert!(*store.0.lock().unwrap() == [content]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn both_ends_give_up_after_a_minute() {
-    let (net, a, b, shelf) = pair(true);
-    let idle = Arc::strong_count(&shelf.0);
-    let (outcome, _) = send(&a, 1, &noise(0, 3 * RATE));
+    let (net, a, b, store) = pair(true);
+    let idle = Arc::strong_count(&store.0);
+    let (outcome, _) = send(&a, 1, &random_bytes(0, 3 * RATE));
     sleep(Duration::from_secs(1)).await;
-    let nowhere = ["http://127.0.0.1:9".to_owned()];
-    a.transport.update_peer(b.id, &nowhere).unwrap();
+    let dead_urls = ["http://127.0.0.1:9".to_owned()];
+    a.transport.update_peer(b.id, &dead_urls).unwrap();
     net.cut();
-    let begun = Instant::now();
-    assert_eq!(Arc::strong_count(&shelf.0), idle + 1);
+    let started = Instant::now();
+    assert_eq!(Arc::strong_count(&store.0), idle + 1);
     assert!(!outcome.await.unwrap());
-    assert!((60..=62).contains(&begun.elapsed().as_secs()));
+    assert!((60..=62).contains(&started.elapsed().as_secs()));
     sleep(Duration::from_secs(1)).await;
     assert_eq!(
-        Arc::strong_count(&shelf.0),
+        Arc::strong_count(&store.0),
         idle,
         "the partial file is gone"
     );
@@ -217,10 +220,10 @@ async fn both_ends_give_up_after_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn the_snapshot_of_the_later_term_wins() {
     for terms in [[1, 2], [2, 1]] {
-        let (net, a, b, shelf) = pair(true);
-        let c = member(&net, 3, &Shelf::default(), true);
-        c.add(&b);
-        let contents = terms.map(|term| noise(term, 3 * RATE));
+        let (net, a, b, store) = pair(true);
+        let c = member(&net, 3, &MemorySink::default(), true);
+        c.add_peer(&b);
+        let contents = terms.map(|term| random_bytes(term, 3 * RATE));
         let (first, _) = send(&a, terms[0], &contents[0]);
         sleep(Duration::from_secs(1)).await;
         let (second, _) = send(&c, terms[1], &contents[1]);
@@ -228,34 +231,34 @@ async fn the_snapshot_of_the_later_term_wins() {
             [first.await.unwrap(), second.await.unwrap()],
             terms.map(|term| term == 2)
         );
-        assert!(*shelf.0.lock().unwrap() == [noise(2, 3 * RATE)]);
+        assert!(*store.0.lock().unwrap() == [random_bytes(2, 3 * RATE)]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_link_carries_compressed_blocks_if_the_receiver_takes_them() {
+async fn a_slow_link_uses_compression_if_the_receiver_supports_it() {
     for (compresses, seconds) in [(true, 0..1), (false, 7..9)] {
-        let (_net, a, _b, shelf) = pair(compresses);
+        let (_net, a, _b, store) = pair(compresses);
         let content = Database::content(8 * RATE);
-        let begun = Instant::now();
+        let started = Instant::now();
         assert!(send(&a, 1, &content).0.await.unwrap());
         assert!(
-            seconds.contains(&begun.elapsed().as_secs()),
+            seconds.contains(&started.elapsed().as_secs()),
             "{:?}",
-            begun.elapsed()
+            started.elapsed()
         );
-        assert!(*shelf.0.lock().unwrap() == [content]);
+        assert!(*store.0.lock().unwrap() == [content]);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_pauses_without_a_leader_and_goes_on_in_each_new_term_of_its_sender() {
+async fn a_snapshot_pauses_without_a_leader_and_resumes_when_its_sender_is_reelected() {
     for seed in 0..12 {
-        let (_net, a, mut b, shelf) = pair(true);
+        let (_net, a, mut b, store) = pair(true);
         let mut random = SmallRng::seed_from_u64(seed);
-        let content = noise(seed, 6 * RATE);
+        let content = random_bytes(seed, 6 * RATE);
         let set_leader = |term, id| [&a, &b].map(|end| end.transport.set_leader(term, id));
-        let (mut outcome, read) = send(&a, 1, &content);
+        let (mut outcome, bytes_read) = send(&a, 1, &content);
         let mut term = 1;
         let is_accepted = loop {
             tokio::select! {
@@ -263,15 +266,15 @@ async fn a_snapshot_pauses_without_a_leader_and_goes_on_in_each_new_term_of_its_
                 () = sleep(Duration::from_millis(random.random_range(1..2500))) => {}
             }
             set_leader(term, None);
-            let before = read.load(Relaxed);
+            let before = bytes_read.load(Relaxed);
             sleep(Duration::from_secs(random.random_range(0..9))).await;
-            assert_eq!(read.load(Relaxed), before, "seed {seed}");
+            assert_eq!(bytes_read.load(Relaxed), before, "seed {seed}");
             term += 1;
             set_leader(term, Some(a.id));
         };
-        assert!(is_accepted && *shelf.0.lock().unwrap() == [content]);
+        assert!(is_accepted && *store.0.lock().unwrap() == [content]);
         assert!(
-            read.load(Relaxed) <= 6 * RATE + term * (512 << 10),
+            bytes_read.load(Relaxed) <= 6 * RATE + term * (512 << 10),
             "seed {seed}"
         );
         let delivered = std::iter::from_fn(|| b.messages.try_recv().ok());
@@ -280,11 +283,11 @@ async fn a_snapshot_pauses_without_a_leader_and_goes_on_in_each_new_term_of_its_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_ends_when_another_member_leads() {
+async fn a_transfer_is_aborted_when_another_member_becomes_leader() {
     for sender_knows in [true, false] {
-        let (_net, a, b, shelf) = pair(true);
-        let idle = Arc::strong_count(&shelf.0);
-        let (outcome, read) = send(&a, 1, &noise(0, 9 * RATE));
+        let (_net, a, b, store) = pair(true);
+        let idle = Arc::strong_count(&store.0);
+        let (outcome, bytes_read) = send(&a, 1, &random_bytes(0, 9 * RATE));
         sleep(Duration::from_secs(1)).await;
         if sender_knows {
             a.transport.set_leader(2, Some(MemberId(3)));
@@ -293,10 +296,10 @@ async fn a_transfer_ends_when_another_member_leads() {
         b.transport.set_leader(2, Some(MemberId(3)));
         sleep(Duration::from_millis(1)).await;
         assert_eq!(
-            Arc::strong_count(&shelf.0),
+            Arc::strong_count(&store.0),
             idle,
             "the partial file is gone"
         );
-        assert!(!outcome.await.unwrap() && read.load(Relaxed) < 3 * RATE);
+        assert!(!outcome.await.unwrap() && bytes_read.load(Relaxed) < 3 * RATE);
     }
 }

@@ -5,17 +5,17 @@ use crate::common::raw::fake_peer;
 
 /// An existing file is kept when its snapshot is received again, which etcd does not test.
 #[tokio::test]
-async fn a_database_crosses_whole() {
+async fn a_database_arrives_intact() {
     const BYTES: u64 = 3_000_001;
     let dir = tempfile::tempdir().unwrap();
     let (mut a, mut b) = pair(dir.path(), |_| {}).await;
-    let (out, done) = outgoing(snapshot(1, 2, 0x1c27), Database::of(BYTES));
+    let (out, done) = outgoing(snapshot(1, 2, 0x1c27), Database::with_len(BYTES));
     let total = out.total_bytes() as f64;
     a.transport.send_snapshot(out);
     assert!(accepted(done).await);
     a.expect_snapshot_report(2, SnapshotStatus::Finish).await;
-    assert_eq!(b.message().await, snapshot(1, 2, 0x1c27));
-    assert_eq!(names(dir.path()), ["0000000000001c27.snap.db"]);
+    assert_eq!(b.next_message().await, snapshot(1, 2, 0x1c27));
+    assert_eq!(file_names(dir.path()), ["0000000000001c27.snap.db"]);
     assert_eq!(
         fs::read(dir.path().join("0000000000001c27.snap.db")).unwrap(),
         Database::content(BYTES)
@@ -47,7 +47,7 @@ async fn a_database_crosses_whole() {
     assert!(a.metric("etcd_network_peer_sent_bytes_total{To=2}") >= total);
     assert!(b.metric("etcd_network_peer_received_bytes_total{From=1}") >= total);
     // The same snapshot again: the existing file is kept.
-    let done = a.send_snapshot(snapshot(1, 2, 0x1c27), Database::of(10));
+    let done = a.send_snapshot(snapshot(1, 2, 0x1c27), Database::with_len(10));
     assert!(accepted(done).await);
     assert_eq!(
         fs::metadata(dir.path().join("0000000000001c27.snap.db"))
@@ -55,9 +55,9 @@ async fn a_database_crosses_whole() {
             .len(),
         BYTES
     );
-    assert_eq!(names(dir.path()).len(), 1);
+    assert_eq!(file_names(dir.path()).len(), 1);
     // An empty database is accepted. In the other direction, the receiver accepts no snapshots.
-    let done = a.send_snapshot(snapshot(1, 2, 9), Database::of(0));
+    let done = a.send_snapshot(snapshot(1, 2, 9), Database::with_len(0));
     assert!(accepted(done).await);
     assert_eq!(
         fs::metadata(dir.path().join("0000000000000009.snap.db"))
@@ -65,14 +65,14 @@ async fn a_database_crosses_whole() {
             .len(),
         0
     );
-    let done = b.send_snapshot(snapshot(2, 1, 9), Database::of(10));
+    let done = b.send_snapshot(snapshot(2, 1, 9), Database::with_len(10));
     assert!(!accepted(done).await);
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
-async fn a_database_of_another_length_is_not_stored() {
+async fn a_database_with_the_wrong_length_is_not_stored() {
     for (announced, actual, error) in [
         (1_000_000, 999_999, None),
         (1_000_000, 1_000_001, None),
@@ -87,89 +87,89 @@ async fn a_database_of_another_length_is_not_stored() {
                 announced,
                 actual,
                 error,
-                at: 0,
+                offset: 0,
             },
         );
         assert!(!accepted(done).await, "{announced} {actual} {error:?}");
-        assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+        assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
         a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
         assert_eq!(a.metric("etcd_network_snapshot_send_failures{To=2}"), 1.0);
         // If the database has no bytes, the request may never be sent.
         if actual > 0 {
-            b.until_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
+            b.wait_for_metric("etcd_network_snapshot_receive_failures{From=1}", 1.0)
                 .await;
         }
         a.stop().await;
-        b.until_metric("etcd_network_snapshot_receive_inflights_total{From=1}", 0.0)
+        b.wait_for_metric("etcd_network_snapshot_receive_inflights_total{From=1}", 0.0)
             .await;
         b.transport.stop().await;
-        assert_eq!(names(dir.path()), Vec::<String>::new());
+        assert_eq!(file_names(dir.path()), Vec::<String>::new());
         assert!(b.messages.is_empty(), "raft saw nothing");
         b.stop().await;
     }
 }
 
 #[tokio::test]
-async fn a_snapshot_nobody_can_take_is_reported() {
+async fn an_undeliverable_snapshot_is_reported_as_failed() {
     let mut a = Member::start(1).await;
-    let done = a.send_snapshot(snapshot(1, 9, 7), Database::of(10));
+    let done = a.send_snapshot(snapshot(1, 9, 7), Database::with_len(10));
     assert!(!accepted(done).await);
     a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
-    a.add_at_port(9, 1);
-    let done = a.send_snapshot(snapshot(1, 9, 7), Database::of(10));
+    a.add_peer_at_port(9, 1);
+    let done = a.send_snapshot(snapshot(1, 9, 7), Database::with_len(10));
     assert!(!accepted(done).await);
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(9)));
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(9)));
     a.expect_snapshot_report(9, SnapshotStatus::Failure).await;
     a.stop().await;
 }
 
 #[tokio::test]
-async fn one_at_a_time_per_peer_and_a_bound_per_member() {
+async fn concurrent_snapshot_sends_are_limited_per_peer_and_in_total() {
     let (_listener, urls) = fake_peer().await;
     let mut a = Member::start_with(1, |config| config.limits.snapshot_sends = 2).await;
     for id in 2..=4 {
         a.transport.add_peer(MemberId(id), &urls).unwrap();
     }
-    let mut under_way = Vec::new();
-    for (to, refused) in [(2, false), (2, true), (3, false), (4, true)] {
-        let done = a.send_snapshot(snapshot(1, to, 7), Database::of(10));
-        if refused {
+    let mut in_flight = Vec::new();
+    for (to, is_rejected) in [(2, false), (2, true), (3, false), (4, true)] {
+        let done = a.send_snapshot(snapshot(1, to, 7), Database::with_len(10));
+        if is_rejected {
             assert!(!accepted(done).await);
             a.expect_snapshot_report(to, SnapshotStatus::Failure).await;
         } else {
-            under_way.push(done);
+            in_flight.push(done);
         }
     }
-    // A stop ends the running transfers.
+    // Stopping aborts the running transfers.
     a.transport.stop().await;
-    for done in under_way {
+    for done in in_flight {
         assert!(!accepted(done).await);
     }
     a.stop().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_of_a_newer_term_ends_the_transfer_of_the_old_one() {
-    // It accepts connections and takes no snapshot.
+async fn a_snapshot_with_a_newer_term_aborts_the_old_transfer() {
+    // The peer accepts connections but never reads the snapshot.
     let (_silent, urls) = fake_peer().await;
     let a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let of_term = |term| {
+    let snapshot_with_term = |term| {
         outgoing(
             Message {
                 term,
                 ..snapshot(1, 2, 7)
             },
-            Database::of(10),
+            Database::with_len(10),
         )
     };
-    let (old, mut old_done) = of_term(5);
+    let (old, mut old_done) = snapshot_with_term(5);
     a.transport.send_snapshot(old);
-    let (same, done) = of_term(5);
+    let (same, done) = snapshot_with_term(5);
     a.transport.send_snapshot(same);
     assert!(!accepted(done).await);
     assert!(old_done.try_recv().is_err(), "the old one goes on");
-    let (newer, done) = of_term(6);
+    let (newer, done) = snapshot_with_term(6);
     a.transport.send_snapshot(newer);
     assert!(!accepted(done).await);
     assert!(!accepted(old_done).await);
@@ -177,19 +177,19 @@ async fn a_snapshot_of_a_newer_term_ends_the_transfer_of_the_old_one() {
 }
 
 #[tokio::test]
-async fn the_request_looks_like_one_of_gos() {
+async fn the_snapshot_request_matches_etcd() {
     let (listener, urls) = fake_peer().await;
     let mut a = Member::start(1).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(600_000));
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(600_000));
     let (mut raw, head) = loop {
-        let mut raw = Raw::accept(&listener).await;
-        match raw.head().await {
-            Some(head) if head.start == "POST /raft/snapshot HTTP/1.1" => break (raw, head),
+        let mut raw = RawConnection::accept(&listener).await;
+        match raw.read_head().await {
+            Some(head) if head.start_line == "POST /raft/snapshot HTTP/1.1" => break (raw, head),
             _ => {}
         }
     };
-    let go = String::from_utf8_lossy(
+    let etcd_capture = String::from_utf8_lossy(
         &fs::read("tests/fixtures/snapshot-post-head-3.6.16.http").unwrap(),
     )
     .into_owned();
@@ -206,53 +206,56 @@ async fn the_request_looks_like_one_of_gos() {
             "{name} in {}",
             head.text
         );
-        assert!(go.contains(&format!("\r\n{name}: ")), "{name}");
+        assert!(etcd_capture.contains(&format!("\r\n{name}: ")), "{name}");
     }
     let envelope = encode_envelope(&snapshot(1, 2, 7));
     assert_eq!(
-        raw.chunk().await.unwrap().unwrap(),
+        raw.read_chunk().await.unwrap().unwrap(),
         envelope,
         "the first chunk is the message, as Go sends it"
     );
-    assert_eq!(raw.chunked().await.unwrap(), Database::content(600_000));
-    raw.write(answer(
+    assert_eq!(
+        raw.read_chunked_body().await.unwrap(),
+        Database::content(600_000)
+    );
+    raw.write(encode_response(
         "500 Internal Server Error",
         "",
         "failed to save KV snapshot (disk full)\n",
     ))
     .await;
     assert!(!accepted(done).await);
-    assert_eq!(a.report().await, Report::Unreachable(MemberId(2)));
+    assert_eq!(a.next_report().await, Report::Unreachable(MemberId(2)));
     a.expect_snapshot_report(2, SnapshotStatus::Failure).await;
     a.stop().await;
 }
 
 #[tokio::test]
-async fn a_receiver_that_does_not_answer_is_given_up() {
+async fn a_send_times_out_if_the_receiver_does_not_respond() {
     let (_listener, urls) = fake_peer().await;
-    let hasty = |config: &mut TransportConfig| {
+    let short_response_timeout = |config: &mut TransportConfig| {
         config.limits.snapshot_answer_timeout = Duration::from_millis(200)
     };
-    let a = Member::start_with(1, hasty).await;
+    let a = Member::start_with(1, short_response_timeout).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(10));
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(10));
     assert!(!accepted(done).await);
     a.stop().await;
 }
 
 #[tokio::test]
-async fn a_receiver_that_takes_nothing_is_given_up() {
+async fn a_send_times_out_if_the_receiver_does_not_read() {
     let (_listener, urls) = fake_peer().await;
-    let a = Member::start_with(1, common::hurried).await;
+    let a = Member::start_with(1, common::short_timeouts).await;
     a.transport.add_peer(MemberId(2), &urls).unwrap();
-    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(64 << 20));
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(64 << 20));
     assert!(!accepted(done).await);
     a.stop().await;
 }
 
-struct Stuck(std::sync::mpsc::Receiver<()>);
+struct StuckSource(std::sync::mpsc::Receiver<()>);
 
-impl SnapshotSource for Stuck {
+impl SnapshotSource for StuckSource {
     fn len(&self) -> u64 {
         1
     }
@@ -264,58 +267,58 @@ impl SnapshotSource for Stuck {
 }
 
 #[tokio::test]
-async fn a_database_that_cannot_be_read_is_given_up_and_keeps_its_place_until_its_thread_ends() {
+async fn a_stuck_database_read_times_out_and_holds_its_slot_until_its_thread_exits() {
     let dir = tempfile::tempdir().unwrap();
     let mut a = Member::start_with(1, |config| {
         config.limits.snapshot_chunk_timeout = Duration::from_millis(100)
     })
     .await;
-    let b = Member::start_full(2, |_| {}, sink(dir.path(), &TestRecorder::default())).await;
-    b.add(&a);
-    a.add(&b);
-    let (release, held) = std::sync::mpsc::channel();
-    let (done, waits) = oneshot::channel();
+    let b = Member::start_with_sink(2, |_| {}, sink(dir.path(), &TestRecorder::default())).await;
+    b.add_peer(&a);
+    a.add_peer(&b);
+    let (release, release_rx) = std::sync::mpsc::channel();
+    let (done, done_rx) = oneshot::channel();
     a.transport.send_snapshot(OutgoingSnapshot {
         message: snapshot(1, 2, 7),
-        source: Box::new(Stuck(held)),
+        source: Box::new(StuckSource(release_rx)),
         done: Some(done),
     });
-    assert!(!accepted(waits).await);
+    assert!(!accepted(done_rx).await);
     let failed = Report::Snapshot(MemberId(2), SnapshotStatus::Failure);
-    while a.report().await != failed {}
+    while a.next_report().await != failed {}
     // The reading thread still hangs, so a second one must not start.
-    let done = a.send_snapshot(snapshot(1, 2, 8), Database::of(10));
+    let done = a.send_snapshot(snapshot(1, 2, 8), Database::with_len(10));
     assert!(!accepted(done).await);
     drop(release);
     let sent = async {
         loop {
-            let done = a.send_snapshot(snapshot(1, 2, 9), Database::of(10));
+            let done = a.send_snapshot(snapshot(1, 2, 9), Database::with_len(10));
             if accepted(done).await {
                 break;
             }
             tokio::task::yield_now().await;
         }
     };
-    soon("a snapshot after that", sent).await;
+    with_timeout("a snapshot after that", sent).await;
     a.stop().await;
     b.stop().await;
 }
 
 #[tokio::test]
-async fn snapshots_leave_at_the_pace_that_is_set() {
+async fn snapshots_are_sent_at_the_configured_rate() {
     let dir = tempfile::tempdir().unwrap();
     let a = Member::start_with(1, |config| {
         config.limits.snapshot_bytes_per_second = 512 << 10
     })
     .await;
-    let b = Member::start_full(2, |_| {}, sink(dir.path(), &TestRecorder::default())).await;
-    a.add(&b);
-    b.add(&a);
-    let begun = std::time::Instant::now();
-    let done = a.send_snapshot(snapshot(1, 2, 7), Database::of(300 << 10));
+    let b = Member::start_with_sink(2, |_| {}, sink(dir.path(), &TestRecorder::default())).await;
+    a.add_peer(&b);
+    b.add_peer(&a);
+    let started = std::time::Instant::now();
+    let done = a.send_snapshot(snapshot(1, 2, 7), Database::with_len(300 << 10));
     assert!(accepted(done).await);
-    // The bytes for a quarter of a second are sent at once, and the rest at the rate.
-    assert!(begun.elapsed() >= Duration::from_millis(240));
+    // A quarter of a second's worth of bytes is sent immediately, and the rest at the configured rate.
+    assert!(started.elapsed() >= Duration::from_millis(240));
     a.stop().await;
     b.stop().await;
 }

@@ -1,9 +1,9 @@
-//! Which certificates a member accepts: the same as Go's.
+//! A member accepts the same certificates as etcd.
 
 use std::{io, sync::Arc};
 
 use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
-use testkit::authority::{Authority, Files, LEAF};
+use testkit::authority::{Authority, LEAF, TlsFiles};
 use transport_http::{
     HandshakeError, SharedRecorder,
     net::{Acceptor, BoxIo, Connector, PeerUrl, memory::MemoryNetwork},
@@ -17,8 +17,11 @@ fn load(settings: TlsSettings) -> Tls {
     Tls::load_with(settings, &SharedRecorder::default(), None).unwrap()
 }
 
-/// Does a handshake. Returns what each side says about the other.
-async fn shake(client: &Tls, server: &Tls) -> (io::Result<BoxIo>, Result<BoxIo, HandshakeError>) {
+/// Performs a handshake. Returns the client's result and the server's result.
+async fn handshake(
+    client: &Tls,
+    server: &Tls,
+) -> (io::Result<BoxIo>, Result<BoxIo, HandshakeError>) {
     let net = MemoryNetwork::default();
     let listener = net.listen(([127, 0, 0, 1], 1).into()).unwrap();
     let url = PeerUrl::parse(&format!("https://{}", listener.local_addr())).unwrap();
@@ -30,63 +33,63 @@ async fn shake(client: &Tls, server: &Tls) -> (io::Result<BoxIo>, Result<BoxIo, 
 }
 
 #[tokio::test]
-async fn the_same_certificates_as_go_s_are_accepted() {
+async fn accepts_the_same_certificates_as_etcd() {
     let authority = Authority::new("usual");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let forms = forms::all();
-    let usual = std::fs::read_to_string(files.path("ca.pem")).unwrap();
+    let default_ca_pem = std::fs::read_to_string(files.path("ca.pem")).unwrap();
     let trusted: String = forms.iter().map(|form| &form.trusted[..]).collect();
-    let trusting = TlsSettings {
-        trusted_ca_file: Some(files.write("all.pem", usual + &trusted)),
+    let client_settings = TlsSettings {
+        trusted_ca_file: Some(files.write("all.pem", default_ca_pem + &trusted)),
         ..files.settings()
     };
     let peer_port = TlsSettings {
         crl_file: Some(files.write("crl", authority.revoke(&[REVOKED]).1)),
-        ..trusting.clone()
+        ..client_settings.clone()
     };
     let client_port = TlsSettings {
         skip_client_san_verification: true,
         ..peer_port.clone()
     };
     // A member with a self-signed certificate trusts any server.
-    let trustful = TlsSettings {
+    let non_verifying = TlsSettings {
         self_signed: true,
         ..TlsSettings::default()
     };
-    let [client, peer_port, client_port, trustful] =
-        [trusting, peer_port, client_port, trustful].map(load);
-    let mut wrong = Vec::new();
+    let [client, peer_port, client_port, non_verifying] =
+        [client_settings, peer_port, client_port, non_verifying].map(load);
+    let mut mismatches = Vec::new();
     for form in &forms {
         let Form { name, .. } = form;
-        let shown = TlsSettings {
+        let presenter = TlsSettings {
             cert_file: Some(files.write("form.pem", &form.chain)),
             key_file: Some(files.write("form-key.pem", &form.key)),
             ..files.settings()
         };
-        let shown = Tls::load_with(shown, &SharedRecorder::default(), None);
-        let shown = shown.unwrap_or_else(|error| panic!("{name}: {error}"));
-        let (_, accepted) = shake(&shown, &peer_port).await;
-        if accepted.is_ok() != form.from_member {
-            wrong.push(format!("from a member, {name}: {:?}", accepted.err()));
+        let presenter = Tls::load_with(presenter, &SharedRecorder::default(), None);
+        let presenter = presenter.unwrap_or_else(|error| panic!("{name}: {error}"));
+        let (_, accepted) = handshake(&presenter, &peer_port).await;
+        if accepted.is_ok() != form.accepted_from_member {
+            mismatches.push(format!("from a member, {name}: {:?}", accepted.err()));
         }
-        let (_, accepted) = shake(&shown, &client_port).await;
-        if accepted.is_ok() != form.from_client {
-            wrong.push(format!("from a client, {name}: {:?}", accepted.err()));
+        let (_, accepted) = handshake(&presenter, &client_port).await;
+        if accepted.is_ok() != form.accepted_from_client {
+            mismatches.push(format!("from a client, {name}: {:?}", accepted.err()));
         }
-        let (accepted, _) = shake(&client, &shown).await;
-        if accepted.is_ok() != form.from_server {
-            wrong.push(format!("from a server, {name}: {:?}", accepted.err()));
+        let (accepted, _) = handshake(&client, &presenter).await;
+        if accepted.is_ok() != form.accepted_from_server {
+            mismatches.push(format!("from a server, {name}: {:?}", accepted.err()));
         }
-        if let Err(error) = shake(&trustful, &shown).await.0 {
-            wrong.push(format!("without verification, {name}: {error}"));
+        if let Err(error) = handshake(&non_verifying, &presenter).await.0 {
+            mismatches.push(format!("without verification, {name}: {error}"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[tokio::test]
 async fn a_common_name_is_decoded_by_its_tag() {
-    let files = Files::new(&Authority::new("usual"), LEAF);
+    let files = TlsFiles::new(&Authority::new("usual"), LEAF);
     // In UCS-2, the bytes of the second name are those of "root" in ASCII.
     for (name, is_root) in [("root", true), ("\u{726f}\u{6f74}", false)] {
         let mut params = CertificateParams::default();
@@ -104,7 +107,7 @@ async fn a_common_name_is_decoded_by_its_tag() {
             allowed_cns: vec!["root".into()],
             ..files.settings()
         };
-        let (_, accepted) = shake(&load(client), &load(server)).await;
+        let (_, accepted) = handshake(&load(client), &load(server)).await;
         assert_eq!(accepted.is_ok(), is_root, "{name}: {:?}", accepted.err());
     }
 }

@@ -1,8 +1,8 @@
-//! The files of TLS: which ones are refused at the start, and what happens when they change.
+//! TLS files: which ones are rejected at startup, and what happens when they change.
 
 use std::{fs, os::unix::fs::PermissionsExt, sync::Arc, time::Duration};
 
-use testkit::authority::{Authority, Files, LEAF, Leaf};
+use testkit::authority::{Authority, LEAF, Leaf, TlsFiles};
 use tokio::net::TcpListener;
 use transport_http::{
     NoSnapshots, SharedRecorder,
@@ -11,37 +11,37 @@ use transport_http::{
 use x509_cert::der::{Decode, Encode, asn1::Any};
 
 use super::{
-    Asker,
+    TlsClient,
     common::Member,
     forms::{REVOKED, lists},
-    secure, url,
+    tls_member, url,
 };
 
 #[tokio::test]
-async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() {
+async fn changed_files_apply_from_the_next_handshake_and_broken_ones_are_ignored() {
     let before = Authority::new("before");
     let after = Authority::new("after");
-    let files = Files::new(&before, LEAF);
-    let member = secure(1, files.settings()).await;
-    let old = Files::new(&before, LEAF);
-    let new = Files::new(&after, LEAF);
-    let old = Asker::new(old.settings());
-    let new = Asker::new(new.settings());
-    old.comes_in(&member).await;
+    let files = TlsFiles::new(&before, LEAF);
+    let member = tls_member(1, files.settings()).await;
+    let old = TlsFiles::new(&before, LEAF);
+    let new = TlsFiles::new(&after, LEAF);
+    let old = TlsClient::new(old.settings());
+    let new = TlsClient::new(new.settings());
+    old.assert_accepted(&member).await;
 
-    // With another key, half a file or no file, the old certificates stay in use.
+    // With a mismatched key, a truncated file or a missing file, the old certificates stay in use.
     let key = fs::read(files.path("key.pem")).unwrap();
     files.write("key.pem", before.issue(LEAF).1);
-    old.comes_in(&member).await;
+    old.assert_accepted(&member).await;
     files.write("key.pem", &key[..key.len() / 2]);
-    old.comes_in(&member).await;
+    old.assert_accepted(&member).await;
     fs::remove_file(files.path("key.pem")).unwrap();
-    old.comes_in(&member).await;
-    new.refuses(&url(&member), "unknown_authority").await;
+    old.assert_accepted(&member).await;
+    new.assert_rejects(&url(&member), "unknown_authority").await;
 
-    files.put(&after, LEAF);
-    new.comes_in(&member).await;
-    old.refuses(&url(&member), "unknown_authority").await;
+    files.replace(&after, LEAF);
+    new.assert_accepted(&member).await;
+    old.assert_rejects(&url(&member), "unknown_authority").await;
     member.stop().await;
 }
 
@@ -49,36 +49,40 @@ async fn changed_files_count_from_the_next_handshake_on_and_broken_ones_never() 
 async fn a_half_written_ca_file_does_not_replace_the_last_good_one() {
     let authority = Authority::new("ca");
     let other = Authority::new("other");
-    let files = Files::new(&authority, LEAF);
-    let member = secure(1, files.settings()).await;
-    let client = Files::new(&authority, LEAF);
-    let client = Asker::new(client.settings());
+    let files = TlsFiles::new(&authority, LEAF);
+    let member = tls_member(1, files.settings()).await;
+    let client = TlsFiles::new(&authority, LEAF);
+    let client = TlsClient::new(client.settings());
     let half = &authority.pem()[..100];
     files.write("ca.pem", other.pem() + half);
-    client.comes_in(&member).await;
+    client.assert_accepted(&member).await;
     member.stop().await;
 
-    // A file that ended like this from the start can still be changed.
-    let member = secure(1, files.settings()).await;
-    client.assert_refused(&member, "unknown_authority").await;
+    // A file that was already truncated at startup can still be reloaded.
+    let member = tls_member(1, files.settings()).await;
+    client
+        .assert_rejected_by(&member, "unknown_authority")
+        .await;
     files.write("ca.pem", authority.pem() + half);
-    client.comes_in(&member).await;
+    client.assert_accepted(&member).await;
     member.stop().await;
 }
 
 #[tokio::test]
 async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let settings = TlsSettings {
         crl_file: Some(files.write("crl", authority.revoke(&[]).1)),
         ..files.settings()
     };
-    let member = secure(1, settings).await;
+    let member = tls_member(1, settings).await;
     files.write("key.pem", "half-finished rotation");
     let serial = REVOKED;
-    let clients = [LEAF, Leaf { serial, ..LEAF }].map(|leaf| Files::new(&authority, leaf));
-    let [other, revoked] = clients.each_ref().map(|files| Asker::new(files.settings()));
+    let clients = [LEAF, Leaf { serial, ..LEAF }].map(|leaf| TlsFiles::new(&authority, leaf));
+    let [other, revoked] = clients
+        .each_ref()
+        .map(|files| TlsClient::new(files.settings()));
     let url = url(&member);
     for list in lists::all() {
         match &list.file {
@@ -86,7 +90,7 @@ async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
             None => fs::remove_file(files.path("crl")).unwrap(),
         }
         // Whichever handshake reads the file, the other one must not use the previous list meanwhile.
-        let (other, revoked) = tokio::join!(other.ask(&url), revoked.ask(&url));
+        let (other, revoked) = tokio::join!(other.probe(&url), revoked.probe(&url));
         let expected = (list.admits_others, list.admits_revoked);
         assert_eq!(
             (other.is_ok(), revoked.is_ok()),
@@ -102,20 +106,20 @@ async fn a_new_revocation_list_applies_even_while_the_key_is_unusable() {
 async fn an_unusable_revocation_list_does_not_block_outgoing_connections() {
     let authority = Authority::new("ca");
     let serial = REVOKED;
-    let revoked = Files::new(&authority, Leaf { serial, ..LEAF });
-    let good = Files::new(&authority, LEAF);
+    let revoked = TlsFiles::new(&authority, Leaf { serial, ..LEAF });
+    let good = TlsFiles::new(&authority, LEAF);
     let members = [
-        secure(1, good.settings()).await,
-        secure(2, revoked.settings()).await,
+        tls_member(1, good.settings()).await,
+        tls_member(2, revoked.settings()).await,
     ];
-    let files = Files::new(&authority, LEAF);
-    let client = Asker::new(TlsSettings {
+    let files = TlsFiles::new(&authority, LEAF);
+    let client = TlsClient::new(TlsSettings {
         crl_file: Some(files.write("crl", authority.revoke(&[REVOKED]).1)),
         ..files.settings()
     });
     files.write("crl", "half-written");
-    assert!(client.ask(&url(&members[0])).await.is_ok());
-    assert!(client.ask(&url(&members[1])).await.is_err());
+    assert!(client.probe(&url(&members[0])).await.is_ok());
+    assert!(client.probe(&url(&members[1])).await.is_err());
     for member in members {
         member.stop().await;
     }
@@ -124,7 +128,7 @@ async fn an_unusable_revocation_list_does_not_block_outgoing_connections() {
 #[tokio::test]
 async fn a_certificate_and_a_key_that_only_rustls_can_read_still_load() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let settings = files.settings();
     for path in [&settings.cert_file, &settings.key_file]
         .into_iter()
@@ -133,11 +137,11 @@ async fn a_certificate_and_a_key_that_only_rustls_can_read_still_load() {
         let pem = fs::read_to_string(path).unwrap();
         fs::write(path, format!("{}\"\n", pem.trim_end())).unwrap();
     }
-    let member = secure(1, settings).await;
-    let client = Files::new(&authority, LEAF);
+    let member = tls_member(1, settings).await;
+    let client = TlsFiles::new(&authority, LEAF);
     assert!(
-        Asker::new(client.settings())
-            .ask(&url(&member))
+        TlsClient::new(client.settings())
+            .probe(&url(&member))
             .await
             .is_ok()
     );
@@ -147,7 +151,7 @@ async fn a_certificate_and_a_key_that_only_rustls_can_read_still_load() {
 #[tokio::test]
 async fn a_revocation_list_may_have_version_1() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let mut parts = Vec::<Any>::from_der(&authority.revoke(&[LEAF.serial]).1).unwrap();
     let fields: Vec<Any> = parts[0].decode_as().unwrap();
     // Without the version and the extensions.
@@ -156,24 +160,26 @@ async fn a_revocation_list_may_have_version_1() {
         crl_file: Some(files.write("crl", parts.to_der().unwrap())),
         ..files.settings()
     };
-    let member = secure(1, settings).await;
-    Asker::new(files.settings())
-        .assert_refused(&member, "revoked")
+    let member = tls_member(1, settings).await;
+    TlsClient::new(files.settings())
+        .assert_rejected_by(&member, "revoked")
         .await;
-    let other = Files::new(
+    let other = TlsFiles::new(
         &authority,
         Leaf {
             serial: LEAF.serial + 1,
             ..LEAF
         },
     );
-    Asker::new(other.settings()).comes_in(&member).await;
+    TlsClient::new(other.settings())
+        .assert_accepted(&member)
+        .await;
     member.stop().await;
 }
 
 #[test]
 fn an_oversized_revocation_list_is_rejected() {
-    let files = Files::new(&Authority::new("ca"), LEAF);
+    let files = TlsFiles::new(&Authority::new("ca"), LEAF);
     let sparse = fs::File::create(files.path("crl")).unwrap();
     sparse.set_len((256 << 20) + 1).unwrap();
     let settings = TlsSettings {
@@ -185,10 +191,10 @@ fn an_oversized_revocation_list_is_rejected() {
 }
 
 #[tokio::test]
-async fn handshakes_do_not_look_at_the_files_each_time() {
+async fn handshakes_do_not_check_the_files_within_the_reload_interval() {
     let before = Authority::new("before");
     let after = Authority::new("after");
-    let files = Files::new(&before, LEAF);
+    let files = TlsFiles::new(&before, LEAF);
     let recorder = SharedRecorder::default();
     let hour = Some(Duration::from_secs(3600));
     let tls = Tls::load_with(files.settings(), &recorder, hour).unwrap();
@@ -196,28 +202,28 @@ async fn handshakes_do_not_look_at_the_files_each_time() {
     let address = listener.local_addr().unwrap();
     let acceptor = TlsAcceptor::new(listener, tls);
     let member = Member::start_on(1, address, acceptor, |_| {}, Arc::new(NoSnapshots));
-    let asker = Asker::new(Files::new(&before, LEAF).settings());
-    files.put(&after, LEAF);
+    let client = TlsClient::new(TlsFiles::new(&before, LEAF).settings());
+    files.replace(&after, LEAF);
     for _ in 0..3 {
-        asker.comes_in(&member).await;
+        client.assert_accepted(&member).await;
     }
     member.stop().await;
 }
 
 #[tokio::test]
-async fn certificates_made_at_start_are_kept_and_trust_everybody() {
+async fn auto_tls_certificates_are_reused_and_trust_any_peer() {
     let dir = tempfile::tempdir().unwrap();
-    let make = |name: &str, years| {
+    let generate = |name: &str, years| {
         let path = dir.path().join(name).join("fixtures/peer");
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         TlsSettings::default().with_self_signed(&path, &hosts, years)
     };
-    let a = secure(1, make("a", 1).unwrap()).await;
-    let b = secure(2, make("b", 290).unwrap()).await;
+    let a = tls_member(1, generate("a", 1).unwrap()).await;
+    let b = tls_member(2, generate("b", 290).unwrap()).await;
     a.transport.add_peer(b.id, &[url(&b)]).unwrap();
     b.transport.add_peer(a.id, &[url(&a)]).unwrap();
-    a.streams_up(1).await;
-    b.streams_up(1).await;
+    a.wait_for_streams(1).await;
+    b.wait_for_streams(1).await;
     a.stop().await;
     b.stop().await;
 
@@ -227,23 +233,23 @@ async fn certificates_made_at_start_are_kept_and_trust_everybody() {
         (mode("cert.pem"), mode("key.pem"), mode("")),
         (0o644, 0o600, 0o700)
     );
-    let made = fs::read(path("cert.pem")).unwrap();
-    make("a", 2).unwrap();
-    assert_eq!(fs::read(path("cert.pem")).unwrap(), made);
+    let generated = fs::read(path("cert.pem")).unwrap();
+    generate("a", 2).unwrap();
+    assert_eq!(fs::read(path("cert.pem")).unwrap(), generated);
     fs::write(path("key.pem"), "of a kind that cannot be used").unwrap();
-    make("a", 2).unwrap();
-    assert_ne!(fs::read(path("cert.pem")).unwrap(), made);
-    assert!(matches!(make("c", 0), Err(TlsError::Validity)));
+    generate("a", 2).unwrap();
+    assert_ne!(fs::read(path("cert.pem")).unwrap(), generated);
+    assert!(matches!(generate("c", 0), Err(TlsError::Validity)));
     assert!(matches!(
-        make("c", 291),
+        generate("c", 291),
         Err(TlsError::ValidityTooLong { .. })
     ));
 }
 
 #[test]
-fn files_that_cannot_be_used_are_named_at_start() {
+fn unusable_files_are_named_in_the_startup_error() {
     let authority = Authority::new("ca");
-    let files = Files::new(&authority, LEAF);
+    let files = TlsFiles::new(&authority, LEAF);
     let other_key = authority.issue(LEAF).1;
     let cases = [
         (
@@ -284,7 +290,7 @@ fn files_that_cannot_be_used_are_named_at_start() {
         ("crl.pem", "nothing", "the revocation list"),
     ];
     for (name, text, message) in cases {
-        files.put(&authority, LEAF);
+        files.replace(&authority, LEAF);
         let crl_file = (name == "crl.pem").then(|| files.path(name));
         files.write(name, text);
         let settings = TlsSettings {

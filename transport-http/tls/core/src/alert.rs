@@ -17,22 +17,25 @@ use tokio::{
 use tokio_rustls::client::TlsStream;
 use transport_http_net::BoxIo;
 
-use super::refusal::of_stream;
+use super::rejection::map_stream_error;
 
 /// How long to wait for an alert after a failed write. The alert is already in the socket buffer, but tokio only sees
 /// it after the next poll of its I/O driver.
-const ALERT_DEADLINE: Duration = Duration::from_secs(1);
+const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client TLS stream. If a write fails and an alert has arrived, the alert is returned as the error.
 pub(super) struct AlertingStream {
     io: TlsStream<BoxIo>,
     /// The write error, held while waiting for an alert that explains it.
-    failed: Option<(io::Error, Pin<Box<Sleep>>)>,
+    failed_write: Option<(io::Error, Pin<Box<Sleep>>)>,
 }
 
 impl AlertingStream {
     pub(super) fn new(io: TlsStream<BoxIo>) -> AlertingStream {
-        AlertingStream { io, failed: None }
+        AlertingStream {
+            io,
+            failed_write: None,
+        }
     }
 
     fn write<T>(
@@ -40,19 +43,19 @@ impl AlertingStream {
         cx: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut TlsStream<BoxIo>>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        let (error, mut deadline) = match self.failed.take() {
-            Some(failed) => failed,
+        let (error, mut deadline) = match self.failed_write.take() {
+            Some(failed_write) => failed_write,
             None => match write(Pin::new(&mut self.io), cx) {
-                Poll::Ready(Err(error)) => (error, Box::pin(sleep(ALERT_DEADLINE))),
-                written => return written,
+                Poll::Ready(Err(error)) => (error, Box::pin(sleep(ALERT_TIMEOUT))),
+                result => return result,
             },
         };
         match Pin::new(&mut self.io).poll_fill_buf(cx) {
             Poll::Ready(Err(alert)) if alert.kind() == io::ErrorKind::InvalidData => {
-                Poll::Ready(Err(of_stream(alert)))
+                Poll::Ready(Err(map_stream_error(alert)))
             }
             Poll::Pending if deadline.as_mut().poll(cx).is_pending() => {
-                self.failed = Some((error, deadline));
+                self.failed_write = Some((error, deadline));
                 Poll::Pending
             }
             _ => Poll::Ready(Err(error)),
@@ -68,7 +71,7 @@ impl AsyncRead for AlertingStream {
     ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.io)
             .poll_read(cx, buffer)
-            .map_err(of_stream)
+            .map_err(map_stream_error)
     }
 }
 

@@ -83,32 +83,32 @@ pub(super) fn unsupported(
 }
 
 static PSS_SHA256: Rsa = Rsa {
-    usual: usual::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
-    other: PublicKey::pss_verify::<Sha256>,
+    ring_verifier: usual::RSA_PSS_2048_8192_SHA256_LEGACY_KEY,
+    fallback_verifier: PublicKey::pss_verify::<Sha256>,
 };
 static PSS_SHA384: Rsa = Rsa {
-    usual: usual::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
-    other: PublicKey::pss_verify::<Sha384>,
+    ring_verifier: usual::RSA_PSS_2048_8192_SHA384_LEGACY_KEY,
+    fallback_verifier: PublicKey::pss_verify::<Sha384>,
 };
 static PSS_SHA512: Rsa = Rsa {
-    usual: usual::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
-    other: PublicKey::pss_verify::<Sha512>,
+    ring_verifier: usual::RSA_PSS_2048_8192_SHA512_LEGACY_KEY,
+    fallback_verifier: PublicKey::pss_verify::<Sha512>,
 };
 static PKCS1_SHA256: Rsa = Rsa {
-    usual: usual::RSA_PKCS1_2048_8192_SHA256,
-    other: PublicKey::pkcs1v15_verify::<Sha256>,
+    ring_verifier: usual::RSA_PKCS1_2048_8192_SHA256,
+    fallback_verifier: PublicKey::pkcs1v15_verify::<Sha256>,
 };
 static PKCS1_SHA384: Rsa = Rsa {
-    usual: usual::RSA_PKCS1_2048_8192_SHA384,
-    other: PublicKey::pkcs1v15_verify::<Sha384>,
+    ring_verifier: usual::RSA_PKCS1_2048_8192_SHA384,
+    fallback_verifier: PublicKey::pkcs1v15_verify::<Sha384>,
 };
 static PKCS1_SHA512: Rsa = Rsa {
-    usual: usual::RSA_PKCS1_2048_8192_SHA512,
-    other: PublicKey::pkcs1v15_verify::<Sha512>,
+    ring_verifier: usual::RSA_PKCS1_2048_8192_SHA512,
+    fallback_verifier: PublicKey::pkcs1v15_verify::<Sha512>,
 };
 
 /// Signature lengths of the keys that ring accepts, in bytes.
-const RSA_USUAL_BYTES: RangeInclusive<usize> = 2048 / 8..=8192 / 8;
+const RING_RSA_SIGNATURE_BYTES: RangeInclusive<usize> = 2048 / 8..=8192 / 8;
 
 /// Supported RSA key sizes, in bits. The maximum, which is the same as OpenSSL's, bounds the cost of a verification.
 const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
@@ -117,9 +117,9 @@ const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 #[derive(Debug)]
 struct Rsa {
     /// ring's verifier, which is used for keys of 2048 to 8192 bits.
-    usual: &'static dyn SignatureVerificationAlgorithm,
+    ring_verifier: &'static dyn SignatureVerificationAlgorithm,
     /// RustCrypto's verifier, which is used for smaller and larger keys.
-    other: fn(&PublicKey, &[u8], &[u8]) -> rsa::Result<()>,
+    fallback_verifier: fn(&PublicKey, &[u8], &[u8]) -> rsa::Result<()>,
 }
 
 impl SignatureVerificationAlgorithm for Rsa {
@@ -130,23 +130,25 @@ impl SignatureVerificationAlgorithm for Rsa {
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
         // A signature is as long as the modulus of its key.
-        if RSA_USUAL_BYTES.contains(&signature.len()) {
-            return self.usual.verify_signature(public_key, message, signature);
+        if RING_RSA_SIGNATURE_BYTES.contains(&signature.len()) {
+            return self
+                .ring_verifier
+                .verify_signature(public_key, message, signature);
         }
         let key = RsaPublicKeyRef::from_der(public_key).map_err(|_| InvalidSignature)?;
         let [modulus, exponent] = [key.modulus, key.public_exponent]
             .map(|number| BoxedUint::from_be_slice_vartime(number.as_bytes()));
         let key = PublicKey::new_with_size_limits(modulus, exponent, RSA_BITS);
         let key = key.map_err(|_| InvalidSignature)?;
-        (self.other)(&key, message, signature).map_err(|_| InvalidSignature)
+        (self.fallback_verifier)(&key, message, signature).map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        self.usual.public_key_alg_id()
+        self.ring_verifier.public_key_alg_id()
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.usual.signature_alg_id()
+        self.ring_verifier.signature_alg_id()
     }
 }
 

@@ -18,7 +18,7 @@ use rustls::{
 use super::{
     chain::{self, ChainError, Purpose},
     error::ParseError,
-    fields::Fields,
+    fields::ParsedCertificate,
 };
 
 /// Maximum number of candidate issuers tried for one certificate, as in Go, since each costs a signature check. If it
@@ -27,10 +27,10 @@ const ISSUERS_MAX: usize = 100;
 
 /// The trusted CA certificates, from a CA file or the system trust store.
 #[derive(Debug, Default)]
-pub(super) struct Authorities(Vec<Trusted>);
+pub(super) struct Authorities(Vec<TrustedCertificate>);
 
 #[derive(Debug)]
-struct Trusted {
+struct TrustedCertificate {
     /// A copy of the subject, so that a search parses only the certificates it needs.
     subject: Vec<u8>,
     certificate: CertificateDer<'static>,
@@ -38,8 +38,11 @@ struct Trusted {
 
 impl Authorities {
     pub(super) fn add(&mut self, certificate: CertificateDer<'static>) -> Result<(), ParseError> {
-        let subject = Fields::read(&certificate)?.owner.subject.to_vec();
-        self.0.push(Trusted {
+        let subject = ParsedCertificate::read(&certificate)?
+            .identity
+            .subject
+            .to_vec();
+        self.0.push(TrustedCertificate {
             subject,
             certificate,
         });
@@ -47,47 +50,49 @@ impl Authorities {
     }
 
     pub(super) fn names(&self) -> Vec<DistinguishedName> {
-        let name = |trusted: &Trusted| DistinguishedName::in_sequence(&trusted.subject);
+        let name = |trusted: &TrustedCertificate| DistinguishedName::in_sequence(&trusted.subject);
         self.0.iter().map(name).collect()
     }
 
-    /// Verifies that a certificate is trusted for `purpose`, either directly or by a chain through `others`.
+    /// Verifies that a certificate is trusted for `purpose`, either directly or by a chain through `intermediates`.
     pub(super) fn verify(
         &self,
         purpose: Purpose,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), ChainError> {
-        let own_fields = read_sent(own)?;
+        let leaf_fields = parse_presented(leaf)?;
         // Like Go, reject a malformed certificate even if the chain does not need it.
-        let sent = others.iter().map(|other| read_sent(other));
-        let sent = sent.collect::<Result<Vec<_>, _>>()?;
-        chain::check_certificate(&own_fields, now)?;
-        chain::check_purpose(&own_fields, purpose)?;
-        if self.0.iter().any(|trusted| trusted.certificate == *own) {
+        let presented = intermediates
+            .iter()
+            .map(|intermediate| parse_presented(intermediate));
+        let presented = presented.collect::<Result<Vec<_>, _>>()?;
+        chain::check_certificate(&leaf_fields, now)?;
+        chain::check_purpose(&leaf_fields, purpose)?;
+        if self.0.iter().any(|trusted| trusted.certificate == *leaf) {
             return Ok(());
         }
         let mut search = Search {
             authorities: self,
-            sent: &sent,
+            presented: &presented,
             purpose,
             now,
-            issuers_left: ISSUERS_MAX,
+            remaining_issuers: ISSUERS_MAX,
         };
-        search.complete(&own_fields, &[])
+        search.extend_chain(&leaf_fields, &[])
     }
 }
 
-fn read(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
-    Fields::read(certificate).map_err(ChainError::Unreadable)
+fn parse(certificate: &[u8]) -> Result<ParsedCertificate<'_>, ChainError> {
+    ParsedCertificate::read(certificate).map_err(ChainError::Unparsable)
 }
 
 /// Parses a certificate from the handshake, with the checks that Go applies before it builds a chain.
-fn read_sent(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
-    let fields = read(certificate)?;
+fn parse_presented(certificate: &[u8]) -> Result<ParsedCertificate<'_>, ChainError> {
+    let fields = parse(certificate)?;
     if fields.validity().is_none() {
-        return Err(ChainError::Unreadable(ParseError::Invalid("validity")));
+        return Err(ChainError::Unparsable(ParseError::Invalid("validity")));
     }
     if fields.key.is_oversized_rsa_key() {
         return Err(ChainError::OversizedKey);
@@ -98,55 +103,63 @@ fn read_sent(certificate: &[u8]) -> Result<Fields<'_>, ChainError> {
 /// A depth-first search for a valid chain.
 struct Search<'a> {
     authorities: &'a Authorities,
-    sent: &'a [Fields<'a>],
+    presented: &'a [ParsedCertificate<'a>],
     purpose: Purpose,
     now: UnixTime,
-    issuers_left: usize,
+    remaining_issuers: usize,
 }
 
 impl<'a> Search<'a> {
     /// Extends the chain until it reaches a trusted CA. The search continues from the last of the `intermediates`, or
-    /// from the leaf certificate `own` if there are none. On failure, returns the first error that is more specific
+    /// from the leaf certificate `leaf` if there are none. On failure, returns the first error that is more specific
     /// than an unknown issuer.
-    fn complete(
+    fn extend_chain(
         &mut self,
-        own: &Fields<'a>,
-        intermediates: &[&Fields<'a>],
+        leaf: &ParsedCertificate<'a>,
+        intermediates: &[&ParsedCertificate<'a>],
     ) -> Result<(), ChainError> {
-        let below: Vec<_> = once(own).chain(intermediates.iter().copied()).collect();
-        let last = intermediates.last().unwrap_or(&own);
+        let partial_chain: Vec<_> = once(leaf).chain(intermediates.iter().copied()).collect();
+        let last = intermediates.last().unwrap_or(&leaf);
         let name = last.issuer;
         let key_id = last.issuer_key_id;
         let roots = self.authorities.0.iter();
         let roots = roots.filter(|root| root.subject == name);
-        let roots = roots.map(|root| read(&root.certificate));
+        let roots = roots.map(|root| parse(&root.certificate));
         let roots = roots.collect::<Result<Vec<_>, _>>()?;
-        let sent = self.sent.iter().filter(|sent| sent.owner.subject == name);
+        let presented = self
+            .presented
+            .iter()
+            .filter(|presented| presented.identity.subject == name);
         let roots = roots.iter().map(|root| (root, true));
-        let mut issuers = Vec::from_iter(roots.chain(sent.map(|sent| (sent, false))));
+        let mut issuers =
+            Vec::from_iter(roots.chain(presented.map(|presented| (presented, false))));
         issuers.sort_by_key(|(issuer, is_trusted)| {
-            let is_other = issuer.key_id != key_id;
+            let key_id_differs = issuer.key_id != key_id;
             let are_both_known = !issuer.key_id.is_empty() && !key_id.is_empty();
-            (!is_trusted, is_other, is_other && are_both_known)
+            (
+                !is_trusted,
+                key_id_differs,
+                key_id_differs && are_both_known,
+            )
         });
 
-        let mut refusal = ChainError::UnknownIssuer;
+        let mut rejection = ChainError::UnknownIssuer;
         for (issuer, is_trusted) in issuers {
-            let left = self.issuers_left.checked_sub(1);
-            self.issuers_left = left.ok_or(ChainError::TooManyIssuers)?;
-            let link = chain::check_issuer(issuer, is_trusted, &below)
+            let remaining = self.remaining_issuers.checked_sub(1);
+            self.remaining_issuers = remaining.ok_or(ChainError::TooManyIssuers)?;
+            let link = chain::check_issuer(issuer, is_trusted, &partial_chain)
                 .and_then(|()| chain::check_certificate(issuer, self.now));
             let outcome = link.and_then(|()| match is_trusted {
-                true => chain::check_whole(own, intermediates, issuer, self.purpose),
-                false => self.complete(own, &[intermediates, &[issuer]].concat()),
+                true => chain::check_chain(leaf, intermediates, issuer, self.purpose),
+                false => self.extend_chain(leaf, &[intermediates, &[issuer]].concat()),
             });
             match outcome {
                 Ok(()) | Err(ChainError::TooManyIssuers) => return outcome,
-                Err(error) if refusal == ChainError::UnknownIssuer => refusal = error,
+                Err(error) if rejection == ChainError::UnknownIssuer => rejection = error,
                 Err(_) => {}
             }
         }
-        Err(refusal)
+        Err(rejection)
     }
 }
 
@@ -166,16 +179,16 @@ mod tests {
 
     fn member(issuer: &Issuer<'_, KeyPair>) -> CertificateDer<'static> {
         let params = CertificateParams::new(["member".into()]).unwrap();
-        let own = params.signed_by(&KeyPair::generate().unwrap(), issuer);
-        own.unwrap().der().clone()
+        let leaf = params.signed_by(&KeyPair::generate().unwrap(), issuer);
+        leaf.unwrap().der().clone()
     }
 
     #[test]
-    fn an_authority_that_cannot_be_read_does_not_disturb_the_others() {
+    fn an_unparsable_authority_does_not_affect_the_others() {
         let mut params = authority();
         let key = KeyPair::generate().unwrap();
         let readable = params.self_signed(&key).unwrap().der().clone();
-        // An extended key usage that is no list.
+        // An extended key usage that is not a sequence.
         let usage = CustomExtension::from_oid_content(&[2, 5, 29, 37], vec![5, 0]);
         params.custom_extensions.push(usage);
         let unreadable = params.self_signed(&key).unwrap().der().clone();
@@ -183,31 +196,31 @@ mod tests {
         let mut authorities = Authorities::default();
         assert!(authorities.add(unreadable).is_err());
         authorities.add(readable).unwrap();
-        let own = member(&Issuer::new(authority(), key));
-        let verified = authorities.verify(Purpose::Server, &own, &[], UnixTime::now());
-        assert_eq!(verified, Ok(()));
+        let leaf = member(&Issuer::new(authority(), key));
+        let result = authorities.verify(Purpose::Server, &leaf, &[], UnixTime::now());
+        assert_eq!(result, Ok(()));
     }
 
     #[test]
-    fn the_search_ends_among_authorities_that_all_sign_each_other() {
+    fn the_search_terminates_when_authorities_all_sign_each_other() {
         let key = KeyPair::generate().unwrap();
-        let twin = |number| {
+        let same_key_authority = |number| {
             let mut params = authority();
             params.subject_alt_names = CertificateParams::new([format!("twin{number}")])
                 .unwrap()
                 .subject_alt_names;
             params.self_signed(&key).unwrap().der().clone()
         };
-        let twins: Vec<_> = (0..30).map(twin).collect();
-        let own = member(&Issuer::new(authority(), key));
-        let none = Authorities::default();
-        let verified = none.verify(Purpose::Server, &own, &twins, UnixTime::now());
-        assert_eq!(verified, Err(ChainError::TooManyIssuers));
+        let cross_signed: Vec<_> = (0..30).map(same_key_authority).collect();
+        let leaf = member(&Issuer::new(authority(), key));
+        let empty_store = Authorities::default();
+        let result = empty_store.verify(Purpose::Server, &leaf, &cross_signed, UnixTime::now());
+        assert_eq!(result, Err(ChainError::TooManyIssuers));
     }
 
-    /// `cargo xtask compare certificates` has found this chain. Go's search circles until it reaches its limit.
+    /// Found by `cargo xtask compare certificates`. Go's search loops until it reaches its limit.
     #[test]
-    fn twins_with_and_without_names_hide_the_way_to_the_root() {
+    fn same_key_intermediates_can_exhaust_the_search_before_the_root() {
         let key = KeyPair::generate().unwrap();
         let root_key = KeyPair::generate().unwrap();
         let mut root = authority();
@@ -222,9 +235,10 @@ mod tests {
         let named = named.self_signed(&key).unwrap().der().clone();
         let by_root = authority().signed_by(&key, &Issuer::new(root, root_key));
         let by_root = by_root.unwrap().der().clone();
-        let own = member(&Issuer::new(authority(), key));
-        let verify =
-            |others: [_; 3]| authorities.verify(Purpose::Server, &own, &others, UnixTime::now());
+        let leaf = member(&Issuer::new(authority(), key));
+        let verify = |intermediates: [_; 3]| {
+            authorities.verify(Purpose::Server, &leaf, &intermediates, UnixTime::now())
+        };
         assert_eq!(verify([&by_root, &plain, &named].map(Clone::clone)), Ok(()));
         assert_eq!(
             verify([plain, named, by_root]),

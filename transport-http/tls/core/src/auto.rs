@@ -50,8 +50,8 @@ impl TlsSettings {
         builder
             .recursive(true)
             .create(dir)
-            .map_err(unwritten(dir))?;
-        let dir = fs::canonicalize(dir).map_err(unwritten(dir))?;
+            .map_err(write_error(dir))?;
+        let dir = fs::canonicalize(dir).map_err(write_error(dir))?;
         let settings = TlsSettings {
             cert_file: Some(dir.join("cert.pem")),
             key_file: Some(dir.join("key.pem")),
@@ -71,29 +71,29 @@ impl TlsSettings {
                 tracing::warn!(error = %error, "replacing a self-signed certificate that cannot be used");
             }
         }
-        make(&dir, hosts, years)?;
+        generate(&dir, hosts, years)?;
         Ok(settings)
     }
 }
 
-fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> TlsError + use<> {
+fn write_error(path: &Path) -> impl FnOnce(io::Error) -> TlsError + use<> {
     let path = path.display().to_string();
     move |source| TlsError::Write { path, source }
 }
 
-fn make(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
+fn generate(dir: &Path, hosts: &[String], years: u32) -> Result<(), TlsError> {
     let today = Timestamp::now().to_zoned(TimeZone::UTC).date();
-    let last = today.saturating_add((i64::from(years) * 365).days());
-    tracing::warn!("certificate-validity-bound-not-after" = %last, "automatically generate certificates");
+    let expiry = today.saturating_add((i64::from(years) * 365).days());
+    tracing::warn!("certificate-validity-bound-not-after" = %expiry, "automatically generate certificates");
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name = DistinguishedName::new();
     params
         .distinguished_name
         .push(DnType::OrganizationName, "etcd");
     let (year, month, day) = ymd(today);
-    let (last_year, last_month, last_day) = ymd(last);
+    let (expiry_year, expiry_month, expiry_day) = ymd(expiry);
     params.not_before = date_time_ymd(year, month, day);
-    params.not_after = date_time_ymd(last_year, last_month, last_day);
+    params.not_after = date_time_ymd(expiry_year, expiry_month, expiry_day);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![
         KeyUsagePurpose::KeyEncipherment,
@@ -123,7 +123,7 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     // An existing file would keep its mode, so it is deleted first.
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(unwritten(path)(error));
+            return Err(write_error(path)(error));
         }
         _ => {}
     }
@@ -140,5 +140,5 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
             file.write_all(text.as_bytes())
                 .and_then(|()| file.sync_all())
         })
-        .map_err(unwritten(path))
+        .map_err(write_error(path))
 }

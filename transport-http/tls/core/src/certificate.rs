@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use x509_cert::der::{self, Decode, Encode, Tagged, asn1::Any};
 
-use super::{elements::without_leading_zeros, error::ParseError, fields::Fields};
+use super::{elements::without_leading_zeros, error::ParseError, fields::ParsedCertificate};
 
 /// The names and addresses in a certificate.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) struct CertificateNames {
 impl CertificateNames {
     /// Parses a DER certificate.
     pub(super) fn read(certificate: &[u8]) -> Result<CertificateNames, ParseError> {
-        let fields = Fields::read(certificate)?;
+        let fields = ParsedCertificate::read(certificate)?;
         Ok(CertificateNames {
             common_name: fields.common_name,
             dns: fields.names.dns.into_iter().map(str::to_owned).collect(),
@@ -30,24 +30,26 @@ impl CertificateNames {
 
     /// Whether the certificate is valid for a host name or IP address, following Go's `VerifyHostname`. A wildcard in
     /// `host` matches only the identical text.
-    pub(super) fn are_for(&self, host: &str) -> bool {
+    pub(super) fn matches_host(&self, host: &str) -> bool {
         let bracketed = host
             .strip_prefix('[')
             .and_then(|host| host.strip_suffix(']'));
-        if let Ok(wanted) = bracketed.unwrap_or(host).parse::<IpAddr>() {
+        if let Ok(host_ip) = bracketed.unwrap_or(host).parse::<IpAddr>() {
             return self
                 .ips
                 .iter()
-                .any(|ip| ip.to_canonical() == wanted.to_canonical());
+                .any(|ip| ip.to_canonical() == host_ip.to_canonical());
         }
         let relative = host.strip_suffix('.').unwrap_or(host);
         let parent = relative.split_once('.').map(|(_, parent)| parent);
-        let fits = |name: &str| match name.strip_prefix("*.").zip(parent) {
+        let matches_name = |name: &str| match name.strip_prefix("*.").zip(parent) {
             Some((domain, parent)) => domain.eq_ignore_ascii_case(parent),
             None => name.eq_ignore_ascii_case(relative),
         };
         let mut names = self.dns.iter().filter(|name| !name.is_empty());
-        names.any(|name| name.eq_ignore_ascii_case(host) || (is_host_name(relative) && fits(name)))
+        names.any(|name| {
+            name.eq_ignore_ascii_case(host) || (is_host_name(relative) && matches_name(name))
+        })
     }
 }
 
@@ -71,14 +73,14 @@ pub(super) fn serial(certificate: &[u8]) -> Result<Vec<u8>, ParseError> {
 
 /// Returns a certificate field by its position, counted from the field after the version. Fields are located this way
 /// because `x509_cert` cannot fully parse some certificates, such as those dated before 1970.
-fn field(certificate: &[u8], place: usize) -> der::Result<Any> {
+fn field(certificate: &[u8], position: usize) -> der::Result<Any> {
     let missing = || der::Tag::Sequence.value_error();
     let parts = Vec::<Any>::from_der(certificate)?;
     let fields: Vec<Any> = parts.first().ok_or_else(missing)?.decode_as()?;
     let mut fields = fields
         .into_iter()
         .skip_while(|field| field.tag().is_context_specific());
-    Ok(fields.nth(place).ok_or_else(missing)?)
+    Ok(fields.nth(position).ok_or_else(missing)?)
 }
 
 #[cfg(test)]
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_stands_for_one_label() {
+    fn a_wildcard_matches_exactly_one_label() {
         let names = CertificateNames {
             dns: ["*.svc", "A.example", "a*.test", "b.test."]
                 .map(Into::into)
@@ -127,7 +129,7 @@ mod tests {
             "10.0.0.1",
             "[::ffff:10.0.0.1]",
         ] {
-            assert!(names.are_for(host), "{host}");
+            assert!(names.matches_host(host), "{host}");
         }
         for host in [
             "",
@@ -140,7 +142,7 @@ mod tests {
             "b.test",
             "::1",
         ] {
-            assert!(!names.are_for(host), "{host}");
+            assert!(!names.matches_host(host), "{host}");
         }
     }
 

@@ -9,9 +9,9 @@ use rustls::pki_types::{UnixTime, alg_id};
 use super::{
     algorithms::{ALGORITHMS, unsupported},
     constraints,
-    elements::{Elements, INTEGER, SEQUENCE},
+    elements::{DerReader, INTEGER, SEQUENCE},
     error::ParseError,
-    fields::{AlgorithmBytes, Fields},
+    fields::{AlgorithmBytes, ParsedCertificate},
     policies, signature_id,
 };
 
@@ -24,7 +24,7 @@ const CLIENT_USAGE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 #[derive(Debug, PartialEq)]
 pub(super) enum ChainError {
     /// A certificate sent by the other side cannot be parsed.
-    Unreadable(ParseError),
+    Unparsable(ParseError),
     Expired {
         time: UnixTime,
         not_after: UnixTime,
@@ -34,14 +34,14 @@ pub(super) enum ChainError {
         not_before: UnixTime,
     },
     /// A critical extension, or a part of one, is unknown.
-    UnknownLimit,
-    OtherUsage,
+    UnhandledCriticalExtension,
+    IncompatibleUsage,
     UnknownIssuer,
     TooManyIssuers,
     /// The issuer is not a CA, or its key usage does not allow signing certificates.
-    MayNotSign,
+    NotAuthorizedToSign,
     UnknownAlgorithm,
-    UnknownKindOfKey,
+    UnknownKeyType,
     /// An RSA key has a public exponent that Go rejects.
     LargeExponent,
     /// The other side has sent a certificate with an RSA key of more than 8192 bits.
@@ -49,12 +49,12 @@ pub(super) enum ChainError {
     /// This key or signature type requires the `rare-keys` feature.
     Unsupported(&'static str),
     /// The issuer's name matches, but its key does not verify the signature.
-    OtherKey,
+    BadSignature,
     PathLength,
     /// A name violates a CA's name constraints.
-    Names,
+    NameConstraintViolation,
     /// A CA requires a policy that the chain does not satisfy.
-    Policies,
+    PolicyViolation,
 }
 
 /// What a certificate is used for.
@@ -65,9 +65,12 @@ pub(super) enum Purpose {
 }
 
 /// Checks that a certificate is valid at this time.
-pub(super) fn check_certificate(fields: &Fields<'_>, time: UnixTime) -> Result<(), ChainError> {
-    if fields.has_unknown_limit {
-        return Err(ChainError::UnknownLimit);
+pub(super) fn check_certificate(
+    fields: &ParsedCertificate<'_>,
+    time: UnixTime,
+) -> Result<(), ChainError> {
+    if fields.has_unhandled_critical_extension {
+        return Err(ChainError::UnhandledCriticalExtension);
     }
     if let Some(kind) = unsupported(&fields.key, None) {
         return Err(ChainError::Unsupported(kind));
@@ -75,7 +78,7 @@ pub(super) fn check_certificate(fields: &Fields<'_>, time: UnixTime) -> Result<(
     if has_large_exponent(&fields.key) {
         return Err(ChainError::LargeExponent);
     }
-    let invalid = || ChainError::Unreadable(ParseError::Invalid("validity"));
+    let invalid = || ChainError::Unparsable(ParseError::Invalid("validity"));
     let [not_before, not_after] = fields.validity().ok_or_else(invalid)?;
     if time < not_before {
         return Err(ChainError::NotValidYet { time, not_before });
@@ -87,20 +90,26 @@ pub(super) fn check_certificate(fields: &Fields<'_>, time: UnixTime) -> Result<(
 }
 
 /// Checks that the extended key usages of a certificate allow the purpose.
-pub(super) fn check_purpose(fields: &Fields<'_>, purpose: Purpose) -> Result<(), ChainError> {
-    let wanted = match purpose {
+pub(super) fn check_purpose(
+    fields: &ParsedCertificate<'_>,
+    purpose: Purpose,
+) -> Result<(), ChainError> {
+    let required_usage = match purpose {
         Purpose::Server => SERVER_USAGE,
         Purpose::Client => CLIENT_USAGE,
     };
     let usages = &fields.usages;
-    let serves = usages.is_empty() || usages.contains(&wanted) || usages.contains(&ANY_USAGE);
-    serves.then_some(()).ok_or(ChainError::OtherUsage)
+    let is_allowed =
+        usages.is_empty() || usages.contains(&required_usage) || usages.contains(&ANY_USAGE);
+    is_allowed
+        .then_some(())
+        .ok_or(ChainError::IncompatibleUsage)
 }
 
 /// Go limits RSA public exponents to 31 bits, whereas ring and RustCrypto allow 33.
 fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
     let exponent = || {
-        let mut numbers = Elements(key.bytes).read(SEQUENCE)?;
+        let mut numbers = DerReader(key.bytes).read(SEQUENCE)?;
         numbers.read(INTEGER)?;
         numbers.big_integer(INTEGER)
     };
@@ -108,31 +117,37 @@ fn has_large_exponent(key: &AlgorithmBytes<'_>) -> bool {
     *key.algorithm == *alg_id::RSA_ENCRYPTION && exponent().is_some_and(|bytes| bytes.len() > 4)
 }
 
-/// Checks that `issuer` signed the last certificate in `below`, and is allowed to sign certificates.
+/// Checks that `issuer` signed the last certificate in `partial_chain`, and is allowed to sign certificates.
 pub(super) fn check_issuer(
-    issuer: &Fields<'_>,
+    issuer: &ParsedCertificate<'_>,
     is_trusted: bool,
-    below: &[&Fields<'_>],
+    partial_chain: &[&ParsedCertificate<'_>],
 ) -> Result<(), ChainError> {
-    let is_repeated = issuer.owner.is_among(below);
-    let (last, rest) = below
+    let is_repeated = issuer.identity.is_in_chain(partial_chain);
+    let (last, rest) = partial_chain
         .split_last()
         .filter(|_| !is_repeated)
         .ok_or(ChainError::UnknownIssuer)?;
     // Certificates before version 3 have no basic constraints extension to mark a CA.
     let is_authority = issuer.is_authority || (is_trusted && issuer.version < 3);
-    if !is_authority || issuer.is_for_other_use {
-        return Err(ChainError::MayNotSign);
+    if !is_authority || issuer.forbids_cert_signing {
+        return Err(ChainError::NotAuthorizedToSign);
     }
     check_signature(last, issuer)?;
     // Unlike RFC 5280, Go also counts self-issued intermediates.
-    if issuer.path_length.is_some_and(|most| rest.len() > most) {
+    if issuer
+        .path_length
+        .is_some_and(|max_length| rest.len() > max_length)
+    {
         return Err(ChainError::PathLength);
     }
     Ok(())
 }
 
-fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), ChainError> {
+fn check_signature(
+    signed: &ParsedCertificate<'_>,
+    issuer: &ParsedCertificate<'_>,
+) -> Result<(), ChainError> {
     let signature = &signed.signature;
     let key = &issuer.key;
     let id = signature_id::canonical(signature.algorithm).ok_or(ChainError::UnknownAlgorithm)?;
@@ -143,27 +158,27 @@ fn check_signature(signed: &Fields<'_>, issuer: &Fields<'_>) -> Result<(), Chain
         known.signature_alg_id() == id && *known.public_key_alg_id() == *key.algorithm
     });
     algorithm
-        .ok_or(ChainError::UnknownKindOfKey)?
-        .verify_signature(key.bytes, signed.signed, signature.bytes)
-        .map_err(|_| ChainError::OtherKey)
+        .ok_or(ChainError::UnknownKeyType)?
+        .verify_signature(key.bytes, signed.tbs_certificate, signature.bytes)
+        .map_err(|_| ChainError::BadSignature)
 }
 
-/// Checks the constraints that each CA imposes on the certificates below it. `own` is the leaf certificate, and
+/// Checks the constraints that each CA imposes on the certificates below it. `leaf` is the leaf certificate, and
 /// `intermediates` starts with its issuer.
-pub(super) fn check_whole(
-    own: &Fields<'_>,
-    intermediates: &[&Fields<'_>],
-    root: &Fields<'_>,
+pub(super) fn check_chain(
+    leaf: &ParsedCertificate<'_>,
+    intermediates: &[&ParsedCertificate<'_>],
+    root: &ParsedCertificate<'_>,
     purpose: Purpose,
 ) -> Result<(), ChainError> {
-    let mut below = vec![&own.names];
+    let mut subordinate_names = vec![&leaf.names];
     for issuer in intermediates.iter().copied().chain(once(root)) {
         check_purpose(issuer, purpose)?;
-        if !constraints::allow(issuer.constraints.as_ref(), &below) {
-            return Err(ChainError::Names);
+        if !constraints::allow(issuer.constraints.as_ref(), &subordinate_names) {
+            return Err(ChainError::NameConstraintViolation);
         }
-        below.push(&issuer.names);
+        subordinate_names.push(&issuer.names);
     }
-    let are_valid = policies::are_valid(own, intermediates);
-    are_valid.then_some(()).ok_or(ChainError::Policies)
+    let are_valid = policies::are_valid(leaf, intermediates);
+    are_valid.then_some(()).ok_or(ChainError::PolicyViolation)
 }

@@ -20,10 +20,10 @@ use transport_http_net::{
 use super::{
     alert::AlertingStream,
     certificate::CertificateNames,
-    fields::Fields,
-    lifetime::{Lifetime, shown_in},
+    fields::ParsedCertificate,
+    lifetime::{ValidityPeriod, capture_presented_validity},
     origin::CheckedStream,
-    refusal::{explained, unreadable},
+    rejection::{parse_failure, run_handshake},
     reload::Tls,
 };
 
@@ -62,21 +62,25 @@ impl TlsConnector {
             .handshake(io, url)
             .await
             .map_err(io::Error::other)?;
-        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let validity = shown
+        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let validity = presented
             .first()
-            .and_then(|own| Fields::read(own).ok()?.validity());
-        let [_, end] = validity
+            .and_then(|leaf| ParsedCertificate::read(leaf).ok()?.validity());
+        let [_, not_after] = validity
             .ok_or_else(|| io::Error::other("cannot read the certificate's expiry time"))?;
-        Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(end.as_secs()))
+        Ok(SystemTime::UNIX_EPOCH + Duration::from_secs(not_after.as_secs()))
     }
 
     /// Returns the validity period of the certificate that `url` presents, even if the handshake then fails. The
     /// certificate may be untrusted. The caller is responsible for the timeout.
     #[doc(hidden)]
-    pub async fn lifetime_at(&self, url: &PeerUrl, user_timeout: Duration) -> Option<Lifetime> {
+    pub async fn peer_certificate_validity(
+        &self,
+        url: &PeerUrl,
+        user_timeout: Duration,
+    ) -> Option<ValidityPeriod> {
         let io = self.inner.connect(&url.to_plain(), user_timeout).await;
-        shown_in(self.tls.handshake(io.ok()?, url)).await
+        capture_presented_validity(self.tls.handshake(io.ok()?, url)).await
     }
 
     /// Returns the connector's own TLS configuration.
@@ -177,10 +181,10 @@ impl Tls {
                 format!("{} is not a valid TLS server name: {error}", url.host()),
             )
         })?;
-        let config = self.current().await.client.clone();
+        let config = self.current_configs().await.client.clone();
         let handshake = tokio_rustls::TlsConnector::from(config).connect(name, io);
         let hint = "the URL uses https, but the server does not use TLS on that port";
-        explained(handshake, hint).await
+        run_handshake(handshake, hint).await
     }
 
     /// Performs the server handshake on an accepted connection. The caller is responsible for the timeout.
@@ -189,27 +193,27 @@ impl Tls {
         io: BoxIo,
         remote: IpAddr,
     ) -> Result<SecureConnection, HandshakeError> {
-        let Some(config) = self.current().await.server.clone() else {
+        let Some(config) = self.current_configs().await.server.clone() else {
             return Err(HandshakeError::new(
                 HandshakeCause::BadCertificate,
                 "this member has no certificate",
             ));
         };
         let hint = "the peer connected with http, but this member's peer URL uses https";
-        let starting = LazyConfigAcceptor::new(server::Acceptor::default(), io);
-        let started = explained(starting, hint).await?;
+        let lazy_acceptor = LazyConfigAcceptor::new(server::Acceptor::default(), io);
+        let start_handshake = run_handshake(lazy_acceptor, hint).await?;
         Introduction::add(|introduction| {
-            let name = started
+            let name = start_handshake
                 .client_hello()
                 .server_name()
                 .unwrap_or_default()
                 .to_owned();
             introduction.server_name = name;
         });
-        let stream = explained(started.into_stream(config), hint).await?;
+        let stream = run_handshake(start_handshake.into_stream(config), hint).await?;
         let certificates = stream.get_ref().1.peer_certificates();
         let names = match certificates {
-            Some([own, ..]) => Some(CertificateNames::read(own).map_err(unreadable)?),
+            Some([leaf, ..]) => Some(CertificateNames::read(leaf).map_err(parse_failure)?),
             _ => None,
         };
         let origin = match &names {

@@ -7,22 +7,22 @@
 use std::net::IpAddr;
 
 use super::{
-    elements::{Elements, FIELD, NESTED_FIELD, SEQUENCE},
+    elements::{CONTEXT_CONSTRUCTED, CONTEXT_PRIMITIVE, DerReader, SEQUENCE},
     syntax::{self, Mailbox},
 };
 
 // Tags of the name types that Go recognises.
-const EMAIL: u8 = FIELD + 1;
-const DNS: u8 = FIELD + 2;
-pub(super) const URI: u8 = FIELD + 6;
-const IP: u8 = FIELD + 7;
+const EMAIL: u8 = CONTEXT_PRIMITIVE + 1;
+const DNS: u8 = CONTEXT_PRIMITIVE + 2;
+pub(super) const URI: u8 = CONTEXT_PRIMITIVE + 6;
+const IP: u8 = CONTEXT_PRIMITIVE + 7;
 
 /// Maximum number of name and constraint comparisons for one CA. If it is exceeded, the chain is rejected.
 const COMPARISONS_MAX: usize = 250_000;
 
 /// The alternative names of a certificate.
 #[derive(Debug, Default)]
-pub(super) struct Names<'a> {
+pub(super) struct SubjectAltNames<'a> {
     pub(super) dns: Vec<&'a str>,
     pub(super) ips: Vec<IpAddr>,
     uri_hosts: Vec<&'a str>,
@@ -31,15 +31,15 @@ pub(super) struct Names<'a> {
     has_incomparable: bool,
 }
 
-impl<'a> Names<'a> {
+impl<'a> SubjectAltNames<'a> {
     /// Parses a subject alternative name extension. Returns whether it contains a name of a known type.
-    pub(super) fn add(&mut self, mut value: Elements<'a>) -> Option<bool> {
+    pub(super) fn add(&mut self, mut value: DerReader<'a>) -> Option<bool> {
         let mut is_known = false;
-        value.read(SEQUENCE)?.each(|names| {
-            let (kind, name) = names.any()?;
+        value.read(SEQUENCE)?.for_each(|names| {
+            let (kind, name) = names.read_any()?;
             let is_comparable = match kind {
                 EMAIL => {
-                    let mailbox = syntax::mailbox(ascii(name)?);
+                    let mailbox = syntax::parse_mailbox(ascii(name)?);
                     mailbox
                         .map(|mailbox| self.mailboxes.push(mailbox))
                         .is_some()
@@ -86,24 +86,29 @@ struct Subtrees<'a> {
     networks: Vec<&'a [u8]>,
     uri_hosts: Vec<&'a str>,
     /// Email constraints, each either a mailbox or a domain.
-    mail: Vec<&'a str>,
+    emails: Vec<&'a str>,
     has_unknown: bool,
 }
 
 impl<'a> Constraints<'a> {
     /// Parses a name constraints extension.
-    pub(super) fn read(mut value: Elements<'a>) -> Option<Constraints<'a>> {
-        let mut both = value.read(SEQUENCE)?;
-        let permitted = both.optional(NESTED_FIELD)?;
-        let excluded = both.optional(NESTED_FIELD + 1)?;
-        if !value.is_empty() || !both.is_empty() || (permitted.is_empty() && excluded.is_empty()) {
+    pub(super) fn read(mut value: DerReader<'a>) -> Option<Constraints<'a>> {
+        let mut subtree_lists = value.read(SEQUENCE)?;
+        let permitted = subtree_lists.optional(CONTEXT_CONSTRUCTED)?;
+        let excluded = subtree_lists.optional(CONTEXT_CONSTRUCTED + 1)?;
+        if !value.is_empty()
+            || !subtree_lists.is_empty()
+            || (permitted.is_empty() && excluded.is_empty())
+        {
             return None;
         }
         let mut permitted = Subtrees::read(permitted)?;
         permitted
             .networks
             .sort_by_key(|network| (network.len(), *network));
-        permitted.networks.dedup_by(|next, kept| covers(kept, next));
+        permitted
+            .networks
+            .dedup_by(|next, previous| covers(previous, next));
         Some(Constraints {
             permitted,
             excluded: Subtrees::read(excluded)?,
@@ -115,7 +120,7 @@ impl<'a> Constraints<'a> {
         !self.permitted.has_unknown && !self.excluded.has_unknown
     }
 
-    fn allow(&self, names: &Names<'_>) -> bool {
+    fn allow(&self, names: &SubjectAltNames<'_>) -> bool {
         let Constraints {
             permitted,
             excluded,
@@ -127,22 +132,23 @@ impl<'a> Constraints<'a> {
         let allows_dns = |name: &&str| allows_host(name, &permitted.dns, &excluded.dns);
         let allows_uri = |host: &&str| allows_host(host, &permitted.uri_hosts, &excluded.uri_hosts);
         let allows_ip = |ip: &IpAddr| {
-            (permitted.networks.is_empty() || is_found(*ip, &permitted.networks))
+            (permitted.networks.is_empty() || is_in_sorted_networks(*ip, &permitted.networks))
                 && !(excluded.networks.iter()).any(|network| is_in_network(*ip, network))
         };
         let allows_mailbox = |mailbox: &Mailbox<'_>| {
-            let is_named =
-                |constraint: &str, is_within: fn(&str, &str) -> bool| match syntax::mailbox(
+            let matches_constraint =
+                |constraint: &str, is_within: fn(&str, &str) -> bool| match syntax::parse_mailbox(
                     constraint,
                 ) {
-                    Some(named) => named == *mailbox,
+                    Some(required) => required == *mailbox,
                     None => is_within(mailbox.domain, constraint),
                 };
-            is_permitted(&permitted.mail, |mail| is_named(mail, is_within))
-                && !excluded
-                    .mail
-                    .iter()
-                    .any(|mail| is_named(mail, may_be_within))
+            is_permitted(&permitted.emails, |mail| {
+                matches_constraint(mail, is_within)
+            }) && !excluded
+                .emails
+                .iter()
+                .any(|mail| matches_constraint(mail, may_be_within))
         };
         !names.has_incomparable
             && names.dns.iter().all(allows_dns)
@@ -152,41 +158,48 @@ impl<'a> Constraints<'a> {
     }
 }
 
-/// Whether a CA's name constraints, if any, allow the names in all certificates `below` it.
-pub(super) fn allow(constraints: Option<&Constraints<'_>>, below: &[&Names<'_>]) -> bool {
+/// Whether a CA's name constraints, if any, allow the names in all certificates below it.
+pub(super) fn allow(
+    constraints: Option<&Constraints<'_>>,
+    subordinate_names: &[&SubjectAltNames<'_>],
+) -> bool {
     constraints.is_none_or(|constraints| {
-        let names: usize = below.iter().map(|names| names.count()).sum();
+        let names: usize = subordinate_names.iter().map(|names| names.count()).sum();
         let subtrees = constraints.permitted.count() + constraints.excluded.count();
-        names * subtrees <= COMPARISONS_MAX && below.iter().all(|names| constraints.allow(names))
+        names * subtrees <= COMPARISONS_MAX
+            && subordinate_names
+                .iter()
+                .all(|names| constraints.allow(names))
     })
 }
 
 impl<'a> Subtrees<'a> {
-    fn read(list: Elements<'a>) -> Option<Subtrees<'a>> {
-        let mut read = Subtrees::default();
-        list.each(|list| {
-            let (kind, name) = list.read(SEQUENCE)?.any()?;
+    fn read(list: DerReader<'a>) -> Option<Subtrees<'a>> {
+        let mut subtrees = Subtrees::default();
+        list.for_each(|list| {
+            let (kind, name) = list.read(SEQUENCE)?.read_any()?;
             let domain = || ascii(name).filter(|name| syntax::is_domain_constraint(name));
             match kind {
-                DNS => read.dns.push(domain()?),
-                URI => read
+                DNS => subtrees.dns.push(domain()?),
+                URI => subtrees
                     .uri_hosts
-                    .push(domain().filter(|host| !syntax::is_address(host))?),
+                    .push(domain().filter(|host| !syntax::is_ip_address(host))?),
                 EMAIL if name.contains(&b'@') => {
-                    read.mail
-                        .push(ascii(name).filter(|name| syntax::mailbox(name).is_some())?);
+                    subtrees
+                        .emails
+                        .push(ascii(name).filter(|name| syntax::parse_mailbox(name).is_some())?);
                 }
-                EMAIL => read.mail.push(domain()?),
-                IP => read.networks.push(is_network(name).then_some(name)?),
-                _ => read.has_unknown = true,
+                EMAIL => subtrees.emails.push(domain()?),
+                IP => subtrees.networks.push(is_network(name).then_some(name)?),
+                _ => subtrees.has_unknown = true,
             }
             Some(())
         })?;
-        Some(read)
+        Some(subtrees)
     }
 
     fn count(&self) -> usize {
-        self.dns.len() + self.networks.len() + self.uri_hosts.len() + self.mail.len()
+        self.dns.len() + self.networks.len() + self.uri_hosts.len() + self.emails.len()
     }
 }
 
@@ -197,12 +210,13 @@ fn is_permitted<T>(subtrees: &[T], contains: impl FnMut(&T) -> bool) -> bool {
 
 /// Whether `name` is `domain` or one of its subdomains. A leading dot in `domain` matches only subdomains.
 fn is_within(name: &str, domain: &str) -> bool {
-    let Some(at) = name.len().checked_sub(domain.len()) else {
+    let Some(offset) = name.len().checked_sub(domain.len()) else {
         return false;
     };
-    let (labels, end) = name.as_bytes().split_at(at);
-    let is_whole = labels.is_empty() || labels.ends_with(b".") || domain.starts_with('.');
-    domain.is_empty() || (is_whole && end.eq_ignore_ascii_case(domain.as_bytes()))
+    let (labels, suffix) = name.as_bytes().split_at(offset);
+    let is_at_label_boundary =
+        labels.is_empty() || labels.ends_with(b".") || domain.starts_with('.');
+    domain.is_empty() || (is_at_label_boundary && suffix.eq_ignore_ascii_case(domain.as_bytes()))
 }
 
 /// Like [`is_within`], but also true if a wildcard in `name` could match `domain`.
@@ -215,24 +229,28 @@ fn may_be_within(name: &str, domain: &str) -> bool {
 /// Looks up an address the way Go does. `networks` must be sorted, and no network may contain the next one. Go checks
 /// only one network: the last that starts at or before the address, or the first if there is no such network. It can
 /// therefore miss a match if a network address has bits set outside its mask.
-fn is_found(ip: IpAddr, networks: &[&[u8]]) -> bool {
-    let own = octets(ip);
-    let mut family = networks.iter().filter(|one| one.len() == 2 * own.len());
-    let before = family.clone().rfind(|one| one[..own.len()] <= own[..]);
-    let tried = before.or(family.next());
-    tried.is_some_and(|network| is_in_network_of_go(ip, network))
+fn is_in_sorted_networks(ip: IpAddr, networks: &[&[u8]]) -> bool {
+    let ip_octets = octets(ip);
+    let mut family = networks
+        .iter()
+        .filter(|network| network.len() == 2 * ip_octets.len());
+    let before = family
+        .clone()
+        .rfind(|network| network[..ip_octets.len()] <= ip_octets[..]);
+    let candidate = before.or(family.next());
+    candidate.is_some_and(|network| is_in_network_like_go(ip, network))
 }
 
 /// Whether `network` contains both the first and the last address of `other`.
 fn covers(network: &[u8], other: &[u8]) -> bool {
     let (base, mask) = other.split_at(other.len() / 2);
     let last = Vec::from_iter(base.iter().zip(mask).map(|(base, mask)| base | !mask));
-    let has = |octets| address(octets).is_some_and(|ip| is_in_network_of_go(ip, network));
-    has(base) && has(&last)
+    let contains = |octets| address(octets).is_some_and(|ip| is_in_network_like_go(ip, network));
+    contains(base) && contains(&last)
 }
 
 /// In Go, IPv4-mapped addresses such as `::ffff:10.0.0.1` match only IPv4-mapped networks, and vice versa.
-fn is_in_network_of_go(ip: IpAddr, network: &[u8]) -> bool {
+fn is_in_network_like_go(ip: IpAddr, network: &[u8]) -> bool {
     let is_mapped = |ip: IpAddr| ip.to_canonical() != ip;
     let base = address(&network[..network.len() / 2]);
     base.map(is_mapped) == Some(is_mapped(ip)) && is_in_network(ip, network)
@@ -255,7 +273,7 @@ fn octets(ip: IpAddr) -> Vec<u8> {
 /// Whether the bytes are an address followed by a contiguous netmask.
 fn is_network(bytes: &[u8]) -> bool {
     let mask = bytes[bytes.len() / 2..].iter();
-    let bits = mask.flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1));
+    let bits = mask.flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1));
     matches!(bytes.len(), 8 | 32) && bits.skip_while(|bit| *bit == 1).all(|bit| bit == 0)
 }
 
@@ -273,7 +291,7 @@ fn address(octets: &[u8]) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    /// Whether an address passes these permitted networks, which are an address and a mask each.
+    /// Whether an address is allowed by these permitted networks, each given as an address and a mask.
     fn permits(networks: &[(&str, &str)], ip: &str) -> bool {
         let element = |tag: u8, content: &[u8]| [&[tag, content.len() as u8], content].concat();
         let subtree = |(base, mask): &(&str, &str)| {
@@ -281,17 +299,17 @@ mod tests {
             element(SEQUENCE, &element(IP, &network.concat()))
         };
         let subtrees = Vec::from_iter(networks.iter().flat_map(subtree));
-        let extension = element(SEQUENCE, &element(NESTED_FIELD, &subtrees));
-        let names = Names {
+        let extension = element(SEQUENCE, &element(CONTEXT_CONSTRUCTED, &subtrees));
+        let names = SubjectAltNames {
             ips: vec![ip.parse().unwrap()],
-            ..Names::default()
+            ..SubjectAltNames::default()
         };
-        let constraints = Constraints::read(Elements(&extension)).unwrap();
+        let constraints = Constraints::read(DerReader(&extension)).unwrap();
         constraints.allow(&names)
     }
 
     #[test]
-    fn an_address_is_permitted_only_where_go_finds_it() {
+    fn permitted_network_lookup_matches_go() {
         let nested = [("10.1.0.0", "255.255.0.0"), ("10.0.0.0", "255.0.0.0")];
         assert!(permits(&nested, "10.2.0.1") && !permits(&nested, "11.0.0.1"));
         assert!(!permits(&nested, "::ffff:10.2.0.1"));

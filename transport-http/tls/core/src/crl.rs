@@ -2,7 +2,7 @@
 //!
 //! As in etcd, only the serial numbers matter: a list applies to all CAs, and its signature and age are not checked.
 //!
-//! Invariant: a file that is damaged or truncated within a list is an error, never a shorter list.
+//! Invariant: a file that is corrupt or truncated within a list is an error, never a shorter list.
 
 use std::ops::Range;
 
@@ -10,11 +10,11 @@ use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject};
 
 use super::{
     elements::{
-        BIT_STRING, Elements, GENERALIZED_TIME, INTEGER, NESTED_FIELD, SEQUENCE, UTC_TIME,
+        BIT_STRING, CONTEXT_CONSTRUCTED, DerReader, GENERALIZED_TIME, INTEGER, SEQUENCE, UTC_TIME,
         without_leading_zeros,
     },
     error::ParseError,
-    pem::Unread,
+    pem::SkipReason,
 };
 
 const PEM_BEGIN: &str = "-----BEGIN X509 CRL";
@@ -41,20 +41,20 @@ impl RevokedSerials {
     }
 
     pub(super) fn contains(&self, serial: &[u8]) -> bool {
-        let compare = |at: &Range<u32>| serial_at(&self.bytes, at).cmp(serial);
+        let compare = |range: &Range<u32>| serial_at(&self.bytes, range).cmp(serial);
         self.serials.binary_search_by(compare).is_ok()
     }
 
-    /// Parses PEM-encoded lists. A damaged block is an error here, whereas certificate files skip it, because skipping
+    /// Parses PEM-encoded lists. A corrupt block is an error here, whereas certificate files skip it, because skipping
     /// a list would admit revoked clients.
     fn from_pem(file: &[u8]) -> Result<RevokedSerials, ParseError> {
         let text = String::from_utf8_lossy(file);
         let expected = text.matches(PEM_BEGIN).count();
         if expected == 0 {
-            if Unread::of_encoding(file) == Some(Unread::Utf16) {
+            if SkipReason::from_encoding(file) == Some(SkipReason::Utf16) {
                 return Err(ParseError::Utf16);
             }
-            let first = Elements(file).read(SEQUENCE);
+            let first = DerReader(file).read(SEQUENCE);
             return Err(
                 match first.and_then(|list| RevokedSerials::default().add_list(list)) {
                     Some(()) => ParseError::Invalid("data after the first CRL"),
@@ -82,18 +82,18 @@ impl RevokedSerials {
     /// Parses consecutive DER-encoded lists, which may be separated by whitespace. As in Go, trailing bytes are
     /// ignored, but not if they could hold another list.
     fn add_lists(&mut self, der: &[u8]) -> Option<()> {
-        let mut lists = Elements(der);
+        let mut lists = DerReader(der);
         loop {
             self.add_list(lists.read(SEQUENCE)?)?;
             lists.0 = lists.0.trim_ascii_start();
-            if !lists.is_at(SEQUENCE) {
+            if !lists.peek_tag_is(SEQUENCE) {
                 let has_pem = String::from_utf8_lossy(lists.0).contains(PEM_BEGIN);
                 return (!has_pem && !may_contain_der(lists.0)).then_some(());
             }
         }
     }
 
-    fn add_list(&mut self, mut list: Elements<'_>) -> Option<()> {
+    fn add_list(&mut self, mut list: DerReader<'_>) -> Option<()> {
         let mut fields = list.read(SEQUENCE)?;
         let _algorithm = list.read(SEQUENCE)?;
         let _signature = list.read(BIT_STRING)?;
@@ -103,7 +103,7 @@ impl RevokedSerials {
         skip_time(&mut fields)?;
         // The time of the next update is optional.
         skip_time(&mut fields);
-        fields.optional(SEQUENCE)?.each(|entries| {
+        fields.optional(SEQUENCE)?.for_each(|entries| {
             let mut entry = entries.read(SEQUENCE)?;
             let serial = entry.read(INTEGER)?.0;
             skip_time(&mut entry)?;
@@ -114,7 +114,7 @@ impl RevokedSerials {
             }
             self.add(serial)
         })?;
-        let _extensions = fields.optional(NESTED_FIELD)?;
+        let _extensions = fields.optional(CONTEXT_CONSTRUCTED)?;
         fields.is_empty().then_some(())
     }
 
@@ -131,14 +131,14 @@ fn may_contain_der(bytes: &[u8]) -> bool {
     bytes.contains(&BIT_STRING)
 }
 
-fn serial_at<'a>(bytes: &'a [u8], at: &Range<u32>) -> &'a [u8] {
-    &bytes[at.start as usize..at.end as usize]
+fn serial_at<'a>(bytes: &'a [u8], range: &Range<u32>) -> &'a [u8] {
+    &bytes[range.start as usize..range.end as usize]
 }
 
 /// Skips the next element if it is a time.
-fn skip_time(fields: &mut Elements<'_>) -> Option<()> {
-    let is_time = fields.is_at(UTC_TIME) || fields.is_at(GENERALIZED_TIME);
-    is_time.then(|| fields.any())?.map(drop)
+fn skip_time(fields: &mut DerReader<'_>) -> Option<()> {
+    let is_time = fields.peek_tag_is(UTC_TIME) || fields.peek_tag_is(GENERALIZED_TIME);
+    is_time.then(|| fields.read_any())?.map(drop)
 }
 
 /// Negates a big-endian number in two's complement.
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_an_error() {
+    fn a_corrupt_file_is_an_error() {
         let list = list(&[1, 2]);
         for cut in 0..list.der().len() {
             assert!(RevokedSerials::parse(&list.der()[..cut]).is_err(), "{cut}");

@@ -21,25 +21,25 @@ pub(super) const GENERALIZED_TIME: u8 = 0x18;
 pub(super) const SEQUENCE: u8 = 0x30;
 pub(super) const SET: u8 = 0x31;
 /// Tag base for a primitive context-specific field. Add the field number.
-pub(super) const FIELD: u8 = 0x80;
+pub(super) const CONTEXT_PRIMITIVE: u8 = 0x80;
 /// Tag base for a constructed context-specific field. Add the field number.
-pub(super) const NESTED_FIELD: u8 = 0xa0;
+pub(super) const CONTEXT_CONSTRUCTED: u8 = 0xa0;
 
 /// A cursor over the unread elements. Methods return `None` on malformed input.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Elements<'a>(pub(super) &'a [u8]);
+pub(super) struct DerReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Elements<'a> {
+impl<'a> DerReader<'a> {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn is_at(&self, tag: u8) -> bool {
+    pub(super) fn peek_tag_is(&self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
 
     /// Reads the tag and the content of the next element.
-    pub(super) fn any(&mut self) -> Option<(u8, &'a [u8])> {
+    pub(super) fn read_any(&mut self) -> Option<(u8, &'a [u8])> {
         // Go rejects tags of more than one byte.
         let tag = *self.0.first().filter(|tag| *tag & 0x1f != 0x1f)?;
         let (element, rest) = AnyRef::from_der_partial(self.0).ok()?;
@@ -48,9 +48,9 @@ impl<'a> Elements<'a> {
     }
 
     /// Reads the next element and returns its full encoding, including the tag and length.
-    pub(super) fn whole(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn read_raw(&mut self) -> Option<&'a [u8]> {
         let before = self.0;
-        self.any()?;
+        self.read_any()?;
         Some(&before[..before.len() - self.0.len()])
     }
 
@@ -59,7 +59,7 @@ impl<'a> Elements<'a> {
     ///
     /// RFC 5280 requires seconds and UTC. Like Go, this also accepts a time zone offset, and a `UTCTime` without seconds.
     pub(super) fn time(&mut self) -> Option<Duration> {
-        let (tag, text) = self.any()?;
+        let (tag, text) = self.read_any()?;
         let (digits, zone) = text.split_at(text.iter().position(|byte| !byte.is_ascii_digit())?);
         let (year, [month, day, hour, minute, second]) = match (tag, &digit_pairs(digits)?[..]) {
             (UTC_TIME, &[year, month, day, hour, minute, ref second @ ..]) if second.len() < 2 => {
@@ -83,27 +83,27 @@ impl<'a> Elements<'a> {
     }
 
     /// Reads a `BIT STRING` that has no unused bits.
-    pub(super) fn bytes(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn bit_string(&mut self) -> Option<&'a [u8]> {
         self.read(BIT_STRING)?.0.strip_prefix(&[0])
     }
 
     /// Reads the next element, which must have this tag.
-    pub(super) fn read(&mut self, tag: u8) -> Option<Elements<'a>> {
-        let (found, content) = self.any()?;
-        (found == tag).then_some(Elements(content))
+    pub(super) fn read(&mut self, tag: u8) -> Option<DerReader<'a>> {
+        let (found, content) = self.read_any()?;
+        (found == tag).then_some(DerReader(content))
     }
 
     /// Reads the next element if it has this tag, and returns empty content otherwise.
-    pub(super) fn optional(&mut self, tag: u8) -> Option<Elements<'a>> {
-        match self.is_at(tag) {
+    pub(super) fn optional(&mut self, tag: u8) -> Option<DerReader<'a>> {
+        match self.peek_tag_is(tag) {
             true => self.read(tag),
-            false => Some(Elements::default()),
+            false => Some(DerReader::default()),
         }
     }
 
     /// Reads a boolean, which is false if it is absent.
-    pub(super) fn flag(&mut self) -> Option<bool> {
-        if !self.is_at(BOOLEAN) {
+    pub(super) fn optional_bool(&mut self) -> Option<bool> {
+        if !self.peek_tag_is(BOOLEAN) {
             return Some(false);
         }
         match self.read(BOOLEAN)?.0 {
@@ -129,22 +129,22 @@ impl<'a> Elements<'a> {
     }
 
     /// Reads an object identifier whose arcs fit in 31 bits, and returns its bytes.
-    pub(super) fn identifier(&mut self) -> Option<&'a [u8]> {
-        let bytes = self.long_identifier()?;
+    pub(super) fn oid(&mut self) -> Option<&'a [u8]> {
+        let bytes = self.long_oid()?;
         let fits = |arc: &[u8]| arc.len() < 5 || (arc.len() == 5 && arc[0] <= 0x87);
         let mut arcs = bytes.split_inclusive(|byte| *byte < 0x80);
         arcs.all(fits).then_some(bytes)
     }
 
     /// Reads an object identifier with arcs of any size. Go accepts these only for policies.
-    pub(super) fn long_identifier(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn long_oid(&mut self) -> Option<&'a [u8]> {
         let bytes = self.read(OBJECT_IDENTIFIER)?.0;
         let mut arcs = bytes.split_inclusive(|byte| *byte < 0x80);
         (*bytes.last()? < 0x80 && arcs.all(|arc| arc[0] != 0x80)).then_some(bytes)
     }
 
     /// Calls `read` until no element is left.
-    pub(super) fn each(mut self, mut read: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
+    pub(super) fn for_each(mut self, mut read: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         while !self.is_empty() {
             read(&mut self)?;
         }
@@ -153,14 +153,14 @@ impl<'a> Elements<'a> {
 }
 
 /// Encodes one element.
-pub(super) fn element(tag: u8, content: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn encode_element(tag: u8, content: &[u8]) -> Option<Vec<u8>> {
     let tag = Decode::from_der(&[tag]).ok()?;
     Any::new(tag, content).ok()?.to_der().ok()
 }
 
 /// The object identifier at the start of an `AlgorithmIdentifier`'s content.
-pub(super) fn identifier_of(algorithm: &[u8]) -> Option<&[u8]> {
-    Elements(algorithm).identifier()
+pub(super) fn algorithm_oid(algorithm: &[u8]) -> Option<&[u8]> {
+    DerReader(algorithm).oid()
 }
 
 pub(super) fn without_leading_zeros(number: &[u8]) -> &[u8] {
@@ -200,11 +200,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_long_identifier_has_numbers_beyond_31_bits() {
-        let largest = Elements(&[6, 6, 0x69, 0x87, 0xff, 0xff, 0xff, 0x7f]);
-        let beyond = Elements(&[6, 6, 0x69, 0x88, 0x80, 0x80, 0x80, 0]);
-        assert!({ largest }.identifier().is_some());
-        assert!({ beyond }.identifier().is_none());
-        assert!({ beyond }.long_identifier().is_some());
+    fn only_long_oid_accepts_arcs_beyond_31_bits() {
+        let largest = DerReader(&[6, 6, 0x69, 0x87, 0xff, 0xff, 0xff, 0x7f]);
+        let too_large = DerReader(&[6, 6, 0x69, 0x88, 0x80, 0x80, 0x80, 0]);
+        assert!({ largest }.oid().is_some());
+        assert!({ too_large }.oid().is_none());
+        assert!({ too_large }.long_oid().is_some());
     }
 }

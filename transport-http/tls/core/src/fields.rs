@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use rustls::pki_types::{UnixTime, alg_id};
 
 use super::{
-    constraints::{Constraints, Names, URI},
+    constraints::{Constraints, SubjectAltNames, URI},
     elements::{
-        BIT_STRING, Elements, FIELD, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, SET,
-        without_leading_zeros,
+        BIT_STRING, CONTEXT_CONSTRUCTED, CONTEXT_PRIMITIVE, DerReader, INTEGER, OCTET_STRING,
+        SEQUENCE, SET, without_leading_zeros,
     },
     error::ParseError::{self, Invalid},
     syntax,
@@ -35,15 +35,15 @@ const INHIBIT_ANY_POLICY: &[u8] = &[0x55, 29, 54];
 const AUTHORITY_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
 /// The `keyCertSign` bit in the first byte of the key usage extension.
-const SIGNS_CERTIFICATES: u8 = 0x04;
+const KEY_CERT_SIGN: u8 = 0x04;
 
 /// A parsed certificate: its identity and its constraints.
 #[derive(Debug, Default)]
-pub(super) struct Fields<'a> {
+pub(super) struct ParsedCertificate<'a> {
     /// The subject's common name, or an empty string. If there are several, the last one is used, as in Go.
     pub(super) common_name: String,
-    pub(super) owner: Owner<'a>,
-    pub(super) names: Names<'a>,
+    pub(super) identity: Identity<'a>,
+    pub(super) names: SubjectAltNames<'a>,
     pub(super) key: AlgorithmBytes<'a>,
     pub(super) version: i64,
     /// The name of the issuer in DER.
@@ -52,13 +52,13 @@ pub(super) struct Fields<'a> {
     pub(super) key_id: &'a [u8],
     pub(super) issuer_key_id: &'a [u8],
     /// The bytes that the issuer has signed.
-    pub(super) signed: &'a [u8],
+    pub(super) tbs_certificate: &'a [u8],
     pub(super) signature: AlgorithmBytes<'a>,
-    dates: Elements<'a>,
+    dates: DerReader<'a>,
     /// The extended key usages in DER. An empty list allows every usage.
     pub(super) usages: Vec<&'a [u8]>,
     /// Whether a critical extension, or a part of one, is unknown.
-    pub(super) has_unknown_limit: bool,
+    pub(super) has_unhandled_critical_extension: bool,
     pub(super) constraints: Option<Constraints<'a>>,
     pub(super) policies: Policies<'a>,
     /// Whether the basic constraints extension marks the certificate as a CA.
@@ -66,29 +66,29 @@ pub(super) struct Fields<'a> {
     /// Maximum number of intermediates below this certificate.
     pub(super) path_length: Option<usize>,
     /// Whether the certificate has a key usage extension that lacks `keyCertSign`.
-    pub(super) is_for_other_use: bool,
+    pub(super) forbids_cert_signing: bool,
 }
 
 /// The subject, key and names of a certificate, in DER.
 #[derive(Debug, Default)]
-pub(super) struct Owner<'a> {
+pub(super) struct Identity<'a> {
     pub(super) subject: &'a [u8],
     key: &'a [u8],
     /// The subject alternative name extension, or an empty slice if there is none.
     names: &'a [u8],
 }
 
-impl Owner<'_> {
+impl Identity<'_> {
     /// Whether the chain already contains a certificate with the same subject, key and alternative names.
     ///
     /// As in Go, the check returns false as soon as it finds a certificate with the same subject and key where only one
     /// of the two has alternative names. Such certificates can therefore appear in a chain more than once.
-    pub(super) fn is_among(&self, chain: &[&Fields<'_>]) -> bool {
-        let owners = chain.iter().map(|fields| &fields.owner);
-        owners
+    pub(super) fn is_in_chain(&self, chain: &[&ParsedCertificate<'_>]) -> bool {
+        let identities = chain.iter().map(|fields| &fields.identity);
+        identities
             .filter(|other| (other.subject, other.key) == (self.subject, self.key))
-            .take_while(|twin| twin.names.is_empty() == self.names.is_empty())
-            .any(|twin| twin.names == self.names)
+            .take_while(|candidate| candidate.names.is_empty() == self.names.is_empty())
+            .any(|candidate| candidate.names == self.names)
     }
 }
 
@@ -101,9 +101,9 @@ pub(super) struct AlgorithmBytes<'a> {
 }
 
 impl<'a> AlgorithmBytes<'a> {
-    pub(super) fn read(mut parts: Elements<'a>) -> Option<AlgorithmBytes<'a>> {
+    pub(super) fn read(mut parts: DerReader<'a>) -> Option<AlgorithmBytes<'a>> {
         let algorithm = parts.read(SEQUENCE)?.0;
-        let bytes = parts.bytes()?;
+        let bytes = parts.bit_string()?;
         parts
             .is_empty()
             .then_some(AlgorithmBytes { algorithm, bytes })
@@ -112,7 +112,7 @@ impl<'a> AlgorithmBytes<'a> {
     /// Whether this is an RSA key of more than 8192 bits. Go accepts such a key in a trusted CA, but not in a
     /// certificate received in a handshake.
     pub(super) fn is_oversized_rsa_key(&self) -> bool {
-        let modulus = || Elements(self.bytes).read(SEQUENCE)?.read(INTEGER);
+        let modulus = || DerReader(self.bytes).read(SEQUENCE)?.read(INTEGER);
         *self.algorithm == *alg_id::RSA_ENCRYPTION
             && modulus().is_some_and(|modulus| without_leading_zeros(modulus.0).len() > 8192 / 8)
     }
@@ -132,21 +132,21 @@ pub(super) struct Policies<'a> {
     pub(super) inhibit_any: Option<usize>,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> ParsedCertificate<'a> {
     /// Reads a certificate in DER.
-    pub(super) fn read(certificate: &'a [u8]) -> Result<Fields<'a>, ParseError> {
-        let mut whole = Elements(certificate);
-        let parts = whole.read(SEQUENCE).filter(|_| whole.is_empty());
+    pub(super) fn read(certificate: &'a [u8]) -> Result<ParsedCertificate<'a>, ParseError> {
+        let mut input = DerReader(certificate);
+        let parts = input.read(SEQUENCE).filter(|_| input.is_empty());
         let mut parts = parts.ok_or(Invalid("certificate"))?;
-        let signed_bytes = parts.whole().ok_or(Invalid("certificate"))?;
-        let signed = Elements(signed_bytes).read(SEQUENCE);
-        let mut signed = signed.ok_or(Invalid("certificate"))?;
-        let version = version(&mut signed).ok_or(Invalid("version"))?;
-        let serial = signed.big_integer(INTEGER);
+        let tbs_bytes = parts.read_raw().ok_or(Invalid("certificate"))?;
+        let tbs = DerReader(tbs_bytes).read(SEQUENCE);
+        let mut tbs = tbs.ok_or(Invalid("certificate"))?;
+        let version = version(&mut tbs).ok_or(Invalid("version"))?;
+        let serial = tbs.big_integer(INTEGER);
         if serial.ok_or(Invalid("serial number"))?[0] >= 0x80 {
             return Err(ParseError::NegativeSerial);
         }
-        let mut next = |part| signed.read(SEQUENCE).ok_or(Invalid(part));
+        let mut next = |part| tbs.read(SEQUENCE).ok_or(Invalid(part));
         let algorithm = next("algorithm")?;
         let issuer = next("issuer")?;
         let dates = next("validity")?;
@@ -154,9 +154,9 @@ impl<'a> Fields<'a> {
         let key = next("public key")?;
         common_name(issuer).ok_or(Invalid("text in the name of the issuer"))?;
         let signature = AlgorithmBytes::read(parts).filter(|outer| outer.algorithm == algorithm.0);
-        let mut fields = Fields {
+        let mut fields = ParsedCertificate {
             common_name: common_name(subject).ok_or(Invalid("text in the subject"))?,
-            owner: Owner {
+            identity: Identity {
                 subject: subject.0,
                 key: key.0,
                 names: &[],
@@ -164,31 +164,33 @@ impl<'a> Fields<'a> {
             key: public_key(key).ok_or(Invalid("public key"))?,
             version,
             issuer: issuer.0,
-            signed: signed_bytes,
+            tbs_certificate: tbs_bytes,
             signature: signature.ok_or(Invalid("signature"))?,
             dates,
-            ..Fields::default()
+            ..ParsedCertificate::default()
         };
         if version < 3 {
             return Ok(fields);
         }
-        let mut extensions = extensions(signed).ok_or(Invalid("extensions"))?;
+        let mut extensions = extensions(tbs).ok_or(Invalid("extensions"))?;
         let mut seen = BTreeSet::new();
         while !extensions.is_empty() {
-            let read = extension(&mut extensions).ok_or(Invalid("extension"))?;
-            let (id, is_critical, value) = read;
+            let parsed = extension(&mut extensions).ok_or(Invalid("extension"))?;
+            let (id, is_critical, value) = parsed;
             if !seen.insert(id) {
                 return Err(ParseError::DuplicateExtension);
             }
-            let is_known = fields.add(id, is_critical, value).map_err(Invalid)?;
-            fields.has_unknown_limit |= is_critical && !is_known;
+            let is_known = fields
+                .add_extension(id, is_critical, value)
+                .map_err(Invalid)?;
+            fields.has_unhandled_critical_extension |= is_critical && !is_known;
         }
         Ok(fields)
     }
 
     /// Whether issuer and subject have the same name.
     pub(super) fn is_self_issued(&self) -> bool {
-        self.issuer == self.owner.subject
+        self.issuer == self.identity.subject
     }
 
     /// Returns the start and end of the validity period.
@@ -199,15 +201,15 @@ impl<'a> Fields<'a> {
 
     /// Parses an extension, and returns whether it was fully recognised. If the extension is invalid, the error is its
     /// name.
-    fn add(
+    fn add_extension(
         &mut self,
         id: &[u8],
         is_critical: bool,
-        value: Elements<'a>,
+        value: DerReader<'a>,
     ) -> Result<bool, &'static str> {
-        let (name, read) = match id {
+        let (name, parsed) = match id {
             ALTERNATIVE_NAMES => {
-                self.owner.names = value.0;
+                self.identity.names = value.0;
                 return self.names.add(value).ok_or("subject alternative name");
             }
             NAME_CONSTRAINTS => {
@@ -217,8 +219,8 @@ impl<'a> Fields<'a> {
             SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_ACCESS if is_critical => {
                 return Err("critical mark on a key identifier or on authority info access");
             }
-            KEY_USAGE => ("key usage", self.add_usage(value)),
-            BASIC_CONSTRAINTS => ("basic constraints", self.add_mark(value)),
+            KEY_USAGE => ("key usage", self.add_key_usage(value)),
+            BASIC_CONSTRAINTS => ("basic constraints", self.add_basic_constraints(value)),
             POLICIES => ("certificate policies", self.policies.add_asserted(value)),
             POLICY_MAPPINGS => ("policy mappings", self.policies.add_mappings(value)),
             POLICY_CONSTRAINTS => ("policy constraints", self.policies.add_constraints(value)),
@@ -230,100 +232,99 @@ impl<'a> Fields<'a> {
             AUTHORITY_ACCESS => ("authority info access", check_access(value)),
             _ => return Ok(false),
         };
-        read.map(|()| true).ok_or(name)
+        parsed.map(|()| true).ok_or(name)
     }
 
-    fn add_extended_usages(&mut self, mut value: Elements<'a>) -> Option<()> {
+    fn add_extended_usages(&mut self, mut value: DerReader<'a>) -> Option<()> {
         let usages = value.read(SEQUENCE)?;
-        usages.each(|usages| usages.identifier().map(|usage| self.usages.push(usage)))
+        usages.for_each(|usages| usages.oid().map(|usage| self.usages.push(usage)))
     }
 
-    fn add_key_id(&mut self, mut value: Elements<'a>) -> Option<()> {
+    fn add_key_id(&mut self, mut value: DerReader<'a>) -> Option<()> {
         self.key_id = value.read(OCTET_STRING)?.0;
         Some(())
     }
 
-    fn add_issuer_key_id(&mut self, mut value: Elements<'a>) -> Option<()> {
-        self.issuer_key_id = value.read(SEQUENCE)?.optional(FIELD)?.0;
+    fn add_issuer_key_id(&mut self, mut value: DerReader<'a>) -> Option<()> {
+        self.issuer_key_id = value.read(SEQUENCE)?.optional(CONTEXT_PRIMITIVE)?.0;
         Some(())
     }
 
-    fn add_usage(&mut self, mut value: Elements<'_>) -> Option<()> {
+    fn add_key_usage(&mut self, mut value: DerReader<'_>) -> Option<()> {
         let (unused, bits) = value.read(BIT_STRING)?.0.split_first()?;
         let last = bits.last().copied().unwrap_or(u8::MAX);
         if *unused > 7 || last.trailing_zeros() < u32::from(*unused) {
             return None;
         }
         // Nine usage bits are defined. As in Go, a key with none of them set is unrestricted.
-        let byte = |at| bits.get(at).copied().unwrap_or(0);
+        let byte = |index| bits.get(index).copied().unwrap_or(0);
         let is_limited = byte(0) != 0 || byte(1) >= 0x80;
-        self.is_for_other_use = is_limited && byte(0) & SIGNS_CERTIFICATES == 0;
+        self.forbids_cert_signing = is_limited && byte(0) & KEY_CERT_SIGN == 0;
         Some(())
     }
 
-    fn add_mark(&mut self, mut value: Elements<'_>) -> Option<()> {
-        let mut mark = value.read(SEQUENCE)?;
-        self.is_authority = mark.flag()?;
-        if mark.is_at(INTEGER) {
-            self.path_length = Some(mark.integer(INTEGER)?.try_into().ok()?);
+    fn add_basic_constraints(&mut self, mut value: DerReader<'_>) -> Option<()> {
+        let mut basic_constraints = value.read(SEQUENCE)?;
+        self.is_authority = basic_constraints.optional_bool()?;
+        if basic_constraints.peek_tag_is(INTEGER) {
+            self.path_length = Some(basic_constraints.integer(INTEGER)?.try_into().ok()?);
         }
         Some(())
     }
 }
 
 impl<'a> Policies<'a> {
-    fn add_asserted(&mut self, mut value: Elements<'a>) -> Option<()> {
-        value.read(SEQUENCE)?.each(|policies| {
-            let policy = policies.read(SEQUENCE)?.long_identifier()?;
+    fn add_asserted(&mut self, mut value: DerReader<'a>) -> Option<()> {
+        value.read(SEQUENCE)?.for_each(|policies| {
+            let policy = policies.read(SEQUENCE)?.long_oid()?;
             self.asserted.insert(policy).then_some(())
         })
     }
 
-    fn add_mappings(&mut self, mut value: Elements<'a>) -> Option<()> {
-        value.read(SEQUENCE)?.each(|mappings| {
+    fn add_mappings(&mut self, mut value: DerReader<'a>) -> Option<()> {
+        value.read(SEQUENCE)?.for_each(|mappings| {
             let mut pair = mappings.read(SEQUENCE)?;
-            self.mappings
-                .push((pair.long_identifier()?, pair.long_identifier()?));
+            self.mappings.push((pair.long_oid()?, pair.long_oid()?));
             Some(())
         })
     }
 
-    fn add_constraints(&mut self, mut value: Elements<'_>) -> Option<()> {
+    fn add_constraints(&mut self, mut value: DerReader<'_>) -> Option<()> {
         let mut limits = value.read(SEQUENCE)?;
         // Go ignores a negative number.
-        if limits.is_at(FIELD) {
-            self.require_explicit = limits.integer(FIELD)?.try_into().ok();
+        if limits.peek_tag_is(CONTEXT_PRIMITIVE) {
+            self.require_explicit = limits.integer(CONTEXT_PRIMITIVE)?.try_into().ok();
         }
-        if limits.is_at(FIELD + 1) {
-            self.inhibit_mapping = limits.integer(FIELD + 1)?.try_into().ok();
+        if limits.peek_tag_is(CONTEXT_PRIMITIVE + 1) {
+            self.inhibit_mapping = limits.integer(CONTEXT_PRIMITIVE + 1)?.try_into().ok();
         }
         Some(())
     }
 
-    fn add_inhibit_any(&mut self, mut value: Elements<'_>) -> Option<()> {
+    fn add_inhibit_any(&mut self, mut value: DerReader<'_>) -> Option<()> {
         self.inhibit_any = value.integer(INTEGER)?.try_into().ok();
         Some(())
     }
 }
 
-fn version(signed: &mut Elements<'_>) -> Option<i64> {
-    if !signed.is_at(NESTED_FIELD) {
+fn version(tbs: &mut DerReader<'_>) -> Option<i64> {
+    if !tbs.peek_tag_is(CONTEXT_CONSTRUCTED) {
         return Some(1);
     }
-    let stored = signed.read(NESTED_FIELD)?.integer(INTEGER)?;
+    let stored = tbs.read(CONTEXT_CONSTRUCTED)?.integer(INTEGER)?;
     (0..3).contains(&stored).then(|| stored + 1)
 }
 
 /// Returns the last common name in a distinguished name, or an empty string. Returns `None` if any attribute has an
 /// invalid string.
-fn common_name(name: Elements<'_>) -> Option<String> {
+fn common_name(name: DerReader<'_>) -> Option<String> {
     let mut found = String::new();
-    name.each(|sets| {
-        sets.read(SET)?.each(|attributes| {
+    name.for_each(|sets| {
+        sets.read(SET)?.for_each(|attributes| {
             let mut attribute = attributes.read(SEQUENCE)?;
-            let id = attribute.identifier()?;
-            let (tag, bytes) = attribute.any()?;
-            let text = syntax::text(tag, bytes)?;
+            let id = attribute.oid()?;
+            let (tag, bytes) = attribute.read_any()?;
+            let text = syntax::decode_string(tag, bytes)?;
             if id == COMMON_NAME {
                 found = text;
             }
@@ -334,52 +335,52 @@ fn common_name(name: Elements<'_>) -> Option<String> {
 }
 
 /// Parses a public key. Compressed elliptic curve points are rejected as in Go, although RustCrypto accepts them.
-fn public_key(key: Elements<'_>) -> Option<AlgorithmBytes<'_>> {
+fn public_key(key: DerReader<'_>) -> Option<AlgorithmBytes<'_>> {
     let key = AlgorithmBytes::read(key)?;
-    let kind = Elements(key.algorithm).identifier()?;
+    let kind = DerReader(key.algorithm).oid()?;
     (kind != ELLIPTIC_KEY || key.bytes.starts_with(&[4])).then_some(key)
 }
 
 /// Returns the list of extensions. `rest` holds the certificate fields that follow the public key.
-fn extensions(mut rest: Elements<'_>) -> Option<Elements<'_>> {
+fn extensions(mut rest: DerReader<'_>) -> Option<DerReader<'_>> {
     // The unique IDs of issuer and subject.
-    rest.optional(FIELD + 1)?;
-    rest.optional(FIELD + 2)?;
-    match rest.is_at(NESTED_FIELD + 3) {
-        true => rest.read(NESTED_FIELD + 3)?.read(SEQUENCE),
-        false => Some(Elements::default()),
+    rest.optional(CONTEXT_PRIMITIVE + 1)?;
+    rest.optional(CONTEXT_PRIMITIVE + 2)?;
+    match rest.peek_tag_is(CONTEXT_CONSTRUCTED + 3) {
+        true => rest.read(CONTEXT_CONSTRUCTED + 3)?.read(SEQUENCE),
+        false => Some(DerReader::default()),
     }
 }
 
 /// Reads the ID of the next extension, whether it is critical, and its value.
-fn extension<'a>(list: &mut Elements<'a>) -> Option<(&'a [u8], bool, Elements<'a>)> {
+fn extension<'a>(list: &mut DerReader<'a>) -> Option<(&'a [u8], bool, DerReader<'a>)> {
     let mut parts = list.read(SEQUENCE)?;
     Some((
-        parts.identifier()?,
-        parts.flag()?,
+        parts.oid()?,
+        parts.optional_bool()?,
         parts.read(OCTET_STRING)?,
     ))
 }
 
-fn check_crl_points(mut value: Elements<'_>) -> Option<()> {
-    value.read(SEQUENCE)?.each(|points| {
+fn check_crl_points(mut value: DerReader<'_>) -> Option<()> {
+    value.read(SEQUENCE)?.for_each(|points| {
         let mut point = points.read(SEQUENCE)?;
-        if point.is_at(NESTED_FIELD) {
+        if point.peek_tag_is(CONTEXT_CONSTRUCTED) {
             // Go supports only full names, not names relative to the issuer.
-            let mut names = point.read(NESTED_FIELD)?.read(NESTED_FIELD)?;
-            while names.is_at(URI) {
-                names.any()?;
+            let mut names = point.read(CONTEXT_CONSTRUCTED)?.read(CONTEXT_CONSTRUCTED)?;
+            while names.peek_tag_is(URI) {
+                names.read_any()?;
             }
         }
         Some(())
     })
 }
 
-fn check_access(mut value: Elements<'_>) -> Option<()> {
-    value.read(SEQUENCE)?.each(|places| {
-        let mut place = places.read(SEQUENCE)?;
-        place.identifier()?;
-        place.optional(URI).map(drop)
+fn check_access(mut value: DerReader<'_>) -> Option<()> {
+    value.read(SEQUENCE)?.for_each(|descriptions| {
+        let mut description = descriptions.read(SEQUENCE)?;
+        description.oid()?;
+        description.optional(URI).map(drop)
     })
 }
 
@@ -395,15 +396,19 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
-        assert!(Fields::read(certificate.der()).unwrap().is_authority);
-        let mut refused = 0;
-        for at in 0..certificate.der().len() {
+        assert!(
+            ParsedCertificate::read(certificate.der())
+                .unwrap()
+                .is_authority
+        );
+        let mut rejected = 0;
+        for offset in 0..certificate.der().len() {
             let mut changed = certificate.der().to_vec();
             for byte in 0..=u8::MAX {
-                changed[at] = byte;
-                refused += usize::from(Fields::read(&changed).is_err());
+                changed[offset] = byte;
+                rejected += usize::from(ParsedCertificate::read(&changed).is_err());
             }
         }
-        assert!(refused > 0);
+        assert!(rejected > 0);
     }
 }

@@ -15,9 +15,9 @@ use super::{
     authorities::Authorities,
     certificate::{CertificateNames, public_key},
     error::TlsError,
-    fields::Fields,
-    lifetime::Lifetime,
-    pem::{Block, PemFile, Unread},
+    fields::ParsedCertificate,
+    lifetime::ValidityPeriod,
+    pem::{Block, PemFile, SkipReason},
     private_key::{KeyError, PrivateKey},
     read,
     revocation::RevocationFile,
@@ -41,8 +41,8 @@ impl FileContents {
             &settings.client_key_file,
             &settings.trusted_ca_file,
         ];
-        let given = paths.into_iter().flatten();
-        let files = given.map(|path| {
+        let configured = paths.into_iter().flatten();
+        let files = configured.map(|path| {
             let (file, _) = read::open(path, FILE_BYTES_MAX)?;
             Ok((path.clone(), read::contents(path, file, FILE_BYTES_MAX)?))
         });
@@ -50,29 +50,31 @@ impl FileContents {
     }
 
     /// Builds contents from in-memory PEM data, along with settings that refer to it.
-    pub(super) fn of_pem(cert: &[u8], key: &[u8], ca: &[u8]) -> (FileContents, TlsSettings) {
+    pub(super) fn from_pem(cert: &[u8], key: &[u8], ca: &[u8]) -> (FileContents, TlsSettings) {
         let mut contents = BTreeMap::new();
-        let mut named = |name: &str, bytes: &[u8]| {
+        let mut add_file = |name: &str, bytes: &[u8]| {
             contents.insert(PathBuf::from(name), bytes.to_vec());
             Some(name.into())
         };
         let settings = TlsSettings {
-            cert_file: named("the given certificate", cert),
-            key_file: named("the given key", key),
-            trusted_ca_file: named("the given authority", ca),
+            cert_file: add_file("the given certificate", cert),
+            key_file: add_file("the given key", key),
+            trusted_ca_file: add_file("the given authority", ca),
             ..TlsSettings::default()
         };
         (FileContents(contents), settings)
     }
 
     /// Fails if the certificate presented to servers has a common name or cannot be parsed.
-    pub(super) fn check_nameless(&self, settings: &TlsSettings) -> Result<(), TlsError> {
-        let shown = self.file(&settings.client_cert_file);
-        let Some((path, bytes)) = shown.or_else(|| self.file(&settings.cert_file)) else {
+    pub(super) fn check_no_common_name(&self, settings: &TlsSettings) -> Result<(), TlsError> {
+        let presented = self.file(&settings.client_cert_file);
+        let Some((path, bytes)) = presented.or_else(|| self.file(&settings.cert_file)) else {
             return Ok(());
         };
         let names = CertificateNames::read(&certificates(&path, bytes)?[0]);
-        let name = names.map_err(|reason| unusable(&path, reason))?.common_name;
+        let name = names
+            .map_err(|reason| certificate_error(&path, reason))?
+            .common_name;
         match name.is_empty() {
             true => Ok(()),
             false => Err(TlsError::CommonName { name, path }),
@@ -84,24 +86,24 @@ impl FileContents {
     pub(super) fn check_complete(&self, previous: &FileContents) -> Result<(), TlsError> {
         let is_truncated = |bytes: &Vec<u8>| PemFile::read(bytes).is_truncated;
         for (path, bytes) in &self.0 {
-            // Accept a damaged last block if the version in use has one too. Otherwise such a file would block
+            // Accept a corrupt last block if the version in use has one too. Otherwise such a file would block
             // certificate rotation forever.
             if is_truncated(bytes) && !previous.0.get(path).is_some_and(is_truncated) {
                 let path = path.display().to_string();
-                return Err(unusable(&path, "the last PEM block is incomplete"));
+                return Err(certificate_error(&path, "the last PEM block is incomplete"));
             }
         }
         Ok(())
     }
 
-    /// Logs the files with damaged or unrecognized blocks, which etcd skips silently.
-    pub(super) fn warn_of_damage(&self) {
+    /// Logs the files with corrupt or unrecognized blocks, which etcd skips silently.
+    pub(super) fn warn_about_skipped_blocks(&self) {
         for (path, bytes) in &self.0 {
             let pem = PemFile::read(bytes);
-            if let Some(reason) = pem.unread {
+            if let Some(reason) = pem.skip_reason {
                 tracing::warn!(path = %path.display(), %reason, "skipped a part of a PEM file");
             }
-            let blocks = pem.damaged;
+            let blocks = pem.corrupt_blocks;
             if blocks > 0 {
                 tracing::warn!(
                     path = %path.display(),
@@ -113,26 +115,37 @@ impl FileContents {
     }
 
     /// Returns the validity period of each certificate file, keyed by the name of the etcd flag that sets the file.
-    pub(super) fn lifetimes(&self, settings: &TlsSettings) -> Vec<(&'static str, Lifetime)> {
+    pub(super) fn validity_periods(
+        &self,
+        settings: &TlsSettings,
+    ) -> Vec<(&'static str, ValidityPeriod)> {
         let read = |path| {
             let (path, bytes) = self.file(path)?;
             certificates(&path, bytes).ok()
         };
-        let of_chain = |path| {
+        let chain_validity = |path| {
             let chain = read(path)?;
-            Lifetime::of_chain(&chain[0], &chain[1..])
+            ValidityPeriod::from_chain(&chain[0], &chain[1..])
         };
-        let own = read(&settings.cert_file).unwrap_or_default();
+        let own_chain = read(&settings.cert_file).unwrap_or_default();
         let bundle = self.file(&settings.trusted_ca_file);
         let bundle = bundle.and_then(|(path, bytes)| ca_certificates(&path, bytes).ok());
         let bundle = bundle.unwrap_or_default();
         let all = [
-            ("cert-file", of_chain(&settings.cert_file)),
-            ("client-cert-file", of_chain(&settings.client_cert_file)),
-            ("trusted-ca-file", Lifetime::of_authorities(&bundle, &own)),
+            ("cert-file", chain_validity(&settings.cert_file)),
+            (
+                "client-cert-file",
+                chain_validity(&settings.client_cert_file),
+            ),
+            (
+                "trusted-ca-file",
+                ValidityPeriod::from_authorities(&bundle, &own_chain),
+            ),
         ];
-        let given = all.into_iter().filter_map(|(flag, one)| Some((flag, one?)));
-        given.collect()
+        let configured = all
+            .into_iter()
+            .filter_map(|(flag, validity)| Some((flag, validity?)));
+        configured.collect()
     }
 
     /// The path and the contents of a file, if it is set.
@@ -158,24 +171,29 @@ impl TlsConfigs {
         crl: Option<Arc<RevocationFile>>,
     ) -> Result<TlsConfigs, TlsError> {
         let provider = Arc::new(settings.provider()?);
-        let own = certified(contents, &settings.cert_file, &settings.key_file)?;
-        let as_client = certified(
+        let server_cert = load_certified_key(contents, &settings.cert_file, &settings.key_file)?;
+        let client_cert = load_certified_key(
             contents,
             &settings.client_cert_file,
             &settings.client_key_file,
         )?;
-        let authorities = authorities(settings, contents)?;
+        let authorities = load_authorities(settings, contents)?;
         let rules = CertificateRules {
             common_names: settings.allowed_cns.clone(),
             hostnames: settings.allowed_hostnames.clone(),
             crl,
         };
         let verifier = Arc::new(Verifier::new(authorities, rules));
-        let server = match &own {
-            Some(own) => Some(Arc::new(server(settings, &provider, own, &verifier)?)),
+        let server = match &server_cert {
+            Some(server_cert) => Some(Arc::new(server_config(
+                settings,
+                &provider,
+                server_cert,
+                &verifier,
+            )?)),
             None => None,
         };
-        let client = client(settings, &provider, as_client.or(own), verifier)?;
+        let client = client_config(settings, &provider, client_cert.or(server_cert), verifier)?;
         Ok(TlsConfigs {
             client: Arc::new(client),
             server,
@@ -183,16 +201,16 @@ impl TlsConfigs {
     }
 }
 
-fn server(
+fn server_config(
     settings: &TlsSettings,
     provider: &Arc<CryptoProvider>,
-    own: &Arc<CertifiedKey>,
+    server_cert: &Arc<CertifiedKey>,
     verifier: &Arc<Verifier>,
 ) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&settings.versions())?;
-    let demanded = settings.trusted_ca_file.is_some() || settings.client_cert_auth;
-    let builder = if demanded && !settings.self_signed {
+    let requires_client_cert = settings.trusted_ca_file.is_some() || settings.client_cert_auth;
+    let builder = if requires_client_cert && !settings.self_signed {
         if verifier.root_hint_subjects().is_empty() {
             return Err(TlsError::NoAuthority);
         }
@@ -200,7 +218,7 @@ fn server(
     } else {
         builder.with_no_client_auth()
     };
-    let certificate = SingleCertAndKey::from(Arc::clone(own));
+    let certificate = SingleCertAndKey::from(Arc::clone(server_cert));
     let mut config = builder.with_cert_resolver(Arc::new(certificate));
     config.alpn_protocols = protocols(settings);
     // Disable session resumption, because a resumed session would skip certificate verification.
@@ -209,18 +227,20 @@ fn server(
     Ok(config)
 }
 
-fn client(
+fn client_config(
     settings: &TlsSettings,
     provider: &Arc<CryptoProvider>,
-    shown: Option<Arc<CertifiedKey>>,
+    client_cert: Option<Arc<CertifiedKey>>,
     verifier: Arc<Verifier>,
 ) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&settings.versions())?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let mut config = match shown {
-        Some(shown) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown))),
+    let mut config = match client_cert {
+        Some(client_cert) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)))
+        }
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = protocols(settings);
@@ -233,7 +253,7 @@ fn protocols(settings: &TlsSettings) -> Vec<Vec<u8>> {
     names.map(|name| name.as_bytes().to_vec()).collect()
 }
 
-fn certified(
+fn load_certified_key(
     contents: &FileContents,
     cert: &Option<PathBuf>,
     key: &Option<PathBuf>,
@@ -244,7 +264,7 @@ fn certified(
     };
     let chain = certificates(&cert, chain)?;
     let block = key_block(&key, secret)?;
-    let public = public_key(&chain[0]).map_err(|error| unusable(&cert, error))?;
+    let public = public_key(&chain[0]).map_err(|error| certificate_error(&cert, error))?;
     #[cfg(feature = "rare-keys")]
     let fallback = super::signing::signing_key;
     #[cfg(not(feature = "rare-keys"))]
@@ -260,7 +280,7 @@ fn certified(
     Ok(Some(Arc::new(CertifiedKey::new(chain, signing))))
 }
 
-fn unusable(path: &str, reason: impl ToString) -> TlsError {
+fn certificate_error(path: &str, reason: impl ToString) -> TlsError {
     TlsError::Certificate {
         path: path.to_owned(),
         reason: reason.to_string(),
@@ -287,7 +307,7 @@ fn certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>
 /// for example, are accepted too.
 fn ca_certificates(path: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     certificates_in(path, bytes, |block| {
-        block.is_certificate() || Fields::read(&block.der).is_ok()
+        block.is_certificate() || ParsedCertificate::read(&block.der).is_ok()
     })
 }
 
@@ -302,10 +322,10 @@ fn certificates_in(
     let found: Vec<_> = blocks.map(|block| block.der.into()).collect();
     if !found.is_empty() {
         Ok(found)
-    } else if pem.damaged > 0 {
+    } else if pem.corrupt_blocks > 0 {
         let reason = "its PEM block is damaged; check the base64, and that BEGIN and END are on lines of their own";
-        Err(unusable(path, reason))
-    } else if let Some(reason) = pem.unread {
+        Err(certificate_error(path, reason))
+    } else if let Some(reason) = pem.skip_reason {
         Err(not_pem(path, "certificate", reason))
     } else {
         let path = path.to_owned();
@@ -317,7 +337,7 @@ fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
     let pem = PemFile::read(bytes);
     let mut blocks = pem.blocks.into_iter();
     // Fall back to the PEM reader in rustls, so that key files that release 0.1.1 accepted still load.
-    let tolerated = || {
+    let parse_with_rustls = || {
         let der = PrivateKeyDer::from_pem_slice(bytes)
             .ok()?
             .secret_der()
@@ -329,14 +349,14 @@ fn key_block<'a>(path: &str, bytes: &'a [u8]) -> Result<Block<'a>, TlsError> {
     };
     blocks
         .find(Block::is_private_key)
-        .or_else(tolerated)
-        .ok_or_else(|| match pem.unread {
+        .or_else(parse_with_rustls)
+        .ok_or_else(|| match pem.skip_reason {
             Some(reason) => not_pem(path, "private key", reason),
             None => TlsError::NoKey { path: path.into() },
         })
 }
 
-fn not_pem(path: &str, wanted: &'static str, reason: Unread) -> TlsError {
+fn not_pem(path: &str, wanted: &'static str, reason: SkipReason) -> TlsError {
     TlsError::NotPem {
         path: path.into(),
         wanted,
@@ -351,7 +371,7 @@ fn is_encrypted(key_file: &[u8]) -> bool {
 
 /// Loads the trusted CAs from the CA file, or from the system trust store by default. Returns `None` if certificates
 /// are not verified.
-fn authorities(
+fn load_authorities(
     settings: &TlsSettings,
     contents: &FileContents,
 ) -> Result<Option<Authorities>, TlsError> {
@@ -361,8 +381,8 @@ fn authorities(
     let mut authorities = Authorities::default();
     if let Some((path, bytes)) = contents.file(&settings.trusted_ca_file) {
         for certificate in ca_certificates(&path, bytes)? {
-            let added = authorities.add(certificate);
-            added.map_err(|reason| unusable(&path, reason))?;
+            let result = authorities.add(certificate);
+            result.map_err(|reason| certificate_error(&path, reason))?;
         }
     } else {
         for certificate in rustls_native_certs::load_native_certs().certs {

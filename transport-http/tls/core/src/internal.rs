@@ -16,7 +16,7 @@ use super::{
     certificate,
     crl::RevokedSerials,
     pem::PemFile,
-    refusal::with_reason,
+    rejection::with_reason,
     verify::{CertificateRules, Verifier},
 };
 
@@ -38,13 +38,15 @@ pub fn verify(
     }
     let verifier = Verifier::new(Some(authorities), CertificateRules::default());
     let chain = Vec::from_iter(chain.iter().map(|der| CertificateDer::from_slice(der)));
-    let (own, others) = chain.split_first().ok_or("no certificate")?;
+    let (leaf, intermediates) = chain.split_first().ok_or("no certificate")?;
     let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_seconds));
     let name = server_name.map(ServerName::try_from).transpose();
     let name = name.map_err(|error| error.to_string())?;
     with_reason(|| match name {
-        None => verifier.verify_client_cert(own, others, now).map(drop),
-        Some(name) => (verifier.verify_server_cert(own, others, &name, &[], now)).map(drop),
+        None => verifier
+            .verify_client_cert(leaf, intermediates, now)
+            .map(drop),
+        Some(name) => (verifier.verify_server_cert(leaf, intermediates, &name, &[], now)).map(drop),
     })
 }
 
@@ -54,7 +56,7 @@ pub fn first_pem_block(file: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Extracts the DER SubjectPublicKeyInfo from a DER certificate.
-pub fn public_key_of(certificate: &[u8]) -> Option<Vec<u8>> {
+pub fn certificate_public_key(certificate: &[u8]) -> Option<Vec<u8>> {
     certificate::public_key(certificate).ok()
 }
 

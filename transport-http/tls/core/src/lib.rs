@@ -44,7 +44,7 @@ mod pem;
 mod policies;
 mod private_key;
 mod read;
-mod refusal;
+mod rejection;
 mod reload;
 mod revocation;
 mod settings;
@@ -60,7 +60,7 @@ mod verify;
 pub use self::compat::resolv_conf;
 // For the server and its tools only.
 #[doc(hidden)]
-pub use self::lifetime::Lifetime;
+pub use self::lifetime::ValidityPeriod;
 pub use self::{
     connection::{SecureConnection, TlsAcceptor, TlsConnector},
     error::TlsError,

@@ -65,10 +65,10 @@ impl OriginChecker {
         if names.ips.contains(&remote) || (names.ips.is_empty() && names.dns.is_empty()) {
             return Ok(None);
         }
-        let refuse = |message| Err(HandshakeError::new(HandshakeCause::Name, message));
+        let reject = |message| Err(HandshakeError::new(HandshakeCause::Name, message));
         if names.dns.is_empty() {
             let valid: Vec<String> = names.ips.iter().map(IpAddr::to_string).collect();
-            return refuse(format!(
+            return reject(format!(
                 "x509: certificate is valid for {}, not {remote}",
                 valid.join(", ")
             ));
@@ -78,8 +78,11 @@ impl OriginChecker {
         }
         match self.resolves(remote, &names.dns).await {
             Ok(true) => Ok(Some(self.confirm(remote, &names.dns))),
-            Ok(false) => refuse(mismatch(remote, &names.dns)),
-            Err(error) => refuse(format!("{} ({error})", mismatch(remote, &names.dns))),
+            Ok(false) => reject(mismatch_message(remote, &names.dns)),
+            Err(error) => reject(format!(
+                "{} ({error})",
+                mismatch_message(remote, &names.dns)
+            )),
         }
     }
 
@@ -103,11 +106,11 @@ impl OriginChecker {
     async fn resolves(&self, remote: IpAddr, names: &[String]) -> io::Result<bool> {
         let reverse: BoxFuture<'_, io::Result<bool>> = Box::pin(async move {
             let found = (self.reverse)(remote).await?;
-            let is_named = |found: &String| {
+            let is_listed = |found: &String| {
                 let found = found.trim_end_matches('.');
                 names.iter().any(|name| matches(name, found))
             };
-            Ok(found.iter().any(is_named))
+            Ok(found.iter().any(is_listed))
         });
         let mut lookups = vec![reverse];
         for name in names.iter().filter(|name| !name.starts_with("*.")) {
@@ -182,7 +185,7 @@ fn matches(name: &str, found: &str) -> bool {
     }
 }
 
-fn mismatch(remote: IpAddr, names: &[String]) -> String {
+fn mismatch_message(remote: IpAddr, names: &[String]) -> String {
     let has_wildcard = names.iter().any(|name| name.starts_with("*."));
     let advice = match has_wildcard && !cfg!(feature = "reverse-dns") {
         true => format!("; a wildcard is checked by reverse DNS, which {NEEDS_FEATURE}"),
@@ -227,8 +230,8 @@ mod tests {
             ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
         };
         let remote = format!("::ffff:{REMOTE}").parse().unwrap();
-        let checked = checker.check(&names, remote).await;
-        checked.map(drop).map_err(|error| error.to_string())
+        let result = checker.check(&names, remote).await;
+        result.map(drop).map_err(|error| error.to_string())
     }
 
     #[tokio::test]
@@ -247,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_without_a_match_is_refused_with_etcd_s_words() {
+    async fn a_certificate_without_a_match_is_rejected_with_etcds_message() {
         let cases = [
             (
                 &["10.0.0.1", "::1"][..],
@@ -274,18 +277,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lookup_that_never_ends_does_not_stop_the_other() {
+    async fn a_hanging_reverse_lookup_does_not_block_the_forward_lookup() {
         let names = |name: &str| CertificateNames {
             dns: vec![name.into()],
             ..CertificateNames::default()
         };
         let remote = REMOTE.parse().unwrap();
-        let silent = OriginChecker {
+        let checker = OriginChecker {
             forward: Resolver::new(move |_| Ok(vec![remote])),
             reverse: Box::new(|_| Box::pin(pending())),
             confirmed: Mutex::default(),
         };
-        assert!(silent.check(&names("m7.example"), remote).await.is_ok());
+        assert!(checker.check(&names("m7.example"), remote).await.is_ok());
     }
 
     #[tokio::test]
@@ -304,14 +307,14 @@ mod tests {
             }),
             confirmed: Mutex::default(),
         };
-        let own = names("m7.example");
+        let member_names = names("m7.example");
         let remote = REMOTE.parse().unwrap();
-        let stream = checker.check(&own, remote).await.unwrap();
-        assert!(checker.check(&own, remote).await.is_ok());
-        let elsewhere = "10.0.0.8".parse().unwrap();
-        assert!(checker.check(&own, elsewhere).await.is_err());
+        let stream = checker.check(&member_names, remote).await.unwrap();
+        assert!(checker.check(&member_names, remote).await.is_ok());
+        let other_address = "10.0.0.8".parse().unwrap();
+        assert!(checker.check(&member_names, other_address).await.is_err());
         assert!(checker.check(&names("m8.example"), remote).await.is_err());
         drop(stream);
-        assert!(checker.check(&own, remote).await.is_err());
+        assert!(checker.check(&member_names, remote).await.is_err());
     }
 }

@@ -1,7 +1,8 @@
 //! Splits a PEM file into blocks by the rules of Go's `encoding/pem`.
 //!
-//! The reader in rustls drops blocks with unknown labels, rejects headers, and fails on a damaged block. Go returns every
-//! label, allows headers, and skips damaged blocks. rustls still decodes the base64, which it does in constant time.
+//! The reader in rustls drops blocks with unknown labels, rejects headers, and fails on a corrupt block. Go returns
+//! every label, allows headers, and skips corrupt blocks. rustls still decodes the base64, which it does in constant
+//! time.
 
 use std::mem;
 
@@ -19,16 +20,16 @@ const UTF16_BEGIN: &[u8] = b"-\0B\0E\0G\0I\0N";
 pub(super) struct PemFile<'a> {
     pub(super) blocks: Vec<Block<'a>>,
     /// Number of blocks that were skipped because of invalid base64, or a missing or mismatched END line.
-    pub(super) damaged: usize,
-    /// Whether the last block is damaged, as in a file that is still being written.
+    pub(super) corrupt_blocks: usize,
+    /// Whether the last block is corrupt, as in a file that is still being written.
     pub(super) is_truncated: bool,
     /// Why a part of the file that looks like a certificate or a key was taken for text between the blocks.
-    pub(super) unread: Option<Unread>,
+    pub(super) skip_reason: Option<SkipReason>,
 }
 
 /// A form in which neither Go nor this reader finds a block. Each message ends with the fix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unread {
+pub(super) enum SkipReason {
     #[error("a byte order mark precedes a BEGIN line; save the file as UTF-8 without one")]
     ByteOrderMark,
     #[error(
@@ -44,27 +45,27 @@ pub(super) enum Unread {
     Der,
 }
 
-impl Unread {
+impl SkipReason {
     /// Examines the encoding of a file. Another encoding can start anywhere, because bundles are made by appending.
-    pub(super) fn of_encoding(file: &[u8]) -> Option<Unread> {
+    pub(super) fn from_encoding(file: &[u8]) -> Option<SkipReason> {
         // A SEQUENCE of 128 bytes or more, which is never valid UTF-8, or a short key with its version number.
         let is_der =
             |bytes: &[u8]| matches!(bytes, [0x30, 0x81..=0x83, ..] | [0x30, _, 0x02, 0x01]);
         if contains(file, UTF16_BEGIN) {
-            Some(Unread::Utf16)
+            Some(SkipReason::Utf16)
         } else {
-            file.windows(4).any(is_der).then_some(Unread::Der)
+            file.windows(4).any(is_der).then_some(SkipReason::Der)
         }
     }
 
     /// Examines a line outside of any block. A block that is commented out with `#` was disabled on purpose.
-    fn of_line(line: &[u8]) -> Option<Unread> {
+    fn from_line(line: &[u8]) -> Option<SkipReason> {
         let without_mark = line.strip_prefix(BYTE_ORDER_MARK);
         let text = without_mark.unwrap_or(line).trim_ascii_start();
         if text.starts_with(b"#") || !contains(text, BEGIN) {
             return None;
         }
-        Some(without_mark.map_or(Unread::Indented, |_| Unread::ByteOrderMark))
+        Some(without_mark.map_or(SkipReason::Indented, |_| SkipReason::ByteOrderMark))
     }
 }
 
@@ -90,7 +91,7 @@ struct OpenBlock<'a> {
 impl<'a> PemFile<'a> {
     pub(super) fn read(file: &'a [u8]) -> PemFile<'a> {
         let mut pem = PemFile {
-            unread: Unread::of_encoding(file),
+            skip_reason: SkipReason::from_encoding(file),
             ..PemFile::default()
         };
         let mut open = None;
@@ -99,7 +100,7 @@ impl<'a> PemFile<'a> {
             .map(<[u8]>::trim_ascii_end)
         {
             if let Some(boundary) = line.strip_prefix(BEGIN) {
-                pem.damaged += usize::from(mem::replace(&mut pem.is_truncated, true));
+                pem.corrupt_blocks += usize::from(mem::replace(&mut pem.is_truncated, true));
                 open = Some(OpenBlock {
                     boundary,
                     is_in_headers: true,
@@ -113,10 +114,10 @@ impl<'a> PemFile<'a> {
             } else if let Some(block) = &mut open {
                 block.push(line);
             } else {
-                pem.unread = pem.unread.or_else(|| Unread::of_line(line));
+                pem.skip_reason = pem.skip_reason.or_else(|| SkipReason::from_line(line));
             }
         }
-        pem.damaged += usize::from(pem.is_truncated);
+        pem.corrupt_blocks += usize::from(pem.is_truncated);
         pem
     }
 }
@@ -148,12 +149,12 @@ impl<'a> OpenBlock<'a> {
         if boundary != self.boundary || !self.base64.len().is_multiple_of(4) {
             return None;
         }
-        let plain = [
+        let canonical_pem = [
             &b"-----BEGIN PRIVATE KEY-----\n"[..],
             &self.base64,
             b"\n-----END PRIVATE KEY-----\n",
         ];
-        let decoded = PrivatePkcs8KeyDer::from_pem_slice(&plain.concat()).ok()?;
+        let decoded = PrivatePkcs8KeyDer::from_pem_slice(&canonical_pem.concat()).ok()?;
         let der = decoded.secret_pkcs8_der().to_vec();
         Some(Block { label, der })
     }
@@ -164,9 +165,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_blocks_are_skipped_and_counted() {
+    fn corrupt_blocks_are_skipped_and_counted() {
         const GOOD: &str = "-----BEGIN A-----\nAQID\n-----END A-----\n";
-        for damaged in [
+        for corrupt in [
             "-----BEGIN A-----\nAQ!D\n-----END A-----\n",
             "-----BEGIN A-----\nAQI\n-----END A-----\n",
             "-----BEGIN A-----\nAQID\n-----END B-----\n",
@@ -174,18 +175,22 @@ mod tests {
             "-----BEGIN A-----\nAQID\n",
             "-----BEGIN A-----\nAQID\n-----END A----------BEGIN A-----\nAQID\n-----END A-----\n",
         ] {
-            for (parts, is_truncated) in [([damaged, GOOD], false), ([GOOD, damaged], true)] {
+            for (parts, is_truncated) in [([corrupt, GOOD], false), ([GOOD, corrupt], true)] {
                 let file = parts.concat();
                 let pem = PemFile::read(file.as_bytes());
                 let found: Vec<_> = pem.blocks.iter().map(|block| &block.der[..]).collect();
                 assert_eq!(found, [[1, 2, 3]], "{file}");
-                assert_eq!((pem.damaged, pem.is_truncated), (1, is_truncated), "{file}");
+                assert_eq!(
+                    (pem.corrupt_blocks, pem.is_truncated),
+                    (1, is_truncated),
+                    "{file}"
+                );
             }
         }
     }
 
     #[test]
-    fn a_block_that_go_overlooks_is_skipped_with_a_reason() {
+    fn a_block_that_go_ignores_is_skipped_with_a_reason() {
         const GOOD: &str = "-----BEGIN A-----\nAQID\n-----END A-----\n";
         let prefixed = |prefix: &str| {
             GOOD.lines()
@@ -197,23 +202,23 @@ mod tests {
         for (other, reason) in [
             (
                 format!("\u{feff}{GOOD}").into_bytes(),
-                Some(Unread::ByteOrderMark),
+                Some(SkipReason::ByteOrderMark),
             ),
-            (prefixed("  "), Some(Unread::Indented)),
+            (prefixed("  "), Some(SkipReason::Indented)),
             (
                 format!("ca.crt: {GOOD}").into_bytes(),
-                Some(Unread::Indented),
+                Some(SkipReason::Indented),
             ),
-            (utf16(u16::to_le_bytes), Some(Unread::Utf16)),
-            (utf16(u16::to_be_bytes), Some(Unread::Utf16)),
-            (b"\x30\x82\x01\x02\x30".to_vec(), Some(Unread::Der)),
-            (b"\x30\x2e\x02\x01\x00".to_vec(), Some(Unread::Der)),
+            (utf16(u16::to_le_bytes), Some(SkipReason::Utf16)),
+            (utf16(u16::to_be_bytes), Some(SkipReason::Utf16)),
+            (b"\x30\x82\x01\x02\x30".to_vec(), Some(SkipReason::Der)),
+            (b"\x30\x2e\x02\x01\x00".to_vec(), Some(SkipReason::Der)),
             (prefixed("# "), None),
             ("\u{feff}0 s:CN = Zürich\n".into(), None),
         ] {
             let file = [GOOD.as_bytes(), &other].concat();
             let pem = PemFile::read(&file);
-            assert_eq!(pem.unread, reason, "{}", other.escape_ascii());
+            assert_eq!(pem.skip_reason, reason, "{}", other.escape_ascii());
             assert_eq!((pem.blocks.len(), pem.is_truncated), (1, false));
         }
     }

@@ -5,27 +5,30 @@
 
 use std::collections::BTreeSet;
 
-use super::fields::Fields;
+use super::fields::ParsedCertificate;
 
 /// The object identifier anyPolicy.
-const ANY: &[u8] = &[0x55, 29, 32, 0];
+const ANY_POLICY: &[u8] = &[0x55, 29, 32, 0];
 
-/// Whether a chain's policies are valid. `intermediates` starts with the issuer of `own`. As in Go, the policies of the
-/// trusted root are ignored.
-pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool {
-    let mut valid = BTreeSet::from([ANY]);
+/// Whether a chain's policies are valid. `intermediates` starts with the issuer of `leaf`. As in Go, the policies of
+/// the trusted root are ignored.
+pub(super) fn are_valid(
+    leaf: &ParsedCertificate<'_>,
+    intermediates: &[&ParsedCertificate<'_>],
+) -> bool {
+    let mut valid = BTreeSet::from([ANY_POLICY]);
     let mut all_assert = true;
     // The RFC's countdown variables: `explicit_policy`, `policy_mapping` and `inhibit_anyPolicy`.
-    let mut left = [usize::MAX; 3];
+    let mut countdowns = [usize::MAX; 3];
     for authority in intermediates.iter().rev() {
         let policies = &authority.policies;
-        let [_, mappings_left, any_left] = left;
+        let [_, mappings_left, any_left] = countdowns;
         let allows_any = any_left > 0 || authority.is_self_issued();
-        valid = narrowed(valid, &policies.asserted, allows_any);
+        valid = narrow_policies(valid, &policies.asserted, allows_any);
         all_assert &= !policies.asserted.is_empty();
 
         let mappings = || policies.mappings.iter();
-        let maps_any = mappings().any(|(from, to)| *from == ANY || *to == ANY);
+        let maps_any = mappings().any(|(from, to)| *from == ANY_POLICY || *to == ANY_POLICY);
         if maps_any && all_assert && mappings_left > 0 {
             return false;
         }
@@ -41,27 +44,27 @@ pub(super) fn are_valid(own: &Fields<'_>, intermediates: &[&Fields<'_>]) -> bool
             policies.inhibit_mapping,
             policies.inhibit_any,
         ];
-        for (left, limit) in left.iter_mut().zip(limits) {
-            let counted = left.saturating_sub(usize::from(!authority.is_self_issued()));
-            *left = counted.min(limit.unwrap_or(usize::MAX));
+        for (countdown, limit) in countdowns.iter_mut().zip(limits) {
+            let decremented = countdown.saturating_sub(usize::from(!authority.is_self_issued()));
+            *countdown = decremented.min(limit.unwrap_or(usize::MAX));
         }
     }
-    let [optional_left, _, any_left] = left;
-    let is_required = optional_left <= 1 || own.policies.require_explicit == Some(0);
-    !is_required || !narrowed(valid, &own.policies.asserted, any_left > 0).is_empty()
+    let [explicit_policy_left, _, any_left] = countdowns;
+    let is_required = explicit_policy_left <= 1 || leaf.policies.require_explicit == Some(0);
+    !is_required || !narrow_policies(valid, &leaf.policies.asserted, any_left > 0).is_empty()
 }
 
 /// Returns the policies that remain valid after a certificate with the `asserted` policies.
-fn narrowed<'a>(
+fn narrow_policies<'a>(
     mut valid: BTreeSet<&'a [u8]>,
     asserted: &BTreeSet<&'a [u8]>,
     allows_any: bool,
 ) -> BTreeSet<&'a [u8]> {
-    if valid.contains(ANY) {
+    if valid.contains(ANY_POLICY) {
         valid.extend(asserted);
     }
-    if !(allows_any && asserted.contains(ANY)) {
-        valid.retain(|policy| *policy != ANY && asserted.contains(policy));
+    if !(allows_any && asserted.contains(ANY_POLICY)) {
+        valid.retain(|policy| *policy != ANY_POLICY && asserted.contains(policy));
     }
     valid
 }

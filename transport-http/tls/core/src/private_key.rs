@@ -14,7 +14,8 @@ use rustls::{
 
 use super::{
     elements::{
-        BIT_STRING, Elements, INTEGER, NESTED_FIELD, OCTET_STRING, SEQUENCE, element, identifier_of,
+        BIT_STRING, CONTEXT_CONSTRUCTED, DerReader, INTEGER, OCTET_STRING, SEQUENCE, algorithm_oid,
+        encode_element,
     },
     fields::AlgorithmBytes,
 };
@@ -49,25 +50,25 @@ pub(super) enum KeyError {
 impl<'a> PrivateKey<'a> {
     /// Parses a key in DER. Returns `None` if it is malformed or of an unknown type.
     pub fn parse(der: &'a [u8]) -> Option<PrivateKey<'a>> {
-        let mut fields = Elements(der).read(SEQUENCE)?;
+        let mut fields = DerReader(der).read(SEQUENCE)?;
         fields.integer(INTEGER)?;
-        if fields.is_at(INTEGER) {
+        if fields.peek_tag_is(INTEGER) {
             return Some(PrivateKey::Rsa(der));
         }
-        if fields.is_at(OCTET_STRING) {
-            return sec1(der, None);
+        if fields.peek_tag_is(OCTET_STRING) {
+            return parse_sec1(der, None);
         }
         // PKCS #8. Attributes and a public key may follow these two fields.
         let algorithm = fields.read(SEQUENCE)?.0;
         let key = fields.read(OCTET_STRING)?.0;
-        let mut parameters = Elements(algorithm);
-        let id = parameters.identifier();
-        if id == identifier_of(&alg_id::RSA_ENCRYPTION) {
+        let mut parameters = DerReader(algorithm);
+        let id = parameters.oid();
+        if id == algorithm_oid(&alg_id::RSA_ENCRYPTION) {
             Some(PrivateKey::Rsa(key))
-        } else if id == identifier_of(&alg_id::ECDSA_P256) {
-            sec1(key, parameters.identifier())
+        } else if id == algorithm_oid(&alg_id::ECDSA_P256) {
+            parse_sec1(key, parameters.oid())
         } else if *algorithm == *alg_id::ED25519 {
-            let seed = Elements(key).read(OCTET_STRING)?.0;
+            let seed = DerReader(key).read(OCTET_STRING)?.0;
             Some(PrivateKey::Ed25519(seed.try_into().ok()?))
         } else {
             None
@@ -78,24 +79,23 @@ impl<'a> PrivateKey<'a> {
     /// `fallback` handles the keys that ring does not support.
     pub(super) fn signing_key(
         &self,
-        public: &[u8],
+        spki: &[u8],
         fallback: fn(&PrivateKey<'_>) -> Option<Arc<dyn SigningKey>>,
     ) -> Result<Arc<dyn SigningKey>, KeyError> {
         let key = match self {
-            PrivateKey::Rsa(pkcs1) => with_ring(PrivateKeyDer::Pkcs1((*pkcs1).into())),
+            PrivateKey::Rsa(pkcs1) => ring_signing_key(PrivateKeyDer::Pkcs1((*pkcs1).into())),
             PrivateKey::Ecdsa(Curve::P521, _) => None,
             PrivateKey::Ecdsa(_, scalar) => {
                 // ring derives the public key from the scalar, and fails if it is not the certificate's.
-                let der = with_public_key(scalar, public).ok_or(KeyError::Mismatch)?;
-                Some(with_ring(PrivateKeyDer::Sec1(der.into())).ok_or(KeyError::Mismatch)?)
+                let der = encode_sec1(scalar, spki).ok_or(KeyError::Mismatch)?;
+                Some(ring_signing_key(PrivateKeyDer::Sec1(der.into())).ok_or(KeyError::Mismatch)?)
             }
-            PrivateKey::Ed25519(seed) => {
-                ed25519_pkcs8(*seed).and_then(|der| with_ring(PrivateKeyDer::Pkcs8(der.into())))
-            }
+            PrivateKey::Ed25519(seed) => encode_ed25519_pkcs8(*seed)
+                .and_then(|der| ring_signing_key(PrivateKeyDer::Pkcs8(der.into()))),
         };
         let key = key.or_else(|| fallback(self));
         let key = key.ok_or(KeyError::Unsupported)?;
-        if key.public_key().is_some_and(|own| *own == *public) {
+        if key.public_key().is_some_and(|actual| *actual == *spki) {
             Ok(key)
         } else {
             Err(KeyError::Mismatch)
@@ -104,13 +104,13 @@ impl<'a> PrivateKey<'a> {
 }
 
 impl Curve {
-    fn find(id: &[u8]) -> Option<Curve> {
+    fn from_oid(id: &[u8]) -> Option<Curve> {
         [Curve::P256, Curve::P384, Curve::P521]
             .into_iter()
             .find(|curve| {
                 let algorithm = curve.algorithm();
-                let mut parts = Elements(&algorithm);
-                parts.identifier().and(parts.identifier()) == Some(id)
+                let mut parts = DerReader(&algorithm);
+                parts.oid().and(parts.oid()) == Some(id)
             })
     }
 
@@ -123,7 +123,7 @@ impl Curve {
         }
     }
 
-    fn scalar_bytes(self) -> usize {
+    fn scalar_len(self) -> usize {
         match self {
             Curve::P256 => 32,
             Curve::P384 => 48,
@@ -150,39 +150,39 @@ impl Curve {
 
 /// Parses an `ECPrivateKey` (RFC 5915). If an enclosing PKCS #8 structure names a curve, that curve takes precedence
 /// over the one in the key.
-fn sec1<'a>(der: &'a [u8], curve: Option<&'a [u8]>) -> Option<PrivateKey<'a>> {
-    let mut fields = Elements(der).read(SEQUENCE)?;
+fn parse_sec1<'a>(der: &'a [u8], curve: Option<&'a [u8]>) -> Option<PrivateKey<'a>> {
+    let mut fields = DerReader(der).read(SEQUENCE)?;
     fields.integer(INTEGER).filter(|version| *version == 1)?;
     let scalar = fields.read(OCTET_STRING)?.0;
-    let curve = Curve::find(curve.or_else(|| fields.read(NESTED_FIELD)?.identifier())?)?;
+    let curve = Curve::from_oid(curve.or_else(|| fields.read(CONTEXT_CONSTRUCTED)?.oid())?)?;
     // Some encoders add a zero byte for the sign, and others strip leading zeros.
-    let (excess, scalar) = scalar.split_at(scalar.len().saturating_sub(curve.scalar_bytes()));
-    let padded = [&vec![0; curve.scalar_bytes() - scalar.len()], scalar].concat();
+    let (excess, scalar) = scalar.split_at(scalar.len().saturating_sub(curve.scalar_len()));
+    let padded = [&vec![0; curve.scalar_len() - scalar.len()], scalar].concat();
     let fits = excess.iter().all(|byte| *byte == 0);
     fits.then_some(PrivateKey::Ecdsa(curve, padded))
 }
 
-fn with_ring(der: PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
+fn ring_signing_key(der: PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     any_supported_type(&der).ok()
 }
 
-/// Encodes an `ECPrivateKey` from `scalar` and the public point in the SubjectPublicKeyInfo `public`.
-fn with_public_key(scalar: &[u8], public: &[u8]) -> Option<Vec<u8>> {
-    let point = AlgorithmBytes::read(Elements(public).read(SEQUENCE)?)?.bytes;
-    let point = element(BIT_STRING, &[&[0], point].concat())?;
+/// Encodes an `ECPrivateKey` from `scalar` and the public point in the SubjectPublicKeyInfo `spki`.
+fn encode_sec1(scalar: &[u8], spki: &[u8]) -> Option<Vec<u8>> {
+    let point = AlgorithmBytes::read(DerReader(spki).read(SEQUENCE)?)?.bytes;
+    let point = encode_element(BIT_STRING, &[&[0], point].concat())?;
     let fields = [
-        element(INTEGER, &[1])?,
-        element(OCTET_STRING, scalar)?,
-        element(NESTED_FIELD + 1, &point)?,
+        encode_element(INTEGER, &[1])?,
+        encode_element(OCTET_STRING, scalar)?,
+        encode_element(CONTEXT_CONSTRUCTED + 1, &point)?,
     ];
-    element(SEQUENCE, &fields.concat())
+    encode_element(SEQUENCE, &fields.concat())
 }
 
-fn ed25519_pkcs8(seed: &[u8]) -> Option<Vec<u8>> {
+fn encode_ed25519_pkcs8(seed: &[u8]) -> Option<Vec<u8>> {
     let fields = [
-        element(INTEGER, &[0])?,
-        element(SEQUENCE, &alg_id::ED25519)?,
-        element(OCTET_STRING, &element(OCTET_STRING, seed)?)?,
+        encode_element(INTEGER, &[0])?,
+        encode_element(SEQUENCE, &alg_id::ED25519)?,
+        encode_element(OCTET_STRING, &encode_element(OCTET_STRING, seed)?)?,
     ];
-    element(SEQUENCE, &fields.concat())
+    encode_element(SEQUENCE, &fields.concat())
 }

@@ -13,7 +13,7 @@ use transport_http_net::{HandshakeFailures, internal::Side};
 use super::{
     error::TlsError,
     files::{FileContents, TlsConfigs},
-    lifetime::Lifetime,
+    lifetime::ValidityPeriod,
     origin::OriginChecker,
     revocation::RevocationFile,
     settings::TlsSettings,
@@ -59,7 +59,7 @@ struct TlsState {
 enum Mode {
     Standard,
     /// See [`Tls::load_nameless`].
-    Nameless,
+    NoCommonName,
     /// See [`Tls::load_for_server`].
     Server,
 }
@@ -68,9 +68,9 @@ struct LoadedFiles {
     contents: FileContents,
     configs: Arc<TlsConfigs>,
     /// The last error, so that each one is logged once.
-    rejected: Option<String>,
+    last_error: Option<String>,
     /// When the last check of the files started.
-    checked: Instant,
+    checked_at: Instant,
     is_checking: bool,
 }
 
@@ -96,7 +96,12 @@ impl Tls {
         settings: TlsSettings,
         recorder: &SharedRecorder,
     ) -> Result<Tls, TlsError> {
-        Tls::new(settings, recorder, Some(RELOAD_INTERVAL), Mode::Nameless)
+        Tls::new(
+            settings,
+            recorder,
+            Some(RELOAD_INTERVAL),
+            Mode::NoCommonName,
+        )
     }
 
     /// Like [`load`](Tls::load), but an unusable revocation list is only logged. As in etcd, the server then starts, and
@@ -117,8 +122,8 @@ impl Tls {
         ca: &[u8],
         recorder: &SharedRecorder,
     ) -> Result<Tls, TlsError> {
-        let (contents, settings) = FileContents::of_pem(cert, key, ca);
-        Tls::of(settings, contents, recorder, None, Mode::Standard)
+        let (contents, settings) = FileContents::from_pem(cert, key, ca);
+        Tls::from_contents(settings, contents, recorder, None, Mode::Standard)
     }
 
     fn new(
@@ -129,23 +134,23 @@ impl Tls {
     ) -> Result<Tls, TlsError> {
         settings.check()?;
         let contents = FileContents::read(&settings)?;
-        Tls::of(settings, contents, recorder, reload_interval, mode)
+        Tls::from_contents(settings, contents, recorder, reload_interval, mode)
     }
 
-    fn of(
+    fn from_contents(
         settings: TlsSettings,
         contents: FileContents,
         recorder: &SharedRecorder,
         reload_interval: Option<Duration>,
         mode: Mode,
     ) -> Result<Tls, TlsError> {
-        if mode == Mode::Nameless {
-            contents.check_nameless(&settings)?;
+        if mode == Mode::NoCommonName {
+            contents.check_no_common_name(&settings)?;
         }
         let load = |path| RevocationFile::load(path, mode != Mode::Server).map(Arc::new);
         let crl = settings.crl_file.as_deref().map(load).transpose()?;
         let configs = Arc::new(TlsConfigs::build(&settings, &contents, crl.clone())?);
-        contents.warn_of_damage();
+        contents.warn_about_skipped_blocks();
         Ok(Tls(Arc::new(TlsState {
             settings,
             reload_interval,
@@ -154,8 +159,8 @@ impl Tls {
             loaded: Mutex::new(LoadedFiles {
                 contents,
                 configs,
-                rejected: None,
-                checked: Instant::now(),
+                last_error: None,
+                checked_at: Instant::now(),
                 is_checking: false,
             }),
             origins: OriginChecker::system(),
@@ -171,20 +176,24 @@ impl Tls {
     /// Returns the validity periods of the certificates in use, keyed by etcd flag. Returns nothing for self-signed
     /// certificates, which are never verified.
     #[doc(hidden)]
-    pub async fn lifetimes(&self) -> Vec<(&'static str, Lifetime)> {
+    pub async fn validity_periods(&self) -> Vec<(&'static str, ValidityPeriod)> {
         if !self.settings().self_signed {
-            self.current().await;
+            self.current_configs().await;
         }
-        self.loaded_lifetimes()
+        self.loaded_validity_periods()
     }
 
-    /// Like [`lifetimes`](Self::lifetimes), but does not check for changed files.
+    /// Like [`validity_periods`](Self::validity_periods), but does not check for changed files.
     #[doc(hidden)]
-    pub fn loaded_lifetimes(&self) -> Vec<(&'static str, Lifetime)> {
+    pub fn loaded_validity_periods(&self) -> Vec<(&'static str, ValidityPeriod)> {
         if self.settings().self_signed {
             return Vec::new();
         }
-        self.0.loaded.lock().contents.lifetimes(self.settings())
+        self.0
+            .loaded
+            .lock()
+            .contents
+            .validity_periods(self.settings())
     }
 
     pub(super) fn origins(&self) -> &OriginChecker {
@@ -196,11 +205,11 @@ impl Tls {
     }
 
     /// Returns the configurations for a new handshake. If a check for changed files is due, it runs first.
-    pub(super) async fn current(&self) -> Arc<TlsConfigs> {
+    pub(super) async fn current_configs(&self) -> Arc<TlsConfigs> {
         if let Some((crl, interval)) = self.0.crl.as_ref().zip(self.0.reload_interval) {
             crl.refresh(interval).await;
         }
-        if self.0.begin_check() {
+        if self.0.try_start_check() {
             let state = Arc::clone(&self.0);
             // Fails only when the runtime shuts down, which also cancels the handshake.
             let _ = tokio::task::spawn_blocking(move || state.reload()).await;
@@ -211,40 +220,40 @@ impl Tls {
 
 impl TlsState {
     /// Whether a check of the files is due. If so, the caller must call [`reload`](Self::reload).
-    fn begin_check(&self) -> bool {
+    fn try_start_check(&self) -> bool {
         let Some(interval) = self.reload_interval else {
             return false;
         };
         let mut loaded = self.loaded.lock();
-        let is_due = !loaded.is_checking && loaded.checked.elapsed() >= interval;
+        let is_due = !loaded.is_checking && loaded.checked_at.elapsed() >= interval;
         if is_due {
             loaded.is_checking = true;
-            loaded.checked = Instant::now();
+            loaded.checked_at = Instant::now();
         }
         is_due
     }
 
     /// Reads the files, and uses them if they are valid.
     fn reload(&self) {
-        let found = self.read_changes();
+        let changes = self.read_changes();
         let mut loaded = self.loaded.lock();
         loaded.is_checking = false;
-        match found {
-            Ok(None) => loaded.rejected = None,
+        match changes {
+            Ok(None) => loaded.last_error = None,
             Ok(Some((contents, configs))) => {
                 tracing::info!(settings = %self.settings.summary(), "reloaded changed TLS files");
                 loaded.contents = contents;
                 loaded.configs = Arc::new(configs);
-                loaded.rejected = None;
+                loaded.last_error = None;
             }
             Err(error) => {
                 let error = error.to_string();
-                if loaded.rejected.as_ref() != Some(&error) {
+                if loaded.last_error.as_ref() != Some(&error) {
                     tracing::error!(
                         error,
                         "changed TLS files cannot be used; the old ones stay in use"
                     );
-                    loaded.rejected = Some(error);
+                    loaded.last_error = Some(error);
                 }
             }
         }
@@ -256,12 +265,12 @@ impl TlsState {
         if contents == self.loaded.lock().contents {
             return Ok(None);
         }
-        if self.mode == Mode::Nameless {
-            contents.check_nameless(&self.settings)?;
+        if self.mode == Mode::NoCommonName {
+            contents.check_no_common_name(&self.settings)?;
         }
         let configs = TlsConfigs::build(&self.settings, &contents, self.crl.clone())?;
         contents.check_complete(&self.loaded.lock().contents)?;
-        contents.warn_of_damage();
+        contents.warn_about_skipped_blocks();
         Ok(Some((contents, configs)))
     }
 }

@@ -34,23 +34,23 @@ pub(super) struct RevocationFile {
     /// The last list that was usable.
     last_usable: Mutex<Option<Arc<RevokedSerials>>>,
     /// Locked for the duration of a check.
-    watch: Arc<tokio::sync::Mutex<Watch>>,
+    detector: Arc<tokio::sync::Mutex<ChangeDetector>>,
 }
 
 /// Detects changes without reading the file.
-struct Watch {
+struct ChangeDetector {
     /// When the last check finished.
-    checked: Instant,
+    checked_at: Instant,
     /// The file's last known metadata, and when it was first seen.
-    seen: Option<(Stamp, Instant)>,
+    last_stamp: Option<(FileStamp, Instant)>,
     /// Whether the file was last read more than `TIMESTAMP_RESOLUTION` after its metadata was first seen. If so, any
     /// further write is certain to change the metadata.
     is_settled: bool,
 }
 
 #[derive(PartialEq, Eq)]
-struct Stamp {
-    bytes: u64,
+struct FileStamp {
+    size: u64,
     modified: Option<SystemTime>,
     /// The inode number and the inode change time (ctime). They are compared because tools such as `cp -p` preserve the
     /// modification time.
@@ -62,12 +62,15 @@ impl RevocationFile {
     /// Reads the revocation list, using blocking I/O. An unusable file is an error if `must_be_usable` is set, and is
     /// logged otherwise.
     pub(super) fn load(path: &Path, must_be_usable: bool) -> Result<RevocationFile, TlsError> {
-        let mut watch = Watch {
-            checked: Instant::now(),
-            seen: None,
+        let mut detector = ChangeDetector {
+            checked_at: Instant::now(),
+            last_stamp: None,
             is_settled: false,
         };
-        let list = match watch.open(path).and_then(|file| watch.read(path, file)) {
+        let list = match detector
+            .open(path)
+            .and_then(|file| detector.read(path, file))
+        {
             Ok(list) => Ok(Arc::new(list)),
             Err(error) if must_be_usable => return Err(error),
             Err(error) => Err(error.to_string()),
@@ -79,7 +82,7 @@ impl RevocationFile {
             path: path.to_owned(),
             last_usable: Mutex::new(list.clone().ok()),
             list: Mutex::new(list),
-            watch: Arc::new(watch.into()),
+            detector: Arc::new(detector.into()),
         })
     }
 
@@ -101,23 +104,23 @@ impl RevocationFile {
     /// caller is responsible for the timeout. A cancelled call leaves its check running, so a hanging disk occupies
     /// only one thread.
     pub(super) async fn refresh(self: &Arc<Self>, interval: Duration) {
-        let mut watch = Arc::clone(&self.watch).lock_owned().await;
-        if watch.checked.elapsed() < interval {
+        let mut detector = Arc::clone(&self.detector).lock_owned().await;
+        if detector.checked_at.elapsed() < interval {
             return;
         }
         let file = Arc::clone(self);
         let check = move || {
-            file.reload(&mut watch);
-            watch.checked = Instant::now();
+            file.reload(&mut detector);
+            detector.checked_at = Instant::now();
         };
         // Fails only when the runtime shuts down, which also cancels the handshake.
         let _ = tokio::task::spawn_blocking(check).await;
     }
 
-    fn reload(&self, watch: &mut Watch) {
-        let list = match watch.open(&self.path) {
-            Ok(_) if watch.is_settled => return,
-            file => file.and_then(|file| watch.read(&self.path, file)),
+    fn reload(&self, detector: &mut ChangeDetector) {
+        let list = match detector.open(&self.path) {
+            Ok(_) if detector.is_settled => return,
+            file => file.and_then(|file| detector.read(&self.path, file)),
         };
         let list = list.map(Arc::new).map_err(|error| error.to_string());
         if let Ok(list) = &list {
@@ -139,21 +142,21 @@ fn log_unusable(error: &str) {
     );
 }
 
-impl Watch {
+impl ChangeDetector {
     /// Opens the file, and clears `is_settled` unless it is known to be unchanged.
     fn open(&mut self, path: &Path) -> Result<File, TlsError> {
         let was_settled = mem::take(&mut self.is_settled);
         let (file, metadata) = read::open(path, CRL_BYTES_MAX)?;
-        let stamp = Stamp::of(&metadata);
-        match &self.seen {
-            Some((seen, _)) if *seen == stamp => self.is_settled = was_settled,
-            _ => self.seen = Some((stamp, Instant::now())),
+        let stamp = FileStamp::from_metadata(&metadata);
+        match &self.last_stamp {
+            Some((previous, _)) if *previous == stamp => self.is_settled = was_settled,
+            _ => self.last_stamp = Some((stamp, Instant::now())),
         }
         Ok(file)
     }
 
     fn read(&mut self, path: &Path, file: File) -> Result<RevokedSerials, TlsError> {
-        let age = self.seen.as_ref().map(|(_, since)| since.elapsed());
+        let age = self.last_stamp.as_ref().map(|(_, since)| since.elapsed());
         let bytes = read::contents(path, file, CRL_BYTES_MAX)?;
         // Set this only after a complete read, so that a read that failed with a temporary I/O error is retried.
         self.is_settled = age.is_some_and(|age| age > TIMESTAMP_RESOLUTION);
@@ -164,12 +167,12 @@ impl Watch {
     }
 }
 
-impl Stamp {
-    fn of(metadata: &Metadata) -> Stamp {
+impl FileStamp {
+    fn from_metadata(metadata: &Metadata) -> FileStamp {
         #[cfg(unix)]
         use std::os::unix::fs::MetadataExt;
-        Stamp {
-            bytes: metadata.len(),
+        FileStamp {
+            size: metadata.len(),
             modified: metadata.modified().ok(),
             #[cfg(unix)]
             inode: (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),

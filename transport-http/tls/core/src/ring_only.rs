@@ -65,7 +65,7 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
             SignatureScheme::RSA_PKCS1_SHA256,
             &[RSA_PKCS1_2048_8192_SHA256],
         ),
-        (SignatureScheme::ECDSA_NISTP521_SHA512, &[&RefusedP521]),
+        (SignatureScheme::ECDSA_NISTP521_SHA512, &[&RejectingP521]),
     ],
 };
 
@@ -73,9 +73,9 @@ pub(super) static ALGORITHMS: WebPkiSupportedAlgorithms = WebPkiSupportedAlgorit
 /// certificate, which lets us report the real cause. Otherwise the other side would abort with a bare "handshake
 /// failure".
 #[derive(Debug)]
-struct RefusedP521;
+struct RejectingP521;
 
-impl SignatureVerificationAlgorithm for RefusedP521 {
+impl SignatureVerificationAlgorithm for RejectingP521 {
     fn verify_signature(&self, _: &[u8], _: &[u8], _: &[u8]) -> Result<(), InvalidSignature> {
         Err(InvalidSignature)
     }

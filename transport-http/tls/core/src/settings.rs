@@ -82,13 +82,13 @@ impl TlsSettings {
     pub fn summary(&self) -> String {
         format!(
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, client-cert-auth = {}, crl-file = {}",
-            shown(&self.cert_file),
-            shown(&self.key_file),
-            shown(&self.client_cert_file),
-            shown(&self.client_key_file),
-            shown(&self.trusted_ca_file),
+            display_path(&self.cert_file),
+            display_path(&self.key_file),
+            display_path(&self.client_cert_file),
+            display_path(&self.client_key_file),
+            display_path(&self.trusted_ca_file),
             self.client_cert_auth,
-            shown(&self.crl_file),
+            display_path(&self.crl_file),
         )
     }
 
@@ -105,20 +105,20 @@ impl TlsSettings {
         }
         if self.cert_file.is_none() || self.key_file.is_none() {
             return Err(TlsError::KeyAndCert {
-                key: shown(&self.key_file),
-                cert: shown(&self.cert_file),
+                key: display_path(&self.key_file),
+                cert: display_path(&self.cert_file),
             });
         }
         if self.client_cert_file.is_some() != self.client_key_file.is_some() {
             return Err(TlsError::ClientKeyAndCert {
-                key: shown(&self.client_key_file),
-                cert: shown(&self.client_cert_file),
+                key: display_path(&self.client_key_file),
+                cert: display_path(&self.client_cert_file),
             });
         }
         if !self.allowed_cns.is_empty() && !self.allowed_hostnames.is_empty() {
             return Err(TlsError::CnsAndHostnames {
-                cns: quoted(&self.allowed_cns),
-                hostnames: quoted(&self.allowed_hostnames),
+                cns: quote_list(&self.allowed_cns),
+                hostnames: quote_list(&self.allowed_hostnames),
             });
         }
         Ok(())
@@ -136,11 +136,11 @@ impl TlsSettings {
             return Err(TlsError::SuitesWithTls13);
         }
         let provider = self.provider()?;
-        let usable = |version: &&SupportedProtocolVersion| {
+        let is_usable = |version: &&SupportedProtocolVersion| {
             let mut suites = provider.cipher_suites.iter();
             suites.any(|suite| suite.version().version == version.version)
         };
-        if self.versions().iter().any(usable) {
+        if self.versions().iter().any(is_usable) {
             Ok(())
         } else {
             Err(TlsError::NoSuite)
@@ -167,32 +167,32 @@ impl TlsSettings {
         if self.cipher_suites.is_empty() {
             return Ok(provider);
         }
-        let chosen = self
+        let allowed_suites = self
             .cipher_suites
             .iter()
-            .map(|name| suite(&provider, name))
+            .map(|name| find_suite(&provider, name))
             .collect::<Result<Vec<_>, _>>()?;
         // As in Go, the list does not apply to TLS 1.3.
-        provider
-            .cipher_suites
-            .retain(|suite| suite.version().version == TLS13.version || chosen.contains(suite));
+        provider.cipher_suites.retain(|suite| {
+            suite.version().version == TLS13.version || allowed_suites.contains(suite)
+        });
         Ok(provider)
     }
 }
 
 /// Finds a cipher suite by its IANA name, or by one of the two short names that Go also accepts.
-fn suite(provider: &CryptoProvider, name: &str) -> Result<SupportedCipherSuite, TlsError> {
-    let full = match name {
+fn find_suite(provider: &CryptoProvider, name: &str) -> Result<SupportedCipherSuite, TlsError> {
+    let full_name = match name {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305" | "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305" => {
             format!("{name}_SHA256")
         }
         _ => name.to_owned(),
     };
     let suites = &provider.cipher_suites;
-    let found = suites.iter().find(|suite| iana_name(suite) == full);
+    let found = suites.iter().find(|suite| iana_name(suite) == full_name);
     match found {
         Some(suite) => Ok(*suite),
-        None if GO_ONLY.contains(&name) => Err(TlsError::SuiteUnsupported {
+        None if UNSUPPORTED_SUITES.contains(&name) => Err(TlsError::SuiteUnsupported {
             name: name.to_owned(),
             supported: suites.iter().map(iana_name).collect::<Vec<_>>().join(", "),
         }),
@@ -207,7 +207,7 @@ fn iana_name(suite: &SupportedCipherSuite) -> String {
 }
 
 /// Weak cipher suites that etcd accepts and rustls does not support.
-const GO_ONLY: [&str; 16] = [
+const UNSUPPORTED_SUITES: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
     "TLS_RSA_WITH_AES_128_CBC_SHA",
@@ -226,23 +226,23 @@ const GO_ONLY: [&str; 16] = [
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
-fn shown(path: &Option<PathBuf>) -> String {
+fn display_path(path: &Option<PathBuf>) -> String {
     path.as_deref()
         .map(Path::display)
         .map_or_else(String::new, |path| path.to_string())
 }
 
 /// Formats a list like Go's `%q`.
-fn quoted(words: &[String]) -> String {
-    let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
-    format!("[{}]", words.join(" "))
+fn quote_list(items: &[String]) -> String {
+    let items: Vec<String> = items.iter().map(|item| format!("{item:?}")).collect();
+    format!("[{}]", items.join(" "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn with_files() -> TlsSettings {
+    fn settings_with_files() -> TlsSettings {
         TlsSettings {
             cert_file: Some("c".into()),
             key_file: Some("k".into()),
@@ -250,32 +250,32 @@ mod tests {
         }
     }
 
-    fn words(list: &[&str]) -> Vec<String> {
+    fn strings(list: &[&str]) -> Vec<String> {
         list.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn invalid_settings_are_refused_with_etcd_s_words() {
+    fn invalid_settings_are_rejected_with_etcd_error_messages() {
         let cases = [
             (
                 TlsSettings {
                     key_file: None,
-                    ..with_files()
+                    ..settings_with_files()
                 },
                 "KeyFile and CertFile must both be present[key: , cert: c]",
             ),
             (
                 TlsSettings {
                     client_key_file: Some("x".into()),
-                    ..with_files()
+                    ..settings_with_files()
                 },
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: x, cert: ]",
             ),
             (
                 TlsSettings {
-                    allowed_cns: words(&["a", "b"]),
-                    allowed_hostnames: words(&["c"]),
-                    ..with_files()
+                    allowed_cns: strings(&["a", "b"]),
+                    allowed_hostnames: strings(&["c"]),
+                    ..settings_with_files()
                 },
                 "AllowedCNs and AllowedHostnames are mutually exclusive (cns=[\"a\" \"b\"], hostnames=[\"c\"])",
             ),
@@ -290,14 +290,14 @@ mod tests {
             (
                 TlsSettings {
                     min_version: Some(TlsVersion::V1_3),
-                    cipher_suites: words(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]),
+                    cipher_suites: strings(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]),
                     ..TlsSettings::default()
                 },
                 "cipher suites cannot be configured when only TLS1.3 is enabled",
             ),
             (
                 TlsSettings {
-                    cipher_suites: words(&["foo"]),
+                    cipher_suites: strings(&["foo"]),
                     ..TlsSettings::default()
                 },
                 "unexpected TLS cipher suite \"foo\"",
@@ -311,14 +311,14 @@ mod tests {
             version.to_string(),
             "unexpected TLS version \"TLS1.1\" (must be one of: TLS1.2, TLS1.3)"
         );
-        assert!(TlsSettings::default().check().is_ok() && with_files().check().is_ok());
+        assert!(TlsSettings::default().check().is_ok() && settings_with_files().check().is_ok());
     }
 
     #[test]
-    fn weak_suites_are_refused_with_a_list_of_the_others() {
-        for name in GO_ONLY {
+    fn weak_cipher_suites_are_rejected_with_a_list_of_supported_suites() {
+        for name in UNSUPPORTED_SUITES {
             let settings = TlsSettings {
-                cipher_suites: words(&[name]),
+                cipher_suites: strings(&[name]),
                 ..TlsSettings::default()
             };
             let message = settings.check().unwrap_err().to_string();
@@ -330,38 +330,38 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_suites_applies_to_tls_1_2_only() {
+    fn cipher_suite_list_applies_only_to_tls_1_2() {
         let names = [
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
             "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
             "TLS_AES_128_GCM_SHA256",
         ];
         let mut settings = TlsSettings {
-            cipher_suites: words(&names),
+            cipher_suites: strings(&names),
             ..TlsSettings::default()
         };
         let suites = settings.provider().unwrap().cipher_suites;
-        let of_1_2: Vec<_> = suites
+        let tls12_suites: Vec<_> = suites
             .iter()
             .filter(|suite| suite.version().version == TLS12.version)
             .map(iana_name)
             .collect();
         assert_eq!(
-            of_1_2,
+            tls12_suites,
             [
                 "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
                 "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"
             ]
         );
         assert_eq!(suites.len(), 2 + 3);
-        settings.cipher_suites = words(&names[2..]);
+        settings.cipher_suites = strings(&names[2..]);
         assert!(settings.check().is_ok());
         settings.max_version = Some(TlsVersion::V1_2);
         assert!(matches!(settings.check(), Err(TlsError::NoSuite)));
     }
 
     #[test]
-    fn versions_are_a_range() {
+    fn min_and_max_version_limit_the_enabled_tls_versions() {
         let count = |min, max| {
             let settings = TlsSettings {
                 min_version: min,

@@ -17,51 +17,51 @@ use rustls::{
 };
 
 use super::{
-    elements::{Elements, INTEGER, SEQUENCE, without_leading_zeros},
+    elements::{DerReader, INTEGER, SEQUENCE, without_leading_zeros},
     private_key::{Curve, PrivateKey},
 };
 
 /// Returns `None` if the key is invalid or of another type.
 pub(super) fn signing_key(key: &PrivateKey<'_>) -> Option<Arc<dyn SigningKey>> {
-    let (key, public) = match key {
+    let (key, public_key) = match key {
         PrivateKey::Rsa(pkcs1) => {
-            let key = rsa_key(pkcs1)?;
-            let public = key.to_public_key().to_public_key_der();
-            (Key::Rsa(Box::new(key)), public)
+            let key = parse_rsa_key(pkcs1)?;
+            let public_key = key.to_public_key().to_public_key_der();
+            (Key::Rsa(Box::new(key)), public_key)
         }
         PrivateKey::Ecdsa(Curve::P521, scalar) => {
             let key = p521::SecretKey::from_slice(scalar).ok()?;
-            let public = key.public_key().to_public_key_der();
-            (Key::P521(Box::new(key.into())), public)
+            let public_key = key.public_key().to_public_key_der();
+            (Key::P521(Box::new(key.into())), public_key)
         }
         _ => return None,
     };
     Some(Arc::new(OtherKey {
         key: Arc::new(key),
-        public: public.ok()?.into_vec(),
+        public_key: public_key.ok()?.into_vec(),
     }))
 }
 
 /// Parses PKCS #1. Unlike the decoder in `rsa`, Go accepts more than two primes, primes of different lengths, and missing
 /// CRT values.
-fn rsa_key(pkcs1: &[u8]) -> Option<rsa::PrivateKey> {
-    let mut fields = Elements(pkcs1).read(SEQUENCE)?;
+fn parse_rsa_key(pkcs1: &[u8]) -> Option<rsa::PrivateKey> {
+    let mut fields = DerReader(pkcs1).read(SEQUENCE)?;
     fields.integer(INTEGER).filter(|version| *version <= 1)?;
     let modulus = without_leading_zeros(fields.big_integer(INTEGER)?);
     let bits = u32::try_from(modulus.len() * 8).ok()?;
     let n = BoxedUint::from_be_slice(modulus, bits).ok()?;
     let e = BoxedUint::from(u64::try_from(fields.integer(INTEGER)?).ok()?);
-    let secret = |fields: &mut Elements<'_>| {
+    let read_secret = |fields: &mut DerReader<'_>| {
         BoxedUint::from_be_slice(without_leading_zeros(fields.big_integer(INTEGER)?), bits).ok()
     };
-    let d = secret(&mut fields)?;
-    let mut primes = vec![secret(&mut fields)?, secret(&mut fields)?];
+    let d = read_secret(&mut fields)?;
+    let mut primes = vec![read_secret(&mut fields)?, read_secret(&mut fields)?];
     // `rsa` computes the CRT values itself.
-    while fields.is_at(INTEGER) {
-        fields.any()?;
+    while fields.peek_tag_is(INTEGER) {
+        fields.read_any()?;
     }
-    fields.optional(SEQUENCE)?.each(|others| {
-        primes.push(secret(&mut others.read(SEQUENCE)?)?);
+    fields.optional(SEQUENCE)?.for_each(|other_primes| {
+        primes.push(read_secret(&mut other_primes.read(SEQUENCE)?)?);
         Some(())
     })?;
     // Supporting primes of different lengths requires slower arithmetic, which is too slow for large keys. The choice
@@ -125,7 +125,7 @@ impl Key {
 /// A key with its public half.
 struct OtherKey {
     key: Arc<Key>,
-    public: Vec<u8>,
+    public_key: Vec<u8>,
 }
 
 impl SigningKey for OtherKey {
@@ -137,7 +137,7 @@ impl SigningKey for OtherKey {
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
-        Some(self.public.as_slice().into())
+        Some(self.public_key.as_slice().into())
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -161,8 +161,9 @@ struct OtherSigner {
 
 impl Signer for OtherSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let signed = self.key.sign(self.scheme, message);
-        signed.ok_or_else(|| Error::General("the private key cannot sign the TLS handshake".into()))
+        let signature = self.key.sign(self.scheme, message);
+        signature
+            .ok_or_else(|| Error::General("the private key cannot sign the TLS handshake".into()))
     }
 
     fn scheme(&self) -> SignatureScheme {

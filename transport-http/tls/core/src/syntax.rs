@@ -12,7 +12,7 @@ const IA5_STRING: u8 = 22;
 const BMP_STRING: u8 = 30;
 
 /// Decodes a string by its tag. `None` if the type is unknown or does not allow these bytes.
-pub(super) fn text(tag: u8, bytes: &[u8]) -> Option<String> {
+pub(super) fn decode_string(tag: u8, bytes: &[u8]) -> Option<String> {
     let is_valid = match tag {
         UTF8_STRING => true,
         IA5_STRING => bytes.is_ascii(),
@@ -21,26 +21,26 @@ pub(super) fn text(tag: u8, bytes: &[u8]) -> Option<String> {
         PRINTABLE_STRING => consists_of(bytes, b" '()+,-./:=?*&"),
         // Go decodes a T61String as Latin-1.
         T61_STRING => return Some(bytes.iter().copied().map(char::from).collect()),
-        BMP_STRING => return ucs2(bytes),
+        BMP_STRING => return decode_ucs2(bytes),
         _ => false,
     };
     let text = str::from_utf8(bytes).ok().filter(|_| is_valid);
     text.map(str::to_owned)
 }
 
-fn ucs2(bytes: &[u8]) -> Option<String> {
+fn decode_ucs2(bytes: &[u8]) -> Option<String> {
     let units = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).chunks(2);
-    let letter = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
+    let decode_unit = |unit: &[u8]| match u16::from_be_bytes(unit.try_into().ok()?) {
         // Unicode reserves these code points as noncharacters. Surrogates are rejected by `from_u32`.
         0xfdd0..=0xfdef | 0xfffe.. => None,
         unit => char::from_u32(unit.into()),
     };
-    units.map(letter).collect()
+    units.map(decode_unit).collect()
 }
 
-/// Whether each byte is an ASCII letter, a digit or one of the `others`.
-fn consists_of(bytes: &[u8], others: &[u8]) -> bool {
-    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || others.contains(byte);
+/// Whether each byte is an ASCII letter, a digit or one of `extra_chars`.
+fn consists_of(bytes: &[u8], extra_chars: &[u8]) -> bool {
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || extra_chars.contains(byte);
     bytes.iter().all(is_allowed)
 }
 
@@ -57,10 +57,10 @@ pub(super) fn is_domain_constraint(name: &str) -> bool {
 
 /// Whether the host of a URI is a domain, which name constraints can apply to.
 pub(super) fn is_named_host(host: &str) -> bool {
-    !host.is_empty() && !host.contains([':', '[']) && !is_address(host) && is_domain(host)
+    !host.is_empty() && !host.contains([':', '[']) && !is_ip_address(host) && is_domain(host)
 }
 
-pub(super) fn is_address(host: &str) -> bool {
+pub(super) fn is_ip_address(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok()
 }
 
@@ -133,23 +133,23 @@ impl PartialEq for Mailbox<'_> {
 }
 
 /// Parses an RFC 2821 email address.
-pub(super) fn mailbox(address: &str) -> Option<Mailbox<'_>> {
+pub(super) fn parse_mailbox(address: &str) -> Option<Mailbox<'_>> {
     let is_quoted = address.starts_with('"');
-    let end = if is_quoted { '"' } else { '@' };
-    let mut letters = address[usize::from(is_quoted)..].chars();
+    let terminator = if is_quoted { '"' } else { '@' };
+    let mut chars = address[usize::from(is_quoted)..].chars();
     let mut local = String::new();
     loop {
-        match letters.next() {
-            Some('\\') => local.extend(letters.next()),
-            Some(letter) if letter == end => break,
-            Some(letter) if is_quoted && letter != '\t' => local.push(letter),
-            Some(letter) if letter.is_ascii_graphic() && !"\"(),:;<>[]".contains(letter) => {
-                local.push(letter);
+        match chars.next() {
+            Some('\\') => local.extend(chars.next()),
+            Some(c) if c == terminator => break,
+            Some(c) if is_quoted && c != '\t' => local.push(c),
+            Some(c) if c.is_ascii_graphic() && !"\"(),:;<>[]".contains(c) => {
+                local.push(c);
             }
             _ => return None,
         }
     }
-    let rest = letters.as_str();
+    let rest = chars.as_str();
     let (is_valid, domain) = match is_quoted {
         true => (!local.contains(['\0', '\n', '\r']), rest.strip_prefix('@')?),
         false => (local.split('.').all(|word| !word.is_empty()), rest),
@@ -182,12 +182,16 @@ mod tests {
             // An OCTET STRING.
             (4, b"root", None),
         ] {
-            assert_eq!(text(tag, bytes).as_deref(), expected, "{tag} {bytes:?}");
+            assert_eq!(
+                decode_string(tag, bytes).as_deref(),
+                expected,
+                "{tag} {bytes:?}"
+            );
         }
     }
 
     #[test]
-    fn a_uri_has_a_valid_host_or_none() {
+    fn uri_host_is_extracted_and_invalid_uris_are_rejected() {
         for (uri, expected) in [
             ("spiffe://example.org/a%20b?%#c", Some("example.org")),
             ("https://user:secret@a.example:443", Some("a.example")),
@@ -209,10 +213,10 @@ mod tests {
     #[test]
     fn a_mailbox_has_a_local_part_and_a_domain() {
         for valid in ["a.b+c@example.org", "\"a b@\"@example.org", "a\\ b@c"] {
-            assert!(mailbox(valid).is_some(), "{valid}");
+            assert!(parse_mailbox(valid).is_some(), "{valid}");
         }
         for invalid in ["", "a", "@b", "a..b@c", "a b@c", "a@b.", "\"a@b", "\"a\"b"] {
-            assert!(mailbox(invalid).is_none(), "{invalid}");
+            assert!(parse_mailbox(invalid).is_none(), "{invalid}");
         }
     }
 }

@@ -20,9 +20,9 @@ use super::{
     authorities::Authorities,
     certificate::{CertificateNames, serial},
     chain::Purpose,
-    end_entity::plain,
+    end_entity::simplify,
     lifetime,
-    refusal::{of_certificate, of_rules, unreadable},
+    rejection::{from_chain_error, parse_failure, reject_certificate},
     revocation::RevocationFile,
 };
 
@@ -35,14 +35,14 @@ pub(super) struct CertificateRules {
 }
 
 impl CertificateRules {
-    /// Checks the other side's certificate and the rest of its chain (`others`).
+    /// Checks the other side's certificate and the rest of its chain (`intermediates`).
     pub(super) fn check(
         &self,
         purpose: Purpose,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
     ) -> Result<(), HandshakeError> {
-        self.check_names(own)?;
+        self.check_names(end_entity)?;
         let revoked = match (&self.crl, purpose) {
             (None, _) => None,
             (Some(crl), Purpose::Client) => Some(crl.list()?),
@@ -51,8 +51,8 @@ impl CertificateRules {
         let Some(revoked) = revoked else {
             return Ok(());
         };
-        for certificate in std::iter::once(own).chain(others) {
-            let serial = serial(certificate).map_err(unreadable)?;
+        for certificate in std::iter::once(end_entity).chain(intermediates) {
+            let serial = serial(certificate).map_err(parse_failure)?;
             if revoked.contains(&serial) {
                 let hex: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
                 return Err(HandshakeError::new(
@@ -64,13 +64,13 @@ impl CertificateRules {
         Ok(())
     }
 
-    fn check_names(&self, own: &CertificateDer<'_>) -> Result<(), HandshakeError> {
+    fn check_names(&self, end_entity: &CertificateDer<'_>) -> Result<(), HandshakeError> {
         if self.common_names.is_empty() && self.hostnames.is_empty() {
             return Ok(());
         }
-        let names = CertificateNames::read(own).map_err(unreadable)?;
+        let names = CertificateNames::read(end_entity).map_err(parse_failure)?;
         if self.common_names.contains(&names.common_name)
-            || self.hostnames.iter().any(|name| names.are_for(name))
+            || self.hostnames.iter().any(|name| names.matches_host(name))
         {
             return Ok(());
         }
@@ -88,7 +88,7 @@ impl CertificateRules {
 /// wildcards such as `*.svc`.
 fn check_server_name(certificate: &[u8], name: &ServerName<'_>) -> Result<(), Error> {
     let names = CertificateNames::read(certificate).map_err(|_| CertificateError::BadEncoding)?;
-    if names.are_for(&name.to_str()) {
+    if names.matches_host(&name.to_str()) {
         return Ok(());
     }
     let dns = names.dns.iter().map(|name| name.escape_debug().to_string());
@@ -112,7 +112,7 @@ macro_rules! delegate_signatures {
             if self.authorities.is_none() {
                 return Ok(HandshakeSignatureValid::assertion());
             }
-            verify_tls12_signature(message, &plain(certificate)?, signed, &ALGORITHMS)
+            verify_tls12_signature(message, &simplify(certificate)?, signed, &ALGORITHMS)
         }
 
         fn verify_tls13_signature(
@@ -124,7 +124,7 @@ macro_rules! delegate_signatures {
             if self.authorities.is_none() {
                 return Ok(HandshakeSignatureValid::assertion());
             }
-            verify_tls13_signature(message, &plain(certificate)?, signed, &ALGORITHMS)
+            verify_tls13_signature(message, &simplify(certificate)?, signed, &ALGORITHMS)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -165,22 +165,23 @@ impl ClientCertVerifier for Verifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let names = CertificateNames::read(own).map_err(|reason| of_rules(unreadable(reason)))?;
-        Introduction::add(|introduction| {
-            introduction.ip_addresses = Some(names.ips.iter().map(ToString::to_string).collect());
-            introduction.dns_names = Some(names.dns);
+        let names = CertificateNames::read(end_entity)
+            .map_err(|reason| reject_certificate(parse_failure(reason)))?;
+        Introduction::add(|peer_info| {
+            peer_info.ip_addresses = Some(names.ips.iter().map(ToString::to_string).collect());
+            peer_info.dns_names = Some(names.dns);
         });
         if let Some(authorities) = &self.authorities {
-            let verified = authorities.verify(Purpose::Client, own, others, now);
-            verified.map_err(of_certificate)?;
+            let verified = authorities.verify(Purpose::Client, end_entity, intermediates, now);
+            verified.map_err(from_chain_error)?;
         }
         self.rules
-            .check(Purpose::Client, own, others)
-            .map_err(of_rules)?;
+            .check(Purpose::Client, end_entity, intermediates)
+            .map_err(reject_certificate)?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -190,20 +191,20 @@ impl ClientCertVerifier for Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        lifetime::note(own, others);
+        lifetime::record_presented_chain(end_entity, intermediates);
         if let Some(authorities) = &self.authorities {
-            let verified = authorities.verify(Purpose::Server, own, others, now);
-            verified.map_err(of_certificate)?;
-            check_server_name(own, name)?;
+            let verified = authorities.verify(Purpose::Server, end_entity, intermediates, now);
+            verified.map_err(from_chain_error)?;
+            check_server_name(end_entity, name)?;
             self.rules
-                .check(Purpose::Server, own, others)
-                .map_err(of_rules)?;
+                .check(Purpose::Server, end_entity, intermediates)
+                .map_err(reject_certificate)?;
         }
         Ok(ServerCertVerified::assertion())
     }

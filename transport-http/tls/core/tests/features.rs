@@ -1,6 +1,7 @@
-//! Handshakes with ordinary and unusual certificates. A build without features refuses the unusual ones, and says why.
+//! Handshakes with common and uncommon certificates. A build without features rejects the uncommon ones, and reports
+//! why.
 //!
-//! The workspace turns all features on. `cargo test -p transport-http-tls-core` tests the build without them.
+//! The workspace enables all features. `cargo test -p transport-http-tls-core` tests the build without them.
 
 use std::{fs, time::Duration};
 
@@ -14,17 +15,22 @@ use transport_http_net::{Connector, PeerUrl};
 use transport_http_tls_core::{Tls, TlsConnector, TlsError};
 
 const DEADLINE: Duration = Duration::from_secs(30);
-const ADVICE: &str = "needs the Cargo feature `tls` in place of `tls-light`";
+const FEATURE_HINT: &str = "needs the Cargo feature `tls` in place of `tls-light`";
 
-/// A member with the certificate `own`, which trusts the authority of `other`.
-fn member(own: &str, other: &str) -> Result<Tls, TlsError> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
-    let [own, ca] = [format!("{own}.pem"), format!("{other}.ca.pem")]
-        .map(|file| fs::read(format!("{folder}/{file}")).unwrap());
-    Tls::from_pem(&own, &own, &ca, &SharedRecorder::default())
+/// Loads the TLS state of a member that has the certificate `local` and trusts the CA of `remote`.
+fn member(local: &str, remote: &str) -> Result<Tls, TlsError> {
+    let fixtures_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
+    let [cert_and_key, ca] = [format!("{local}.pem"), format!("{remote}.ca.pem")]
+        .map(|file| fs::read(format!("{fixtures_dir}/{file}")).unwrap());
+    Tls::from_pem(
+        &cert_and_key,
+        &cert_and_key,
+        &ca,
+        &SharedRecorder::default(),
+    )
 }
 
-/// Sends a byte from a server to a client with these certificates. Returns the error of the client and of the server.
+/// Sends a byte from a server to a client with these certificates. Returns the client's error and the server's error.
 async fn errors(client: &str, server: &str) -> [Option<String>; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = PeerUrl::parse(&format!("https://{}", listener.local_addr().unwrap())).unwrap();
@@ -37,23 +43,26 @@ async fn errors(client: &str, server: &str) -> [Option<String>; 2] {
         let (io, remote) = listener.accept().await.unwrap();
         let tls = member(server, client).unwrap();
         match tls.accept(Box::new(io), remote.ip()).await {
-            Ok(mut secure) => {
-                secure.io.write_u8(7).await.unwrap();
-                secure.io.shutdown().await.unwrap();
+            Ok(mut connection) => {
+                connection.io.write_u8(7).await.unwrap();
+                connection.io.shutdown().await.unwrap();
                 None
             }
             Err(error) => Some(error.to_string()),
         }
     };
     let both = async { tokio::join!(dial, accept) };
-    let (dialled, accepted) = timeout(DEADLINE, both).await.unwrap();
-    [dialled.err().map(|error| error.to_string()), accepted]
+    let (dial_result, accept_error) = timeout(DEADLINE, both).await.unwrap();
+    [
+        dial_result.err().map(|error| error.to_string()),
+        accept_error,
+    ]
 }
 
 fn assert_names(error: Option<String>, cause: &str) {
     let error = error.unwrap_or_default();
     assert!(
-        error.contains(cause) && error.ends_with(ADVICE),
+        error.contains(cause) && error.ends_with(FEATURE_HINT),
         "{cause}: {error:?}"
     );
 }
@@ -66,16 +75,16 @@ async fn ordinary_certificates_need_no_feature() {
 }
 
 #[tokio::test]
-async fn an_unusual_signature_is_verified_or_names_the_feature() {
+async fn an_uncommon_signature_is_verified_or_reports_the_missing_feature() {
     for (kind, cause) in [
         ("p521-authority", "an ECDSA key on P-521"),
         ("rsa-1024-authority", "an RSA key of less than 2048 bits"),
         ("rsa-16384-authority", "an RSA key of more than 8192 bits"),
         ("sha512", "an ECDSA signature with SHA-512"),
     ] {
-        let [of_client, _] = errors("p256", kind).await;
-        let [_, of_server] = errors(kind, "p256").await;
-        for error in [of_client, of_server] {
+        let [client_error, _] = errors("p256", kind).await;
+        let [_, server_error] = errors(kind, "p256").await;
+        for error in [client_error, server_error] {
             match cfg!(feature = "rare-keys") {
                 true => assert_eq!(error, None, "{kind}"),
                 false => assert_names(error, cause),
@@ -85,7 +94,7 @@ async fn an_unusual_signature_is_verified_or_names_the_feature() {
 }
 
 #[tokio::test]
-async fn an_unusual_own_key_is_used_or_names_the_feature() {
+async fn an_uncommon_local_key_is_used_or_reports_the_missing_feature() {
     match cfg!(feature = "rare-keys") {
         true => assert_eq!(errors("p521", "p521").await, [None, None]),
         false => assert_names(

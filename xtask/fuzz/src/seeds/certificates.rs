@@ -10,21 +10,21 @@ use rcgen::{
 };
 use transport_http_tls_core::internal::first_pem_block;
 
-/// The host name of the chain.
+/// The host name in the chain's leaf certificate.
 pub const NAME: &str = "a.example";
 /// One of the serial numbers in [`revocation_list`].
 pub const REVOKED: u8 = 9;
 /// The PEM label of a CRL.
 pub const CRL_LABEL: &str = "X509 CRL";
 
-/// The key of all certificates of the chain: Ed25519 in PKCS #8.
+/// The key shared by all certificates in the chain: Ed25519 in PKCS #8.
 pub static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
     let head = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
     KeyPair::try_from([&head[..], &[7; 32]].concat()).unwrap()
 });
 
 const SEQUENCE: u8 = 0x30;
-// The tags of the kinds of names.
+// The tags of the `GeneralName` variants.
 const EMAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
 const URI: u8 = 0x86;
@@ -34,17 +34,17 @@ const POLICY: &[u8] = &[6, 2, 0x2a, 1];
 const MAPPED_POLICY: &[u8] = &[6, 2, 0x2a, 2];
 const OCSP: &[u8] = &[6, 8, 0x2b, 6, 1, 5, 5, 7, 0x30, 1];
 
-/// The chain, and each certificate of the fixtures after its authority.
+/// The generated chain, and each fixture certificate preceded by its CA.
 pub fn seeds(fixtures: &Path) -> Vec<(String, Vec<u8>)> {
-    let first = |file: &str| {
+    let first_certificate = |file: &str| {
         let pem = std::fs::read_to_string(fixtures.join(file)).ok()?;
         let (_, rest) = pem.split_once("-----BEGIN CERTIFICATE-----")?;
-        let digits = rest.split('-').next()?.replace('\n', "");
-        BASE64_STANDARD.decode(digits).ok()
+        let base64 = rest.split('-').next()?.replace('\n', "");
+        BASE64_STANDARD.decode(base64).ok()
     };
     let pairs = super::files(fixtures).into_iter().filter_map(|(file, _)| {
-        let own = first(&format!("{}.pem", file.strip_suffix(".ca.pem")?))?;
-        let pair = [first(&file)?, own].concat();
+        let leaf = first_certificate(&format!("{}.pem", file.strip_suffix(".ca.pem")?))?;
+        let pair = [first_certificate(&file)?, leaf].concat();
         Some((file, pair))
     });
     pairs.chain([("chain".into(), chain().concat())]).collect()
@@ -64,8 +64,8 @@ pub fn chain() -> Vec<Vec<u8>> {
     ];
     let excluded: [(u8, &[u8]); 2] = [(DNS, b"b.example"), (EMAIL, b"\"b c\"@example")];
     let constraints = [subtrees(0xa0, &permitted), subtrees(0xa1, &excluded)];
-    let root = authority("root", [extension(30, &constraints.concat())]);
-    let upper = authority(
+    let root = ca_params("root", [extension(30, &constraints.concat())]);
+    let upper = ca_params(
         "upper",
         [
             extension(32, &element(SEQUENCE, POLICY)),
@@ -75,7 +75,7 @@ pub fn chain() -> Vec<Vec<u8>> {
         ],
     );
     let policies = || extension(32, &element(SEQUENCE, MAPPED_POLICY));
-    let lower = authority("lower", [policies()]);
+    let lower = ca_params("lower", [policies()]);
     let names = [
         element(DNS, NAME.as_bytes()),
         element(DNS, b"*.c.example"),
@@ -84,28 +84,28 @@ pub fn chain() -> Vec<Vec<u8>> {
         element(IP, &[10, 0, 0, 1]),
     ];
     let access = element(SEQUENCE, &[OCSP, &element(URI, b"http://a")].concat());
-    let mut own = CertificateParams::default();
-    own.extended_key_usages = vec![
+    let mut leaf = CertificateParams::default();
+    leaf.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    own.use_authority_key_identifier_extension = true;
+    leaf.use_authority_key_identifier_extension = true;
     let uris = vec!["http://a".into()];
-    own.crl_distribution_points = vec![CrlDistributionPoint { uris }];
-    own.custom_extensions = vec![
+    leaf.crl_distribution_points = vec![CrlDistributionPoint { uris }];
+    leaf.custom_extensions = vec![
         extension(17, &names.concat()),
         policies(),
         CustomExtension::from_oid_content(&[1, 3, 6, 1, 5, 5, 7, 1, 1], element(SEQUENCE, &access)),
     ];
     let links = [
         (&root, &root),
-        (&own, &lower),
+        (&leaf, &lower),
         (&lower, &upper),
         (&upper, &root),
     ];
     let issue = |(params, issuer): (&CertificateParams, _)| {
-        let signed = params.signed_by(&*KEY, &Issuer::from_params(issuer, &*KEY));
-        signed.unwrap().der().to_vec()
+        let certificate = params.signed_by(&*KEY, &Issuer::from_params(issuer, &*KEY));
+        certificate.unwrap().der().to_vec()
     };
     links.map(issue).into()
 }
@@ -153,7 +153,7 @@ pub fn pem_block(label: &str, der: &[u8]) -> Vec<u8> {
     format!("-----BEGIN {label}-----\n{base64}\n-----END {label}-----\n").into_bytes()
 }
 
-fn authority(name: &str, extensions: impl Into<Vec<CustomExtension>>) -> CertificateParams {
+fn ca_params(name: &str, extensions: impl Into<Vec<CustomExtension>>) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(2));
@@ -167,7 +167,7 @@ fn extension(number: u64, content: &[u8]) -> CustomExtension {
     CustomExtension::from_oid_content(&[2, 5, 29, number], element(SEQUENCE, content))
 }
 
-/// An element in DER, of less than 128 bytes.
+/// Encodes a DER element. The content must be shorter than 128 bytes.
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
     assert!(content.len() < 0x80);
     [&[tag, content.len() as u8], content].concat()

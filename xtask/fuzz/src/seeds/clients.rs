@@ -8,28 +8,29 @@ use serde_json::{Value, json};
 
 type Seeds = Vec<(String, Vec<u8>)>;
 
-/// A plain message, an empty one, and one in two members of gzip.
+/// An uncompressed message, an empty one, and one that consists of two gzip members.
 pub fn grpc_bodies() -> Seeds {
-    let mut packed = Vec::new();
+    let mut compressed = Vec::new();
     let mut encoder = GzEncoder::new(&[7; 3000][..], Compression::fast());
-    encoder.read_to_end(&mut packed).unwrap();
+    encoder.read_to_end(&mut compressed).unwrap();
     let mut body = vec![7];
-    for (flag, message) in [(0, &b"\x0a\x01k"[..]), (0, b""), (1, &packed.repeat(2))] {
+    for (flag, message) in [(0, &b"\x0a\x01k"[..]), (0, b""), (1, &compressed.repeat(2))] {
         body.extend([&[flag][..], &(message.len() as u32).to_be_bytes(), message].concat());
     }
     vec![("three".into(), body)]
 }
 
-/// What real clients send up to their first request, in pieces of 7 bytes.
+/// The bytes that real clients send up to their first request, delivered in 7-byte chunks.
 pub fn first_requests(file: &Path) -> Seeds {
-    let byte = |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap();
+    let parse_hex_byte =
+        |pair: &[u8]| u8::from_str_radix(str::from_utf8(pair).unwrap(), 16).unwrap();
     named_lines(file, |digits| {
-        let bytes = digits.as_bytes().chunks(2).map(byte);
+        let bytes = digits.as_bytes().chunks(2).map(parse_hex_byte);
         [7].into_iter().chain(bytes).collect()
     })
 }
 
-/// Tokens that Go has signed, and claims.
+/// Tokens signed by etcd, and a set of claims.
 pub fn tokens(file: &Path) -> Seeds {
     let claims = json!({"exp": 2e9, "nbf": 1, "revision": 3, "username": "root"});
     let mut seeds = named_lines(file, |token| token.into());
@@ -37,7 +38,7 @@ pub fn tokens(file: &Path) -> Seeds {
     seeds
 }
 
-/// A seed for each line, which has a name and a text.
+/// Builds a seed from each line of a file. A line consists of a name, a space and the seed's text.
 fn named_lines(file: &Path, seed: impl Fn(&str) -> Vec<u8>) -> Seeds {
     let text = fs::read_to_string(file).unwrap();
     let lines = text.lines().filter_map(|line| line.split_once(' '));
@@ -46,10 +47,10 @@ fn named_lines(file: &Path, seed: impl Fn(&str) -> Vec<u8>) -> Seeds {
         .collect()
 }
 
-/// The number of each method, and a request with all its fields.
+/// For each method, its number followed by a JSON request with all fields set.
 pub fn json_requests() -> Seeds {
     let seed = |(method, number): (&node_schema::Method, u8)| {
-        let json = filled(method.request, 0).to_string();
+        let json = populated_json(method.request, 0).to_string();
         (
             format!("method-{number}"),
             [&[number], json.as_bytes()].concat(),
@@ -58,15 +59,15 @@ pub fn json_requests() -> Seeds {
     METHODS.iter().zip(0..).map(seed).collect()
 }
 
-/// The number of each method, and a transaction that compares `k` and puts it in a nested transaction.
+/// For each method, its number followed by a transaction that compares `k` and puts it in a nested transaction.
 pub fn encoded_requests() -> Seeds {
     let txn = b"\x0a\x03\x1a\x01k\x12\x0c\x22\x0a\x12\x08\x12\x06\x0a\x01k\x12\x01v";
     let seed = |number: u8| (format!("method-{number}"), [&[number][..], txn].concat());
     (0..).take(METHODS.len()).map(seed).collect()
 }
 
-/// A message with one field of each `oneof`, and all others.
-fn filled(message: &Message, depth: usize) -> Value {
+/// Builds a JSON message with the first field of each `oneof` and all other fields set.
+fn populated_json(message: &Message, depth: usize) -> Value {
     let is_first = |field: &&Field| {
         let first = message.0.iter().find(|other| other.one_of == field.one_of);
         field.one_of.is_none() || first.is_some_and(|first| first.number == field.number)
@@ -78,9 +79,9 @@ fn filled(message: &Message, depth: usize) -> Value {
             Kind::Uint32 => json!(1e2),
             Kind::String | Kind::Bytes => json!("Zm9v"),
             Kind::Enum(names) => json!(names.0.last().map(|(_, name)| name)),
-            // A transaction can hold itself.
+            // Transactions can be nested, so the recursion needs a limit.
             Kind::Message(_) if depth == 3 => json!({}),
-            Kind::Message(inner) => filled(inner, depth + 1),
+            Kind::Message(inner) => populated_json(inner, depth + 1),
         };
         let is_list = field.is_repeated;
         (field.name, if is_list { json!([value]) } else { value })

@@ -1,4 +1,4 @@
-//! The parser of answers to stream requests: every input is a head and a body, or an error.
+//! Fuzzes the parser for responses to stream requests. Every input must yield a head and a body, or an error.
 
 use bytes::BytesMut;
 use transport_core::http1::{
@@ -7,63 +7,63 @@ use transport_core::http1::{
     head::{BodyLength, ResponseHead},
 };
 
-type Answer = (Option<ResponseHead>, Vec<u8>, Result<bool, HttpError>);
+type ParsedResponse = (Option<ResponseHead>, Vec<u8>, Result<bool, HttpError>);
 
-/// Checks that the size of the pieces does not change the result, and that a chunked body is decoded correctly.
+/// Checks that the chunk size does not change the result, and that a chunked body is decoded correctly.
 pub fn answer(data: &[u8]) {
-    let Some((&step, data)) = data.split_first() else {
+    let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
-    let whole = read(data, data.len());
-    let cut = read(data, step.into());
+    let unsplit = read_response(data, data.len());
+    let split = read_response(data, chunk_size.into());
     // Whether a head is too long or invalid depends on the bytes read so far, so errors may differ.
     assert_eq!(
-        (&cut.0, &cut.1, cut.2.is_ok()),
-        (&whole.0, &whole.1, whole.2.is_ok())
+        (&split.0, &split.1, split.2.is_ok()),
+        (&unsplit.0, &unsplit.1, unsplit.2.is_ok())
     );
     let mut chunked = BytesMut::new();
-    for chunk in whole.1.chunks(usize::from(step).max(1)) {
+    for chunk in unsplit.1.chunks(usize::from(chunk_size).max(1)) {
         chunked.extend_from_slice(ChunkHead::new(chunk.len()).as_ref());
         chunked.extend_from_slice(chunk);
         chunked.extend_from_slice(CHUNK_END);
     }
     chunked.extend_from_slice(LAST_CHUNK);
     let mut body = Vec::new();
-    let ended = drain(
+    let result = drain(
         &mut BodyReader::new(BodyLength::Chunked),
         &mut chunked,
         &mut body,
     );
-    assert_eq!((body, ended), (whole.1, Ok(true)));
+    assert_eq!((body, result), (unsplit.1, Ok(true)));
 }
 
-/// Reads an answer in pieces of `step` bytes. Returns its head, its body, and whether the body has ended.
-fn read(data: &[u8], step: usize) -> Answer {
+/// Reads a response in chunks of `chunk_size` bytes. Returns its head, its body, and whether the body is complete.
+fn read_response(data: &[u8], chunk_size: usize) -> ParsedResponse {
     let mut buffer = BytesMut::new();
     let mut head = None;
-    let mut data_read = Vec::new();
+    let mut body = Vec::new();
     let mut reader = BodyReader::new(BodyLength::UntilClose);
-    for piece in data.chunks(step.max(1)) {
-        buffer.extend_from_slice(piece);
+    for chunk in data.chunks(chunk_size.max(1)) {
+        buffer.extend_from_slice(chunk);
         if head.is_none() {
             match ResponseHead::take(&mut buffer) {
                 Ok(None) => continue,
-                Ok(Some(found)) => {
-                    reader = BodyReader::new(found.length);
-                    head = Some(found);
+                Ok(Some(parsed)) => {
+                    reader = BodyReader::new(parsed.length);
+                    head = Some(parsed);
                 }
-                Err(error) => return (None, data_read, Err(error)),
+                Err(error) => return (None, body, Err(error)),
             }
         }
-        match drain(&mut reader, &mut buffer, &mut data_read) {
+        match drain(&mut reader, &mut buffer, &mut body) {
             Ok(false) => {}
-            ended => return (head, data_read, ended),
+            result => return (head, body, result),
         }
     }
-    (head, data_read, Ok(false))
+    (head, body, Ok(false))
 }
 
-/// Whether the body has ended.
+/// Moves the available body bytes out of `from` and appends them to `into`. Returns whether the body is complete.
 fn drain(
     reader: &mut BodyReader,
     from: &mut BytesMut,

@@ -1,8 +1,11 @@
-//! The readers of a continuous backup.
+//! Fuzzes the readers for continuous backups.
 
-use node_backup::{Identities, Info, Name, decode_delta, records, unseal, without_invalid_names};
+use node_backup::{
+    Identities, Info, Name, decode_delta, decode_records, unseal, without_invalid_names,
+};
 
-/// A name, a line feed, and bytes. They are read as an object, and as the content of one.
+/// The input is an object name, a newline, and bytes. The bytes are read both as a stored object and as an object's
+/// content.
 pub fn backup(data: &[u8]) {
     let mut parts = data.splitn(2, |byte| *byte == b'\n');
     let text = String::from_utf8_lossy(parts.next().unwrap_or_default());
@@ -14,13 +17,14 @@ pub fn backup(data: &[u8]) {
     match name {
         Name::Info(_) => drop(Info::parse(name, bytes)),
         Name::Segment(history, segment) => {
-            let whole = records(history, segment, bytes.to_vec().into()).map_while(Result::ok);
-            for (record, index) in whole.zip(segment.first..) {
+            let intact_records =
+                decode_records(history, segment, bytes.to_vec().into()).map_while(Result::ok);
+            for (record, index) in intact_records.zip(segment.first..) {
                 assert_eq!(record.entry.index, index);
-                kvstore::salvage::request_of(&record.entry);
+                kvstore::salvage::decode_request(&record.entry);
             }
         }
-        // The target `bolt` reads databases.
+        // Databases are covered by the `bolt` target.
         Name::Base(..) => {}
     }
 }
@@ -39,8 +43,8 @@ pub fn delta(data: &[u8]) {
 fn apply(content: &[u8], parent_bytes: u8, chunk_bytes: usize) -> Option<Vec<u8>> {
     let mut file = vec![b'.'; usize::from(parent_bytes)];
     let chunks = content.chunks(chunk_bytes);
-    let length = decode_delta(chunks, parent_bytes.into(), |at, bytes| {
-        let start = at as usize;
+    let length = decode_delta(chunks, parent_bytes.into(), |offset, bytes| {
+        let start = offset as usize;
         assert!(start <= file.len(), "a write leaves a hole");
         let end = start + bytes.len();
         file.resize(end.max(file.len()), 0);
@@ -54,9 +58,9 @@ pub fn s3_listing(data: &[u8]) {
     let object = "<Contents><Key>a/b</Key></Contents>";
     let token = "<NextContinuationToken>a//b</NextContinuationToken>";
     let page = [object, &String::from_utf8_lossy(data), token].concat();
-    let kept = without_invalid_names(&page);
-    assert!(kept.starts_with(object) && kept.ends_with(token));
-    assert!(kept.len() <= page.len());
+    let filtered = without_invalid_names(&page);
+    assert!(filtered.starts_with(object) && filtered.ends_with(token));
+    assert!(filtered.len() <= page.len());
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The decoders of bytes from peers: they never panic, and a decoded message survives a round trip.
+//! Fuzzes the decoders for peer traffic. They must never panic, and a decoded message must survive a round trip.
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -22,7 +22,7 @@ use transport_core::{
 
 const LOCAL: MemberId = MemberId(2);
 const REMOTE: MemberId = MemberId(1);
-/// Limit for the tested decoders. It is far below the real one, so that inputs can reach it.
+/// Size limit for the decoders under test. It is far below the real limit, so that inputs can reach it.
 const ENVELOPE_BYTES_MAX: u64 = 4 << 10;
 
 /// Decodes an entry and a message of every type, encodes the result, and decodes it again.
@@ -33,22 +33,22 @@ pub fn raftpb(data: &[u8]) {
     let _ = decode_conf_state(bytes.clone());
     let _ = decode_conf_change(bytes.clone());
     if let Ok(entry) = decode_entry(bytes.clone()) {
-        let mut again = BytesMut::new();
-        encode_entry(&entry, &mut again);
-        assert_eq!(again.len(), entry_len(&entry));
-        assert_eq!(decode_entry(again.freeze()).as_ref(), Ok(&entry));
+        let mut second_pass = BytesMut::new();
+        encode_entry(&entry, &mut second_pass);
+        assert_eq!(second_pass.len(), entry_len(&entry));
+        assert_eq!(decode_entry(second_pass.freeze()).as_ref(), Ok(&entry));
     }
     if let Ok(message) = decode_message(bytes) {
-        match decode_message(encoded(&message)) {
-            // The input had other fields between empty entries. Without them the message is too short for this number
-            // of entries.
+        match decode_message(encode_to_bytes(&message)) {
+            // The input had other fields between empty entries. Without them, the message is too short for this many
+            // entries.
             Err(DecodeError::TooManyEntries { .. }) => {}
-            again => assert_eq!(again.as_ref(), Ok(&message)),
+            second_pass => assert_eq!(second_pass.as_ref(), Ok(&message)),
         }
     }
 }
 
-/// A message in raft-rs' format. If it has to be wrapped, it must come back unchanged.
+/// A message in the raft-rs format. If it has to be wrapped, it must round-trip unchanged.
 pub fn raft_rs_message(data: &[u8]) {
     let Ok(message) = Message::from_raft_rs_bytes(data.to_vec()) else {
         return;
@@ -58,62 +58,62 @@ pub fn raft_rs_message(data: &[u8]) {
     assert!(!is_wrapped || restored == data);
 }
 
-fn encoded(message: &Message) -> Bytes {
+fn encode_to_bytes(message: &Message) -> Bytes {
     let mut bytes = BytesMut::new();
     encode_message(message, &mut bytes);
     assert_eq!(bytes.len(), encoded_len(message));
     bytes.freeze()
 }
 
-/// The framing of the message stream. The size of the pieces must not change the result.
+/// The framing of the message stream. The chunk size must not change the result.
 pub fn message_stream(data: &[u8]) {
-    let Some((&step, data)) = data.split_first() else {
+    let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
-    let decode = |step| {
-        let steps = (
+    let decode = |chunk_size| {
+        let methods = (
             MessageDecoder::feed as _,
             MessageDecoder::next as _,
             MessageDecoder::finish as _,
         );
-        decoded(MessageDecoder::new(), steps, data, step)
+        decode_stream(MessageDecoder::new(), methods, data, chunk_size)
     };
-    let whole = decode(data.len());
-    assert_eq!(decode(step.into()), whole);
+    let unsplit = decode(data.len());
+    assert_eq!(decode(chunk_size.into()), unsplit);
     let mut stream = BytesMut::new();
     let mut encoder = MessageEncoder::new();
-    for message in &whole.0 {
+    for message in &unsplit.0 {
         encoder
             .encode(message, &mut stream)
             .expect("it was decoded");
     }
     let mut decoder = MessageDecoder::new();
     decoder.feed(stream.freeze());
-    for message in &whole.0 {
+    for message in &unsplit.0 {
         assert_eq!(decoder.next().as_ref(), Ok(&Some(message.clone())));
     }
 }
 
-/// The framing of the compact append stream. Encoding the decoded messages must give the same bytes.
+/// The framing of the msgappv2 stream. The decoded messages must survive a round trip.
 pub fn msgappv2_stream(data: &[u8]) {
-    let Some((&step, data)) = data.split_first() else {
+    let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
-    let decode = |step| {
-        let steps = (
+    let decode = |chunk_size| {
+        let methods = (
             MsgAppDecoder::feed as _,
             MsgAppDecoder::next as _,
             MsgAppDecoder::finish as _,
         );
-        decoded(MsgAppDecoder::new(LOCAL, REMOTE), steps, data, step)
+        decode_stream(MsgAppDecoder::new(LOCAL, REMOTE), methods, data, chunk_size)
     };
-    let whole = decode(data.len());
-    assert_eq!(decode(step.into()), whole);
+    let unsplit = decode(data.len());
+    assert_eq!(decode(chunk_size.into()), unsplit);
     let mut encoder = MsgAppEncoder::new();
     let mut stream = BytesMut::new();
-    // The decoder accepts complete messages of other kinds, which the encoder never sends. Of a link heartbeat
-    // only the type is sent.
-    let sent: Vec<&Message> = whole
+    // The decoder accepts full messages of other types, which the encoder never sends. For a link heartbeat, only the
+    // type is sent.
+    let sent: Vec<&Message> = unsplit
         .0
         .iter()
         .filter(|message| !message.is_link_heartbeat())
@@ -122,68 +122,68 @@ pub fn msgappv2_stream(data: &[u8]) {
     let mut decoder = MsgAppDecoder::new(LOCAL, REMOTE);
     decoder.feed(stream.freeze());
     for message in sent {
-        let again = decoder
+        let second_pass = decoder
             .next()
             .expect("an encoder wrote it")
             .expect("and whole");
-        // The compact form has the position but not the addresses.
-        let again = Message {
+        // The compact encoding includes the log position, but not `to` and `from`.
+        let second_pass = Message {
             to: message.to,
             from: message.from,
-            ..again
+            ..second_pass
         };
-        assert_eq!(&again, message);
+        assert_eq!(&second_pass, message);
     }
 }
 
 /// The interface of a stream decoder.
-type Steps<D> = (
+type DecoderMethods<D> = (
     fn(&mut D, Bytes),
     fn(&mut D) -> Result<Option<Message>, FrameError>,
     fn(&D) -> Result<(), FrameError>,
 );
 
-/// Decodes `data` in pieces of `step` bytes up to the first error. Returns the messages and the result.
-fn decoded<D>(
+/// Decodes `data` in chunks of `chunk_size` bytes, up to the first error. Returns the messages and the result.
+fn decode_stream<D>(
     mut decoder: D,
-    (feed, next, finish): Steps<D>,
+    (feed, next, finish): DecoderMethods<D>,
     data: &[u8],
-    step: usize,
+    chunk_size: usize,
 ) -> (Vec<Message>, Result<(), FrameError>) {
-    let mut found = Vec::new();
-    for piece in data.chunks(step.max(1)) {
-        feed(&mut decoder, Bytes::copy_from_slice(piece));
+    let mut messages = Vec::new();
+    for chunk in data.chunks(chunk_size.max(1)) {
+        feed(&mut decoder, Bytes::copy_from_slice(chunk));
         loop {
             match next(&mut decoder) {
-                Ok(Some(message)) => found.push(message),
+                Ok(Some(message)) => messages.push(message),
                 Ok(None) => break,
-                Err(error) => return (found, Err(error)),
+                Err(error) => return (messages, Err(error)),
             }
         }
     }
-    (found, finish(&decoder))
+    (messages, finish(&decoder))
 }
 
 /// The head of a snapshot. The decoded message and database together must be the input, byte for byte.
 pub fn snapshot_envelope(data: &[u8]) {
-    let Some((&step, data)) = data.split_first() else {
+    let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
     let mut decoder = snapshot::EnvelopeDecoder::new(ENVELOPE_BYTES_MAX);
-    let mut fed = 0;
-    for piece in data.chunks(usize::from(step).max(1)) {
-        fed += piece.len();
-        match decoder.feed(Bytes::copy_from_slice(piece)) {
+    let mut bytes_fed = 0;
+    for chunk in data.chunks(usize::from(chunk_size).max(1)) {
+        bytes_fed += chunk.len();
+        match decoder.feed(Bytes::copy_from_slice(chunk)) {
             Ok(None) => {}
             Ok(Some(envelope)) => {
                 let head = 8 + envelope.message_bytes as usize;
-                assert_eq!(envelope.database.concat(), &data[head..fed]);
+                assert_eq!(envelope.database.concat(), &data[head..bytes_fed]);
                 assert!(envelope.message_bytes <= ENVELOPE_BYTES_MAX);
                 return;
             }
             Err(_) => {
-                let again = decoder.feed(Bytes::from_static(b"more"));
-                assert!(again.is_err(), "an error stays");
+                let second_pass = decoder.feed(Bytes::from_static(b"more"));
+                assert!(second_pass.is_err(), "an error stays");
                 return;
             }
         }
@@ -191,31 +191,31 @@ pub fn snapshot_envelope(data: &[u8]) {
     let _ = decoder.finish();
 }
 
-/// Decodes the blocks of a transfer. The first byte is the size of the pieces.
+/// Decodes the blocks of a snapshot transfer. The first byte is the chunk size.
 pub fn snapshot_blocks(data: &[u8]) {
-    const END: u64 = 1 << 20;
-    let Some((&step, data)) = data.split_first() else {
+    const END_OFFSET: u64 = 1 << 20;
+    let Some((&chunk_size, data)) = data.split_first() else {
         return;
     };
-    let mut decoder = BlockDecoder::new(0, END);
+    let mut decoder = BlockDecoder::new(0, END_OFFSET);
     let mut offset = 0;
-    let mut again = Vec::new();
-    for piece in data.chunks(usize::from(step).max(1)) {
+    let mut second_pass = Vec::new();
+    for chunk in data.chunks(usize::from(chunk_size).max(1)) {
         let has_failed = decoder.next_block().is_err();
-        decoder.feed(Bytes::copy_from_slice(piece));
+        decoder.feed(Bytes::copy_from_slice(chunk));
         while let Ok(Some(block)) = decoder.next_block() {
             assert!(!has_failed, "an error stays");
             assert!(block.offset == offset && block.length <= BLOCK_BYTES_MAX);
             offset += block.length as u64;
-            again.extend([block.head(), block.payload].concat());
+            second_pass.extend([block.head(), block.payload].concat());
         }
     }
-    assert!(offset <= END && data.starts_with(&again));
+    assert!(offset <= END_OFFSET && data.starts_with(&second_pass));
 }
 
-struct Members;
+struct StubMembership;
 
-impl Membership for Members {
+impl Membership for StubMembership {
     fn is_removed(&self, id: MemberId) -> bool {
         id == MemberId(9)
     }
@@ -225,23 +225,24 @@ impl Membership for Members {
     }
 }
 
-/// Heads of requests and answers. The verdict is never 403, and its texts are printable.
+/// Request and response heads. A rejection must never have status 403, and building its body and headers must not
+/// panic.
 pub fn handshake(data: &[u8]) {
     let mut lines = data.split(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
     let (method, path) = match first.iter().position(|byte| *byte == b' ') {
-        Some(at) => (&first[..at], &first[at + 1..]),
+        Some(index) => (&first[..index], &first[index + 1..]),
         None => (first, &b""[..]),
     };
     let headers = headers(lines);
     let local = Identity::new(LOCAL, ClusterId(0xabc), Version::new(3, 6, 0));
     let method = Method::from_bytes(method).unwrap_or(Method::GET);
     let path = String::from_utf8_lossy(path);
-    if let Err(verdict) = check_stream(&local, &method, &path, &headers, &Members) {
-        refusal(&local, &verdict, Endpoint::Stream);
+    if let Err(verdict) = check_stream(&local, &method, &path, &headers, &StubMembership) {
+        check_rejection(&local, &verdict, Endpoint::Stream);
     }
     if let Err(verdict) = check_post(&local, &method, &headers) {
-        refusal(&local, &verdict, Endpoint::Raft);
+        check_rejection(&local, &verdict, Endpoint::Raft);
     }
     let status = u16::from(first.first().copied().unwrap_or_default()) + 100;
     let status = StatusCode::from_u16(status * 2).unwrap_or(StatusCode::OK);
@@ -251,7 +252,11 @@ pub fn handshake(data: &[u8]) {
     let _ = PostVerdict::read(status, first);
 }
 
-fn refusal(local: &Identity, verdict: &transport_core::handshake::Verdict, endpoint: Endpoint) {
+fn check_rejection(
+    local: &Identity,
+    verdict: &transport_core::handshake::Verdict,
+    endpoint: Endpoint,
+) {
     assert_ne!(verdict.status(), StatusCode::FORBIDDEN);
     assert!(!verdict.status().is_success());
     let _ = (verdict.body(), verdict.headers(local, endpoint));
@@ -259,9 +264,9 @@ fn refusal(local: &Identity, verdict: &transport_core::handshake::Verdict, endpo
 
 fn headers<'a>(lines: impl Iterator<Item = &'a [u8]>) -> HeaderMap {
     let pairs = lines.filter_map(|line| {
-        let at = line.iter().position(|byte| *byte == b':')?;
-        let name = HeaderName::from_bytes(&line[..at]).ok()?;
-        let value = HeaderValue::from_bytes(line[at + 1..].trim_ascii()).ok()?;
+        let index = line.iter().position(|byte| *byte == b':')?;
+        let name = HeaderName::from_bytes(&line[..index]).ok()?;
+        let value = HeaderValue::from_bytes(line[index + 1..].trim_ascii()).ok()?;
         Some((name, value))
     });
     pairs.collect()

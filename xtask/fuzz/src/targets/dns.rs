@@ -23,8 +23,8 @@ pub fn resolver_files(data: &[u8]) {
 
 /// A name server's response. The names in it must be safe to print.
 pub fn response(data: &[u8]) {
-    for found in parse_response(data) {
-        assert!(!found.contains(char::is_control), "{found:?}");
+    for name in parse_response(data) {
+        assert!(!name.contains(char::is_control), "{name:?}");
     }
 }
 

@@ -1,9 +1,9 @@
-//! The readers of files that another program may have written: logs, snapshots, databases.
+//! Fuzzes the readers for files that another program may have written: WALs, snapshots and databases.
 
 use std::{ops::ControlFlow, path::Path};
 
 use kvstore::{
-    backend::WHOLE,
+    backend::ALL_ROWS,
     bolt::{FileView, disk::MemoryDisk},
 };
 use raft_node::{
@@ -11,7 +11,7 @@ use raft_node::{
     snap, wal,
 };
 
-/// A log of one segment. A second read must give the same result.
+/// A WAL with one segment. A second read must give the same result.
 pub fn wal(data: &[u8]) {
     let dir = Path::new("wal");
     let disk = with_file(dir, "0000000000000000-0000000000000000.wal", data);
@@ -44,13 +44,13 @@ pub(super) fn with_file(dir: &Path, name: &str, data: &[u8]) -> FaultDisk {
 
 /// A bbolt file. Every bucket can be read to its end, no row is longer than the file, and both kinds of lookup agree.
 pub fn bolt(data: &[u8]) {
-    let Ok(file) = FileView::on(MemoryDisk::new(data.to_vec()), 1 << 20) else {
+    let Ok(file) = FileView::with_disk(MemoryDisk::new(data.to_vec()), 1 << 20) else {
         return;
     };
     let names: Vec<Vec<u8>> = file.buckets().map(<[u8]>::to_vec).collect();
     for name in names {
         let mut keys = Vec::new();
-        let _ = file.scan(&name, WHOLE, &mut |key, value| {
+        let _ = file.scan(&name, ALL_ROWS, &mut |key, value| {
             assert!(key.len() <= data.len() && value.len() <= data.len());
             keys.push(key.to_vec());
             // The reader must detect pages that refer to themselves.
@@ -60,8 +60,8 @@ pub fn bolt(data: &[u8]) {
         keys.sort();
         keys.dedup();
         let keys = Vec::from_iter(keys.iter().map(Vec::as_slice));
-        let _ = file.get_each(&name, &keys, &mut |at, value| {
-            if let Ok(single) = file.get(&name, keys[at]) {
+        let _ = file.get_each(&name, &keys, &mut |index, value| {
+            if let Ok(single) = file.get(&name, keys[index]) {
                 assert_eq!(single.as_deref(), Some(value));
             }
             ControlFlow::Continue(())
@@ -69,12 +69,12 @@ pub fn bolt(data: &[u8]) {
     }
 }
 
-/// The tree of members in a snapshot. The decoded tree is encoded and must decode to the same.
+/// The v2 store membership tree in a snapshot. A decoded tree must survive a round trip.
 pub fn v2store(data: &[u8]) {
     let _ = kvstore::v2store::holds_client_keys(data);
     if let Ok(membership) = kvstore::v2store::parse(data) {
         let rendered = kvstore::v2store::render(&membership);
-        let again = kvstore::v2store::parse(&rendered).expect("its own rendering");
-        assert_eq!(kvstore::v2store::render(&again), rendered);
+        let reparsed = kvstore::v2store::parse(&rendered).expect("its own rendering");
+        assert_eq!(kvstore::v2store::render(&reparsed), rendered);
     }
 }

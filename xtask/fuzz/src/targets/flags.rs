@@ -36,8 +36,8 @@ pub fn flags(data: &[u8]) {
 
 /// A line of `etcdctl txn` or `etcdctl watch --interactive`. Any bytes, once quoted, must be read back as one word.
 pub fn quoted_words(data: &[u8]) {
-    quotes::words(&String::from_utf8_lossy(data));
-    let words = quotes::words(&quotes::quoted(data));
+    quotes::split_words(&String::from_utf8_lossy(data));
+    let words = quotes::split_words(&quotes::quoted(data));
     assert_eq!(words, Some(vec![data.to_vec()]));
 }
 

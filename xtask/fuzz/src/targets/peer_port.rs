@@ -1,7 +1,7 @@
-//! The HTTP service of the peer port gets any bytes on a connection.
+//! Sends arbitrary bytes to the peer port's HTTP service.
 //!
-//! The clock is paused, so timeouts take no time. Invariants: no panic, no answer 403, the connection ends after the
-//! client has closed it, and a request alone adds no peer.
+//! The clock is paused, so timeouts take no real time. Invariants: there is no panic and no 403 response, the
+//! connection closes after the client has closed it, and a request alone never adds a peer.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,18 +20,18 @@ use transport_http::{
     serve_connection,
 };
 
-/// The ids of the target. The seeds have these in place of the captured ones.
+/// The IDs that the target uses. The seeds contain these instead of the captured ones.
 const LOCAL: MemberId = MemberId(2);
 const PEER: MemberId = MemberId(1);
 const CLUSTER: ClusterId = ClusterId(0xabc);
-/// Time for which a stream is read, in virtual time. It is long enough for a link heartbeat.
-const LISTEN: Duration = Duration::from_secs(3);
-/// Longest time for a connection to end after its client, in virtual time.
-const END: Duration = Duration::from_secs(60);
+/// How long a stream is read, in virtual time. It is long enough for a link heartbeat.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the server may take to close a connection after the client has closed it, in virtual time.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Accepts;
+struct StubRaft;
 
-impl Raft for Accepts {
+impl Raft for StubRaft {
     async fn process(&self, message: Message) -> Result<(), ProcessError> {
         match message.index % 2 {
             0 => Ok(()),
@@ -49,17 +49,17 @@ impl Raft for Accepts {
 }
 
 /// Accepts databases and discards them.
-struct Nowhere;
+struct DiscardingSink;
 
-struct Written(u64);
+struct CountingWriter(u64);
 
-impl SnapshotSink for Nowhere {
+impl SnapshotSink for DiscardingSink {
     fn create(&self, _: &Message) -> io::Result<Box<dyn SnapshotWriter>> {
-        Ok(Box::new(Written(0)))
+        Ok(Box::new(CountingWriter(0)))
     }
 }
 
-impl SnapshotWriter for Written {
+impl SnapshotWriter for CountingWriter {
     fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.0 += chunk.len() as u64;
         Ok(())
@@ -71,9 +71,9 @@ impl SnapshotWriter for Written {
 }
 
 /// A connector that always fails.
-struct Refuses;
+struct FailingConnector;
 
-impl Connector for Refuses {
+impl Connector for FailingConnector {
     fn connect<'a>(&'a self, _: &'a PeerUrl, _: Duration) -> BoxFuture<'a, io::Result<BoxIo>> {
         Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
     }
@@ -84,40 +84,43 @@ pub fn peer_port(data: &[u8]) {
     let runtime = runtime();
     runtime.block_on(async {
         let mut config = TransportConfig::new(LOCAL, CLUSTER);
-        config.snapshot_sink = Arc::new(Nowhere);
-        config.connector = Arc::new(Refuses);
+        config.snapshot_sink = Arc::new(DiscardingSink);
+        config.connector = Arc::new(FailingConnector);
         config.limits.post_body_bytes = 64 << 10;
-        let transport = Transport::start(config, Arc::new(Accepts)).expect("a valid configuration");
+        let transport =
+            Transport::start(config, Arc::new(StubRaft)).expect("a valid configuration");
         transport
             .add_peer(PEER, &["http://127.0.0.1:1"].map(String::from))
             .expect("a valid URL");
-        let (mut near, far) = tokio::io::duplex(256 << 10);
-        let other = |_| async { Response::new(PeerBody::empty()) };
+        let (mut client_io, server_io) = tokio::io::duplex(256 << 10);
+        let fallback = |_| async { Response::new(PeerBody::empty()) };
         let remote = SocketAddr::from(([127, 0, 0, 1], 1));
-        let closing = CancellationToken::new();
-        let serving = tokio::spawn(serve_connection(
-            Box::new(far),
+        let shutdown = CancellationToken::new();
+        let server_task = tokio::spawn(serve_connection(
+            Box::new(server_io),
             remote,
             transport.clone(),
-            other,
-            closing,
+            fallback,
+            shutdown,
         ));
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         // The service may close the connection before it has read all bytes.
-        let _ = timeout(LISTEN, near.write_all(data)).await;
-        let _ = near.shutdown().await;
-        let _ = timeout(LISTEN, near.read_to_end(&mut answers)).await;
-        drop(near);
-        let ended = timeout(END, serving)
+        let _ = timeout(READ_TIMEOUT, client_io.write_all(data)).await;
+        let _ = client_io.shutdown().await;
+        let _ = timeout(READ_TIMEOUT, client_io.read_to_end(&mut responses)).await;
+        drop(client_io);
+        let join_result = timeout(CLOSE_TIMEOUT, server_task)
             .await
             .expect("it ends with its client");
-        ended.expect("it does not panic");
+        join_result.expect("it does not panic");
         assert!(
-            !contains(&answers, b"HTTP/1.1 403"),
+            !contains(&responses, b"HTTP/1.1 403"),
             "a Go member would stop"
         );
         assert_eq!(transport.peers(), [PEER]);
-        timeout(END, transport.stop()).await.expect("it stops");
+        timeout(CLOSE_TIMEOUT, transport.stop())
+            .await
+            .expect("it stops");
     });
 }
 

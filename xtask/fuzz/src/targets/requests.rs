@@ -9,10 +9,10 @@ use prost::Message as _;
 const OPS_MAX: usize = 128;
 /// The formatter stops after 4 KiB, but completes its last value: up to 4 KiB that escaping makes four times as long.
 const TEXT_BYTES_MAX: usize = 24 << 10;
-/// Shorter transactions cannot exceed the limit on their parts, so these are not counted.
+/// Shorter transactions cannot exceed the limit on the number of their parts, so their parts are not counted.
 const COUNTED_TXN_BYTES: usize = 600 << 10;
 
-/// A method's number and an encoded message. Its text for the log must be short and have no control characters.
+/// A method number and an encoded message. Its log text must be short and free of control characters.
 pub fn request(data: &[u8]) {
     let Some((&number, message)) = data.split_first() else {
         return;
@@ -25,7 +25,7 @@ pub fn request(data: &[u8]) {
     if let Ok(txn) = TxnRequest::decode(message) {
         let _ = check::txn(&txn, OPS_MAX);
     }
-    // This is a thousand times slower than the rest, so only one number selects it.
+    // This check is a thousand times slower than the rest, so only one method number enables it.
     if number == u8::MAX {
         let repeated = message.repeat(COUNTED_TXN_BYTES / data.len() * 2);
         let _ = check::encoded_txn(&repeated, OPS_MAX);

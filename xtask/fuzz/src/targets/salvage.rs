@@ -1,16 +1,16 @@
-//! The readers of `etcdutl repair`, which go on after damage.
+//! Fuzzes the readers behind `etcdutl repair`, which continue past corruption.
 
 use std::path::Path;
 
 use kvstore::{
-    bolt::{disk::MemoryDisk, salvage::Remains},
-    salvage::{Rebuilt, survey},
+    bolt::{disk::MemoryDisk, salvage::SalvageFile},
+    salvage::{Rebuilt, inspect},
 };
 use raft_node::wal;
 
 use super::files::with_file;
 
-/// A log of one segment. Its entries are no longer than the file, and agree with those that a start reads.
+/// A WAL with one segment. The salvaged entries must be no larger than the file, and must match those read at startup.
 pub fn wal(data: &[u8]) {
     let dir = Path::new("wal");
     let disk = with_file(dir, "0000000000000000-0000000000000000.wal", data);
@@ -22,25 +22,25 @@ pub fn wal(data: &[u8]) {
         assert!(
             log.committed
                 .get(&entry.index)
-                .is_none_or(|found| *found == entry)
+                .is_none_or(|salvaged| *salvaged == entry)
         );
     }
 }
 
-/// A database file. A state without a flaw opens as a store, and one with flaws opens or is refused.
+/// A database file. A state without corruption must open as a store; a corrupt one may open or be rejected.
 pub fn bolt(data: &[u8]) {
-    let Ok(remains) = Remains::on(MemoryDisk::new(data.to_vec())) else {
+    let Ok(remains) = SalvageFile::with_disk(MemoryDisk::new(data.to_vec())) else {
         return;
     };
-    let mut bytes = 0;
-    for state in survey(&remains, &mut |row| bytes += row) {
-        for flaw in &state.flaws {
-            assert!(!flaw.to_string().contains(char::is_control), "{flaw}");
+    let mut total_bytes = 0;
+    for state in inspect(&remains, &mut |row_bytes| total_bytes += row_bytes) {
+        for defect in &state.flaws {
+            assert!(!defect.to_string().contains(char::is_control), "{defect}");
         }
         let opened = Rebuilt::open(Some(&state), None, &mut drop);
         if let (Err(error), []) = (opened, &state.flaws[..]) {
             panic!("{error}");
         }
     }
-    assert!(bytes <= 3 * data.len() as u64);
+    assert!(total_bytes <= 3 * data.len() as u64);
 }

@@ -28,11 +28,12 @@ pub fn private_key(data: &[u8]) {
 
 /// A CRL file. A list must mean the same in DER and in PEM, and must not hide the entries of a list that follows it.
 pub fn crl(data: &[u8]) {
-    static NEXT: LazyLock<Vec<u8>> = LazyLock::new(|| pem_block(CRL_LABEL, &revocation_list()));
-    let verdict = is_revoked(data, &[REVOKED]);
+    static VALID_CRL: LazyLock<Vec<u8>> =
+        LazyLock::new(|| pem_block(CRL_LABEL, &revocation_list()));
+    let der_result = is_revoked(data, &[REVOKED]);
     let mut file = pem_block(CRL_LABEL, data);
-    let in_pem = is_revoked(&file, &[REVOKED]);
-    assert!(in_pem.is_none() || in_pem == verdict);
-    file.extend_from_slice(NEXT.as_slice());
-    assert_eq!(is_revoked(&file, &[REVOKED]), in_pem.and(Some(true)));
+    let pem_result = is_revoked(&file, &[REVOKED]);
+    assert!(pem_result.is_none() || pem_result == der_result);
+    file.extend_from_slice(VALID_CRL.as_slice());
+    assert_eq!(is_revoked(&file, &[REVOKED]), pem_result.and(Some(true)));
 }

@@ -35,7 +35,7 @@ pub fn wal_records(data: &[u8]) {
 /// Returns the index of the last entry that the follower receives.
 fn catch_up(data: &[u8]) -> Option<u64> {
     let (head, records) = data.split_first_chunk::<3>()?;
-    let [anchor, anchor_term, mut last] = head.map(u64::from);
+    let [anchor, anchor_term, mut last_index] = head.map(u64::from);
     let dir = Path::new("wal");
     let name = "0000000000000000-0000000000000000.wal";
     let disk = with_file(dir, name, &segment(records));
@@ -43,23 +43,23 @@ fn catch_up(data: &[u8]) -> Option<u64> {
     wal::salvage::read(&disk, dir, &mut drop).expect("the file opens");
 
     let mut reader = Reader::new(CHUNK_BYTES_MAX);
-    while last < anchor {
+    while last_index < anchor {
         let query = Query {
-            start: Start::after(last),
+            start: Start::after(last_index),
             anchor: (anchor, anchor_term),
             total_bytes_max: u64::MAX,
             end: Default::default(),
         };
         let read = reader.read(&disk, dir, &query).ok()?;
         let chunk = read.expect("one call scans a whole segment of this size");
-        assert!(chunk.after.0 == last && !chunk.entries.is_empty());
+        assert!(chunk.after.0 == last_index && !chunk.entries.is_empty());
         for entry in chunk.entries {
-            last += 1;
-            assert!(entry.index == last && last <= anchor);
-            assert!(last < anchor || entry.term == anchor_term);
+            last_index += 1;
+            assert!(entry.index == last_index && last_index <= anchor);
+            assert!(last_index < anchor || entry.term == anchor_term);
         }
     }
-    Some(last)
+    Some(last_index)
 }
 
 fn segment(mut records: &[u8]) -> Vec<u8> {

@@ -1,6 +1,7 @@
 //! X.509 parsing and path validation.
 //!
-//! A changed certificate would fail at its signature, before most rules. So the target signs each one again.
+//! A mutated certificate would fail the signature check before reaching most other rules, so the target re-signs each
+//! one.
 
 use rcgen::SigningKey;
 use transport_http_tls_core::internal::verify;
@@ -9,19 +10,20 @@ use x509_cert::der::{Decode, asn1::AnyRef};
 use super::super::seeds::certificates::{KEY, NAME};
 
 const CERTIFICATES_MAX: usize = 5;
-/// Length of a signature of Ed25519, with which a certificate ends.
+/// Length of the Ed25519 signature at the end of a certificate.
 const SIGNATURE_BYTES: usize = 64;
-/// The error of a search that has reached its limit. Such a search depends on the order of the intermediates.
-const LIMIT: &str = "attempts limit reached";
+/// The error from a path search that has reached its limit. The result of such a search depends on the order of the
+/// intermediates.
+const LIMIT_ERROR: &str = "attempts limit reached";
 const NOW_SECONDS: u64 = 1_700_000_000;
 
-/// Certificates in DER: a trusted one, and then a chain. The order of its intermediates must not change the result, and
-/// nothing passes without the trusted one.
+/// DER certificates: a trusted CA, followed by a chain. The order of the intermediates must not change the result, and
+/// no chain may verify without the trusted CA.
 pub fn x509(mut data: &[u8]) {
     let mut certificates = Vec::new();
     while !data.is_empty() && certificates.len() < CERTIFICATES_MAX {
         let (certificate, rest) = first_element(data).unwrap_or((data, &[]));
-        certificates.push(signed_again(certificate).unwrap_or_else(|| certificate.to_vec()));
+        certificates.push(re_sign(certificate).unwrap_or_else(|| certificate.to_vec()));
         data = rest;
     }
     let Some((trusted, chain @ [_, ..])) = certificates.split_at_checked(1) else {
@@ -31,27 +33,30 @@ pub fn x509(mut data: &[u8]) {
     reversed[1..].reverse();
     for name in [None, Some(NAME)] {
         match [chain, &reversed].map(|chain| verify(trusted, chain, name, NOW_SECONDS)) {
-            [Ok(()), Err(why)] | [Err(why), Ok(())] => assert!(why.contains(LIMIT), "{why}"),
+            [Ok(()), Err(reason)] | [Err(reason), Ok(())] => {
+                assert!(reason.contains(LIMIT_ERROR), "{reason}")
+            }
             _ => {}
         }
         assert!(verify(&[], chain, name, NOW_SECONDS).is_err());
     }
 }
 
-/// The first element with its tag and length, and the rest.
+/// Splits off the first DER element, including its tag and length.
 fn first_element(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (_, rest) = AnyRef::from_der_partial(bytes).ok()?;
     Some(bytes.split_at(bytes.len() - rest.len()))
 }
 
-/// `None` unless it has room for our signature, and for no longer one.
-fn signed_again(certificate: &[u8]) -> Option<Vec<u8>> {
-    let (signed, rest) = first_element(AnyRef::from_der(certificate).ok()?.value())?;
+/// Re-signs a certificate with `KEY`. Returns `None` unless its signature has exactly the length of an Ed25519
+/// signature.
+fn re_sign(certificate: &[u8]) -> Option<Vec<u8>> {
+    let (tbs_certificate, rest) = first_element(AnyRef::from_der(certificate).ok()?.value())?;
     let (_, signature) = first_element(rest)?;
     // Tag, length, and the number of unused bits.
     (signature.len() == 3 + SIGNATURE_BYTES).then(|| {
-        let kept = &certificate[..certificate.len() - SIGNATURE_BYTES];
-        [kept, &KEY.sign(signed).unwrap()].concat()
+        let without_signature = &certificate[..certificate.len() - SIGNATURE_BYTES];
+        [without_signature, &KEY.sign(tbs_certificate).unwrap()].concat()
     })
 }
 
@@ -59,12 +64,12 @@ fn signed_again(certificate: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::{super::super::seeds::certificates::chain, *};
 
-    /// Otherwise no input would reach the last rules.
+    /// Otherwise no input would reach the later validation rules.
     #[test]
-    fn the_seed_is_a_valid_chain_that_is_signed_as_before() {
+    fn the_seed_chain_is_valid_and_unchanged_by_re_signing() {
         let chain = chain();
         for certificate in &chain {
-            assert_eq!(signed_again(certificate).as_ref(), Some(certificate));
+            assert_eq!(re_sign(certificate).as_ref(), Some(certificate));
         }
         for name in [None, Some(NAME)] {
             assert_eq!(verify(&chain[..1], &chain[1..], name, NOW_SECONDS), Ok(()));

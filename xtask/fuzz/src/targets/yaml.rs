@@ -1,13 +1,13 @@
-//! The reader of configuration files.
+//! Fuzzes the configuration file parser.
 
 use node_config::internal::parse_file;
 
-/// A text must mean the same in UTF-8 and in UTF-16.
+/// A file must parse to the same result in UTF-8 and in UTF-16.
 pub fn yaml(data: &[u8]) {
-    let read = parse_file(data);
+    let parsed = parse_file(data);
     if let Ok(text) = str::from_utf8(data) {
         let units = [0xfeff].into_iter().chain(text.encode_utf16());
         let utf16 = Vec::from_iter(units.flat_map(u16::to_le_bytes));
-        assert_eq!(parse_file(&utf16), read);
+        assert_eq!(parse_file(&utf16), parsed);
     }
 }

@@ -1,6 +1,6 @@
-//! Runs the functions of the crate `etcd-client` against a cluster.
+//! Exercises the `etcd-client` crate's API against a cluster.
 //!
-//! The argument is the client URLs of the members, separated by commas. The program panics at the first failure.
+//! The argument is a comma-separated list of the members' client URLs. It panics on the first failure.
 
 use std::{env, time::Duration};
 
@@ -12,26 +12,26 @@ use etcd_client::{
 use tokio::time::timeout;
 
 /// Timeout for the whole run.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
     let urls = env::args().nth(1).expect("an argument with URLs");
     let urls: Vec<String> = urls.split(',').map(str::to_owned).collect();
-    let work = async {
+    let checks = async {
         let client = Client::connect(&urls, None).await?;
-        keys(client.clone()).await?;
+        check_kv_and_watch(client.clone()).await?;
         leases(client.clone()).await?;
-        locks_and_elections(client.clone()).await?;
-        maintenance(client.clone(), urls.len()).await?;
-        users(client, &urls).await
+        check_locks_and_elections(client.clone()).await?;
+        check_maintenance(client.clone(), urls.len()).await?;
+        check_auth(client, &urls).await
     };
-    timeout(DEADLINE, work).await.expect("calls do not end")?;
+    timeout(TIMEOUT, checks).await.expect("calls do not end")?;
     println!("etcd-client: keys, watches, leases, locks, elections, maintenance and users");
     Ok(())
 }
 
-async fn keys(mut client: Client) -> Result<(), Error> {
+async fn check_kv_and_watch(mut client: Client) -> Result<(), Error> {
     let mut events = client
         .watch("rs/", Some(WatchOptions::new().with_prefix()))
         .await?;
@@ -43,23 +43,23 @@ async fn keys(mut client: Client) -> Result<(), Error> {
         .put("rs/a", "2", Some(PutOptions::new().with_prev_key()))
         .await?;
     assert_eq!(replaced.prev_key().expect("the old value").value(), b"1");
-    let moves = Txn::new()
+    let move_txn = Txn::new()
         .when([
             Compare::value("rs/a", CompareOp::Equal, "2"),
             Compare::version("rs/a", CompareOp::Greater, 1),
         ])
         .and_then([TxnOp::put("rs/b", "3", None), TxnOp::delete("rs/a", None)])
         .or_else([TxnOp::get("rs/a", None)]);
-    assert!(client.txn(moves).await?.succeeded());
-    let found = client
+    assert!(client.txn(move_txn).await?.succeeded());
+    let fetched = client
         .get("rs/", Some(GetOptions::new().with_prefix()))
         .await?;
-    let found: Vec<_> = found
+    let fetched: Vec<_> = fetched
         .kvs()
         .iter()
         .map(|kv| (kv.key(), kv.value()))
         .collect();
-    assert_eq!(found, [(&b"rs/b"[..], &b"3"[..])]);
+    assert_eq!(fetched, [(&b"rs/b"[..], &b"3"[..])]);
 
     let mut received = Vec::new();
     while received.len() < 4 {
@@ -99,28 +99,28 @@ async fn leases(mut client: Client) -> Result<(), Error> {
     Ok(())
 }
 
-async fn locks_and_elections(mut client: Client) -> Result<(), Error> {
+async fn check_locks_and_elections(mut client: Client) -> Result<(), Error> {
     let lease = client.lease_grant(60, None).await?.id();
     let options = LockOptions::new().with_lease(lease);
     let key = client.lock("rs-lock", Some(options)).await?.key().to_vec();
     client.unlock(key).await?;
 
-    let won = client.campaign("rs-election", "one", lease).await?;
-    let leader = won.leader().expect("a leader").clone();
+    let campaign = client.campaign("rs-election", "one", lease).await?;
+    let leader = campaign.leader().expect("a leader").clone();
     let proclaim = ProclaimOptions::new().with_leader(leader.clone());
     client.proclaim("two", Some(proclaim)).await?;
     let received = client.leader("rs-election").await?;
     assert_eq!(received.kv().expect("a leader").value(), b"two");
     let mut leaders = client.observe("rs-election").await?;
-    let seen = leaders.message().await?.expect("a leader");
-    assert_eq!(seen.kv().expect("a leader").value(), b"two");
+    let observed = leaders.message().await?.expect("a leader");
+    assert_eq!(observed.kv().expect("a leader").value(), b"two");
     let resign = ResignOptions::new().with_leader(leader);
     client.resign(Some(resign)).await?;
     client.lease_revoke(lease).await?;
     Ok(())
 }
 
-async fn maintenance(mut client: Client, members: usize) -> Result<(), Error> {
+async fn check_maintenance(mut client: Client, members: usize) -> Result<(), Error> {
     assert_eq!(client.member_list().await?.members().len(), members);
     assert!(client.status().await?.version().starts_with("3."));
     let alarms = client
@@ -131,15 +131,15 @@ async fn maintenance(mut client: Client, members: usize) -> Result<(), Error> {
     client.hash_kv(0).await?;
     let mut snapshot = client.snapshot().await?;
     let mut bytes = 0;
-    while let Some(part) = snapshot.message().await? {
-        bytes += part.blob().len();
+    while let Some(chunk) = snapshot.message().await? {
+        bytes += chunk.blob().len();
     }
     // The size is a multiple of the page size plus the checksum.
     assert_eq!(bytes % 512, 32);
     Ok(())
 }
 
-async fn users(mut client: Client, urls: &[String]) -> Result<(), Error> {
+async fn check_auth(mut client: Client, urls: &[String]) -> Result<(), Error> {
     client.user_add("root", "secret", None).await?;
     client.role_add("root").await?;
     client.user_grant_role("root", "root").await?;
@@ -150,19 +150,19 @@ async fn users(mut client: Client, urls: &[String]) -> Result<(), Error> {
     client.user_grant_role("rs", "rs").await?;
     client.auth_enable().await?;
 
-    let log_in = |name: &str| ConnectOptions::new().with_user(name, "secret");
-    let mut user = Client::connect(urls, Some(log_in("rs"))).await?;
+    let credentials = |name: &str| ConnectOptions::new().with_user(name, "secret");
+    let mut user = Client::connect(urls, Some(credentials("rs"))).await?;
     user.put("rs/mine", "5", None).await?;
-    let refused = user
+    let error = user
         .put("other", "6", None)
         .await
         .expect_err("no permission");
     assert!(
-        refused.to_string().contains("permission denied"),
-        "{refused}"
+        error.to_string().contains("permission denied"),
+        "{error}"
     );
 
-    let mut root = Client::connect(urls, Some(log_in("root"))).await?;
+    let mut root = Client::connect(urls, Some(credentials("root"))).await?;
     root.auth_disable().await?;
     for name in ["rs", "root"] {
         root.user_delete(name).await?;

@@ -37,12 +37,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of commands that were sent again after a leader change. Each may have been applied twice.
 static RETRIES: AtomicUsize = AtomicUsize::new(0);
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type BoxResult<T> = Result<T, Box<dyn Error>>;
 
 /// A state that sums the lengths of the commands.
 ///
-/// The commands and the ballast are ASCII strings, because ezraft uses JSON for messages and snapshots, and would encode
-/// bytes as a much slower array of numbers.
+/// The commands and the padding are ASCII strings, because ezraft uses JSON for messages and snapshots, and would
+/// encode bytes as a much slower array of numbers.
 #[derive(Deserialize, Serialize)]
 struct Sum {
     bytes: u64,
@@ -81,40 +81,40 @@ fn fail(error: &dyn Error) -> ! {
     process::exit(1)
 }
 
-async fn bench() -> Outcome<()> {
+async fn bench() -> BoxResult<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [_library, dir, clients, length, state_bytes, ports @ ..] = &args[..] else {
+    let [_library, dir, clients, duration, state_bytes, ports @ ..] = &args[..] else {
         return Err("run this program with `cargo xtask bench replica`".into());
     };
     let clients = clients.parse()?;
-    let length = Duration::from_millis(length.parse()?);
-    let members = start(Path::new(dir), ports, state_bytes.parse()?).await?;
+    let duration = Duration::from_millis(duration.parse()?);
+    let members = start_cluster(Path::new(dir), ports, state_bytes.parse()?).await?;
 
     let warm_up = load(&members, clients, WARM_UP).await?.len();
-    let begun = Instant::now();
+    let started = Instant::now();
     let cpu = cpu_time()?;
-    let mut times = load(&members, clients, length).await?;
-    let took = begun.elapsed();
+    let mut latencies = load(&members, clients, duration).await?;
+    let elapsed = started.elapsed();
     let cpu = cpu_time()? - cpu;
-    let commands = times.len();
+    let commands = latencies.len();
     let lagging = count_lagging(&members, warm_up + commands).await?;
-    times.sort_unstable();
-    let figures = json!({
+    latencies.sort_unstable();
+    let results = json!({
         "commands": commands,
-        "ns": took.as_nanos(),
+        "ns": elapsed.as_nanos(),
         "cpu_ns": cpu.as_nanos(),
-        "p50_ns": times[commands / 2].as_nanos(),
-        "p99_ns": times[commands * 99 / 100].as_nanos(),
-        "max_ns": times[commands - 1].as_nanos(),
+        "p50_ns": latencies[commands / 2].as_nanos(),
+        "p99_ns": latencies[commands * 99 / 100].as_nanos(),
+        "max_ns": latencies[commands - 1].as_nanos(),
         "retries": RETRIES.load(Ordering::Relaxed),
         "lagging_members": lagging,
     });
-    println!("{figures}");
+    println!("{results}");
     Ok(())
 }
 
 /// Starts one member per port, and returns once all of them are voters.
-async fn start(dir: &Path, ports: &[String], state_bytes: usize) -> Outcome<Vec<EzRaft<Sum>>> {
+async fn start_cluster(dir: &Path, ports: &[String], state_bytes: usize) -> BoxResult<Vec<EzRaft<Sum>>> {
     let mut members: Vec<EzRaft<Sum>> = Vec::new();
     for port in ports {
         let address = format!("127.0.0.1:{port}");
@@ -153,17 +153,17 @@ async fn start(dir: &Path, ports: &[String], state_bytes: usize) -> Outcome<Vec<
 }
 
 /// Runs closed-loop clients that propose commands on the leader. Returns the latency of each command.
-async fn load(members: &[EzRaft<Sum>], clients: usize, length: Duration) -> Outcome<Vec<Duration>> {
-    let end = Instant::now() + length;
+async fn load(members: &[EzRaft<Sum>], clients: usize, duration: Duration) -> BoxResult<Vec<Duration>> {
+    let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
     for _ in 0..clients {
         let members = members.to_vec();
         tasks.spawn(async move {
             let find_leader = || members.iter().find(|member| member.is_leader());
             let mut leader = find_leader().unwrap_or(&members[0]);
-            let mut times = Vec::new();
-            let mut begun = Instant::now();
-            while begun < end {
+            let mut latencies = Vec::new();
+            let mut started = Instant::now();
+            while started < deadline {
                 // A large snapshot can cause an election, which fails the outstanding commands.
                 while leader.write("x".repeat(COMMAND_BYTES)).await.is_err() {
                     RETRIES.fetch_add(1, Ordering::Relaxed);
@@ -175,31 +175,31 @@ async fn load(members: &[EzRaft<Sum>], clients: usize, length: Duration) -> Outc
                     };
                 }
                 let now = Instant::now();
-                times.push(now - std::mem::replace(&mut begun, now));
+                latencies.push(now - std::mem::replace(&mut started, now));
             }
-            times
+            latencies
         });
     }
-    let times = timeout(length + TIMEOUT, tasks.join_all()).await;
+    let latencies = timeout(duration + TIMEOUT, tasks.join_all()).await;
     for member in members {
         member.metrics().await.running_state?;
     }
-    let times = times.map_err(|_| format!("commands are still outstanding after {TIMEOUT:?}"))?;
-    Ok(times.concat())
+    let latencies = latencies.map_err(|_| format!("commands are still outstanding after {TIMEOUT:?}"))?;
+    Ok(latencies.concat())
 }
 
 /// Checks that a majority has applied the acknowledged commands, and returns the number of members that have not.
 ///
 /// A member that needs a snapshot never catches up if the state is large, because ezraft's server rejects requests of
 /// more than 2 MiB.
-async fn count_lagging(members: &[EzRaft<Sum>], acknowledged: usize) -> Outcome<usize> {
-    const CATCH_UP: Duration = Duration::from_secs(10);
-    let end = Instant::now() + CATCH_UP;
+async fn count_lagging(members: &[EzRaft<Sum>], acknowledged: usize) -> BoxResult<usize> {
+    const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut lagging = 0;
     for member in members {
         let applied = loop {
             let applied = member.read(|sum| sum.bytes).await? as usize / COMMAND_BYTES;
-            if applied >= acknowledged || Instant::now() > end {
+            if applied >= acknowledged || Instant::now() > deadline {
                 break applied;
             }
             sleep(RETRY_INTERVAL).await;
@@ -215,6 +215,6 @@ async fn count_lagging(members: &[EzRaft<Sum>], acknowledged: usize) -> Outcome<
     Ok(lagging)
 }
 
-fn cpu_time() -> Outcome<Duration> {
+fn cpu_time() -> BoxResult<Duration> {
     Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
 }

@@ -1,4 +1,4 @@
-//! Roles, alarms and restored backups equal the model's.
+//! Checks that roles, alarms and restored backups match the model.
 
 use kvstore::{
     ApplyError,
@@ -6,76 +6,77 @@ use kvstore::{
 };
 use node_bin::grpc::error::ServerError;
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
-    history::{Backup, History, Time, brief},
+    history::{Backup, History, Time, summarize},
     model::Model,
 };
 
-/// A read of a role is linearizable.
-pub fn roles(history: &History, model: &Model) -> Checked {
-    for call in history.calls::<AuthRoleGetRequest>() {
-        let found = match &call.answer {
+/// Checks that role reads are linearizable.
+pub fn check_roles(history: &History, model: &Model) -> CheckResult {
+    for rpc in history.calls::<AuthRoleGetRequest>() {
+        let actual = match &rpc.response {
             Ok(role) => Some(!role.perm.is_empty()),
             Err(ServerError::Apply(ApplyError::RoleNotFound)) => None,
             Err(_) => continue,
         };
-        let role = model.auth.roles.get(&call.request.role);
-        let right = role.map_or(vec![None], |role| role.during(call.sent..call.ended));
-        if !right.contains(&found) {
+        let role = model.auth.roles.get(&rpc.request.role);
+        let allowed = role.map_or(vec![None], |role| role.during(rpc.sent_at..rpc.finished_at));
+        if !allowed.contains(&actual) {
             let evidence =
-                format!("{call}\nwhether the role has a permission in the log: {right:?}");
-            return broken("auth: a role is wrong", call.ended, evidence);
+                format!("{rpc}\nwhether the role has a permission in the log: {allowed:?}");
+            return report_violation("auth: a role is wrong", rpc.finished_at, evidence);
         }
     }
     Ok(())
 }
 
-/// A read of the alarms is linearizable.
-pub fn alarms(history: &History, model: &Model) -> Checked {
-    for (call, response) in history.answers::<AlarmRequest>() {
-        let right = model.alarm.during(call.sent..call.ended);
-        if call.request.action() == AlarmAction::Get
-            && !right.contains(&!response.alarms.is_empty())
+/// Checks that alarm reads are linearizable.
+pub fn check_alarms(history: &History, model: &Model) -> CheckResult {
+    for (rpc, response) in history.responses::<AlarmRequest>() {
+        let allowed = model.alarm.during(rpc.sent_at..rpc.finished_at);
+        if rpc.request.action() == AlarmAction::Get
+            && !allowed.contains(&!response.alarms.is_empty())
         {
-            let evidence = format!("{call}\nwhether the alarm is raised in the log: {right:?}");
-            return broken("alarm: the list is wrong", call.ended, evidence);
+            let evidence = format!("{rpc}\nwhether the alarm is raised in the log: {allowed:?}");
+            return report_violation("alarm: the list is wrong", rpc.finished_at, evidence);
         }
     }
     Ok(())
 }
 
-/// A backup can be restored. It has the keys of one revision, and all that its member had answered before.
-pub fn backups(history: &History, model: &Model) -> Checked {
+/// Checks that each backup can be restored, contains the keys of a single revision, and includes everything that its
+/// member had acknowledged before.
+pub fn check_backups(history: &History, model: &Model) -> CheckResult {
     for Backup {
         member,
         at,
-        known,
+        min_revision: known,
         restored,
     } in &history.backups
     {
-        let saved = format!(
+        let description = format!(
             "{}  n{member} has sent a snapshot after revision {known}",
             Time(*at)
         );
         let response = match restored {
             Ok(response) => response,
-            Err(why) => {
-                return broken(
+            Err(error) => {
+                return report_violation(
                     "backup: it cannot be restored",
                     *at,
-                    format!("{saved}\n{why}"),
+                    format!("{description}\n{error}"),
                 );
             }
         };
         let revision = response.header.unwrap_or_default().revision;
         let keys = model.keys.range(b"a", b"z", revision);
         if !(*known..=model.keys.revision).contains(&revision) || response.kvs != keys {
-            let restored = brief(response);
-            let keys = brief(&keys);
+            let restored = summarize(response);
+            let keys = summarize(&keys);
             let evidence =
-                format!("{saved}\nthe restored member has {restored}\nthe log has {keys}");
-            return broken("backup: it is old or wrong", *at, evidence);
+                format!("{description}\nthe restored member has {restored}\nthe log has {keys}");
+            return report_violation("backup: it is old or wrong", *at, evidence);
         }
     }
     Ok(())

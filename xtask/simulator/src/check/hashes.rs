@@ -1,4 +1,4 @@
-//! Members have the same hash of their keys as each other, and as a store that had no faults.
+//! Checks that members have the same KV hash as each other, and as a store that had no faults.
 
 use std::{collections::BTreeMap, error::Error, sync::Arc};
 
@@ -7,55 +7,59 @@ use kvstore::{
     Request, Store, StoreConfig, backend::memory::MemoryBackend, pb::etcdserverpb::HashKvRequest,
 };
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
     history::{Applied, History},
-    model::request_of,
+    model::decode_request,
 };
 
-pub fn equal(history: &History, log: &[&Applied]) -> Checked {
+pub fn check_hashes_match(history: &History, log: &[&Applied]) -> CheckResult {
     let mut hashes = BTreeMap::new();
-    for (call, response) in history.answers::<HashKvRequest>() {
+    for (rpc, response) in history.responses::<HashKvRequest>() {
         let revisions = (response.compact_revision, response.hash_revision);
-        let (first, hash) = *hashes.entry(revisions).or_insert((call, response.hash));
+        let (first, hash) = *hashes.entry(revisions).or_insert((rpc, response.hash));
         if hash != response.hash {
-            return broken(
+            return report_violation(
                 "hash: two members differ",
-                call.ended,
-                format!("{first}\n{call}"),
+                rpc.finished_at,
+                format!("{first}\n{rpc}"),
             );
         }
     }
     let store = match replay(log) {
         Ok(store) => store,
         Err(error) => {
-            return broken(
+            return report_violation(
                 "hash: a new store cannot apply the log",
                 history.end,
                 error.to_string(),
             );
         }
     };
-    for ((compacted, revision), (call, hash)) in hashes {
-        if let Ok((right, _)) = store.reader().hash_kv(revision)
-            && right.compact_revision == compacted
-            && right.hash != hash
+    for ((compacted, revision), (rpc, hash)) in hashes {
+        if let Ok((expected, _)) = store.reader().hash_kv(revision)
+            && expected.compact_revision == compacted
+            && expected.hash != hash
         {
-            let evidence = format!("{call}\na store without faults has {right:?}");
-            return broken("hash: a member differs from its log", call.ended, evidence);
+            let evidence = format!("{rpc}\na store without faults has {expected:?}");
+            return report_violation(
+                "hash: a member differs from its log",
+                rpc.finished_at,
+                evidence,
+            );
         }
     }
     Ok(())
 }
 
-/// A store in memory with all entries but those about members.
+/// Builds an in-memory store by applying all entries except those about members.
 pub fn replay(log: &[&Applied]) -> Result<Store, Box<dyn Error>> {
     let mut config = StoreConfig::new("");
-    // Its threads are real, so these hashes would come at different times in each run.
+    // The store's threads are not simulated, so these hashes would be computed at different times in each run.
     config.hash_compactions = false;
     let mut store = Store::open_on(config, Arc::new(MemoryBackend::default()))?;
     for Applied { index, entry, .. } in log {
-        let data = match request_of(entry) {
+        let data = match decode_request(entry) {
             None | Some((Request::ClusterMemberAttrSet(_), _)) => &Bytes::new(),
             Some(_) => &entry.data,
         };

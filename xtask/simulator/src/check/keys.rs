@@ -1,4 +1,4 @@
-//! The answers of the KV service equal the model's, and respect real time. Together, that is linearizability.
+//! Checks that KV responses match the model and respect real-time order. Together, that is linearizability.
 
 use std::{fmt::Display, time::Duration};
 
@@ -15,51 +15,51 @@ use kvstore::{
 };
 use node_bin::grpc::error::ServerError;
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
-    history::{Call, History, brief, is_refusal},
-    model::{Answer, Model},
+    history::{Call, History, is_rejection, summarize},
+    model::{KvResponse, Model},
 };
 
-/// A request of the KV service.
-trait Kv: Method {
-    fn answer(response: &Self::Response) -> Answer;
+/// A KV service request.
+trait KvRequest: Method {
+    fn outcome(response: &Self::Response) -> KvResponse;
 
     fn is_linearizable(&self) -> bool {
         true
     }
 }
 
-fn answer(header: Option<ResponseHeader>, changed: bool, keys: &[KeyValue]) -> Answer {
+fn kv_outcome(header: Option<ResponseHeader>, changed: bool, keys: &[KeyValue]) -> KvResponse {
     let revision = header.unwrap_or_default().revision;
-    Answer {
+    KvResponse {
         revision,
         changed,
         keys: keys.into(),
     }
 }
 
-impl Kv for PutRequest {
-    fn answer(response: &Self::Response) -> Answer {
-        answer(response.header, true, response.prev_kv.as_slice())
+impl KvRequest for PutRequest {
+    fn outcome(response: &Self::Response) -> KvResponse {
+        kv_outcome(response.header, true, response.prev_kv.as_slice())
     }
 }
 
-impl Kv for DeleteRangeRequest {
-    fn answer(response: &Self::Response) -> Answer {
-        answer(response.header, response.deleted > 0, &response.prev_kvs)
+impl KvRequest for DeleteRangeRequest {
+    fn outcome(response: &Self::Response) -> KvResponse {
+        kv_outcome(response.header, response.deleted > 0, &response.prev_kvs)
     }
 }
 
-/// The transactions of simulated clients put keys if they succeed, and read otherwise.
-impl Kv for TxnRequest {
-    fn answer(response: &Self::Response) -> Answer {
-        let keys = response.responses.iter().map(|part| match &part.response {
+/// Simulated clients' transactions put keys if they succeed, and read otherwise.
+impl KvRequest for TxnRequest {
+    fn outcome(response: &Self::Response) -> KvResponse {
+        let keys = response.responses.iter().map(|op| match &op.response {
             Some(Response::ResponsePut(put)) => put.prev_kv.as_slice(),
             Some(Response::ResponseRange(range)) => &range.kvs[..],
             _ => &[],
         });
-        answer(
+        kv_outcome(
             response.header,
             response.succeeded,
             &keys.collect::<Vec<_>>().concat(),
@@ -67,9 +67,9 @@ impl Kv for TxnRequest {
     }
 }
 
-impl Kv for RangeRequest {
-    fn answer(response: &Self::Response) -> Answer {
-        answer(response.header, false, &response.kvs)
+impl KvRequest for RangeRequest {
+    fn outcome(response: &Self::Response) -> KvResponse {
+        kv_outcome(response.header, false, &response.kvs)
     }
 
     fn is_linearizable(&self) -> bool {
@@ -77,55 +77,55 @@ impl Kv for RangeRequest {
     }
 }
 
-/// Each answer is that of the model.
-pub fn answers(history: &History, model: &Model) -> Checked {
+/// Checks that each response matches the model.
+pub fn check_responses(history: &History, model: &Model) -> CheckResult {
     history
         .calls::<PutRequest>()
-        .try_for_each(|call| write(call, model))?;
+        .try_for_each(|rpc| check_write(rpc, model))?;
     history
         .calls::<DeleteRangeRequest>()
-        .try_for_each(|call| write(call, model))?;
+        .try_for_each(|rpc| check_write(rpc, model))?;
     history
         .calls::<TxnRequest>()
-        .try_for_each(|call| write(call, model))?;
-    history.calls().try_for_each(|call| read(call, model))?;
-    for (call, _) in history.answers::<CompactionRequest>() {
-        if model.compacted(call.ended) < call.request.revision {
-            return broken(
+        .try_for_each(|rpc| check_write(rpc, model))?;
+    history.calls().try_for_each(|rpc| check_read(rpc, model))?;
+    for (rpc, _) in history.responses::<CompactionRequest>() {
+        if model.compact_revision_at(rpc.finished_at) < rpc.request.revision {
+            return report_violation(
                 "KV: an acknowledged write is lost",
-                call.ended,
-                call.to_string(),
+                rpc.finished_at,
+                rpc.to_string(),
             );
         }
     }
     Ok(())
 }
 
-fn write<M: Kv>(call: &Call<M>, model: &Model) -> Checked {
-    let entries = model.writes.get(&call.request.encode_to_vec());
+fn check_write<M: KvRequest>(rpc: &Call<M>, model: &Model) -> CheckResult {
+    let entries = model.writes.get(&rpc.request.encode_to_vec());
     let entries = entries.map_or(&[][..], Vec::as_slice);
-    let rule = match (&call.answer, entries) {
+    let rule = match (&rpc.response, entries) {
         (_, [_, _, ..]) => "KV: a write is applied twice",
         (Ok(_), []) => "KV: an acknowledged write is lost",
-        (Ok(response), [(_, result)]) if *result != Ok(M::answer(response)) => {
+        (Ok(response), [(_, result)]) if *result != Ok(M::outcome(response)) => {
             "KV: the answer of a write is wrong"
         }
-        (Err(error), [(_, Ok(_))]) if is_refusal(error) => "KV: a refused write is applied",
+        (Err(error), [(_, Ok(_))]) if is_rejection(error) => "KV: a refused write is applied",
         _ => return Ok(()),
     };
-    broken(
+    report_violation(
         rule,
-        call.ended,
+        rpc.finished_at,
         format!(
-            "{call}\nits entries in the log, with their results: {}",
-            brief(&entries)
+            "{rpc}\nits entries in the log, with their results: {}",
+            summarize(&entries)
         ),
     )
 }
 
-fn read(call: &Call<RangeRequest>, model: &Model) -> Checked {
-    let request = &call.request;
-    let truth = match &call.answer {
+fn check_read(rpc: &Call<RangeRequest>, model: &Model) -> CheckResult {
+    let request = &rpc.request;
+    let explanation = match &rpc.response {
         Ok(response) => {
             let newest = response.header.unwrap_or_default().revision;
             let revision = if request.revision > 0 {
@@ -143,81 +143,88 @@ fn read(call: &Call<RangeRequest>, model: &Model) -> Checked {
             format!(
                 "at revision {revision} of {}, the log has {}",
                 model.keys.revision,
-                brief(&keys)
+                summarize(&keys)
             )
         }
         Err(ServerError::Apply(ApplyError::Compacted))
-            if !(1..model.compacted(call.ended)).contains(&request.revision) =>
+            if !(1..model.compact_revision_at(rpc.finished_at)).contains(&request.revision) =>
         {
             format!(
                 "the last compaction was at revision {}",
-                model.compacted(call.ended)
+                model.compact_revision_at(rpc.finished_at)
             )
         }
-        // Clients ask only for revisions that they have seen.
+        // Clients request only revisions that they have already observed.
         Err(ServerError::Apply(ApplyError::FutureRevision)) if request.is_linearizable() => {
             "the client had seen this revision".into()
         }
         Err(_) => return Ok(()),
     };
-    broken(
+    report_violation(
         "KV: the answer of a read is wrong",
-        call.ended,
-        format!("{call}\n{truth}"),
+        rpc.finished_at,
+        format!("{rpc}\n{explanation}"),
     )
 }
 
-/// A successful call, as far as its place in time matters.
-struct Timed<'a> {
-    sent: Duration,
-    ended: Duration,
+/// The parts of a successful RPC that matter for real-time ordering.
+struct TimedRpc<'a> {
+    sent_at: Duration,
+    finished_at: Duration,
     revision: i64,
     /// The newest revision that may have existed before the request; `None` for a serializable read.
-    found: Option<i64>,
-    call: &'a dyn Display,
+    prior_revision: Option<i64>,
+    rpc: &'a dyn Display,
 }
 
-fn timed<M: Kv>(history: &History) -> impl Iterator<Item = Timed<'_>> {
-    history.answers::<M>().map(|(call, response)| {
-        let Answer {
+fn timed_rpcs<M: KvRequest>(history: &History) -> impl Iterator<Item = TimedRpc<'_>> {
+    history.responses::<M>().map(|(rpc, response)| {
+        let KvResponse {
             revision, changed, ..
-        } = M::answer(response);
-        let found = call
+        } = M::outcome(response);
+        let prior_revision = rpc
             .request
             .is_linearizable()
             .then_some(revision - i64::from(changed));
-        Timed {
-            sent: call.sent,
-            ended: call.ended,
+        TimedRpc {
+            sent_at: rpc.sent_at,
+            finished_at: rpc.finished_at,
             revision,
-            found,
-            call,
+            prior_revision,
+            rpc,
         }
     })
 }
 
-/// A request sees every revision that any client had received before it was sent.
-pub fn real_time(history: &History) -> Checked {
-    let mut calls: Vec<_> = timed::<RangeRequest>(history).collect();
-    calls.extend(timed::<PutRequest>(history));
-    calls.extend(timed::<DeleteRangeRequest>(history));
-    calls.extend(timed::<TxnRequest>(history));
-    calls.sort_by_key(|call| call.ended);
-    // The calls that were the first to tell of a revision.
-    let mut news: Vec<&Timed<'_>> = Vec::new();
-    for call in &calls {
-        if let Some(known) = news.iter().rfind(|earlier| earlier.ended < call.sent)
-            && call.found.is_some_and(|found| found < known.revision)
+/// Checks that a request observes every revision that any client had received before the request was sent.
+pub fn check_real_time_order(history: &History) -> CheckResult {
+    let mut rpcs: Vec<_> = timed_rpcs::<RangeRequest>(history).collect();
+    rpcs.extend(timed_rpcs::<PutRequest>(history));
+    rpcs.extend(timed_rpcs::<DeleteRangeRequest>(history));
+    rpcs.extend(timed_rpcs::<TxnRequest>(history));
+    rpcs.sort_by_key(|rpc| rpc.finished_at);
+    // The RPCs that were the first to report a revision.
+    let mut first_reports: Vec<&TimedRpc<'_>> = Vec::new();
+    for rpc in &rpcs {
+        if let Some(latest) = first_reports
+            .iter()
+            .rfind(|earlier| earlier.finished_at < rpc.sent_at)
+            && rpc
+                .prior_revision
+                .is_some_and(|prior_revision| prior_revision < latest.revision)
         {
-            let evidence = format!("{}\n{}", known.call, call.call);
-            return broken(
+            let evidence = format!("{}\n{}", latest.rpc, rpc.rpc);
+            return report_violation(
                 "real time: an answer is older than one before it",
-                call.ended,
+                rpc.finished_at,
                 evidence,
             );
         }
-        if news.last().is_none_or(|last| last.revision < call.revision) {
-            news.push(call);
+        if first_reports
+            .last()
+            .is_none_or(|last| last.revision < rpc.revision)
+        {
+            first_reports.push(rpc);
         }
     }
     Ok(())

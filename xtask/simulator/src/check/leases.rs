@@ -1,12 +1,13 @@
-//! A lease lives as long as it was promised and not much longer, and a lock or an election has one holder.
+//! Checks that a lease lasts as long as its TTL promised and not much longer, and that a lock or an election has one
+//! holder.
 
 use std::{fmt::Display, time::Duration};
 
 use kvstore::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest};
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
-    history::{History, Hold, RECOVERY_MAX, Time},
+    history::{History, LockHold, RECOVERY_TIMEOUT, Time},
     model::{Lease, Model},
     plan::CLOCK_RATES,
 };
@@ -14,37 +15,41 @@ use crate::{
 /// Maximum delay between a lease's expiry and its revocation. A new leader adds up to two election timeouts.
 pub const REVOCATION_MAX: Duration = Duration::from_secs(3);
 
-pub fn lives(history: &History, model: &Model) -> Checked {
-    let promised = |call: &dyn Display, (sent, ended), id, ttl: i64| {
-        let Some(lease) = model.lease(id, ended) else {
-            return broken("lease: it is not in the log", ended, call.to_string());
+pub fn check_lifetimes(history: &History, model: &Model) -> CheckResult {
+    let check_ttl = |rpc: &dyn Display, (sent_at, finished_at), id, ttl: i64| {
+        let Some(lease) = model.lease(id, finished_at) else {
+            return report_violation("lease: it is not in the log", finished_at, rpc.to_string());
         };
-        // The fastest clock ends it first.
-        let until = sent + Duration::from_secs(ttl as u64) * 100 / CLOCK_RATES[1];
+        // The fastest clock expires it first.
+        let earliest_expiry = sent_at + Duration::from_secs(ttl as u64) * 100 / CLOCK_RATES[1];
         let mut revocations = history.calls::<LeaseRevokeRequest>();
-        match lease.revoked {
+        match lease.revoked_at {
             Some(at)
-                if at < until
-                    && !revocations.any(|call| call.request.id == id && call.sent < at) =>
+                if at < earliest_expiry
+                    && !revocations.any(|rpc| rpc.request.id == id && rpc.sent_at < at) =>
             {
-                let evidence = format!("{call}\n{}  the cluster revokes the lease", Time(at));
-                broken("lease: it ends before its time", at.max(ended), evidence)
+                let evidence = format!("{rpc}\n{}  the cluster revokes the lease", Time(at));
+                report_violation(
+                    "lease: it ends before its time",
+                    at.max(finished_at),
+                    evidence,
+                )
             }
             _ => Ok(()),
         }
     };
-    for (call, granted) in history.answers::<LeaseGrantRequest>() {
-        promised(call, (call.sent, call.ended), granted.id, granted.ttl)?;
+    for (rpc, granted) in history.responses::<LeaseGrantRequest>() {
+        check_ttl(rpc, (rpc.sent_at, rpc.finished_at), granted.id, granted.ttl)?;
     }
-    for (call, renewed) in history.answers::<LeaseKeepAliveRequest>() {
-        let id = call.request.id;
+    for (rpc, renewed) in history.responses::<LeaseKeepAliveRequest>() {
+        let id = rpc.request.id;
         if renewed.ttl > 0 {
-            promised(call, (call.sent, call.ended), id, renewed.ttl)?;
-        } else if end(model, id, call.sent) > call.ended {
-            let evidence = format!("{call}\nno member had revoked the lease by then");
-            return broken(
+            check_ttl(rpc, (rpc.sent_at, rpc.finished_at), id, renewed.ttl)?;
+        } else if revoked_at(model, id, rpc.sent_at) > rpc.finished_at {
+            let evidence = format!("{rpc}\nno member had revoked the lease by then");
+            return report_violation(
                 "lease: a member denies that it exists",
-                call.ended,
+                rpc.finished_at,
                 evidence,
             );
         }
@@ -52,77 +57,85 @@ pub fn lives(history: &History, model: &Model) -> Checked {
     model
         .leases
         .iter()
-        .try_for_each(|lease| expires(history, lease))
+        .try_for_each(|lease| check_expiry(history, lease))
 }
 
-/// When the lease that had this id at a time was revoked.
-fn end(model: &Model, id: i64, at: Duration) -> Duration {
+/// Returns when the lease that had this ID at time `at` was revoked.
+fn revoked_at(model: &Model, id: i64, at: Duration) -> Duration {
     model
         .lease(id, at)
-        .and_then(|lease| lease.revoked)
+        .and_then(|lease| lease.revoked_at)
         .unwrap_or(Duration::MAX)
 }
 
-fn expires(history: &History, lease: &Lease) -> Checked {
+fn check_expiry(history: &History, lease: &Lease) -> CheckResult {
     let renewals = history
         .calls::<LeaseKeepAliveRequest>()
-        .filter(|call| call.request.id == lease.id);
-    let renewed = renewals.fold(lease.granted, |last, call| last.max(call.ended));
-    let time = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX;
-    // A fault may bring a new leader, which gives each lease its whole time again.
+        .filter(|rpc| rpc.request.id == lease.id);
+    let renewed_at = renewals.fold(lease.granted_at, |last, rpc| last.max(rpc.finished_at));
+    let max_lifetime = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX;
+    // A fault may cause a leader change, which resets every lease to its full TTL.
     let mut faults: Vec<_> = history
         .faults
         .iter()
-        .map(|(time, _)| time.clone())
+        .map(|(interval, _)| interval.clone())
         .collect();
-    // Without pre-vote, a member with a short log can disturb any number of elections.
+    // Without pre-vote, a member with a short log can disrupt any number of elections.
     if history.settings.flag("--pre-vote") == Some("false") {
-        faults.extend(history.unrest.iter().map(|(at, _)| *at..*at));
+        faults.extend(history.election_events.iter().map(|(at, _)| *at..*at));
     }
     faults.sort_by_key(|fault| fault.start);
-    let deadline = faults.iter().fold(renewed + time, |deadline, fault| {
-        match fault.start < deadline {
-            true => deadline.max(fault.end + RECOVERY_MAX + time),
-            false => deadline,
-        }
-    });
-    // Without a working cluster, no lease ends; another check tells of that.
-    if lease.revoked.unwrap_or(history.end) <= deadline || !history.troubles.is_empty() {
+    let deadline = faults
+        .iter()
+        .fold(renewed_at + max_lifetime, |deadline, fault| {
+            match fault.start < deadline {
+                true => deadline.max(fault.end + RECOVERY_TIMEOUT + max_lifetime),
+                false => deadline,
+            }
+        });
+    // Leases do not expire without a working cluster; another check reports that.
+    if lease.revoked_at.unwrap_or(history.end) <= deadline || !history.violations.is_empty() {
         return Ok(());
     }
     let evidence = format!(
         "{}  the last renewal of {lease:?}\n{}  it still exists",
-        Time(renewed),
+        Time(renewed_at),
         Time(deadline)
     );
-    broken("lease: it does not expire", deadline, evidence)
+    report_violation("lease: it does not expire", deadline, evidence)
 }
 
-/// A client holds a name from its answer until it gives it up, or until its lease ends.
-pub fn holders(history: &History, model: &Model) -> Checked {
-    let held =
-        |hold: &Hold| hold.time.start..hold.time.end.min(end(model, hold.lease, hold.time.start));
+/// Checks that a lock or election has one holder at a time. A client holds it from the response until it releases it,
+/// or until its lease expires.
+pub fn check_holders(history: &History, model: &Model) -> CheckResult {
+    let held_interval = |hold: &LockHold| {
+        hold.time.start
+            ..hold
+                .time
+                .end
+                .min(revoked_at(model, hold.lease, hold.time.start))
+    };
     let mut holds: Vec<_> = history
-        .holds
+        .lock_holds
         .iter()
-        .filter(|hold| !held(hold).is_empty())
+        .filter(|hold| !held_interval(hold).is_empty())
         .collect();
     holds.sort_by_key(|hold| (&hold.name, hold.time.start));
     for [first, second] in holds.array_windows() {
-        if first.name == second.name && held(first).contains(&second.time.start) {
-            let line = |hold: &Hold| {
-                let Hold { name, lease, .. } = hold;
-                let time = held(hold);
+        if first.name == second.name && held_interval(first).contains(&second.time.start) {
+            let describe = |hold: &LockHold| {
+                let LockHold { name, lease, .. } = hold;
+                let interval = held_interval(hold);
                 format!(
                     "{}  lease {lease} holds {name:?} until {}\n",
-                    Time(time.start),
-                    Time(time.end)
+                    Time(interval.start),
+                    Time(interval.end)
                 )
             };
-            return broken(
+            return report_violation(
                 "lock: it has two holders",
                 second.time.start,
-                line(first) + &line(second),
+                describe(first) + &describe(second),
             );
         }
     }

@@ -1,50 +1,50 @@
-//! The answers of replicas are those of one list, and respect real time. Together, that is linearizability.
+//! Checks that replicas' responses are consistent with a single list and respect real-time order. Together, that is
+//! linearizability.
 
 use std::collections::BTreeMap;
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
     history::LedgerCall,
-    ledger::{Request, View, chain},
+    ledger::{Request, View, chain_hash},
 };
 
-/// Checks all calls against the last list, which was read after all others. The calls are in the order of their ends.
-pub fn linearizable(calls: &[LedgerCall]) -> Checked {
-    let answered = || {
-        calls
-            .iter()
-            .filter_map(|call| Some((call, call.answer.as_ref().ok()?)))
+/// Checks all RPCs against the final list, which was read after all others. The RPCs must be sorted by completion time.
+pub fn check_linearizable(rpcs: &[LedgerCall]) -> CheckResult {
+    let successful = || {
+        rpcs.iter()
+            .filter_map(|rpc| Some((rpc, rpc.response.as_ref().ok()?)))
     };
     let Some((last, View { numbers, .. })) =
-        answered().rfind(|(call, _)| call.request == Request::List)
+        successful().rfind(|(rpc, _)| rpc.request == Request::List)
     else {
-        return broken(
+        return report_violation(
             "ledger: no member has listed it",
             Default::default(),
             String::new(),
         );
     };
     let mut hashes = vec![0];
-    let mut places = BTreeMap::new();
-    for (place, number) in numbers.iter().enumerate() {
-        hashes.push(chain(hashes[place], *number));
-        if let Some(first) = places.insert(*number, place) {
-            let evidence = format!("{number} is at the places {first} and {place}");
-            return broken(
+    let mut positions = BTreeMap::new();
+    for (position, number) in numbers.iter().enumerate() {
+        hashes.push(chain_hash(hashes[position], *number));
+        if let Some(first) = positions.insert(*number, position) {
+            let evidence = format!("{number} is at the places {first} and {position}");
+            return report_violation(
                 "ledger: a command is applied twice",
                 last.time.end,
                 evidence,
             );
         }
     }
-    for call in calls {
-        let place = match call.request {
-            Request::Append { number, .. } => Some(places.get(&number)),
+    for rpc in rpcs {
+        let position = match rpc.request {
+            Request::Append { number, .. } => Some(positions.get(&number)),
             _ => None,
         };
-        let rule = match (&call.answer, place) {
+        let rule = match (&rpc.response, position) {
             (Ok(_), Some(None)) => "ledger: an acknowledged command is lost",
-            (Ok(view), Some(Some(place))) if place + 1 != view.length => {
+            (Ok(view), Some(Some(position))) if position + 1 != view.length => {
                 "ledger: a command has another place"
             }
             (Ok(view), _) if hashes.get(view.length) != Some(&view.hash) => {
@@ -55,26 +55,29 @@ pub fn linearizable(calls: &[LedgerCall]) -> Checked {
             }
             _ => continue,
         };
-        return broken(rule, call.time.end, call.to_string());
+        return report_violation(rule, rpc.time.end, rpc.to_string());
     }
-    // The calls that were the first to tell of a length.
-    let mut news: Vec<(&LedgerCall, usize)> = Vec::new();
-    for (call, view) in answered() {
-        let found = view.length - usize::from(matches!(call.request, Request::Append { .. }));
-        if let Some((earlier, length)) = news
+    // The RPCs that were the first to report a length.
+    let mut first_reports: Vec<(&LedgerCall, usize)> = Vec::new();
+    for (rpc, view) in successful() {
+        let prior_length = view.length - usize::from(matches!(rpc.request, Request::Append { .. }));
+        if let Some((earlier, length)) = first_reports
             .iter()
-            .rfind(|(earlier, _)| earlier.time.end < call.time.start)
-            && found < *length
-            && call.request != Request::ReadLocal
+            .rfind(|(earlier, _)| earlier.time.end < rpc.time.start)
+            && prior_length < *length
+            && rpc.request != Request::ReadLocal
         {
-            return broken(
+            return report_violation(
                 "real time: an answer is older than one before it",
-                call.time.end,
-                format!("{earlier}\n{call}"),
+                rpc.time.end,
+                format!("{earlier}\n{rpc}"),
             );
         }
-        if news.last().is_none_or(|(_, length)| *length < view.length) {
-            news.push((call, view.length));
+        if first_reports
+            .last()
+            .is_none_or(|(_, length)| *length < view.length)
+        {
+            first_reports.push((rpc, view.length));
         }
     }
     Ok(())
@@ -85,10 +88,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::ledger::{Answer, Failure};
+    use crate::ledger::{Failure, Response};
 
-    fn seen(numbers: &[u64]) -> Answer {
-        let hash = numbers.iter().copied().fold(0, chain);
+    fn view_of(numbers: &[u64]) -> Response {
+        let hash = numbers.iter().copied().fold(0, chain_hash);
         Ok(View {
             length: numbers.len(),
             hash,
@@ -96,23 +99,24 @@ mod tests {
         })
     }
 
-    /// The rule that this call breaks, after the append of 7 and before a list of these numbers.
-    fn rule(request: Request, answer: Answer, list: &[u64]) -> Option<&'static str> {
-        let calls = (0..).zip([
-            (append(7), seen(&[7])),
-            (request, answer),
-            (Request::List, seen(list)),
+    /// Returns the rule that this RPC violates, if it runs after an append of 7 and before a listing that returns
+    /// `list`.
+    fn violated_rule(request: Request, response: Response, list: &[u64]) -> Option<&'static str> {
+        let rpcs = (0..).zip([
+            (append(7), view_of(&[7])),
+            (request, response),
+            (Request::List, view_of(list)),
         ]);
-        let calls = calls.map(|(at, (request, answer))| {
-            let time = Duration::from_secs(2 * at)..Duration::from_secs(2 * at + 1);
+        let rpcs = rpcs.map(|(i, (request, response))| {
+            let time = Duration::from_secs(2 * i)..Duration::from_secs(2 * i + 1);
             LedgerCall {
                 member: 0,
                 time,
                 request,
-                answer,
+                response,
             }
         });
-        linearizable(&calls.collect::<Vec<_>>())
+        check_linearizable(&rpcs.collect::<Vec<_>>())
             .err()
             .map(|violation| violation.rule)
     }
@@ -126,26 +130,26 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_finds_its_contradiction() {
+    fn each_ledger_rule_detects_its_violation() {
         let failed = |may_still_apply| {
             Err(Failure {
                 cause: String::new(),
                 may_still_apply,
             })
         };
-        assert_eq!(rule(append(8), failed(true), &[7, 8]), None);
-        assert_eq!(rule(Request::ReadLocal, seen(&[]), &[7]), None);
-        for (request, answer, list, words) in [
+        assert_eq!(violated_rule(append(8), failed(true), &[7, 8]), None);
+        assert_eq!(violated_rule(Request::ReadLocal, view_of(&[]), &[7]), None);
+        for (request, response, list, expected) in [
             (append(8), failed(true), &[7, 8, 8][..], "twice"),
             (append(8), failed(false), &[7, 8], "refused"),
-            (append(8), seen(&[7, 8]), &[7], "lost"),
-            (append(8), seen(&[7, 8]), &[7, 9, 8], "another place"),
-            (Request::Read, seen(&[9]), &[7], "another list"),
-            (Request::Read, seen(&[]), &[7], "real time"),
+            (append(8), view_of(&[7, 8]), &[7], "lost"),
+            (append(8), view_of(&[7, 8]), &[7, 9, 8], "another place"),
+            (Request::Read, view_of(&[9]), &[7], "another list"),
+            (Request::Read, view_of(&[]), &[7], "real time"),
         ] {
             assert!(
-                rule(request, answer, list).is_some_and(|rule| rule.contains(words)),
-                "{words}"
+                violated_rule(request, response, list).is_some_and(|rule| rule.contains(expected)),
+                "{expected}"
             );
         }
     }

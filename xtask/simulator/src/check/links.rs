@@ -1,42 +1,48 @@
-//! Entries cross a link once, and health tells a cluster that is slow from one that is down.
+//! Checks that entries cross a link only once, and that health checks distinguish a slow cluster from one that is down.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use kvstore::pb::etcdserverpb::PutRequest;
 
-use super::{Checked, broken, wellness::faults};
+use super::{CheckResult, availability::faults_affecting, report_violation};
 use crate::{
-    history::{Harm, History, RECOVERY_MAX, Time},
+    history::{History, InjectedFault, RECOVERY_TIMEOUT, Time},
     plan::Fault,
 };
 
-/// Bytes of a link beside entries: heartbeats, reads, and the heads of messages.
-const OTHER_BYTES: usize = 4 << 20;
-/// The request timeout of 7 s by the slowest clock, and some ticks.
+/// Allowance for a link's traffic other than entries: heartbeats, reads and message headers.
+const OVERHEAD_BYTES: usize = 4 << 20;
+/// The 7 s request timeout as measured by the slowest clock, plus a few ticks.
 const BLOCKED_MAX: Duration = Duration::from_secs(9);
-/// A client that waits so long has reached raft.
+/// A request that has waited this long has been proposed to raft.
 const PROPOSED_AFTER: Duration = Duration::from_millis(400);
-/// With syncs up to this time, a new segment of the log is ready within the request timeout.
-const SLOW_MS_MAX: u64 = 1500;
+/// If syncs take at most this long, a new WAL segment is ready within the request timeout.
+const MAX_SYNC_MS: u64 = 1500;
 
-/// Without a fault that loses messages, a link carries the log once.
-pub fn traffic(history: &History) -> Checked {
-    let loses_nothing = |(time, harm): &(Range<Duration>, Harm)| match harm.fault {
+/// Checks that a link carries the log only once, unless a fault loses messages.
+pub fn check_traffic(history: &History) -> CheckResult {
+    let loses_nothing = |(time, injection): &(Range<Duration>, InjectedFault)| match injection.fault
+    {
         Fault::Narrow { .. } | Fault::HungDisk { .. } => true,
         // Before the clients have written anything large.
-        Fault::Kill => time.start < RECOVERY_MAX / 2,
+        Fault::Kill => time.start < RECOVERY_TIMEOUT / 2,
         _ => false,
     };
     if history.snapshots > 0 || !history.faults.iter().all(loses_nothing) {
         return Ok(());
     }
-    let log = log_bytes(history);
-    let most = log + log / 10 + OTHER_BYTES * history.leaders.len();
-    match history.traffic.iter().find(|(_, bytes)| **bytes > most) {
+    let log_size = log_bytes(history);
+    let max_bytes = log_size + log_size / 10 + OVERHEAD_BYTES * history.leaders.len();
+    match history
+        .traffic
+        .iter()
+        .find(|(_, bytes)| **bytes > max_bytes)
+    {
         None => Ok(()),
         Some(((from, to), bytes)) => {
-            let evidence = format!("n{from} has sent {bytes} bytes to n{to}; the log has {log}");
-            broken("links: entries are sent again", history.end, evidence)
+            let evidence =
+                format!("n{from} has sent {bytes} bytes to n{to}; the log has {log_size}");
+            report_violation("links: entries are sent again", history.end, evidence)
         }
     }
 }
@@ -45,59 +51,67 @@ fn log_bytes(history: &History) -> usize {
     let sizes = history
         .applied
         .iter()
-        .map(|it| (it.index, it.entry.data.len()));
+        .map(|applied| (applied.index, applied.entry.data.len()));
     BTreeMap::from_iter(sizes).into_values().sum()
 }
 
-/// Under one leader and without a restart, a follower behind a narrow link catches up with at most one snapshot and few
-/// needless bytes. Clients only put here, so the follower needs each value once: in the snapshot, or as an entry.
-pub fn catching_up(history: &History) -> Checked {
-    // Only the theme for this rule sets it.
+/// Checks that, under one leader and without a restart, a follower behind a low-bandwidth link catches up with at most
+/// one snapshot and few redundant bytes. Clients only put here, so the follower needs each value once: in the snapshot,
+/// or as an entry.
+pub fn check_catch_up(history: &History) -> CheckResult {
+    // Only the plans generated for this rule set this flag.
     if history.settings.flag("--snapshot-compression") != Some("false") {
         return Ok(());
     }
-    let mut all = history.faults.iter().map(|(_, harm)| harm);
-    let narrow = all
+    let mut injections = history.faults.iter().map(|(_, injection)| injection);
+    let narrow = injections
         .clone()
-        .find(|harm| matches!(harm.fault, Fault::Narrow { .. }));
-    let (Some(&[follower]), [first, ..]) =
-        (narrow.map(|harm| &harm.members[..]), &history.leaders[..])
-    else {
+        .find(|injection| matches!(injection.fault, Fault::Narrow { .. }));
+    let (Some(&[follower]), [first, ..]) = (
+        narrow.map(|injection| &injection.members[..]),
+        &history.leaders[..],
+    ) else {
         return Ok(());
     };
-    let is_covered = |harm: &Harm| {
+    let is_covered = |injection: &InjectedFault| {
         use Fault::*;
-        matches!(harm.fault, Narrow { .. } | Firewall | Deaf | Mute | Kill)
-            && !harm.members.contains(&first.member)
+        matches!(
+            injection.fault,
+            Narrow { .. } | Firewall | Deaf | Mute | Kill
+        ) && !injection.members.contains(&first.member)
     };
-    let restarts = history.faults.iter().any(|(time, harm)| {
-        harm.fault == Fault::Kill
-            && harm.members.contains(&follower)
-            && time.start >= RECOVERY_MAX / 2
+    let has_restarted = history.faults.iter().any(|(time, injection)| {
+        injection.fault == Fault::Kill
+            && injection.members.contains(&follower)
+            && time.start >= RECOVERY_TIMEOUT / 2
     });
-    if restarts
-        || !all.all(is_covered)
-        || history.leaders.iter().any(|it| it.member != first.member)
+    if has_restarted
+        || !injections.all(is_covered)
+        || history
+            .leaders
+            .iter()
+            .any(|leader| leader.member != first.member)
     {
         return Ok(());
     }
     let mut snapshots = history
-        .receivers
+        .snapshot_receivers
         .iter()
-        .filter(|(at, member)| *member == follower && *at >= RECOVERY_MAX / 2);
+        .filter(|(at, member)| *member == follower && *at >= RECOVERY_TIMEOUT / 2);
     if let Some((at, _)) = snapshots.nth(1) {
         let evidence = format!("{}  n{follower} begins to receive it", Time(*at));
-        return broken("links: a follower needs a second snapshot", *at, evidence);
+        return report_violation("links: a follower needs a second snapshot", *at, evidence);
     }
-    let needed = log_bytes(history);
-    let carried = history
+    let needed_bytes = log_bytes(history);
+    let sent_bytes = history
         .traffic
         .get(&(first.member, follower))
         .copied()
         .unwrap_or(0);
-    if carried > needed + (needed / 5).max(OTHER_BYTES) {
-        let evidence = format!("n{follower} has got {carried} bytes; the log has {needed}");
-        return broken(
+    if sent_bytes > needed_bytes + (needed_bytes / 5).max(OVERHEAD_BYTES) {
+        let evidence =
+            format!("n{follower} has got {sent_bytes} bytes; the log has {needed_bytes}");
+        return report_violation(
             "links: catching up carries needless bytes",
             history.end,
             evidence,
@@ -106,36 +120,43 @@ pub fn catching_up(history: &History) -> Checked {
     Ok(())
 }
 
-/// A leader does not stay ready while it commits nothing.
-pub fn blocked_leaders(history: &History) -> Checked {
-    let ready = history.probes.iter().filter(|it| it.is_ready == Some(true));
+/// Checks that a leader does not stay ready while it commits nothing.
+pub fn check_blocked_leaders(history: &History) -> CheckResult {
+    let ready = history
+        .probes
+        .iter()
+        .filter(|probe| probe.is_ready == Some(true));
     for probe in ready {
         let member = probe.member;
         let at = probe.time.start;
-        let leader = history.leaders.iter().rfind(|it| it.at <= at);
+        let leader = history.leaders.iter().rfind(|leader| leader.at <= at);
         let Some(leader) = leader.filter(|leader| leader.member == member) else {
             continue;
         };
-        let applied = history.applied.iter().rfind(|it| it.at <= probe.time.end);
-        let since = applied.map_or(leader.at, |it| it.at.max(leader.at));
-        let has_resigned = |(then, who): &(Duration, usize)| {
-            *who == member && (leader.at..probe.time.end).contains(then)
+        let applied = history
+            .applied
+            .iter()
+            .rfind(|applied| applied.at <= probe.time.end);
+        let since = applied.map_or(leader.at, |applied| applied.at.max(leader.at));
+        let has_resigned = |(resigned_at, resigned_member): &(Duration, usize)| {
+            *resigned_member == member && (leader.at..probe.time.end).contains(resigned_at)
         };
         if at < since + BLOCKED_MAX
-            || history.unrest.iter().any(has_resigned)
-            || faults(history, member, &(leader.at..probe.time.end))
+            || history.election_events.iter().any(has_resigned)
+            || faults_affecting(history, member, &(leader.at..probe.time.end))
                 .next()
                 .is_some()
         {
             continue;
         }
-        let blocked = history.calls::<PutRequest>().find(|call| {
-            let has_waited = call.answer.is_err() && call.ended >= call.sent + PROPOSED_AFTER;
-            call.member == member && has_waited && (since..at - BLOCKED_MAX).contains(&call.sent)
+        let blocked = history.calls::<PutRequest>().find(|rpc| {
+            let has_waited =
+                rpc.response.is_err() && rpc.finished_at >= rpc.sent_at + PROPOSED_AFTER;
+            rpc.member == member && has_waited && (since..at - BLOCKED_MAX).contains(&rpc.sent_at)
         });
-        if let Some(call) = blocked {
-            let evidence = format!("{call}\n{}  nothing was applied, and it is ready", Time(at));
-            return broken(
+        if let Some(rpc) = blocked {
+            let evidence = format!("{rpc}\n{}  nothing was applied, and it is ready", Time(at));
+            return report_violation(
                 "health: a leader that commits nothing is ready",
                 at,
                 evidence,
@@ -145,26 +166,30 @@ pub fn blocked_leaders(history: &History) -> Checked {
     Ok(())
 }
 
-/// While all disks are equally slow, all members stay ready and the leader stays. The first syncs cannot show that yet.
-pub fn slow_disks(history: &History) -> Checked {
-    let [(time, harm)] = &history.faults[..] else {
+/// Checks that all members stay ready and the leader does not change while all disks are equally slow. The first syncs
+/// are exempt, because they cannot show yet that all disks are slow.
+pub fn check_slow_disks(history: &History) -> CheckResult {
+    let [(time, injection)] = &history.faults[..] else {
         return Ok(());
     };
-    let is_slow = matches!(harm.fault, Fault::SlowDisk { ms } if ms <= SLOW_MS_MAX);
-    if !is_slow || harm.members.len() < history.settings.members {
+    let is_slow = matches!(injection.fault, Fault::SlowDisk { ms } if ms <= MAX_SYNC_MS);
+    if !is_slow || injection.members.len() < history.settings.members {
         return Ok(());
     }
-    let time = time.start + RECOVERY_MAX..time.end;
+    let time = time.start + RECOVERY_TIMEOUT..time.end;
     let mut probes = history
         .probes
         .iter()
-        .filter(|it| time.contains(&it.time.start));
+        .filter(|probe| time.contains(&probe.time.start));
     let unready = probes.find(|probe| probe.is_ready == Some(false));
-    let elected = history.leaders.iter().find(|it| time.contains(&it.at));
-    let found = (unready.map(|it| (it.time.start, it.member, "is not ready")))
-        .or(elected.map(|it| (it.at, it.member, "takes over")));
-    found.map_or(Ok(()), |(at, member, what)| {
-        let evidence = format!("{}  n{member} {what}", Time(at));
-        broken("health: a slow disk counts as down", at, evidence)
+    let elected = history
+        .leaders
+        .iter()
+        .find(|leader| time.contains(&leader.at));
+    let problem = (unready.map(|probe| (probe.time.start, probe.member, "is not ready")))
+        .or(elected.map(|leader| (leader.at, leader.member, "takes over")));
+    problem.map_or(Ok(()), |(at, member, description)| {
+        let evidence = format!("{}  n{member} {description}", Time(at));
+        report_violation("health: a slow disk counts as down", at, evidence)
     })
 }

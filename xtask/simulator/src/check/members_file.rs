@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use kvstore::Request;
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
-    history::{History, ListEvent, LoggedChange, LoggedMember, Membership, Sign, Time},
-    model::request_of,
+    history::{History, ListEvent, LoggedChange, LoggedMember, Membership, Observation, Time},
+    model::decode_request,
     plan::{Fault, machines_in},
 };
 
@@ -33,40 +33,42 @@ impl<'h> Window<'h> {
     }
 
     /// Returns the usable lists that a machine had at any time in the window, with their versions.
-    fn lists(&self, machine: usize) -> Vec<(usize, u8)> {
-        let mut held = Vec::new();
-        for (at, number, event) in &self.history.list_events {
+    fn held_lists(&self, machine: usize) -> Vec<(usize, u8)> {
+        let mut lists = Vec::new();
+        for (at, event_machine, event) in &self.history.list_events {
             if let ListEvent::File(version, listing) = event
-                && *number == machine
+                && *event_machine == machine
                 && *at <= self.to
             {
-                held.retain(|_| *at > self.from);
-                held.extend(listing.usable().map(|set| (*version, set)));
+                lists.retain(|_| *at > self.from);
+                lists.extend(listing.usable().map(|machine_set| (*version, machine_set)));
             }
         }
-        held
+        lists
     }
 
-    fn holds(&self, machine: usize, set: u8) -> bool {
-        self.lists(machine).iter().any(|(_, held)| *held == set)
+    fn holds_list(&self, machine: usize, machine_set: u8) -> bool {
+        self.held_lists(machine)
+            .iter()
+            .any(|(_, held_set)| *held_set == machine_set)
     }
 
-    /// Whether a single fault kept a machine from responding to `asker` throughout the window.
-    fn is_silent(&self, machine: usize, asker: usize) -> bool {
-        self.history.faults.iter().any(|(time, harm)| {
-            let hits = |number| harm.members.contains(&number);
-            let silences = match harm.fault {
-                Fault::Kill | Fault::PowerLoss => hits(machine),
-                Fault::Cut => hits(machine) != hits(asker),
+    /// Whether a single fault kept a machine from responding to `requester` throughout the window.
+    fn is_silent(&self, machine: usize, requester: usize) -> bool {
+        self.history.faults.iter().any(|(time, injection)| {
+            let affects = |candidate| injection.members.contains(&candidate);
+            let silences = match injection.fault {
+                Fault::Kill | Fault::PowerLoss => affects(machine),
+                Fault::Cut => affects(machine) != affects(requester),
                 _ => false,
             };
-            // The faults of the first moment begin a little after zero.
+            // Faults injected at startup begin slightly after time zero.
             silences && time.start <= self.from.max(Duration::from_secs(1)) && time.end >= self.to
         })
     }
 
     /// Whether there was no fault other than an immediate restart, so that every running member has responded.
-    fn is_calm(&self) -> bool {
+    fn is_fault_free(&self) -> bool {
         let mut faults = (self.history.faults.iter())
             .filter(|(time, _)| time.end - time.start > Duration::from_millis(10));
         faults.all(|(time, _)| time.end + WINDOW < self.from || time.start > self.to)
@@ -76,85 +78,95 @@ impl<'h> Window<'h> {
     fn lists_intact_member(&self, machine: usize) -> bool {
         let history = self.history;
         let mut intact = history.membership_at(self.to);
-        intact.retain(|_, it| {
-            history.has_published(it, self.from) && !history.has_lost_data(it, self.to)
+        intact.retain(|_, member| {
+            history.has_published(member, self.from) && !history.has_lost_data(member, self.to)
         });
-        let mut lists = self.lists(machine).into_iter();
-        lists.all(|(_, set)| intact.values().any(|it| set >> it.machine & 1 == 1))
+        let mut lists = self.held_lists(machine).into_iter();
+        lists.all(|(_, machine_set)| {
+            intact
+                .values()
+                .any(|member| machine_set >> member.machine & 1 == 1)
+        })
     }
 
     /// Whether a machine has applied entries since it last lost its data.
     fn has_data(&self, machine: usize) -> bool {
-        let losses = self.history.times_of(machine, ListEvent::LosesData);
+        let losses = self.history.event_times(machine, ListEvent::LosesData);
         let since = losses.filter(|at| *at <= self.to).max().unwrap_or_default();
         let mut applied = self.history.applied.iter();
-        applied.any(|it| it.member == machine && (since..self.from).contains(&it.at))
+        applied.any(|applied| applied.member == machine && (since..self.from).contains(&applied.at))
     }
 }
 
-pub fn bootstraps(history: &History) -> Checked {
-    for &(at, number, event) in &history.list_events {
+pub fn check_bootstraps(history: &History) -> CheckResult {
+    for &(at, machine_id, event) in &history.list_events {
         let window = Window::before(history, at);
-        let is_agreed = |(_, set): (usize, u8)| {
+        let is_agreed = |(_, machine_set): (usize, u8)| {
             // Without faults, a running cluster reaches its wiped members while they listen.
-            let old = history.membership_at(window.from);
-            let is_called = old.values().any(|it| set >> it.machine & 1 == 1)
-                && voters(&old).any(|it| {
-                    history.has_published(it, window.from) && !history.has_lost_data(it, at)
+            let old_membership = history.membership_at(window.from);
+            let is_contacted = old_membership
+                .values()
+                .any(|member| machine_set >> member.machine & 1 == 1)
+                && voters(&old_membership).any(|voter| {
+                    history.has_published(voter, window.from) && !history.has_lost_data(voter, at)
                 });
-            !(is_called && window.is_calm())
-                && machines_in(set).all(|machine| {
-                    window.holds(machine, set)
-                        && !window.is_silent(machine, number)
+            !(is_contacted && window.is_fault_free())
+                && machines_in(machine_set).all(|machine| {
+                    window.holds_list(machine, machine_set)
+                        && !window.is_silent(machine, machine_id)
                         && !window.has_data(machine)
                 })
         };
-        if event == ListEvent::Bootstraps && !window.lists(number).into_iter().any(is_agreed) {
+        if event == ListEvent::Bootstraps
+            && !window.held_lists(machine_id).into_iter().any(is_agreed)
+        {
             let rule = "members file 1: a cluster is bootstrapped without all listed members";
-            return broken(rule, at, format!("{}  n{number} bootstraps", Time(at)));
+            return report_violation(rule, at, format!("{}  n{machine_id} bootstraps", Time(at)));
         }
     }
     Ok(())
 }
 
-pub fn changes(history: &History) -> Checked {
+pub fn check_changes(history: &History) -> CheckResult {
     // The latest version of the file that the cluster has acted on.
-    let mut followed = 0;
+    let mut applied_version = 0;
     // The entries of term 1 add the initial members.
     for change in history
-        .changes()
+        .membership_changes()
         .iter()
-        .filter(|it| it.applied.entry.term > 1)
+        .filter(|change| change.applied.entry.term > 1)
     {
         let at = change.applied.at;
         let term = change.applied.entry.term;
-        let fails = |rule| {
+        let fail = |rule| {
             let before = &change.before;
             let after = &change.after;
-            broken(
+            report_violation(
                 rule,
                 at,
                 format!("{}  from {before:x?}\nto {after:x?}", Time(at)),
             )
         };
         let leader = history.leaders.iter().find(|leader| leader.term == term);
-        let decided = leader.and_then(|leader| {
-            let times = history.times_of(leader.member, ListEvent::Decides(change.id));
+        let decided_at = leader.and_then(|leader| {
+            let times = history.event_times(leader.member, ListEvent::Decides(change.id));
             times.filter(|time| (leader.at..=at).contains(time)).max()
         });
-        let Some((leader, decided)) = leader.zip(decided) else {
-            return fails("members file 2: a change was not decided by the leader of its term");
+        let Some((leader, decided_at)) = leader.zip(decided_at) else {
+            return fail("members file 2: a change was not decided by the leader of its term");
         };
-        let window = Window::before(history, decided);
-        let lists = window.lists(leader.member).into_iter();
+        let window = Window::before(history, decided_at);
+        let lists = window.held_lists(leader.member).into_iter();
         // `Ok` sorts before `Err`, so one list that justifies the change is enough.
         match lists
-            .map(|(_, set)| justify(change, window, leader.member, set, followed))
+            .map(|(_, machine_set)| {
+                check_justified(change, window, leader.member, machine_set, applied_version)
+            })
             .min()
         {
-            None => return fails("members file 5: an unusable list causes a change"),
-            Some(Err(rule)) => return fails(rule),
-            Some(Ok(version)) => followed = followed.max(version),
+            None => return fail("members file 5: an unusable list causes a change"),
+            Some(Err(rule)) => return fail(rule),
+            Some(Ok(version)) => applied_version = applied_version.max(version),
         }
     }
     Ok(())
@@ -164,24 +176,24 @@ fn voters(members: &Membership) -> impl Iterator<Item = &LoggedMember> {
     members.values().filter(|member| !member.is_learner)
 }
 
-fn is_majority(members: &Membership, counts: impl Fn(&LoggedMember) -> bool) -> bool {
-    voters(members).filter(|voter| counts(voter)).count() > voters(members).count() / 2
+fn is_majority(members: &Membership, predicate: impl Fn(&LoggedMember) -> bool) -> bool {
+    voters(members).filter(|voter| predicate(voter)).count() > voters(members).count() / 2
 }
 
 /// Checks a change against one list. Returns the oldest version with those contents that a voter held.
-fn justify(
+fn check_justified(
     change: &LoggedChange<'_>,
     window: Window<'_>,
     leader: usize,
-    set: u8,
-    followed: usize,
+    machine_set: u8,
+    applied_version: usize,
 ) -> Result<usize, &'static str> {
     let history = window.history;
     let before = &change.before;
     let after = &change.after;
-    let require = |holds: bool, rule| holds.then_some(()).ok_or(rule);
-    let is_listed = |member: &LoggedMember| set >> member.machine & 1 == 1;
-    let holds = |member: &LoggedMember| window.holds(member.machine, set);
+    let require = |condition: bool, rule| condition.then_some(()).ok_or(rule);
+    let is_listed = |member: &LoggedMember| machine_set >> member.machine & 1 == 1;
+    let holds_list = |member: &LoggedMember| window.holds_list(member.machine, machine_set);
     let is_live = |member: &LoggedMember| {
         !window.is_silent(member.machine, leader) && !history.has_lost_data(member, window.from)
     };
@@ -190,23 +202,26 @@ fn justify(
         "members file 5: a list without a current member causes a change",
     )?;
     require(
-        is_majority(before, holds),
+        is_majority(before, holds_list),
         "members file 2: a minority holds the leader's list",
     )?;
-    let objects = |voter| {
+    let disagrees = |voter| {
         is_listed(voter)
-            && !holds(voter)
+            && !holds_list(voter)
             && history.has_published(voter, window.from)
             && !history.has_lost_data(voter, window.to)
     };
     require(
-        !window.is_calm() || !voters(before).any(objects),
+        !window.is_fault_free() || !voters(before).any(disagrees),
         "members file 2: a listed voter holds another list",
     )?;
-    let held = voters(before).flat_map(|voter| window.lists(voter.machine));
-    let versions: Vec<_> = held.filter(|it| it.1 == set).map(|it| it.0).collect();
+    let held_lists = voters(before).flat_map(|voter| window.held_lists(voter.machine));
+    let versions: Vec<_> = held_lists
+        .filter(|list| list.1 == machine_set)
+        .map(|list| list.0)
+        .collect();
     require(
-        versions.iter().any(|version| *version >= followed),
+        versions.iter().any(|version| *version >= applied_version),
         "members file 2: a stale list undoes a change",
     )?;
     match (before.get(&change.id), after.get(&change.id)) {
@@ -236,50 +251,65 @@ fn justify(
         }
         _ => {}
     }
-    Ok(versions.into_iter().min().unwrap_or(followed))
+    Ok(versions.into_iter().min().unwrap_or(applied_version))
 }
 
 /// Checks what members do with their IDs, their files and their clients.
-pub fn data(history: &History) -> Checked {
-    let changes = history.changes();
-    for &(at, number, event) in &history.list_events {
-        let fails = |rule| broken(rule, at, format!("{}  n{number} {event:x?}", Time(at)));
-        let has_run = |it: &LoggedMember| it.machine == number && history.has_published(it, at);
+pub fn check_data(history: &History) -> CheckResult {
+    let changes = history.membership_changes();
+    for &(at, machine_id, event) in &history.list_events {
+        let fail =
+            |rule| report_violation(rule, at, format!("{}  n{machine_id} {event:x?}", Time(at)));
+        let has_run = |member: &LoggedMember| {
+            member.machine == machine_id && history.has_published(member, at)
+        };
         match event {
             ListEvent::Joins(id)
                 if changes
                     .iter()
-                    .any(|it| it.after.get(&id).is_some_and(has_run)) =>
+                    .any(|change| change.after.get(&id).is_some_and(has_run)) =>
             {
-                return fails("members file 3: an ID that has started is reused");
+                return fail("members file 3: an ID that has started is reused");
             }
             ListEvent::SetsAside if history.membership_at(at).values().any(has_run) => {
-                return fails("members file 6: a current member's files are set aside");
+                return fail("members file 6: a current member's files are set aside");
             }
-            ListEvent::FindsNoCopy if Window::before(history, at).lists_intact_member(number) => {
-                return fails(
+            ListEvent::FindsNoCopy
+                if Window::before(history, at).lists_intact_member(machine_id) =>
+            {
+                return fail(
                     "members file: a member gives up although a listed member has the data",
                 );
             }
             _ => {}
         }
     }
-    let enabled = (history.applied.iter())
-        .find(|it| matches!(request_of(&it.entry), Some((Request::AuthEnable(_), _))));
+    let auth_enable_entry = (history.applied.iter()).find(|applied| {
+        matches!(
+            decode_request(&applied.entry),
+            Some((Request::AuthEnable(_), _))
+        )
+    });
     let needs_auth = history
         .settings
         .flag("--initial-root-password-file")
         .is_some();
-    for (at, number, sign) in &history.signs {
-        let rule = match sign {
-            Sign::Deletes(_) => "members file 6: files that were set aside are deleted",
-            Sign::Lacks(_) => "members file 6: a ready member lacks an acknowledged write",
-            Sign::Serves if needs_auth && enabled.is_none_or(|it| it.at > *at) => {
+    for (at, machine_id, observation) in &history.observations {
+        let rule = match observation {
+            Observation::Deletes(_) => "members file 6: files that were set aside are deleted",
+            Observation::Lacks(_) => "members file 6: a ready member lacks an acknowledged write",
+            Observation::Serves
+                if needs_auth && auth_enable_entry.is_none_or(|applied| applied.at > *at) =>
+            {
                 "members file: clients are served before authentication is enabled"
             }
             _ => continue,
         };
-        return broken(rule, *at, format!("{}  n{number} {sign:?}", Time(*at)));
+        return report_violation(
+            rule,
+            *at,
+            format!("{}  n{machine_id} {observation:?}", Time(*at)),
+        );
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What `--self-heal` promises after any number of operators' mistakes.
+//! Checks the guarantees of `--self-heal` after any number of operator mistakes.
 //!
 //! | check | rule |
 //! |---|---|
@@ -8,41 +8,41 @@
 //! | exit status | No member ends with success, because no person removes one. No member panics. |
 //! | liveness | A member whose data is intact and current never exits. If such members are a majority, they all serve once the mistakes have ended. Otherwise, the manual leaves the quorum loss to the operator. |
 //!
-//! A missing write is excused after what the page *Self-healing* says that the rules cannot exclude: all founders were
-//! empty, a member lost its log before it had ever served, or whole files lacked entries. Only a third of the plans
-//! have mistakes of the last kind. Status 0 is excused after all founders were empty, or two members had old copies.
-//! Wherever a missing write is excused, so is liveness: the member with that write is fenced, and the operator chooses
-//! which data to keep.
+//! A missing write is tolerated after the cases that, according to the *Self-healing* page, the rules cannot prevent:
+//! all initial members were empty, a member lost its log before it had ever served, or intact files were missing
+//! entries. Only a third of the plans have mistakes of the last kind. Exit status 0 is tolerated after all initial
+//! members were empty, or after two members had old copies. Wherever a missing write is tolerated, so is a liveness
+//! failure: the member with that write is fenced, and the operator chooses which data to keep.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Checked, broken};
-use crate::history::{History, Sign, Time};
+use super::{CheckResult, report_violation};
+use crate::history::{History, Observation, Time};
 
-/// What the checks know of a machine.
+/// What the checks know about a machine.
 #[derive(Default)]
 struct Machine {
-    is_stranger: bool,
+    is_foreign: bool,
     /// Whether it has ever served clients, so that its cluster lists it as started.
     has_served: bool,
     /// Whether a mistake may have emptied it, and it has not served since.
     is_emptied: bool,
-    /// Whether its last mistake is the rollout's wipe.
-    is_rolled: bool,
-    /// Whether its files are those of a join that has not got far enough to serve. Their log may have no entry.
+    /// Whether its last mistake was a wipe by the rollout.
+    is_wiped_by_rollout: bool,
+    /// Whether its files come from a join that has not progressed far enough to serve. Their log may be empty.
     is_joining: bool,
-    /// The same for the files that it had before. A late volume brings them back.
+    /// The same for its previous files, which a volume that is mounted late brings back.
     was_joining: bool,
 }
 
 impl Machine {
-    /// Whether it has served clients on the files that it has now.
+    /// Whether it has served clients from its current files.
     fn is_intact(&self) -> bool {
-        self.has_served && !self.is_emptied && !self.is_stranger
+        self.has_served && !self.is_emptied && !self.is_foreign
     }
 }
 
-pub fn healing(history: &History) -> Checked {
+pub fn check_self_healing(history: &History) -> CheckResult {
     replay(history).map(drop)
 }
 
@@ -51,78 +51,98 @@ pub fn intact_machines(history: &History) -> Vec<usize> {
     replay(history).unwrap_or_default()
 }
 
-fn replay(history: &History) -> Checked<Vec<usize>> {
+fn replay(history: &History) -> CheckResult<Vec<usize>> {
     let mut machines: BTreeMap<usize, Machine> = BTreeMap::new();
-    let mut strangers = BTreeSet::new();
-    let mut with_old_files = BTreeSet::<usize>::new();
-    // From here on, raft and the rules cannot exclude the loss of a write.
-    let mut is_excused = false;
-    // Whether the founders have founded a second cluster, which has the ids of the first.
-    let mut has_twin = false;
-    for (at, number, sign) in &history.signs {
-        let founders = 0..history.settings.members;
-        let is_emptied = |number| machines.get(&number).is_some_and(|it| it.is_emptied);
-        let is_founder = founders.contains(number);
-        let all_are_empty = founders.into_iter().all(is_emptied);
-        let machine = machines.entry(*number).or_default();
-        let fails = |rule| broken(rule, *at, format!("{}  n{number} {sign:?}", Time(*at)));
-        match sign {
-            Sign::Stranger(is) => machine.is_stranger = *is,
-            Sign::Files {
+    let mut foreign_clusters = BTreeSet::new();
+    let mut machines_with_old_files = BTreeSet::<usize>::new();
+    // Once this is set, raft and the rules cannot prevent the loss of a write.
+    let mut is_loss_tolerated = false;
+    // Whether the initial members have bootstrapped a second cluster, which has the same IDs as the first.
+    let mut has_second_cluster = false;
+    for (at, machine_id, observation) in &history.observations {
+        let initial_members = 0..history.settings.members;
+        let is_emptied = |machine_id| {
+            machines
+                .get(&machine_id)
+                .is_some_and(|machine| machine.is_emptied)
+        };
+        let is_initial_member = initial_members.contains(machine_id);
+        let all_are_empty = initial_members.into_iter().all(is_emptied);
+        let machine = machines.entry(*machine_id).or_default();
+        let fail = |rule| {
+            report_violation(
+                rule,
+                *at,
+                format!("{}  n{machine_id} {observation:?}", Time(*at)),
+            )
+        };
+        match observation {
+            Observation::Stranger(is_foreign) => machine.is_foreign = *is_foreign,
+            Observation::Files {
                 are_old,
                 by_rollout,
             } => {
                 machine.is_emptied = true;
-                machine.is_rolled = *by_rollout;
+                machine.is_wiped_by_rollout = *by_rollout;
                 std::mem::swap(&mut machine.is_joining, &mut machine.was_joining);
-                is_excused |= are_old;
-                with_old_files.extend(are_old.then_some(*number));
+                is_loss_tolerated |= are_old;
+                machines_with_old_files.extend(are_old.then_some(*machine_id));
             }
-            Sign::Founds(cluster) if machine.is_stranger => drop(strangers.insert(cluster)),
-            Sign::Founds(_) if !is_founder => {
-                return fails("identity: a later member founds a cluster");
+            Observation::Founds(cluster) if machine.is_foreign => {
+                foreign_clusters.insert(cluster);
             }
-            Sign::Founds(_) => has_twin |= all_are_empty,
-            Sign::Joins { cluster, .. } if machine.is_stranger != strangers.contains(cluster) => {
-                return fails("identity: a member joins a stranger's cluster");
+            Observation::Founds(_) if !is_initial_member => {
+                return fail("identity: a later member founds a cluster");
             }
-            // It has lost its log before the others knew that it has run.
-            Sign::Joins { is_learner, .. } => {
-                is_excused |= !is_learner && machine.is_emptied && !machine.has_served;
+            Observation::Founds(_) => has_second_cluster |= all_are_empty,
+            Observation::Joins { cluster, .. }
+                if machine.is_foreign != foreign_clusters.contains(cluster) =>
+            {
+                return fail("identity: a member joins a stranger's cluster");
+            }
+            // It lost its log before the others knew that it had run.
+            Observation::Joins { is_learner, .. } => {
+                is_loss_tolerated |= !is_learner && machine.is_emptied && !machine.has_served;
                 machine.is_joining = true;
             }
-            Sign::Serves if !machine.is_stranger => {
+            Observation::Serves if !machine.is_foreign => {
                 machine.is_emptied = false;
                 machine.has_served = true;
                 machine.is_joining = false;
             }
-            Sign::PutsAside { is_damaged: false } if !machine.is_joining => {
-                return fails("last copy: a whole directory is put aside");
+            Observation::PutsAside { is_damaged: false } if !machine.is_joining => {
+                return fail("last copy: a whole directory is put aside");
             }
-            Sign::Deletes(_) => return fails("last copy: files that were put aside are deleted"),
-            Sign::Lacks(_) if !is_excused && !has_twin => {
-                return fails("last copy: a ready member lacks an acknowledged write");
+            Observation::Deletes(_) => {
+                return fail("last copy: files that were put aside are deleted");
             }
-            Sign::ReadyAsLearner if machine.is_rolled => {
-                return fails("rollout: a member is ready before it votes");
+            Observation::Lacks(_) if !is_loss_tolerated && !has_second_cluster => {
+                return fail("last copy: a ready member lacks an acknowledged write");
             }
-            // A majority of old copies gets ready before it hears of a healing, and takes that for a person's removal.
-            // So does a member of the second cluster whose id the first one has removed.
-            Sign::EndsAsRemoved if with_old_files.len() < 2 && !has_twin => {
-                return fails("exit status: 0, although no person has removed the member");
+            Observation::ReadyAsLearner if machine.is_wiped_by_rollout => {
+                return fail("rollout: a member is ready before it votes");
             }
-            Sign::Fails if machine.is_intact() && !is_excused && !has_twin => {
-                return fails("liveness: a member with intact data exits");
+            // A majority with old copies becomes ready before it learns of a self-heal, and mistakes that for a removal
+            // by an operator. So does a member of the second cluster whose ID the first cluster has removed.
+            Observation::EndsAsRemoved
+                if machines_with_old_files.len() < 2 && !has_second_cluster =>
+            {
+                return fail("exit status: 0, although no person has removed the member");
             }
-            Sign::EndsAsRemoved
-            | Sign::Fails
-            | Sign::Serves
-            | Sign::PutsAside { .. }
-            | Sign::Lacks(_)
-            | Sign::ReadyAsLearner => {}
+            Observation::Fails
+                if machine.is_intact() && !is_loss_tolerated && !has_second_cluster =>
+            {
+                return fail("liveness: a member with intact data exits");
+            }
+            Observation::EndsAsRemoved
+            | Observation::Fails
+            | Observation::Serves
+            | Observation::PutsAside { .. }
+            | Observation::Lacks(_)
+            | Observation::ReadyAsLearner => {}
         }
     }
-    machines.retain(|_, machine| machine.is_intact() && !is_excused && !has_twin);
+    machines.retain(|_, machine| machine.is_intact() && !is_loss_tolerated && !has_second_cluster);
     Ok(machines.into_keys().collect())
 }
 
@@ -132,41 +152,66 @@ mod tests {
 
     use super::*;
 
-    fn rule(signs: &[(usize, Sign)]) -> &'static str {
+    fn violated_rule(observations: &[(usize, Observation)]) -> &'static str {
         let mut history = History::default();
         history.settings.members = 2;
-        let signs = signs.iter().cloned();
-        history.signs = Vec::from_iter(signs.map(|(number, sign)| (Duration::ZERO, number, sign)));
-        healing(&history).err().map_or("", |broken| broken.rule)
+        let observations = observations.iter().cloned();
+        history.observations = Vec::from_iter(
+            observations.map(|(machine_id, observation)| (Duration::ZERO, machine_id, observation)),
+        );
+        check_self_healing(&history)
+            .err()
+            .map_or("", |violation| violation.rule)
     }
 
     #[test]
-    fn a_lost_write_and_a_removal_are_excused_only_if_all_founders_were_empty() {
-        let emptied = |number| {
+    fn lost_write_and_removal_are_tolerated_only_if_all_initial_members_were_empty() {
+        let emptied = |machine_id| {
             (
-                number,
-                Sign::Files {
+                machine_id,
+                Observation::Files {
                     are_old: false,
                     by_rollout: false,
                 },
             )
         };
-        let founds = (0, Sign::Founds("1".into()));
-        let lacks = (0, Sign::Lacks("key".into()));
-        assert!(rule(&[emptied(0), founds.clone(), lacks.clone()]).contains("lacks"));
-        let ends = (1, Sign::EndsAsRemoved);
-        assert!(rule(&[emptied(0), founds.clone(), ends.clone()]).contains("exit status"));
-        assert_eq!(rule(&[emptied(0), emptied(1), founds, lacks, ends]), "");
+        let bootstrap = (0, Observation::Founds("1".into()));
+        let missing_write = (0, Observation::Lacks("key".into()));
+        assert!(
+            violated_rule(&[emptied(0), bootstrap.clone(), missing_write.clone()])
+                .contains("lacks")
+        );
+        let removed_exit = (1, Observation::EndsAsRemoved);
+        assert!(
+            violated_rule(&[emptied(0), bootstrap.clone(), removed_exit.clone()])
+                .contains("exit status")
+        );
+        assert_eq!(
+            violated_rule(&[
+                emptied(0),
+                emptied(1),
+                bootstrap,
+                missing_write,
+                removed_exit
+            ]),
+            ""
+        );
     }
 
     #[test]
     fn only_a_member_whose_files_were_changed_may_exit() {
-        let files = Sign::Files {
+        let files = Observation::Files {
             are_old: false,
             by_rollout: false,
         };
-        let signs = [(0, Sign::Serves), (1, Sign::Serves), (0, files)];
-        let after_exit_of = |number| rule(&[&signs[..], &[(number, Sign::Fails)]].concat());
+        let observations = [
+            (0, Observation::Serves),
+            (1, Observation::Serves),
+            (0, files),
+        ];
+        let after_exit_of = |machine_id| {
+            violated_rule(&[&observations[..], &[(machine_id, Observation::Fails)]].concat())
+        };
         assert_eq!(after_exit_of(0), "");
         assert!(after_exit_of(1).contains("intact data exits"));
     }

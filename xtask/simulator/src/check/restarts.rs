@@ -1,6 +1,6 @@
-//! Graceful restarts and leadership transfers fail no request and expire no lease.
+//! Checks that graceful restarts and leadership transfers fail no request and expire no lease.
 //!
-//! A member that is down or stopping may turn a request away before it starts, because a real client then sends it to
+//! A member that is down or stopping may reject a request before it starts, because a real client then sends it to
 //! another member. The checks for duplicate writes and missed watch events are the same as in every other plan.
 
 use kvstore::{
@@ -11,47 +11,50 @@ use kvstore::{
     },
 };
 use node_bin::grpc::error::ServerError;
-use raft_node_replica::{Ended, Error, ErrorKind};
+use raft_node_replica::{Error, ErrorKind, ShutdownReason};
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::history::{History, NO_CONNECTION};
 
-const FAILED: &str = "restart: a request fails";
+const REQUEST_FAILED_RULE: &str = "restart: a request fails";
 
-pub fn requests(history: &History) -> Checked {
+pub fn check_requests(history: &History) -> CheckResult {
     if !history.settings.graceful {
         return Ok(());
     }
-    served::<PutRequest>(history)?;
-    served::<DeleteRangeRequest>(history)?;
-    served::<TxnRequest>(history)?;
-    served::<RangeRequest>(history)?;
-    served::<AuthenticateRequest>(history)?;
-    served::<LeaseKeepAliveRequest>(history)?;
-    for (call, renewed) in history.answers::<LeaseKeepAliveRequest>() {
+    check_served::<PutRequest>(history)?;
+    check_served::<DeleteRangeRequest>(history)?;
+    check_served::<TxnRequest>(history)?;
+    check_served::<RangeRequest>(history)?;
+    check_served::<AuthenticateRequest>(history)?;
+    check_served::<LeaseKeepAliveRequest>(history)?;
+    for (rpc, renewed) in history.responses::<LeaseKeepAliveRequest>() {
         if renewed.ttl <= 0 {
-            return broken("restart: a lease expires", call.ended, call.to_string());
+            return report_violation("restart: a lease expires", rpc.finished_at, rpc.to_string());
         }
     }
-    let stopped = Error::from(ErrorKind::Ended(Ended::Stopped)).to_string();
-    for call in &history.ledger {
-        if let Err(failure) = &call.answer
-            && (failure.may_still_apply || ![NO_CONNECTION, &stopped].contains(&&*failure.cause))
+    let stopped_message = Error::from(ErrorKind::Ended(ShutdownReason::Stopped)).to_string();
+    for rpc in &history.ledger_calls {
+        if let Err(failure) = &rpc.response
+            && (failure.may_still_apply
+                || ![NO_CONNECTION, &stopped_message].contains(&&*failure.cause))
         {
-            return broken(FAILED, call.time.end, call.to_string());
+            return report_violation(REQUEST_FAILED_RULE, rpc.time.end, rpc.to_string());
         }
     }
     Ok(())
 }
 
-fn served<M: Method>(history: &History) -> Checked {
-    for call in history.calls::<M>() {
-        match &call.answer {
+fn check_served<M: Method>(history: &History) -> CheckResult {
+    for rpc in history.calls::<M>() {
+        match &rpc.response {
             Ok(_) | Err(ServerError::Apply(_)) => {}
             Err(ServerError::Other(cause)) if cause == NO_CONNECTION => {}
             // Unlike the client port, the in-process client closes all streams when its member stops.
             Err(ServerError::Stopped) if M::PATH == LeaseKeepAliveRequest::PATH => {}
-            Err(_) => return broken(FAILED, call.ended, call.to_string()),
+            Err(_) => {
+                return report_violation(REQUEST_FAILED_RULE, rpc.finished_at, rpc.to_string());
+            }
         }
     }
     Ok(())

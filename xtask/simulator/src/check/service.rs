@@ -1,6 +1,6 @@
-//! While a majority is well, clients are served, and a member that cannot serve says so.
+//! Checks that clients are served while a majority is healthy, and that a member that cannot serve reports it.
 //!
-//! [`wellness`](super::wellness) decides when these rules apply.
+//! [`availability`](super::availability) decides when these rules apply.
 //!
 //! The bound is three election timeouts by the slowest clock, 3.3 s.
 //!
@@ -13,81 +13,89 @@
 //! | ready member | A member does not answer `SERVING` to gRPC health checks for longer than the bound while it serves no linearizable read. |
 //! | full disk | A member refuses puts at most 6 s and the bound after a snapshot was due that it cannot save. This rule needs no majority. |
 //!
-//! The rules for watches and ready members apply to well members, and to those whose disk is full or hangs. A watch may
-//! wait for a hanging disk until the request timeout. A member that is cut off or has a slow disk may let its clients
-//! wait, as in Go.
+//! The rules for watches and ready members apply to healthy members, and to those whose disk is full or hung. A watch
+//! may wait for a hung disk until the request timeout. A member that is partitioned or has a slow disk may keep its
+//! clients waiting, as in etcd.
 
 use std::{collections::BTreeMap, fmt::Write, ops::Range, time::Duration};
 
 use kvstore::pb::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
 
 use super::{
-    Checked, broken,
+    CheckResult,
+    availability::{
+        SERVICE_MAX, can_detect_lag, faults_affecting, find_steady, healthy_majority,
+        steady_majority,
+    },
     leases::REVOCATION_MAX,
-    watches::{due, revision},
-    wellness::{SERVICE_MAX, can_tell, faults, find_steady, majority, steady},
+    report_violation,
+    watches::{event_revision, expected_events},
 };
 use crate::{
-    history::{Harm, History, Probe, RECOVERY_MAX, Time, Watch, brief},
+    history::{History, InjectedFault, Probe, RECOVERY_TIMEOUT, Time, Watch, summarize},
     model::Model,
     plan::{CLOCK_RATES, Fault, Volume},
 };
 
-/// Probes that are further apart say nothing about the time between them.
+/// Probes that are further apart than this say nothing about the time between them.
 const PROBE_GAP_MAX: Duration = Duration::from_secs(1);
-/// Longest time from a snapshot that is due to its failure. It waits for a commit of the database, at most 5 s.
+/// Maximum time from when a snapshot is due until it fails. It waits for a database commit, which takes at most 5 s.
 const SNAPSHOT_MAX: Duration = Duration::from_secs(6);
-/// The request timeout of 7 s, by the slowest clock.
+/// The 7 s request timeout, as measured by the slowest clock.
 const STALL_MAX: Duration = Duration::from_millis(700_000 / CLOCK_RATES[0] as u64);
-/// Failed tries that a report shows.
-const MISSES_SHOWN: usize = 12;
+/// How many failed attempts a report shows.
+const MAX_ATTEMPTS_SHOWN: usize = 12;
 
-/// Once a client has tried for [`SERVICE_MAX`], the next well member serves it.
-pub fn errands(history: &History) -> Checked {
-    for misses in &history.errands {
-        for (count, miss) in misses.iter().enumerate() {
-            let time = miss.time.start.saturating_sub(SERVICE_MAX)..miss.time.end;
-            if miss.time.start >= misses[0].time.start + SERVICE_MAX
-                && let Some(well) = steady(history, &time)
-                && well.contains(&miss.member)
+/// Checks that once a client has retried for [`SERVICE_MAX`], the next healthy member serves it.
+pub fn check_clients_served(history: &History) -> CheckResult {
+    for failed_attempts in &history.retried_requests {
+        for (index, attempt) in failed_attempts.iter().enumerate() {
+            let time = attempt.time.start.saturating_sub(SERVICE_MAX)..attempt.time.end;
+            if attempt.time.start >= failed_attempts[0].time.start + SERVICE_MAX
+                && let Some(healthy) = steady_majority(history, &time)
+                && healthy.contains(&attempt.member)
             {
-                let mut evidence = format!("{}  the members {well:?} are well\n", Time(time.start));
-                for miss in &misses[count.saturating_sub(MISSES_SHOWN)..=count] {
-                    // A string takes all text.
-                    let _ = writeln!(evidence, "{miss}");
+                let mut evidence =
+                    format!("{}  the members {healthy:?} are well\n", Time(time.start));
+                for attempt in &failed_attempts[index.saturating_sub(MAX_ATTEMPTS_SHOWN)..=index] {
+                    // Writing to a `String` cannot fail.
+                    let _ = writeln!(evidence, "{attempt}");
                 }
-                return broken("service: a client is not served", time.end, evidence);
+                return report_violation("service: a client is not served", time.end, evidence);
             }
         }
     }
     Ok(())
 }
 
-/// A member does not call itself ready for [`SERVICE_MAX`] while it serves no read.
-pub fn probes(history: &History) -> Checked {
-    // For each member, the time of its last lies in a row.
-    let mut lies: BTreeMap<usize, Range<Duration>> = BTreeMap::new();
+/// Checks that no member reports itself ready for [`SERVICE_MAX`] while it serves no reads.
+pub fn check_readiness_probes(history: &History) -> CheckResult {
+    // For each member, the period of its current streak of false readiness reports.
+    let mut false_ready_streaks: BTreeMap<usize, Range<Duration>> = BTreeMap::new();
     for Probe {
-        member, time, lie, ..
+        member,
+        time,
+        read_error: lie,
+        ..
     } in &history.probes
     {
-        let (before, Some(error)) = (lies.remove(member), lie) else {
+        let (streak, Some(error)) = (false_ready_streaks.remove(member), lie) else {
             continue;
         };
-        let before = before.filter(|before| time.start < before.end + PROBE_GAP_MAX);
-        let since = before.map_or(time.start, |before| before.start);
-        lies.insert(*member, since..time.end);
-        let last = time.start.saturating_sub(SERVICE_MAX)..time.end;
+        let streak = streak.filter(|streak| time.start < streak.end + PROBE_GAP_MAX);
+        let since = streak.map_or(time.start, |streak| streak.start);
+        false_ready_streaks.insert(*member, since..time.end);
+        let window = time.start.saturating_sub(SERVICE_MAX)..time.end;
         if time.start >= since + SERVICE_MAX
-            && can_tell(history, *member, &last)
-            && steady(history, &last).is_some()
+            && can_detect_lag(history, *member, &window)
+            && steady_majority(history, &window).is_some()
         {
             let evidence = format!(
                 "{}  from now on, n{member} says that it is ready and serves no read\n{}  it still answers: {error}",
                 Time(since),
                 Time(time.end)
             );
-            return broken(
+            return report_violation(
                 "service: a ready member does not answer",
                 time.end,
                 evidence,
@@ -97,8 +105,8 @@ pub fn probes(history: &History) -> Checked {
     Ok(())
 }
 
-/// A watch gets an event within [`SERVICE_MAX`], or ends. It outlasts a disk that hangs for [`STALL_MAX`].
-pub fn watches(history: &History, model: &Model) -> Checked {
+/// Checks that a watch receives each event within [`SERVICE_MAX`], or is closed. A hung disk may add [`STALL_MAX`].
+pub fn check_watch_latency(history: &History, model: &Model) -> CheckResult {
     for Watch {
         member,
         time,
@@ -106,27 +114,32 @@ pub fn watches(history: &History, model: &Model) -> Checked {
         responses,
     } in &history.watches
     {
-        // Another check finds events that are missing or out of order.
+        // Missing or reordered events are detected by another check.
         let mut arrivals = responses
             .iter()
             .flat_map(|(at, response)| response.events.iter().map(|_| *at));
-        for event in due(request, model) {
-            let applied = model.time_of(revision(event));
+        for event in expected_events(request, model) {
+            let applied_at = model.revision_time(event_revision(event));
             let arrival = arrivals.next();
-            let waits = time.start.max(applied)..arrival.unwrap_or(time.end);
-            let fits = |time: &Range<Duration>| can_tell(history, *member, time);
-            let hangs = |(_, harm): &(_, Harm)| matches!(harm.fault, Fault::HungDisk { .. });
-            let stall = STALL_MAX * u32::from(faults(history, *member, &waits).any(hangs));
-            if let Some(silent) = find_steady(history, waits, SERVICE_MAX + stall, fits) {
+            let wait_period = time.start.max(applied_at)..arrival.unwrap_or(time.end);
+            let is_applicable = |time: &Range<Duration>| can_detect_lag(history, *member, time);
+            let is_hung_disk = |(_, injection): &(_, InjectedFault)| {
+                matches!(injection.fault, Fault::HungDisk { .. })
+            };
+            let stall = STALL_MAX
+                * u32::from(faults_affecting(history, *member, &wait_period).any(is_hung_disk));
+            if let Some(silent_period) =
+                find_steady(history, wait_period, SERVICE_MAX + stall, is_applicable)
+            {
                 let evidence = format!(
                     "{}  n{member} is asked {}\n{}  the cluster applies {}\n{}  the watch has neither got it nor ended",
                     Time(time.start),
-                    brief(request),
-                    Time(applied),
-                    brief(event),
-                    Time(silent.end)
+                    summarize(request),
+                    Time(applied_at),
+                    summarize(event),
+                    Time(silent_period.end)
                 );
-                return broken("service: a watch is silent", silent.end, evidence);
+                return report_violation("service: a watch is silent", silent_period.end, evidence);
             } else if arrival.is_none() {
                 break;
             }
@@ -135,94 +148,100 @@ pub fn watches(history: &History, model: &Model) -> Checked {
     Ok(())
 }
 
-/// A client that renews its lease each second keeps it.
-pub fn renewed_leases(history: &History, model: &Model) -> Checked {
-    for (id, until) in history.renewed.iter().copied() {
+/// Checks that a lease does not expire while a client renews it every second.
+pub fn check_renewed_leases(history: &History, model: &Model) -> CheckResult {
+    for (id, until) in history.renewed_leases.iter().copied() {
         let Some(lease) = model.lease(id, until) else {
             continue;
         };
-        let renewals = history.answers::<LeaseKeepAliveRequest>();
+        let renewals = history.responses::<LeaseKeepAliveRequest>();
         let renewals = renewals.filter(|(_, renewed)| renewed.id == id && renewed.ttl > 0);
-        let last = renewals.fold(lease.granted, |last, (call, _)| last.max(call.sent));
-        if let Some(revoked) = lease.revoked.filter(|revoked| *revoked <= until)
-            && let Some(well) = majority(history, &(last.min(revoked)..revoked))
+        let last = renewals.fold(lease.granted_at, |last, (rpc, _)| last.max(rpc.sent_at));
+        if let Some(revoked) = lease.revoked_at.filter(|revoked| *revoked <= until)
+            && let Some(healthy) = healthy_majority(history, &(last.min(revoked)..revoked))
         {
             let evidence = format!(
-                "{}  the last renewal of lease {id} that works; the members {well:?} stay well\n{}  the cluster revokes it",
+                "{}  the last renewal of lease {id} that works; the members {healthy:?} stay well\n{}  the cluster revokes it",
                 Time(last),
                 Time(revoked)
             );
-            return broken("service: a renewed lease ends", revoked, evidence);
+            return report_violation("service: a renewed lease ends", revoked, evidence);
         }
     }
     Ok(())
 }
 
-/// A lease that nobody renews ends, unless a new leader gives it its whole time again.
-pub fn abandoned_leases(history: &History, model: &Model) -> Checked {
+/// Checks that a lease that nobody renews expires, unless a new leader resets it to its full TTL.
+pub fn check_abandoned_leases(history: &History, model: &Model) -> CheckResult {
     for lease in &model.leases {
         let renewals = history.calls::<LeaseKeepAliveRequest>();
-        let renewals = renewals.filter(|call| call.request.id == lease.id);
-        let renewed = renewals.fold(lease.granted, |last, call| match call.answer {
-            Ok(_) => last.max(call.ended),
-            // It may still be on its way to the leader.
-            Err(_) => last.max(call.ended + RECOVERY_MAX),
+        let renewals = renewals.filter(|rpc| rpc.request.id == lease.id);
+        let renewed_at = renewals.fold(lease.granted_at, |last, rpc| match rpc.response {
+            Ok(_) => last.max(rpc.finished_at),
+            // The renewal may still be on its way to the leader.
+            Err(_) => last.max(rpc.finished_at + RECOVERY_TIMEOUT),
         });
-        let life = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX + SERVICE_MAX;
+        let max_lifetime = lease.ttl * 100 / CLOCK_RATES[0] + REVOCATION_MAX + SERVICE_MAX;
         let has_one_leader = |time: &Range<Duration>| {
             !history
                 .leaders
                 .iter()
                 .any(|leader| time.contains(&leader.at))
         };
-        let abandoned = renewed..lease.revoked.unwrap_or(history.end);
-        if let Some(time) = find_steady(history, abandoned, life, has_one_leader) {
+        let abandoned_period = renewed_at..lease.revoked_at.unwrap_or(history.end);
+        if let Some(time) = find_steady(history, abandoned_period, max_lifetime, has_one_leader) {
             let evidence = format!(
                 "{}  nobody renews {lease:?}\n{}  it still exists",
                 Time(time.start),
                 Time(time.end)
             );
-            return broken("service: an abandoned lease stays", time.end, evidence);
+            return report_violation("service: an abandoned lease stays", time.end, evidence);
         }
     }
     Ok(())
 }
 
-/// A member that cannot save a snapshot refuses puts. Otherwise its log grows without a bound, also in memory.
-pub fn full_disks(history: &History) -> Checked {
+/// Checks that a member that cannot save a snapshot rejects puts. Otherwise its log would grow without bound, in memory
+/// too.
+pub fn check_full_disks(history: &History) -> CheckResult {
     let count = history.settings.flag("--snapshot-count");
     let Some(count) = count.and_then(|count| count.parse().ok()) else {
         return Ok(());
     };
-    for (call, _) in history.answers::<PutRequest>() {
-        let member = call.member;
-        let time = call.sent.saturating_sub(SNAPSHOT_MAX + SERVICE_MAX)..call.ended;
+    for (rpc, _) in history.responses::<PutRequest>() {
+        let member = rpc.member;
+        let time = rpc.sent_at.saturating_sub(SNAPSHOT_MAX + SERVICE_MAX)..rpc.finished_at;
         // Another fault may delay the snapshot.
-        let [(full, harm)] = faults(history, member, &time).collect::<Vec<_>>()[..] else {
+        let [(full_period, injection)] =
+            faults_affecting(history, member, &time).collect::<Vec<_>>()[..]
+        else {
             continue;
         };
-        if !harm.fault.fills_disk() || !harm.hits_disk(Volume::Data) || full.end < time.end {
+        if !injection.fault.fills_disk()
+            || !injection.affects_disk(Volume::Data)
+            || full_period.end < time.end
+        {
             continue;
         }
-        let started = history
+        let last_start = history
             .starts
             .iter()
-            .rfind(|(at, started)| *started == member && *at < time.end);
-        let since = started.map_or(full.start, |(at, _)| full.start.max(*at));
+            .rfind(|(at, started_member)| *started_member == member && *at < time.end);
+        let since = last_start.map_or(full_period.start, |(at, _)| full_period.start.max(*at));
         let applied = history
             .applied
             .iter()
             .filter(|applied| applied.member == member);
         let mut applied = applied.filter(|applied| (since..time.start).contains(&applied.at));
-        if let Some(due) = applied.nth(count) {
+        if let Some(snapshot_trigger) = applied.nth(count) {
             let evidence = format!(
-                "{}  the disk of n{member} is full\n{}  it has applied more than {count} entries since\n{call}",
+                "{}  the disk of n{member} is full\n{}  it has applied more than {count} entries since\n{rpc}",
                 Time(since),
-                Time(due.at)
+                Time(snapshot_trigger.at)
             );
-            return broken(
+            return report_violation(
                 "service: a member without snapshots takes puts",
-                call.ended,
+                rpc.finished_at,
                 evidence,
             );
         }

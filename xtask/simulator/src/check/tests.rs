@@ -1,4 +1,4 @@
-//! Each test spoils a true history in a few ways, and names the rule that must find it.
+//! Each test corrupts a valid history in a few ways, and names the rule that must detect it.
 
 mod admin;
 mod service;
@@ -17,13 +17,13 @@ use testkit::request;
 
 use super::*;
 use crate::{
-    history::{Applied, Call, Entry, Harm, Hold, Leadership, Survivor, Watch},
+    history::{Applied, Call, Entry, InjectedFault, Leadership, LockHold, Survivor, Watch},
     plan::{Connections, Fault},
 };
 
 const LEASE: i64 = 7;
 
-fn s(seconds: u64) -> Duration {
+fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
@@ -34,7 +34,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// The put that makes this revision.
+/// The put that creates this revision.
 fn put(revision: i64) -> PutRequest {
     request::put("key", revision.to_string())
 }
@@ -53,7 +53,7 @@ fn kv(revision: i64) -> KeyValue {
 }
 
 impl History {
-    fn apply(&mut self, at: u64, request: Request) {
+    fn record_apply(&mut self, at: u64, request: Request) {
         let data = request.encode(&request::header(1));
         let entry = Entry {
             term: 1,
@@ -62,25 +62,30 @@ impl History {
         };
         let index = self.applied.len() as u64 + 1;
         self.applied.push(Applied {
-            at: s(at),
+            at: secs(at),
             member: 0,
             index,
             entry,
         });
     }
 
-    fn call<M: Method>(&mut self, at: u64, request: M, answer: Result<M::Response, ServerError>) {
+    fn record_rpc<M: Method>(
+        &mut self,
+        at: u64,
+        request: M,
+        response: Result<M::Response, ServerError>,
+    ) {
         self.add(Call {
             member: 0,
-            sent: s(at),
-            ended: s(at),
+            sent_at: secs(at),
+            finished_at: secs(at),
             request,
-            answer,
+            response,
         });
     }
 
     fn acknowledge(&mut self, at: u64, request: PutRequest, revision: i64) {
-        self.call(
+        self.record_rpc(
             at,
             request,
             Ok(PutResponse {
@@ -90,22 +95,22 @@ impl History {
         );
     }
 
-    fn read(&mut self, at: u64, serializable: bool, revision: i64, found: KeyValue) {
+    fn read(&mut self, at: u64, serializable: bool, revision: i64, stored_kv: KeyValue) {
         let request = RangeRequest {
             serializable,
             ..request::get("key")
         };
         let response = RangeResponse {
             header: header(revision),
-            kvs: vec![found],
+            kvs: vec![stored_kv],
             count: 1,
             more: false,
         };
-        self.call(at, request, Ok(response));
+        self.record_rpc(at, request, Ok(response));
     }
 
-    /// A watcher gets these events, and then one more response.
-    fn watch(&mut self, prev_kv: bool, revisions: &[i64], last: WatchResponse) {
+    /// Records a watcher that receives these events, and then one more response.
+    fn watch(&mut self, prev_kv: bool, revisions: &[i64], last_response: WatchResponse) {
         let event = |revision: &i64| Event {
             kv: Some(kv(*revision)),
             ..Default::default()
@@ -120,14 +125,14 @@ impl History {
         };
         self.watches.push(Watch {
             member: 0,
-            time: s(9)..s(9),
+            time: secs(9)..secs(9),
             request,
-            responses: vec![(s(9), events), (s(9), last)],
+            responses: vec![(secs(9), events), (secs(9), last_response)],
         });
     }
 
     fn compact(&mut self, revision: i64) {
-        self.apply(8, Request::Compaction(request::compaction(revision)));
+        self.record_apply(8, Request::Compaction(request::compaction(revision)));
     }
 
     fn renew(&mut self, at: u64, ttl: i64) {
@@ -136,102 +141,103 @@ impl History {
             id: LEASE,
             ttl,
         };
-        self.call(at, LeaseKeepAliveRequest { id: LEASE }, Ok(response));
+        self.record_rpc(at, LeaseKeepAliveRequest { id: LEASE }, Ok(response));
     }
 
-    fn hold(&mut self, lease: i64, from: u64, to: u64) {
-        self.holds.push(Hold {
+    fn hold_lock(&mut self, lease: i64, from: u64, to: u64) {
+        self.lock_holds.push(LockHold {
             name: "lock".into(),
             lease,
-            time: s(from)..s(to),
+            time: secs(from)..secs(to),
         });
     }
 
-    fn hash(&mut self, hash: u32) {
+    fn record_hash(&mut self, hash: u32) {
         let response = HashKvResponse {
             header: None,
             hash,
             compact_revision: -1,
             hash_revision: 4,
         };
-        self.call(9, HashKvRequest { revision: 4 }, Ok(response));
+        self.record_rpc(9, HashKvRequest { revision: 4 }, Ok(response));
     }
 
-    fn fault(&mut self, fault: Fault, members: &[usize], from: u64, to: u64) {
-        let harm = Harm::new(fault, members.into());
-        self.faults.push((s(from)..s(to), harm));
+    fn add_fault(&mut self, fault: Fault, members: &[usize], from: u64, to: u64) {
+        let injection = InjectedFault::new(fault, members.into());
+        self.faults.push((secs(from)..secs(to), injection));
     }
 
-    fn survive(&mut self, serves: Result<(), ServerError>, memory_bytes: usize) {
+    fn add_survivor(&mut self, serve_result: Result<(), ServerError>, memory_bytes: usize) {
         self.survivors.push(Survivor {
             member: 0,
-            serves,
+            health: serve_result,
             memory_bytes,
         });
     }
 }
 
-/// Revisions 2 to 4 are put at seconds 2 to 4, and 3 is acknowledged. A lease of 5 s lives from second 5 to 12.
-fn history() -> History {
+/// Revisions 2 to 4 are put at seconds 2 to 4, and revision 3 is acknowledged. A lease with a 5 s TTL exists from
+/// second 5 to 12.
+fn valid_history() -> History {
     let mut history = History::default();
-    (2..=4).for_each(|revision| history.apply(revision as u64, Request::Put(put(revision))));
+    (2..=4).for_each(|revision| history.record_apply(revision as u64, Request::Put(put(revision))));
     history.acknowledge(3, put(3), 3);
-    history.apply(
+    history.record_apply(
         5,
         Request::LeaseGrant(LeaseGrantRequest { id: LEASE, ttl: 5 }),
     );
-    history.apply(12, Request::LeaseRevoke(LeaseRevokeRequest { id: LEASE }));
+    history.record_apply(12, Request::LeaseRevoke(LeaseRevokeRequest { id: LEASE }));
     history.leaders.push(Leadership {
-        at: s(1),
+        at: secs(1),
         member: 0,
         term: 1,
     });
-    history.end = s(60);
+    history.end = secs(60);
     history
 }
 
-fn rule(change: impl FnOnce(&mut History)) -> Option<&'static str> {
-    let mut history = history();
+fn violated_rule(change: impl FnOnce(&mut History)) -> Option<&'static str> {
+    let mut history = valid_history();
     change(&mut history);
     check(&history).err().map(|violation| violation.rule)
 }
 
 #[track_caller]
 fn accepts(change: impl FnOnce(&mut History)) {
-    assert_eq!(rule(change), None);
+    assert_eq!(violated_rule(change), None);
 }
 
 #[track_caller]
-fn rejects(words: &str, change: impl FnOnce(&mut History)) {
-    let rule = rule(change);
-    assert!(rule.is_some_and(|rule| rule.contains(words)), "{rule:?}");
+fn rejects(expected: &str, change: impl FnOnce(&mut History)) {
+    let rule = violated_rule(change);
+    assert!(rule.is_some_and(|rule| rule.contains(expected)), "{rule:?}");
 }
 
 #[test]
-fn members_agree() {
-    let again = |index| Applied {
+fn members_must_apply_the_same_entry_at_each_index() {
+    let reapplied = |index| Applied {
         member: 1,
         index,
-        ..history().applied.remove(0)
+        ..valid_history().applied.remove(0)
     };
-    accepts(|h| h.applied.push(again(1)));
-    rejects("two entries", |h| h.applied.push(again(2)));
-    rejects("skipped", |h| h.applied.push(again(9)));
+    accepts(|h| h.applied.push(reapplied(1)));
+    rejects("two entries", |h| h.applied.push(reapplied(2)));
+    rejects("skipped", |h| h.applied.push(reapplied(9)));
 }
 
 #[test]
 fn a_term_has_one_leader() {
-    let at = |time, member| Leadership {
-        at: s(time),
+    let leadership = |time, member| Leadership {
+        at: secs(time),
         member,
         term: 1,
     };
-    rejects("two leaders", |h| h.leaders.push(at(3, 1)));
-    accepts(|h| h.leaders.push(at(3, 0)));
-    accepts(|h| h.followers.push(at(2, 1)));
+    rejects("two leaders", |h| h.leaders.push(leadership(3, 1)));
+    accepts(|h| h.leaders.push(leadership(3, 0)));
+    accepts(|h| h.followers.push(leadership(2, 1)));
     rejects("begins twice", |h| {
-        h.followers.push(at(2, 1));
-        h.leaders.push(at(3, 0));
+        h.followers.push(leadership(2, 1));
+        h.leaders.push(leadership(3, 0));
     });
 }
 
@@ -240,58 +246,65 @@ fn an_election_while_a_follower_is_firewalled_requires_a_leadership_transfer() {
     let election_with = |transfer: Option<(Duration, usize)>| {
         move |h: &mut History| {
             h.settings.members = 3;
-            h.fault(Fault::Reject(Connections::Both), &[2], 20, 30);
+            h.add_fault(Fault::Reject(Connections::Both), &[2], 20, 30);
             h.leaders.push(Leadership {
-                at: s(22),
+                at: secs(22),
                 member: 1,
                 term: 2,
             });
             h.snapshot_transfers.extend(transfer);
         }
     };
-    accepts(election_with(Some((s(22), 0))));
-    for unrelated in [None, Some((s(22), 1)), Some((s(10), 0)), Some((s(28), 0))] {
+    accepts(election_with(Some((secs(22), 0))));
+    for unrelated in [
+        None,
+        Some((secs(22), 1)),
+        Some((secs(10), 0)),
+        Some((secs(28), 0)),
+    ] {
         rejects("deposed", election_with(unrelated));
     }
 }
 
 #[test]
-fn a_write_is_applied_as_its_answer_says() {
-    accepts(|h| h.call(4, put(4), Err(ServerError::Timeout)));
-    accepts(|h| h.call(5, put(5), Err(ServerError::Timeout)));
+fn a_write_must_be_applied_consistently_with_its_response() {
+    accepts(|h| h.record_rpc(4, put(4), Err(ServerError::Timeout)));
+    accepts(|h| h.record_rpc(5, put(5), Err(ServerError::Timeout)));
     rejects("is lost", |h| h.acknowledge(5, put(5), 5));
     rejects("write is wrong", |h| h.acknowledge(4, put(4), 5));
-    rejects("twice", |h| h.apply(20, Request::Put(put(3))));
+    rejects("twice", |h| h.record_apply(20, Request::Put(put(3))));
     rejects("refused", |h| {
-        h.call(4, put(4), Err(ServerError::TooManyRequests))
+        h.record_rpc(4, put(4), Err(ServerError::TooManyRequests))
     });
     let compaction = request::compaction(3);
-    rejects("is lost", |h| h.call(9, compaction, Ok(Default::default())));
+    rejects("is lost", |h| {
+        h.record_rpc(9, compaction, Ok(Default::default()))
+    });
 }
 
 #[test]
-fn a_read_equals_the_model() {
+fn a_read_must_match_the_model() {
     accepts(|h| h.read(5, false, 4, kv(4)));
     rejects("read is wrong", |h| h.read(5, false, 4, kv(3)));
     rejects("read is wrong", |h| h.read(5, false, 5, kv(4)));
-    let old = || RangeRequest {
+    let old_read = || RangeRequest {
         revision: 2,
         ..Default::default()
     };
     rejects("read is wrong", |h| {
-        h.call(9, old(), Err(ApplyError::Compacted.into()))
+        h.record_rpc(9, old_read(), Err(ApplyError::Compacted.into()))
     });
     rejects("read is wrong", |h| {
-        h.call(9, old(), Err(ApplyError::FutureRevision.into()))
+        h.record_rpc(9, old_read(), Err(ApplyError::FutureRevision.into()))
     });
     accepts(|h| {
         h.compact(3);
-        h.call(9, old(), Err(ApplyError::Compacted.into()));
+        h.record_rpc(9, old_read(), Err(ApplyError::Compacted.into()));
     });
 }
 
 #[test]
-fn only_serializable_reads_may_be_old() {
+fn only_serializable_reads_may_be_stale() {
     accepts(|h| h.read(5, true, 2, kv(2)));
     accepts(|h| h.read(3, false, 2, kv(2)));
     rejects("real time", |h| h.read(5, false, 2, kv(2)));
@@ -323,13 +336,13 @@ fn a_watcher_gets_each_event_once() {
 }
 
 #[test]
-fn a_lease_lives_for_its_time() {
+fn a_lease_must_last_for_its_ttl_and_then_expire() {
     accepts(|h| h.renew(7, 5));
     accepts(|h| h.renew(13, 0));
     rejects("before its time", |h| h.renew(8, 5));
     accepts(|h| {
         h.renew(8, 5);
-        h.call(
+        h.record_rpc(
             9,
             LeaseRevokeRequest { id: LEASE },
             Err(ServerError::Timeout),
@@ -340,11 +353,11 @@ fn a_lease_lives_for_its_time() {
     rejects("does not expire", |h| drop(h.applied.pop()));
     accepts(|h| {
         h.applied.pop();
-        h.fault(Fault::Kill, &[0], 9, 50);
+        h.add_fault(Fault::Kill, &[0], 9, 50);
     });
     let loses_elections = |h: &mut History| {
         h.applied.pop();
-        h.unrest.extend((9..=50).map(|at| (s(at), 0)));
+        h.election_events.extend((9..=50).map(|at| (secs(at), 0)));
     };
     rejects("does not expire", loses_elections);
     accepts(|h| {
@@ -355,46 +368,46 @@ fn a_lease_lives_for_its_time() {
 
 #[test]
 fn a_lock_has_one_holder() {
-    let second_from = |time| {
+    let second_holder_from = |time| {
         move |h: &mut History| {
-            h.hold(LEASE, 6, 20);
-            h.hold(8, time, 30);
+            h.hold_lock(LEASE, 6, 20);
+            h.hold_lock(8, time, 30);
         }
     };
-    accepts(second_from(13));
-    rejects("two holders", second_from(11));
+    accepts(second_holder_from(13));
+    rejects("two holders", second_holder_from(11));
 }
 
 #[test]
-fn hashes_equal_that_of_a_new_store() {
-    let store = hashes::replay(&Vec::from_iter(&history().applied)).unwrap();
-    let right = store.reader().hash_kv(4).unwrap().0.hash;
-    accepts(|h| h.hash(right));
-    rejects("from its log", |h| h.hash(!right));
+fn kv_hashes_must_match_a_store_replayed_from_the_log() {
+    let store = hashes::replay(&Vec::from_iter(&valid_history().applied)).unwrap();
+    let expected = store.reader().hash_kv(4).unwrap().0.hash;
+    accepts(|h| h.record_hash(expected));
+    rejects("from its log", |h| h.record_hash(!expected));
     rejects("two members", |h| {
-        h.hash(right);
-        h.hash(!right);
+        h.record_hash(expected);
+        h.record_hash(!expected);
     });
 }
 
 #[test]
-fn members_stay_alive_and_small() {
-    accepts(|h| h.survive(Ok(()), 1 << 20));
+fn members_must_stay_alive_and_within_the_memory_bound() {
+    accepts(|h| h.add_survivor(Ok(()), 1 << 20));
     rejects("does not serve", |h| {
-        h.survive(Err(ServerError::Timeout), 0)
+        h.add_survivor(Err(ServerError::Timeout), 0)
     });
     rejects("panics", |h| {
-        h.troubles.push((s(1), "panics", String::new()))
+        h.violations.push((secs(1), "panics", String::new()))
     });
-    rejects("memory", |h| h.survive(Ok(()), 20 << 20));
+    rejects("memory", |h| h.add_survivor(Ok(()), 20 << 20));
     accepts(|h| {
-        h.apply(
+        h.record_apply(
             20,
             Request::Put(PutRequest {
                 value: Bytes::from(vec![0; 4 << 20]),
                 ..put(5)
             }),
         );
-        h.survive(Ok(()), 20 << 20);
+        h.add_survivor(Ok(()), 20 << 20);
     });
 }

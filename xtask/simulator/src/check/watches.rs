@@ -1,28 +1,30 @@
-//! A watcher gets each event of its keys once, in order, and a revision in one piece.
+//! Checks that a watcher receives each event on its keys exactly once and in order, and that no revision is split
+//! across responses.
 
 use kvstore::pb::{etcdserverpb::WatchCreateRequest, mvccpb::Event};
-use testkit::keyspace::is_within;
+use testkit::keyspace::is_in_range;
 
-use super::{Checked, broken};
+use super::{CheckResult, report_violation};
 use crate::{
-    history::{History, Time, Watch, brief},
+    history::{History, Time, Watch, summarize},
     model::Model,
 };
 
-/// Checks each connection. A watcher begins the next one after its last revision, so nothing can be missing between them.
-pub fn events(history: &History, model: &Model) -> Checked {
+/// Checks each connection. A watcher resumes after its last revision when it reconnects, so nothing can be missed
+/// between connections.
+pub fn check_events(history: &History, model: &Model) -> CheckResult {
     history
         .watches
         .iter()
-        .try_for_each(|watch| connection(watch, model))
+        .try_for_each(|watch| check_connection(watch, model))
 }
 
-pub fn revision(event: &Event) -> i64 {
+pub fn event_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// The events that a watch must get, in order.
-pub fn due<'a>(
+/// The events that a watch must receive, in order.
+pub fn expected_events<'a>(
     request: &'a WatchCreateRequest,
     model: &'a Model,
 ) -> impl Iterator<Item = &'a Event> {
@@ -30,17 +32,17 @@ pub fn due<'a>(
         event
             .kv
             .iter()
-            .any(|kv| is_within(&kv.key, &request.key, &request.range_end))
+            .any(|kv| is_in_range(&kv.key, &request.key, &request.range_end))
     };
-    let due = model
+    let events = model
         .keys
         .events
         .iter()
-        .filter(|event| revision(event) >= request.start_revision);
-    due.filter(is_watched)
+        .filter(|event| event_revision(event) >= request.start_revision);
+    events.filter(is_watched)
 }
 
-fn connection(
+fn check_connection(
     Watch {
         member,
         request,
@@ -48,16 +50,16 @@ fn connection(
         ..
     }: &Watch,
     model: &Model,
-) -> Checked {
-    let mut due = due(request, model).peekable();
-    let mut reached = request.start_revision - 1;
+) -> CheckResult {
+    let mut remaining = expected_events(request, model).peekable();
+    let mut reached_revision = request.start_revision - 1;
     for (at, response) in responses {
-        let compacted = model.compacted(*at);
-        let wrong = |rule, sent: String, next: Option<&Event>| {
+        let compacted = model.compact_revision_at(*at);
+        let fail = |rule, sent: String, next: Option<&Event>| {
             let time = Time(*at);
-            let request = brief(request);
-            let next = brief(&next);
-            broken(
+            let request = summarize(request);
+            let next = summarize(&next);
+            report_violation(
                 rule,
                 *at,
                 format!(
@@ -66,37 +68,38 @@ fn connection(
             )
         };
         for event in &response.events {
-            let next = due.next();
+            let next = remaining.next();
             let mut expected = next.cloned().unwrap_or_default();
-            // A compaction may have taken the previous value.
-            if !request.prev_kv || (event.prev_kv.is_none() && revision(event) <= compacted) {
+            // A compaction may have removed the previous value.
+            if !request.prev_kv || (event.prev_kv.is_none() && event_revision(event) <= compacted) {
                 expected.prev_kv = None;
             }
             if *event != expected {
-                return wrong(
+                return fail(
                     "watch: an event is missing, repeated or wrong",
-                    brief(event),
+                    summarize(event),
                     next,
                 );
             }
         }
-        let next = due.peek().copied();
+        let next = remaining.peek().copied();
         if response.canceled {
-            if !(reached + 2..=compacted).contains(&response.compact_revision) {
-                return wrong(
+            if !(reached_revision + 2..=compacted).contains(&response.compact_revision) {
+                return fail(
                     "watch: it is cancelled without a reason",
-                    brief(response),
+                    summarize(response),
                     next,
                 );
             }
             continue;
         }
         let progress = response.header.unwrap_or_default().revision;
-        reached = reached.max(response.events.last().map_or(progress, revision));
-        if next.is_some_and(|next| revision(next) <= reached) {
-            return wrong(
+        reached_revision =
+            reached_revision.max(response.events.last().map_or(progress, event_revision));
+        if next.is_some_and(|next| event_revision(next) <= reached_revision) {
+            return fail(
                 "watch: a response runs ahead of its events",
-                brief(response),
+                summarize(response),
                 next,
             );
         }

@@ -1,47 +1,48 @@
 //! Decides whether a member had a reason to exit.
 
-use super::{Loss, Machine};
-use crate::{disk::Drive, ledger::FILE_ERROR, member::Exit};
+use super::{DataLoss, Machine};
+use crate::{disk::Drive, ledger::FILE_ERROR_PREFIX, member::Exit};
 
 /// Whether a member with a members file has exited because its data is corrupt and no listed member has a copy.
 pub(super) fn found_no_copy(exit: &Exit) -> bool {
-    matches!(exit, Exit::CannotStart(why) if why.contains("no other listed member can supply a copy"))
+    matches!(exit, Exit::CannotStart(message) if message.contains("no other listed member can supply a copy"))
 }
 
 impl Machine {
-    /// The rule that the end of its member breaks.
-    pub(super) fn judge(&mut self, exit: &Exit, drive: &Drive) -> Option<&'static str> {
-        self.has_refused |= self.loss != Loss::None && !self.excuses(exit, drive);
-        match (exit, self.loss) {
-            (Exit::Failed(_), Loss::Unnoticed) => self.loss = Loss::Noticed,
-            (Exit::Failed(_), Loss::Noticed) => {
+    /// Returns the rule that its member's exit violates, if any.
+    pub(super) fn check_exit(&mut self, exit: &Exit, drive: &Drive) -> Option<&'static str> {
+        self.has_rejected_disks |=
+            self.data_loss != DataLoss::None && !self.is_exit_explained(exit, drive);
+        match (exit, self.data_loss) {
+            (Exit::Failed(_), DataLoss::Undetected) => self.data_loss = DataLoss::Detected,
+            (Exit::Failed(_), DataLoss::Detected) => {
                 return Some("liveness: a member that has lost entries starts again");
             }
-            (Exit::CannotStart(_), Loss::Unnoticed | Loss::Noticed) => {}
-            _ if self.excuses(exit, drive) => {}
+            (Exit::CannotStart(_), DataLoss::Undetected | DataLoss::Detected) => {}
+            _ if self.is_exit_explained(exit, drive) => {}
             _ => return Some("liveness: a member ends by itself"),
         }
         None
     }
 
-    /// Whether a fault explains the end of its member.
-    fn excuses(&self, exit: &Exit, drive: &Drive) -> bool {
+    /// Whether a fault explains its member's exit.
+    fn is_exit_explained(&self, exit: &Exit, drive: &Drive) -> bool {
         match exit {
             Exit::Stopped => true,
             // The claim is checked against the history after the run.
             _ if found_no_copy(exit) => true,
             Exit::StopTimedOut => self.was_slow,
             Exit::Removed => self.is_leaving,
-            // A member that heals cannot tell who has removed it.
-            Exit::CannotStart(why) if why.contains("was removed") => self.is_leaving,
-            Exit::Failed(why) => {
-                let is_of_file =
-                    [FILE_ERROR, "while preparing this member"].map(|text| why.contains(text));
-                drive.has_failed() || (drive.was_full() && is_of_file.contains(&true))
+            // A self-healing member cannot tell who removed it.
+            Exit::CannotStart(message) if message.contains("was removed") => self.is_leaving,
+            Exit::Failed(message) => {
+                let is_file_error = [FILE_ERROR_PREFIX, "while preparing this member"]
+                    .map(|text| message.contains(text));
+                drive.has_failed() || (drive.was_full() && is_file_error.contains(&true))
             }
-            Exit::CannotStart(why) => {
-                // A new member needs an answer of another one that knows it already.
-                let joins = [
+            Exit::CannotStart(message) => {
+                // A new member needs a response from another member that already knows it.
+                let join_errors = [
                     "cannot fetch cluster info",
                     "error validating peerURLs",
                     "incompatible with current",
@@ -50,7 +51,7 @@ impl Machine {
                 ];
                 drive.has_failed()
                     || drive.was_full()
-                    || joins.iter().any(|text| why.contains(text))
+                    || join_errors.iter().any(|text| message.contains(text))
             }
         }
     }

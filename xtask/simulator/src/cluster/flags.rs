@@ -1,4 +1,4 @@
-//! The command lines on a machine.
+//! The command-line flags used on a machine.
 
 use node_bin::config::cluster::InitialCluster;
 
@@ -12,47 +12,52 @@ use crate::{
 
 pub(super) const MEMBERS_FILE: &str = "/members";
 /// Flags that keep runs small and fast.
-const FLAGS: [&str; 4] = [
-    // It reads the real system's figures of the process.
+const BASE_FLAGS: [&str; 4] = [
+    // The console reads the process's statistics from the real operating system.
     "--enable-console=false",
     "--unsafe-wal-segment-bytes=65536",
     "--bcrypt-cost=4",
     "--watch-progress-notify-interval=500ms",
 ];
-/// Flags of a member that heals as often as it is damaged.
-const HEALING: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
-/// Flags of a sender. It makes a segment in 250 ms, and a base in 30 s.
-const BACKUP: [&str; 2] = ["--backup-recipient=none", "--unsafe-upkeep-speed=20"];
+/// Flags for a member that self-heals as often as it is corrupted.
+const SELF_HEAL_FLAGS: [&str; 2] = ["--self-heal", "--unsafe-self-heal-interval=0"];
+/// Flags for a member that sends a continuous backup. It writes a segment every 250 ms, and a base every 30 s.
+const BACKUP_FLAGS: [&str; 2] = ["--backup-recipient=none", "--unsafe-upkeep-speed=20"];
 
-pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -> Vec<String> {
-    if machine.is_stray && machine.is_stranger {
+pub(super) fn server_flags(
+    settings: &Settings,
+    machine_id: usize,
+    machine: &Machine,
+) -> Vec<String> {
+    if machine.ignores_members_file && machine.is_foreign {
         return [
-            member::flags("stray", number),
-            FLAGS.map(String::from).into(),
+            member::flags("stray", machine_id),
+            BASE_FLAGS.map(String::from).into(),
         ]
         .concat();
     }
     if settings.members_file {
-        return with_members_file(settings, &format!("n{number}"), number);
+        return with_members_file(settings, &format!("n{machine_id}"), machine_id);
     }
-    // Some strangers have even the name of the member, as from a common template.
-    let name = match machine.is_stranger && number % 2 == 1 {
+    // Some foreign servers even have the same name as the member, as if they came from a shared template.
+    let name = match machine.is_foreign && machine_id % 2 == 1 {
         true => "tests".into(),
-        false => format!("n{number}"),
+        false => format!("n{machine_id}"),
     };
-    let mut flags = member::flags(&name, number);
-    if machine.is_stranger {
-        flags.push(format!("--initial-cluster={name}={}", url(number)));
+    let mut flags = member::flags(&name, machine_id);
+    if machine.is_foreign {
+        flags.push(format!("--initial-cluster={name}={}", url(machine_id)));
         flags.push("--initial-cluster-token=stranger".into());
     } else {
-        let initial = (machine.initial.iter()).map(|(number, url)| format!("n{number}={url}"));
+        let initial = (machine.initial_members.iter())
+            .map(|(machine_id, url)| format!("n{machine_id}={url}"));
         flags.push(format!(
             "--initial-cluster={}",
             Vec::from_iter(initial).join(",")
         ));
-        if number >= settings.members {
+        if machine_id >= settings.members {
             flags.push("--initial-cluster-state=existing".into());
-            // The members of its flags may all be replaced later.
+            // The members listed in its flags may all be replaced later.
             if settings.heals && !settings.mistakes {
                 flags.push(format!("--self-heal-cluster-id={}", cluster_id(settings)));
             }
@@ -61,48 +66,55 @@ pub(super) fn of_server(settings: &Settings, number: usize, machine: &Machine) -
     with_common(settings, flags)
 }
 
-pub(super) fn with_members_file(settings: &Settings, name: &str, number: usize) -> Vec<String> {
-    let mut flags = member::flags(name, number);
+pub(super) fn with_members_file(settings: &Settings, name: &str, machine_id: usize) -> Vec<String> {
+    let mut flags = member::flags(name, machine_id);
     flags.push(format!("--members-file={MEMBERS_FILE}"));
     with_common(settings, flags)
 }
 
 fn with_common(settings: &Settings, mut flags: Vec<String>) -> Vec<String> {
-    flags.extend(wal_dir(settings));
+    flags.extend(wal_dir_flag(settings));
     if settings.backup {
         flags.push(format!("--backup-url=file://{BUCKET_MOUNT}"));
-        flags.extend(BACKUP.map(String::from));
+        flags.extend(BACKUP_FLAGS.map(String::from));
     }
     if settings.heals && !settings.members_file {
-        flags.extend(HEALING.map(String::from));
+        flags.extend(SELF_HEAL_FLAGS.map(String::from));
     }
     [
         flags,
-        FLAGS.map(String::from).into(),
+        BASE_FLAGS.map(String::from).into(),
         settings.flags.clone(),
     ]
     .concat()
 }
 
-pub(super) fn of_restore(settings: &Settings, number: usize, all: &[usize]) -> String {
-    let all = list(all);
-    let url = url(number);
-    let flags =
-        format!("--name=n{number} --initial-cluster={all} --initial-advertise-peer-urls={url}");
-    Vec::from_iter([flags].into_iter().chain(wal_dir(settings))).join(" ")
+pub(super) fn restore_flags(
+    settings: &Settings,
+    machine_id: usize,
+    machine_ids: &[usize],
+) -> String {
+    let cluster = initial_cluster(machine_ids);
+    let url = url(machine_id);
+    let flags = format!(
+        "--name=n{machine_id} --initial-cluster={cluster} --initial-advertise-peer-urls={url}"
+    );
+    Vec::from_iter([flags].into_iter().chain(wal_dir_flag(settings))).join(" ")
 }
 
-fn wal_dir(settings: &Settings) -> Option<String> {
+fn wal_dir_flag(settings: &Settings) -> Option<String> {
     (settings.log_disk).then(|| format!("--wal-dir={LOG_MOUNT}/wal"))
 }
 
-fn list(numbers: &[usize]) -> String {
-    let members = numbers.iter().map(|at| format!("n{at}={}", url(*at)));
+fn initial_cluster(machine_ids: &[usize]) -> String {
+    let members = machine_ids.iter().map(|id| format!("n{id}={}", url(*id)));
     Vec::from_iter(members).join(",")
 }
 
 fn cluster_id(settings: &Settings) -> String {
-    let founders = InitialCluster::parse(&list(&Vec::from_iter(0..settings.members)));
-    let members = founders.and_then(|founders| founders.members("etcd-cluster"));
+    let initial_members =
+        InitialCluster::parse(&initial_cluster(&Vec::from_iter(0..settings.members)));
+    let members =
+        initial_members.and_then(|initial_members| initial_members.members("etcd-cluster"));
     InitialCluster::cluster_id(&members.unwrap_or_default()).to_string()
 }

@@ -17,64 +17,67 @@ use crate::{
 
 impl Cluster {
     /// Gives a machine a version of the file, unless it already has a later one.
-    pub fn deliver(&self, number: usize, version: usize, listing: Listing) {
+    pub fn deliver_members_file(&self, machine_id: usize, version: usize, listing: Listing) {
         let mut state = self.state.lock();
-        let is_older = |machine: &&mut Machine| machine.file.is_none_or(|(old, _)| old < version);
-        if let Some(machine) = state.machines.get_mut(&number).filter(is_older) {
-            machine.file = Some((version, listing));
+        let is_older =
+            |machine: &&mut Machine| machine.members_file.is_none_or(|(old, _)| old < version);
+        if let Some(machine) = state.machines.get_mut(&machine_id).filter(is_older) {
+            machine.members_file = Some((version, listing));
             machine.mount_files();
-            let event = (system::now(), number, ListEvent::File(version, listing));
-            self.journal.open().history.list_events.push(event);
-            (self.journal).tell(format!("n{number} has version {version} of the file"));
+            let event = (system::now(), machine_id, ListEvent::File(version, listing));
+            self.journal.lock().history.list_events.push(event);
+            (self.journal).record_event(format!("n{machine_id} has version {version} of the file"));
         }
     }
 
     /// Sets whether a machine's next process is a single-member cluster that ignores the members file.
-    pub fn set_stray(&self, number: usize, is_stray: bool) {
-        if let Some(machine) = self.state.lock().machines.get_mut(&number) {
-            machine.is_stray = is_stray;
+    pub fn set_ignores_members_file(&self, machine_id: usize, ignores_members_file: bool) {
+        if let Some(machine) = self.state.lock().machines.get_mut(&machine_id) {
+            machine.ignores_members_file = ignores_members_file;
         }
     }
 
-    /// Starts a process on each copy of a machine's volume. Returns them with their numbers, which no machine has.
+    /// Starts a process on each copy of a machine's volume. Returns the processes with their IDs, which no machine
+    /// uses.
     pub fn start_clones(&self, volumes: Vec<(usize, Disks)>) -> Vec<(usize, Member)> {
         // Skips the address that `Listing::Strangers` names.
-        let number_of = |original: usize| MEMBERS_MAX + 1 + original;
+        let clone_id = |original: usize| MEMBERS_MAX + 1 + original;
         // A copy in another Kubernetes namespace keeps its names.
         let prefix = if rand::random() { "n" } else { "staging" };
-        let entry = |it: &(usize, Disks)| format!("{prefix}{}={}\n", it.0, url(number_of(it.0)));
+        let entry =
+            |volume: &(usize, Disks)| format!("{prefix}{}={}\n", volume.0, url(clone_id(volume.0)));
         let list: String = volumes.iter().map(entry).collect();
         let start = |(original, disks): (usize, Disks)| {
             let name = format!("{prefix}{original}");
-            let number = number_of(original);
+            let machine_id = clone_id(original);
             write_file(&disks, flags::MEMBERS_FILE, &list);
-            let mut flags = flags::with_members_file(&self.settings, &name, number);
+            let mut flags = flags::with_members_file(&self.settings, &name, machine_id);
             flags.push("--initial-cluster-state=existing".into());
             let host = (Clock::default(), Arc::new(Drive::new(disks)));
             // A clone may exit, and is not restarted.
-            let (clone, _) = Member::start(number, flags, host, self.network.clone());
-            let mut pages = self.journal.open();
-            pages.members.insert(clone.process, number);
-            pages.outsiders.insert(clone.process);
-            (number, clone)
+            let (clone, _) = Member::start(machine_id, flags, host, self.network.clone());
+            let mut journal = self.journal.lock();
+            journal.members.insert(clone.process, machine_id);
+            journal.outsiders.insert(clone.process);
+            (machine_id, clone)
         };
         volumes.into_iter().map(start).collect()
     }
 }
 
 fn write_file(disks: &Disks, path: &str, text: &str) {
-    let written = disks[Volume::Data as usize].set_content(Path::new(path), text.as_bytes());
-    written.expect("the root directory exists");
+    let result = disks[Volume::Data as usize].set_content(Path::new(path), text.as_bytes());
+    result.expect("the root directory exists");
 }
 
 impl Machine {
     /// Writes the configuration files. Like a mounted ConfigMap, they survive the loss of the data.
     pub(super) fn mount_files(&self) {
-        let Some((_, listing)) = self.file else {
+        let Some((_, listing)) = self.members_file else {
             return;
         };
         let entries = |set, url: fn(usize) -> String| -> String {
-            let entry = |number| format!("n{number}={}\n", url(number));
+            let entry = |machine_id| format!("n{machine_id}={}\n", url(machine_id));
             machines_in(set).map(entry).collect()
         };
         let disk = &self.disks[Volume::Data as usize];

@@ -1,4 +1,4 @@
-//! The part of the history that only runs with `--members-file` record.
+//! The part of the history that is recorded only in runs with `--members-file`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -51,7 +51,7 @@ pub struct LoggedMember {
     pub id: u64,
     pub machine: usize,
     pub is_learner: bool,
-    pub added: Duration,
+    pub added_at: Duration,
 }
 
 /// The members by ID.
@@ -68,11 +68,15 @@ pub struct LoggedChange<'h> {
 
 impl History {
     /// Replays the membership changes in the log.
-    pub fn changes(&self) -> Vec<LoggedChange<'_>> {
+    pub fn membership_changes(&self) -> Vec<LoggedChange<'_>> {
         let mut changes = Vec::new();
         let mut members = Membership::new();
         let mut index = 0;
-        for applied in self.applied.iter().filter(|it| it.entry.changes_members) {
+        for applied in self
+            .applied
+            .iter()
+            .filter(|applied| applied.entry.changes_members)
+        {
             if applied.index <= index {
                 continue;
             }
@@ -100,44 +104,53 @@ impl History {
 
     /// The index of the latest membership change.
     pub fn membership_index(&self) -> u64 {
-        self.changes().last().map_or(0, |it| it.applied.index)
+        self.membership_changes()
+            .last()
+            .map_or(0, |change| change.applied.index)
     }
 
     pub fn membership_at(&self, at: Duration) -> Membership {
-        let last = self.changes().into_iter().rfind(|it| it.applied.at <= at);
+        let last = self
+            .membership_changes()
+            .into_iter()
+            .rfind(|change| change.applied.at <= at);
         last.map(|change| change.after).unwrap_or_default()
     }
 
     /// Returns the times at which a machine had this event.
-    pub fn times_of(&self, machine: usize, event: ListEvent) -> impl Iterator<Item = Duration> {
+    pub fn event_times(&self, machine: usize, event: ListEvent) -> impl Iterator<Item = Duration> {
         let events = self.list_events.iter();
-        events.filter_map(move |it| ((it.1, it.2) == (machine, event)).then_some(it.0))
+        events.filter_map(move |record| {
+            ((record.1, record.2) == (machine, event)).then_some(record.0)
+        })
     }
 
     /// Whether the member's machine lost its data between the member's first start and `at`.
     pub fn has_lost_data(&self, member: &LoggedMember, at: Duration) -> bool {
-        let mut losses = self.times_of(member.machine, ListEvent::LosesData);
-        let starts = self.times_of(member.machine, ListEvent::Joins(member.id));
-        let started = starts.max().unwrap_or(member.added);
+        let mut losses = self.event_times(member.machine, ListEvent::LosesData);
+        let starts = self.event_times(member.machine, ListEvent::Joins(member.id));
+        let started = starts.max().unwrap_or(member.added_at);
         losses.any(|loss| (started..=at).contains(&loss))
     }
 
     pub fn has_published(&self, member: &LoggedMember, at: Duration) -> bool {
-        let mut times = self.times_of(member.machine, ListEvent::Publishes);
-        times.any(|time| (member.added..=at).contains(&time))
+        let mut times = self.event_times(member.machine, ListEvent::Publishes);
+        times.any(|time| (member.added_at..=at).contains(&time))
     }
 
     /// Whether two bootstraps have each produced a log. That is allowed if all members in some list were empty, but the
     /// applied entries then mix both clusters.
     pub fn has_second_cluster(&self) -> bool {
-        let bootstraps = (self.list_events.iter()).filter(|it| it.2 == ListEvent::Bootstraps);
-        let mut firsts = self.applied.iter().filter(|applied| applied.index == 1);
+        let bootstraps =
+            (self.list_events.iter()).filter(|record| record.2 == ListEvent::Bootstraps);
+        let mut first_entries = self.applied.iter().filter(|applied| applied.index == 1);
         bootstraps.count() > 1
-            && (firsts.next()).is_some_and(|one| firsts.any(|other| other.entry != one.entry))
+            && (first_entries.next())
+                .is_some_and(|first| first_entries.any(|other| other.entry != first.entry))
     }
 }
 
-fn added_member(change: &ConfChange, added: Duration) -> Option<LoggedMember> {
+fn added_member(change: &ConfChange, added_at: Duration) -> Option<LoggedMember> {
     let member = json::parse_member(&change.context).ok()?;
     // Machine 0 has the address 10.0.0.1.
     let host = member.peer_urls.first()?.rsplit(['.', ':']).nth(1)?;
@@ -145,6 +158,6 @@ fn added_member(change: &ConfChange, added: Duration) -> Option<LoggedMember> {
         id: change.node_id,
         machine: host.parse::<usize>().ok()? - 1,
         is_learner: member.is_learner,
-        added,
+        added_at,
     })
 }

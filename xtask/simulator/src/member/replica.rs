@@ -1,4 +1,4 @@
-//! A member that is a replica with a ledger, in place of the server.
+//! A member that runs a replica with a ledger instead of the server.
 
 use std::{
     io,
@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
-use node_bin::start::STOP_MAX;
+use node_bin::start::SHUTDOWN_TIMEOUT;
 use raft_node_replica::{
-    Application, Ended, Error, Health, OnDisk, Replica, StartError, Token, Trouble,
+    Application, Error, Fault, Health, OnDisk, Replica, ShutdownReason, StartError, Token,
 };
 use tokio::{sync::mpsc, time::timeout};
 use transport_http::net::{Accepted, Acceptor};
@@ -20,19 +20,19 @@ use super::{Exit, Job};
 use crate::{
     channel::Receiver,
     disk::LOG_MOUNT,
-    ledger::{Failure, Filed, Ledger, Request, View},
+    ledger::{Failure, FileLedger, Ledger, Request, View},
     network::{Network, url},
     plan::Settings,
 };
 
 const DIR: &str = "/data/member";
 
-/// What a replica is started with.
+/// The startup configuration of a replica.
 pub struct Setup {
     pub number: usize,
-    /// The members that it founds the cluster with, or joins.
-    pub initial: Vec<(usize, String)>,
-    /// Whether it founds a new cluster from its directory.
+    /// The members with which it bootstraps the cluster, or which it joins.
+    pub initial_members: Vec<(usize, String)>,
+    /// Whether it bootstraps a new cluster from its existing directory.
     pub is_survivor: bool,
     pub settings: Settings,
     pub network: Network,
@@ -54,19 +54,20 @@ impl AnyLedger for Ledger {
     }
 }
 
-impl AnyLedger for OnDisk<Filed> {
+impl AnyLedger for OnDisk<FileLedger> {
     fn ledger(&self) -> &Ledger {
         self
     }
 }
 
-/// Runs the replica until it is asked to stop, or ends by itself. With a second disk, the ledger has a file there.
+/// Runs the replica until it is told to stop or exits on its own. With a second disk, the ledger is stored in a file
+/// there.
 pub(super) async fn run(setup: Setup, is_ready: Arc<AtomicBool>, jobs: Receiver<Job>) -> Exit {
     if !setup.settings.log_disk {
         return serve(setup, Ledger::default(), &is_ready, jobs).await;
     }
-    match Filed::open(LOG_MOUNT.as_ref()) {
-        Ok(filed) => serve(setup, OnDisk(filed), &is_ready, jobs).await,
+    match FileLedger::open(LOG_MOUNT.as_ref()) {
+        Ok(file_ledger) => serve(setup, OnDisk(file_ledger), &is_ready, jobs).await,
         Err(error) => Exit::CannotStart(error.to_string()),
     }
 }
@@ -74,16 +75,16 @@ pub(super) async fn run(setup: Setup, is_ready: Arc<AtomicBool>, jobs: Receiver<
 async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, StartError> {
     let Setup {
         number,
-        initial,
+        initial_members: initial,
         is_survivor,
         settings,
         network,
     } = setup;
-    let flag = |name, usual| {
+    let flag = |name, default| {
         settings
             .flag(name)
             .and_then(|value| value.parse().ok())
-            .unwrap_or(usual)
+            .unwrap_or(default)
     };
     let port = network.join(number);
     let builder = Replica::builder(
@@ -102,14 +103,14 @@ async fn start<S: AnyLedger>(setup: Setup, state: S) -> Result<Replica<S>, Start
         0 => builder,
         commands => builder.catch_up_commands(commands),
     };
-    let initial = initial.into_iter();
+    let initial_members = initial.into_iter();
     let builder = match number < settings.members {
         _ if is_survivor => builder
             .bootstrap([(replica_id(number), url(number))])
             .cluster_name("recovered")
             .recover_from(DIR),
-        true => builder.bootstrap(initial.map(|(number, url)| (replica_id(number), url))),
-        false => initial.fold(builder, |builder, (_, url)| builder.join(url)),
+        true => builder.bootstrap(initial_members.map(|(number, url)| (replica_id(number), url))),
+        false => initial_members.fold(builder, |builder, (_, url)| builder.join(url)),
     };
     builder.start(state).await
 }
@@ -127,7 +128,7 @@ async fn serve<S: AnyLedger>(
     };
     is_ready.store(true, Relaxed);
     let serving = async {
-        while let Some(Job::Ledger(request, answers)) = jobs.receive().await {
+        while let Some(Job::Ledger(request, response_tx)) = jobs.receive().await {
             let replica = replica.clone();
             let failure = |error: Error| Failure {
                 cause: error.to_string(),
@@ -135,45 +136,48 @@ async fn serve<S: AnyLedger>(
             };
             tokio::spawn(async move {
                 tokio::select! {
-                    result = answer(&replica, request) => answers.finish(result.map_err(failure)),
-                    () = answers.closed() => {}
+                    result = handle_request(&replica, request) => response_tx.finish(result.map_err(failure)),
+                    () = response_tx.closed() => {}
                 }
             });
         }
     };
     let mut health = replica.health();
-    let is_diverged = |now: &Health| now.trouble() == Some(Trouble::Diverged);
+    let is_diverged = |health: &Health| health.fault() == Some(Fault::Diverged);
     let exit = tokio::select! {
-        true = async { health.wait_for(is_diverged).await.is_ok() } => return Exit::Failed(Trouble::Diverged.to_string()),
+        true = async { health.wait_for(is_diverged).await.is_ok() } => return Exit::Failed(Fault::Diverged.to_string()),
         () = serving => Exit::Stopped,
-        ended = replica.ended() => match ended {
-            Ended::Removed => Exit::Removed,
+        reason = replica.wait_for_shutdown() => match reason {
+            ShutdownReason::Removed => Exit::Removed,
             other => return Exit::Failed(other.to_string()),
         },
     };
     is_ready.store(false, Relaxed);
-    match timeout(STOP_MAX, replica.stop()).await {
+    match timeout(SHUTDOWN_TIMEOUT, replica.stop()).await {
         Ok(Ok(())) => exit,
         Ok(Err(error)) => Exit::Failed(error.to_string()),
         Err(_) => Exit::StopTimedOut,
     }
 }
 
-async fn answer<S: AnyLedger>(replica: &Replica<S>, request: Request) -> Result<View, Error> {
-    let short = |(length, hash)| View {
+async fn handle_request<S: AnyLedger>(
+    replica: &Replica<S>,
+    request: Request,
+) -> Result<View, Error> {
+    let summary = |(length, hash)| View {
         length,
         hash,
         numbers: Vec::new(),
     };
-    let view = |state: &S| short((state.ledger().numbers.len(), state.ledger().hash));
-    let changed = match request {
+    let view = |state: &S| summary((state.ledger().numbers.len(), state.ledger().hash));
+    let change_result = match request {
         Request::Append {
             number,
             bytes,
             has_token,
         } => {
             let command = (number, ".".repeat(bytes));
-            return Ok(short(match has_token {
+            return Ok(summary(match has_token {
                 true => {
                     replica
                         .propose_once(Token::from(u128::from(number)), command)
@@ -196,9 +200,9 @@ async fn answer<S: AnyLedger>(replica: &Replica<S>, request: Request) -> Result<
         Request::Promote(id) => replica.promote(id).await,
         Request::Remove(id) => replica.remove(id).await,
         Request::SetUrl(id, url) => replica.set_url(id, url).await,
-        Request::HandOver(id) => replica.hand_over(id).await,
+        Request::HandOver(id) => replica.transfer_leadership(id).await,
     };
-    changed.map(|()| View::default())
+    change_result.map(|()| View::default())
 }
 
 /// The connections that the network has accepted for a member.

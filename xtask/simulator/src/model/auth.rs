@@ -1,4 +1,4 @@
-//! The model of auth: as much as decides the requests of simulated clients. Their only user is root.
+//! A model of auth, limited to what affects the requests of simulated clients. Their only user is root.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,8 +10,8 @@ use super::Timeline;
 #[derive(Default)]
 pub struct Auth {
     is_enabled: bool,
-    /// The changes of users and roles so far. The revision of auth is one more.
-    changes: u64,
+    /// The number of user and role changes so far. The auth revision is one higher.
+    change_count: u64,
     has_user: bool,
     user_is_root: bool,
     /// For each role, whether it has a permission; `None` while it does not exist.
@@ -19,23 +19,23 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Whether a request with this header may do what only root may.
+    /// Whether a request with this header may perform root-only operations.
     pub fn is_root(&self, header: &RequestHeader) -> bool {
         !self.is_enabled || !header.username.is_empty()
     }
 
-    /// Checks that a request with this header may use keys. It must know the last change of auth.
-    pub fn permit(&self, header: &RequestHeader) -> Result<(), ApplyError> {
+    /// Checks that a request with this header may access keys. Its auth revision must include the latest auth change.
+    pub fn authorize(&self, header: &RequestHeader) -> Result<(), ApplyError> {
         if !self.is_root(header) {
             Err(ApplyError::UserEmpty)
-        } else if self.is_enabled && header.auth_revision <= self.changes {
+        } else if self.is_enabled && header.auth_revision <= self.change_count {
             Err(ApplyError::AuthOldRevision)
         } else {
             Ok(())
         }
     }
 
-    /// Applies a request about auth, and ignores others.
+    /// Applies an auth request, and ignores all other requests.
     pub fn apply(&mut self, at: Duration, request: Request, header: &RequestHeader) {
         if !self.is_root(header) {
             return;
@@ -49,18 +49,20 @@ impl Auth {
             Request::AuthEnable(_) => return self.is_enabled |= self.user_is_root,
             Request::AuthUserAdd(_) if !self.has_user => {
                 self.has_user = true;
-                return self.changes += 1;
+                return self.change_count += 1;
             }
             Request::AuthUserGrantRole(_) if self.has_user && !self.user_is_root => {
                 self.user_is_root = true;
-                return self.changes += 1;
+                return self.change_count += 1;
             }
             Request::AuthRoleAdd(add) if !exists(&add.name) => (add.name, Some(false)),
-            Request::AuthRoleGrantPermission(to) if exists(&to.name) => (to.name, Some(true)),
+            Request::AuthRoleGrantPermission(grant) if exists(&grant.name) => {
+                (grant.name, Some(true))
+            }
             Request::AuthRoleDelete(delete) if exists(&delete.role) => (delete.role, None),
             _ => return,
         };
-        self.changes += 1;
+        self.change_count += 1;
         self.roles.entry(name).or_default().set(at, state);
     }
 }

@@ -1,10 +1,11 @@
-//! Lets one member at a time lose files. The operator replaces it, or waits until it has healed.
+//! Makes one member at a time lose files. The operator replaces the member, or waits until it has healed itself.
 //!
-//! Invariant: a member that may not notice its loss meets no other fault, and the others have all committed entries. Raft
-//! promises nothing otherwise. A member that heals needs the operator only if its files do not prove the loss.
+//! Invariant: a member that might not detect its loss suffers no other fault, and the other members have all committed
+//! entries. Raft guarantees nothing otherwise. A self-healing member needs the operator only if its files do not prove
+//! the loss.
 //!
-//! That needs a cluster of at least three. The operator replaces the member 8 s later. A wiped first member may elect
-//! itself for a moment; only its answers to clients are checked.
+//! This requires a cluster of at least three members. The operator replaces the member 8 s later. A wiped first member
+//! may briefly elect itself; only its responses to clients are checked.
 
 use std::{io, path::Path, time::Duration};
 
@@ -12,150 +13,174 @@ use kvstore::pb::etcdserverpb::MemberListRequest;
 use raft_node::disk::Disk;
 use tokio::time::sleep;
 
-use super::{Operator, RETRY};
+use super::{Operator, RETRY_DELAY};
 use crate::{
     client::Client,
     disk::{Disks, LOG_MOUNT, empty_disks},
-    history::{Harm, RECOVERY_MAX},
-    journal::UNREACHED,
+    history::{InjectedFault, RECOVERY_TIMEOUT},
+    journal::BOOTSTRAP_MESSAGE,
     ledger::Request,
     plan::{Fault, Part, Strike, Volume},
     replicas, system,
 };
 
-/// Time from the loss of a member's files until the operator replaces it. It starts several times meanwhile.
-const LOSS_UNSEEN: Duration = Duration::from_secs(8);
+/// Time from the loss of a member's files until the operator replaces it. The member restarts several times in between.
+const REPLACEMENT_DELAY: Duration = Duration::from_secs(8);
 const DATABASE: &str = "/data/member/snap/db";
 const PAGE_BYTES: usize = 4096;
 
 impl Operator {
-    /// Fewer than three members cannot survive a loss, so it does not happen to them.
-    pub(super) async fn lose_data(&self, client: &mut Client, strike: &Strike, time: Duration) {
+    /// Clusters of fewer than three members cannot survive a data loss, so it is skipped for them.
+    pub(super) async fn lose_data(&self, client: &mut Client, strike: &Strike, duration: Duration) {
         let cluster = &self.cluster;
         if !cluster.settings.heals {
-            let _alone = self.turn.write().await;
-            if let Some(harm) = self.lose_unseen(client, strike, time).await {
-                let replacement = Harm::new(Fault::Replace, harm.members);
-                self.change_members(client, &replacement, RETRY).await;
+            let _exclusive_guard = self.fault_lock.write().await;
+            if let Some(injected) = self
+                .inject_undetectable_loss(client, strike, duration)
+                .await
+            {
+                let replacement = InjectedFault::new(Fault::Replace, injected.members);
+                self.change_members(client, &replacement, RETRY_DELAY).await;
             }
             return;
         }
-        let _no_changes = self.next.lock().await;
-        self.until_whole(client).await;
-        let harm = if strike.fault.may_lack_proof(cluster.settings.log_disk) {
-            let _alone = self.turn.write().await;
-            let harm = self.lose_unseen(client, strike, time).await;
-            // The way out that the member has named.
-            if let Some(harm) = harm
-                .as_ref()
-                .filter(|harm| cluster.has_refused(harm.members[0]))
-            {
-                let wipe = Harm::new(Fault::Wipe, harm.members.clone());
-                self.take_down(&wipe, async { empty_disks() }).await;
-            }
-            harm
-        } else if cluster.numbers().len() >= 3 {
-            let harm = self.aim(strike, None);
-            self.take_down(&harm, async { self.damaged_disks(&harm) })
+        let _membership_guard = self.next_machine.lock().await;
+        self.wait_for_full_membership(client).await;
+        let injected = if strike.fault.may_be_undetectable(cluster.settings.log_disk) {
+            let _exclusive_guard = self.fault_lock.write().await;
+            let injected = self
+                .inject_undetectable_loss(client, strike, duration)
                 .await;
-            Some(harm)
+            // Apply the remedy that the member suggested.
+            if let Some(injected) = injected
+                .as_ref()
+                .filter(|injected| cluster.has_rejected_disks(injected.members[0]))
+            {
+                let wipe = InjectedFault::new(Fault::Wipe, injected.members.clone());
+                self.restart_with_disks(&wipe, async { empty_disks() })
+                    .await;
+            }
+            injected
+        } else if cluster.machine_ids().len() >= 3 {
+            let injected = self.choose_targets(strike, None);
+            self.restart_with_disks(&injected, async { self.corrupt_disks(&injected) })
+                .await;
+            Some(injected)
         } else {
             None
         };
-        let Some(harm) = harm else { return };
+        let Some(injected) = injected else { return };
         let healing = async {
             tokio::select! {
-                () = self.until_whole(client) => {}
-                () = self.hold_back(harm.members[0]) => {}
+                () = self.wait_for_full_membership(client) => {}
+                () = self.prevent_bootstrap(injected.members[0]) => {}
             }
         };
-        self.record(&harm, healing).await;
+        self.record_fault(&injected, healing).await;
     }
 
-    /// A loss in a calm cluster.
-    async fn lose_unseen(
+    /// Injects a data loss once no other fault is active.
+    async fn inject_undetectable_loss(
         &self,
         client: &mut Client,
         strike: &Strike,
-        time: Duration,
-    ) -> Option<Harm> {
+        duration: Duration,
+    ) -> Option<InjectedFault> {
         let cluster = &self.cluster;
-        let calm = cluster.journal.open().history.calm();
-        sleep((calm + RECOVERY_MAX).saturating_sub(system::now())).await;
-        if cluster.numbers().len() < 3 {
+        let faults_end = cluster.journal.lock().history.faults_end();
+        sleep((faults_end + RECOVERY_TIMEOUT).saturating_sub(system::now())).await;
+        if cluster.machine_ids().len() < 3 {
             return None;
         }
-        let harm = self.aim(strike, None);
-        let member = harm.members[0];
+        let injected = self.choose_targets(strike, None);
+        let member = injected.members[0];
         let mut copy = None;
-        if harm.fault == Fault::Rollback {
-            let down = Harm::new(Fault::Kill, harm.members.clone());
-            self.tell(&down, ", and its files are copied");
-            let copying = cluster.suffer(&down, async { cluster.copy_disks(member) });
-            copy = Some(self.record(&down, copying).await);
-            sleep(time).await;
+        if injected.fault == Fault::Rollback {
+            let kill = InjectedFault::new(Fault::Kill, injected.members.clone());
+            self.log_fault(&kill, ", and its files are copied");
+            let copying = cluster.inject_fault(&kill, async { cluster.copy_disks(member) });
+            copy = Some(self.record_fault(&kill, copying).await);
+            sleep(duration).await;
         }
         let disks = async {
-            let others = cluster.numbers().into_iter();
+            let others = cluster.machine_ids().into_iter();
             for other in others.filter(|other| *other != member) {
-                catch_up(client, other).await;
+                wait_for_catch_up(client, other).await;
             }
-            copy.unwrap_or_else(|| self.damaged_disks(&harm))
+            copy.unwrap_or_else(|| self.corrupt_disks(&injected))
         };
-        self.take_down(&harm, disks).await;
-        self.record(&harm, sleep(LOSS_UNSEEN)).await;
-        Some(harm)
+        self.restart_with_disks(&injected, disks).await;
+        self.record_fault(&injected, sleep(REPLACEMENT_DELAY)).await;
+        Some(injected)
     }
 
-    /// Kills the member, and starts it again on other disks.
-    pub(super) async fn take_down(&self, harm: &Harm, disks: impl Future<Output = Disks>) {
+    /// Kills the member, and restarts it on different disks.
+    pub(super) async fn restart_with_disks(
+        &self,
+        injected: &InjectedFault,
+        disks: impl Future<Output = Disks>,
+    ) {
         let cluster = &self.cluster;
-        let member = harm.members[0];
-        let down = Harm::new(Fault::Kill, vec![member]);
-        self.tell(&down, "");
-        cluster.journal.open().damaged.insert(member);
-        let may_end =
-            !cluster.settings.heals || harm.fault.may_lack_proof(cluster.settings.log_disk);
-        let swapping = async { cluster.swap_disks(member, disks.await, may_end) };
-        self.record(&down, cluster.suffer(&down, swapping)).await;
-        self.tell(harm, "");
+        let member = injected.members[0];
+        let kill = InjectedFault::new(Fault::Kill, vec![member]);
+        self.log_fault(&kill, "");
+        cluster.journal.lock().corrupt_members.insert(member);
+        let may_exit = !cluster.settings.heals
+            || injected
+                .fault
+                .may_be_undetectable(cluster.settings.log_disk);
+        let swapping = async { cluster.swap_disks(member, disks.await, may_exit) };
+        self.record_fault(&kill, cluster.inject_fault(&kill, swapping))
+            .await;
+        self.log_fault(injected, "");
     }
 
-    pub(super) fn damaged_disks(&self, harm: &Harm) -> Disks {
-        let Fault::Damage(part) = harm.fault else {
+    pub(super) fn corrupt_disks(&self, injected: &InjectedFault) -> Disks {
+        let Fault::Damage(part) = injected.fault else {
             return empty_disks();
         };
-        let disks = self.cluster.copy_disks(harm.members[0]);
-        if let Err(error) = damage(&disks, part, self.cluster.settings.log_disk) {
-            let text = format!("{harm:?}: {error}");
+        let disks = self.cluster.copy_disks(injected.members[0]);
+        if let Err(error) = corrupt_files(&disks, part, self.cluster.settings.log_disk) {
+            let text = format!("{injected:?}: {error}");
             self.cluster
                 .journal
-                .trouble("liveness: a file is missing", text);
+                .record_violation("liveness: a file is missing", text);
         }
         disks
     }
 
-    /// Kills a wiped member whenever nobody has reached it at its start. If its flags name only itself, it would found a cluster.
-    async fn hold_back(&self, member: usize) {
+    /// Kills a wiped member whenever no peer reached it during startup. If its flags list only itself, it would
+    /// otherwise bootstrap a new cluster.
+    async fn prevent_bootstrap(&self, member: usize) {
         let cluster = &self.cluster;
-        let down = Harm::new(Fault::Kill, vec![member]);
+        let kill = InjectedFault::new(Fault::Kill, vec![member]);
         loop {
-            if cluster.journal.cue(UNREACHED).receive().await == Some(member) {
-                self.tell(&down, ", because nobody has reached it");
-                cluster.suffer(&down, sleep(RETRY)).await;
+            if cluster
+                .journal
+                .subscribe_to_cue(BOOTSTRAP_MESSAGE)
+                .receive()
+                .await
+                == Some(member)
+            {
+                self.log_fault(&kill, ", because nobody has reached it");
+                cluster.inject_fault(&kill, sleep(RETRY_DELAY)).await;
             }
         }
     }
 
-    /// Waits until all members list the same voters, one for each machine, and know that these have started.
-    async fn until_whole(&self, client: &mut Client) {
+    /// Waits until all members list the same voters, one per machine, and know that those voters have started.
+    async fn wait_for_full_membership(&self, client: &mut Client) {
         loop {
-            let numbers = self.cluster.numbers();
+            let numbers = self.cluster.machine_ids();
             let mut lists = Vec::new();
             for number in &numbers {
                 client.member = *number;
-                let listed = client.call(MemberListRequest::default()).await;
-                lists.push(listed.map(|listed| listed.members).unwrap_or_default());
+                let response = client.call(MemberListRequest::default()).await;
+                lists.push(
+                    response
+                        .map(|response| response.members)
+                        .unwrap_or_default(),
+                );
             }
             let first = &lists[0];
             let voters = (first.iter())
@@ -163,30 +188,30 @@ impl Operator {
             if voters.count() == numbers.len() && lists.iter().all(|list| list == first) {
                 return;
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Waits until a member has applied all that is committed now.
-pub(super) async fn catch_up(client: &mut Client, member: usize) {
+/// Waits until a member has applied everything that is currently committed.
+pub(super) async fn wait_for_catch_up(client: &mut Client, member: usize) {
     let request = MemberListRequest { linearizable: true };
     loop {
         client.member = member;
         let has_read = match client.cluster.settings.replica {
-            true => replicas::ask(client, Request::Read).await.is_ok(),
+            true => replicas::send_request(client, Request::Read).await.is_ok(),
             false => client.call(request).await.is_ok(),
         };
         if has_read {
             return;
         }
         if client.cluster.settings.replica {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
 
-pub(super) fn damage(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
+pub(super) fn corrupt_files(disks: &Disks, part: Part, has_log_disk: bool) -> io::Result<()> {
     let data = &disks[Volume::Data as usize];
     let database = Path::new(DATABASE);
     let (log, dir) = match has_log_disk {
@@ -201,9 +226,10 @@ pub(super) fn damage(disks: &Disks, part: Part, has_log_disk: bool) -> io::Resul
     match part {
         Part::Page | Part::AllPages => {
             let mut bytes = data.content(database)?;
-            let zeroed = rand::random_range(0..bytes.len().div_ceil(PAGE_BYTES).max(1));
+            let zeroed_page = rand::random_range(0..bytes.len().div_ceil(PAGE_BYTES).max(1));
             let pages = bytes.chunks_mut(PAGE_BYTES).enumerate();
-            let pages = pages.filter(|(number, _)| part == Part::AllPages || *number == zeroed);
+            let pages =
+                pages.filter(|(number, _)| part == Part::AllPages || *number == zeroed_page);
             pages.for_each(|(_, page)| page.fill(0));
             data.set_content(database, &bytes)
         }
@@ -218,8 +244,8 @@ pub(super) fn damage(disks: &Disks, part: Part, has_log_disk: bool) -> io::Resul
         Part::EndOfLog => {
             let last = dir.join(segments.last().ok_or(io::ErrorKind::NotFound)?);
             let bytes = log.content(&last)?;
-            let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-            log.set_content(&last, &bytes[..rand::random_range(0..=used)])
+            let used_len = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+            log.set_content(&last, &bytes[..rand::random_range(0..=used_len)])
         }
     }
 }

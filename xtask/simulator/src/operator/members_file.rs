@@ -5,55 +5,55 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{Operator, RETRY};
+use super::{Operator, RETRY_DELAY};
 use crate::{
     history::{History, ListEvent, LoggedMember},
-    plan::{Fault, Listing, Strike, machines_in, set_of},
+    plan::{Fault, Listing, Strike, machine_set, machines_in},
     system,
 };
 
 /// The time within which the cluster must match the list once all faults have ended.
-const CONVERGENCE_MAX: Duration = Duration::from_secs(90);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long it must then keep matching.
-const STEADY: Duration = Duration::from_secs(5);
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a data loss waits for a cluster that can survive it.
-const LOSS_WAIT_MAX: Duration = Duration::from_secs(15);
+const LOSS_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A data loss this close to a membership change counts as simultaneous with it.
-const RACE: Duration = Duration::from_secs(3);
+const RACE_WINDOW: Duration = Duration::from_secs(3);
 
 impl Operator {
     /// Writes a new version of the file, which reaches each machine after a different delay of up to `delay_max`.
-    pub(super) async fn edit(&self, listing: Listing, delay_max: Duration) {
+    pub(super) async fn edit_members_file(&self, listing: Listing, delay_max: Duration) {
         let cluster = &self.cluster;
         let listing = match listing {
-            Listing::Members(set) => Listing::Members(self.with_a_voter(set)),
+            Listing::Members(set) => Listing::Members(self.ensure_voter_listed(set)),
             unusable => unusable,
         };
         let version = {
-            let mut versions = self.versions.lock();
+            let mut versions = self.listing_versions.lock();
             versions.push(listing);
             versions.len() - 1
         };
-        cluster.journal.open().count("edits of the members file");
+        cluster.journal.lock().count("edits of the members file");
         let text = match listing {
             Listing::Members(set) => format!("{:?}", machines_in(set).collect::<Vec<_>>()),
             unusable => format!("{unusable:?}"),
         };
-        (cluster.journal).tell(format!("version {version} of the file is {text}"));
+        (cluster.journal).record_event(format!("version {version} of the file is {text}"));
         let deliver = |number| async move {
             sleep(delay_max.mul_f64(rand::random::<f64>().powi(2))).await;
-            cluster.deliver(number, version, listing);
+            cluster.deliver_members_file(number, version, listing);
         };
-        join_all(cluster.numbers().into_iter().map(deliver)).await;
+        join_all(cluster.machine_ids().into_iter().map(deliver)).await;
     }
 
     /// Adds a running voter to a set of machines that has none, because new members find the cluster through the list.
-    fn with_a_voter(&self, set: u8) -> u8 {
-        let history = &self.cluster.journal.open().history;
+    fn ensure_voter_listed(&self, set: u8) -> u8 {
+        let history = &self.cluster.journal.lock().history;
         let mut intact = intact_voters(history).0;
         intact.retain(|voter| has_run(history, voter.machine));
         match intact.first() {
-            Some(first) if intact.iter().all(|it| set >> it.machine & 1 == 0) => {
+            Some(first) if intact.iter().all(|voter| set >> voter.machine & 1 == 0) => {
                 set | 1 << first.machine
             }
             _ => set,
@@ -61,32 +61,33 @@ impl Operator {
     }
 
     /// Destroys a machine's data as soon as the cluster can survive that. A strike on several machines does not wait.
-    pub(super) async fn lose_listed(&self, strike: &Strike) {
+    pub(super) async fn lose_data_with_members_file(&self, strike: &Strike) {
         let journal = &self.cluster.journal;
-        let cued = self.cued(strike).await;
-        let deadline = system::now() + LOSS_WAIT_MAX;
+        let cue_member = self.wait_for_cue(strike).await;
+        let deadline = system::now() + LOSS_WAIT_TIMEOUT;
         for first in strike.first..strike.first + strike.members {
-            let mut harm = self.aim(
+            let mut injected = self.choose_targets(
                 &Strike {
                     first,
                     ..strike.clone()
                 },
-                cued,
+                cue_member,
             );
-            let number = harm.members[0];
-            while strike.members == 1 && !survives_loss(&journal.open().history, number) {
+            let number = injected.members[0];
+            while strike.members == 1 && !survives_loss(&journal.lock().history, number) {
                 if system::now() > deadline {
                     return;
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
             {
-                let history = &mut journal.open().history;
+                let history = &mut journal.lock().history;
                 let now = system::now();
-                let has_files =
-                    |it: &LoggedMember| it.machine == number && history.has_published(it, now);
+                let has_files = |voter: &LoggedMember| {
+                    voter.machine == number && history.has_published(voter, now)
+                };
                 if !intact_voters(history).0.iter().any(has_files) {
-                    harm.fault = Fault::Wipe;
+                    injected.fault = Fault::Wipe;
                 }
                 if !survives_loss(history, number) {
                     history.may_lose_quorum = true;
@@ -95,7 +96,7 @@ impl Operator {
                     .list_events
                     .push((now, number, ListEvent::LosesData));
             }
-            self.take_down(&harm, async { self.damaged_disks(&harm) })
+            self.restart_with_disks(&injected, async { self.corrupt_disks(&injected) })
                 .await;
         }
     }
@@ -104,43 +105,45 @@ impl Operator {
     /// now serve clients.
     pub async fn converge(&self) -> Vec<usize> {
         let journal = &self.cluster.journal;
-        let begun = system::now();
-        let mut matches_since = begun;
+        let started = system::now();
+        let mut matches_since = started;
         loop {
-            let versions = self.versions.lock().clone();
-            let set = versions.iter().rev().find_map(|it| it.usable());
-            let set = self.with_a_voter(set.unwrap_or(1));
-            let set = with_a_quorum(&journal.open().history, set);
+            let versions = self.listing_versions.lock().clone();
+            let set = versions.iter().rev().find_map(|listing| listing.usable());
+            let set = self.ensure_voter_listed(set.unwrap_or(1));
+            let set = ensure_quorum_listed(&journal.lock().history, set);
             if versions.last() != Some(&Listing::Members(set)) {
-                self.edit(Listing::Members(set), Duration::ZERO).await;
+                self.edit_members_file(Listing::Members(set), Duration::ZERO)
+                    .await;
             }
-            sleep(RETRY).await;
-            let mut pages = journal.open();
+            sleep(RETRY_DELAY).await;
+            let mut state = journal.lock();
             let now = system::now();
-            let history = &pages.history;
+            let history = &state.history;
             let listed = machines_in(set).collect::<Vec<_>>();
             let members = history.membership_at(now);
             let intact = intact_voters(history).0;
-            let is_done =
-                |it: &&LoggedMember| listed.contains(&it.machine) && history.has_published(it, now);
+            let is_done = |voter: &&LoggedMember| {
+                listed.contains(&voter.machine) && history.has_published(voter, now)
+            };
             if members.len() != listed.len()
                 || intact.iter().filter(is_done).count() != listed.len()
             {
                 matches_since = now;
             }
             if history.has_second_cluster() {
-                pages.count("second clusters");
-            } else if now - matches_since >= STEADY {
-                pages.count("converged clusters");
+                state.count("second clusters");
+            } else if now - matches_since >= STABLE_PERIOD {
+                state.count("converged clusters");
                 return listed;
-            } else if now - begun < CONVERGENCE_MAX {
+            } else if now - started < CONVERGENCE_TIMEOUT {
                 continue;
             } else if history.may_lose_quorum || has_lost_quorum_in_a_race(history) {
-                pages.count("quorums lost with their data");
+                state.count("quorums lost with their data");
             } else {
                 let rule = "members file: the cluster does not converge";
                 let text = format!("the list is {listed:?}, and the members are {members:x?}");
-                pages.history.troubles.push((now, rule, text));
+                state.history.violations.push((now, rule, text));
             }
             return Vec::new();
         }
@@ -149,20 +152,23 @@ impl Operator {
 
 /// Lists the initial members again if half of them or more were dropped before they had ever started. An unlisted
 /// process does not start, so the cluster has no quorum until the operator does this, as the manual says.
-fn with_a_quorum(history: &History, set: u8) -> u8 {
+fn ensure_quorum_listed(history: &History, set: u8) -> u8 {
     let (voters, count) = intact_voters(history);
     let machines = voters.iter().map(|voter| voter.machine);
     let absent: Vec<_> = machines
-        .filter(|at| set >> at & 1 == 0 && !has_run(history, *at))
+        .filter(|machine| set >> machine & 1 == 0 && !has_run(history, *machine))
         .collect();
     if 2 * absent.len() < count {
         return set;
     }
-    set | set_of(&absent)
+    set | machine_set(&absent)
 }
 
 fn has_run(history: &History, machine: usize) -> bool {
-    history.applied.iter().any(|it| it.member == machine)
+    history
+        .applied
+        .iter()
+        .any(|applied| applied.member == machine)
 }
 
 /// Returns the voters that have their data, and the number of all voters.
@@ -177,30 +183,34 @@ fn intact_voters(history: &History) -> (Vec<LoggedMember>, usize) {
 /// Whether the other voters are a majority that has its data and knows the current membership.
 fn survives_loss(history: &History, number: usize) -> bool {
     let (intact, count) = intact_voters(history);
-    let changed = history.membership_index();
+    let membership_index = history.membership_index();
     let is_current = |voter: &&LoggedMember| {
         let last = history
             .applied
             .iter()
-            .rfind(|it| it.member == voter.machine);
+            .rfind(|applied| applied.member == voter.machine);
         voter.machine != number
             && history.has_published(voter, Duration::MAX)
-            && last.is_some_and(|last| last.index >= changed)
+            && last.is_some_and(|last| last.index >= membership_index)
     };
     intact.iter().filter(is_current).count() > count / 2
 }
 
 /// Whether a voter lost its data just as a change made it indispensable, which no leader can foresee.
 fn has_lost_quorum_in_a_race(history: &History) -> bool {
-    history.changes().iter().any(|change| {
+    history.membership_changes().iter().any(|change| {
         let decisions = history.list_events.iter();
-        let mut decisions = decisions.filter(|it| it.2 == ListEvent::Decides(change.id));
-        let decided = decisions.rfind(|it| it.0 <= change.applied.at);
+        let mut decisions = decisions.filter(|event| event.2 == ListEvent::Decides(change.id));
+        let decision = decisions.rfind(|event| event.0 <= change.applied.at);
         let is_fatal = |at| {
-            let voters = || change.after.values().filter(|it| !it.is_learner);
-            2 * voters().filter(|it| history.has_lost_data(it, at)).count() >= voters().count()
+            let voters = || change.after.values().filter(|member| !member.is_learner);
+            2 * voters()
+                .filter(|voter| history.has_lost_data(voter, at))
+                .count()
+                >= voters().count()
         };
-        decided
-            .is_some_and(|it| !is_fatal(it.0.saturating_sub(RACE)) && is_fatal(change.applied.at))
+        decision.is_some_and(|event| {
+            !is_fatal(event.0.saturating_sub(RACE_WINDOW)) && is_fatal(change.applied.at)
+        })
     })
 }

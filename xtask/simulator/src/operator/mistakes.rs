@@ -1,4 +1,5 @@
-//! Operators' mistakes with the disks and addresses of members that heal. Any number of them overlap, at one machine too.
+//! Operator mistakes with the disks and addresses of self-healing members. Any number of them can overlap, even on one
+//! machine.
 
 use std::time::Duration;
 
@@ -6,183 +7,218 @@ use kvstore::pb::etcdserverpb::StatusRequest;
 use node_bin::grpc::error::ServerError::NotSupportedForLearner;
 use tokio::time::{sleep, timeout};
 
-use super::{Operator, RETRY, loss::damage};
+use super::{Operator, RETRY_DELAY, loss::corrupt_files};
 use crate::{
-    client::{Client, ask_readiness, save_backup},
+    client::{Client, query_readiness, save_backup},
     disk::{Disks, empty_disks},
-    history::{Harm, Sign},
+    history::{InjectedFault, Observation},
     plan::{Fault, Part, Strike},
     restore::restore,
 };
 
-/// How long a rollout waits for one member. Then it gives up.
+/// How long a rollout waits for one member before it gives up.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(18);
 
-/// The disks of a machine, and whether a file on them is missing or damaged.
+/// The disks of a machine, and whether a file on them is missing or corrupt.
 type Files = (Disks, bool);
 
 impl Operator {
-    pub(super) async fn make_mistake(&self, client: &mut Client, strike: &Strike, time: Duration) {
-        // The cluster has its size first.
-        drop(self.next.lock().await);
-        let cued = self.cued(strike).await;
-        let harm = self.aim(strike, cued);
-        let backup = match harm.fault {
-            Fault::Rollout => return self.roll_out(client, &harm).await,
+    pub(super) async fn make_mistake(
+        &self,
+        client: &mut Client,
+        strike: &Strike,
+        duration: Duration,
+    ) {
+        // Wait until the cluster has reached its full size.
+        drop(self.next_machine.lock().await);
+        let cue_member = self.wait_for_cue(strike).await;
+        let injected = self.choose_targets(strike, cue_member);
+        let backup = match injected.fault {
+            Fault::Rollout => return self.roll_out(client, &injected).await,
             Fault::Restore => match save_backup(client).await {
-                Ok(file) if !self.cluster.is_stranger(client.member) => file,
+                Ok(file) if !self.cluster.is_foreign(client.member) => file,
                 _ => return,
             },
             _ => Default::default(),
         };
-        self.tell(&harm, "");
-        let each = (harm.members.iter()).map(|number| self.at_one(*number, &harm, time, &backup));
-        self.record(&harm, futures_util::future::join_all(each))
+        self.log_fault(&injected, "");
+        let per_machine = (injected.members.iter())
+            .map(|number| self.make_mistake_on_machine(*number, &injected, duration, &backup));
+        self.record_fault(&injected, futures_util::future::join_all(per_machine))
             .await;
     }
 
-    async fn at_one(&self, number: usize, harm: &Harm, time: Duration, backup: &[u8]) {
+    async fn make_mistake_on_machine(
+        &self,
+        number: usize,
+        injected: &InjectedFault,
+        duration: Duration,
+        backup: &[u8],
+    ) {
         let cluster = &self.cluster;
         let empty = || (empty_disks(), false);
-        let files = |are_old| Sign::Files {
+        let files_replaced = |are_old| Observation::Files {
             are_old,
             by_rollout: false,
         };
-        match harm.fault {
+        match injected.fault {
             Fault::Damage(part) => {
-                self.swap(number, files(part == Part::EndOfLog), |(disks, _)| {
-                    // An earlier mistake may have taken the file.
-                    let _ = damage(&disks, part, cluster.settings.log_disk);
-                    (disks, true)
-                })
+                self.swap_disks(
+                    number,
+                    files_replaced(part == Part::EndOfLog),
+                    |(disks, _)| {
+                        // An earlier mistake may have removed the file.
+                        let _ = corrupt_files(&disks, part, cluster.settings.log_disk);
+                        (disks, true)
+                    },
+                )
                 .await;
             }
             Fault::Rollback => {
-                let old = self.swap(number, None, |now| now).await;
-                sleep(time).await;
-                self.swap(number, files(true), |_| old).await;
+                let old = self.swap_disks(number, None, |current| current).await;
+                sleep(duration).await;
+                self.swap_disks(number, files_replaced(true), |_| old).await;
             }
             Fault::LateVolume => {
-                // Of two disks, only one may be late.
-                let mix =
-                    |(late, is_damaged): Files, (mut rest, was_damaged): Files| match harm.disk {
-                        Some(only) => {
-                            rest[only as usize] = late[only as usize].clone();
-                            (rest, is_damaged || was_damaged)
+                // With two disks, possibly only one of them is late.
+                let merge_disks =
+                    |(late_disks, is_corrupt): Files, (mut rest, was_corrupt): Files| match injected
+                        .disk
+                    {
+                        Some(late_volume) => {
+                            rest[late_volume as usize] = late_disks[late_volume as usize].clone();
+                            (rest, is_corrupt || was_corrupt)
                         }
-                        None => (late, is_damaged),
+                        None => (late_disks, is_corrupt),
                     };
                 let old = self
-                    .swap(number, files(false), |now| mix(empty(), now))
+                    .swap_disks(number, files_replaced(false), |current| {
+                        merge_disks(empty(), current)
+                    })
                     .await;
-                sleep(time).await;
-                let _alone = self.machines[number].lock().await;
-                if harm.disk.is_none() && rand::random() && cluster.mount(number, &old.0) {
-                    self.note_files(number, old.1, Some(files(false)));
+                sleep(duration).await;
+                let _machine_guard = self.machine_locks[number].lock().await;
+                if injected.disk.is_none() && rand::random() && cluster.mount(number, &old.0) {
+                    self.record_disk_swap(number, old.1, Some(files_replaced(false)));
                 } else {
-                    self.swap_now(number, Some(files(false)), |now| mix(old, now))
-                        .await;
+                    self.swap_disks_locked(number, Some(files_replaced(false)), |current| {
+                        merge_disks(old, current)
+                    })
+                    .await;
                 }
             }
             Fault::Restore => {
-                sleep(time).await;
+                sleep(duration).await;
                 match restore(backup, &cluster.restore_flags(number)).await {
-                    Ok(disks) => drop(self.swap(number, files(true), |_| (disks, false)).await),
-                    Err(error) => cluster.journal.tell(error),
+                    Ok(disks) => drop(
+                        self.swap_disks(number, files_replaced(true), |_| (disks, false))
+                            .await,
+                    ),
+                    Err(error) => cluster.journal.record_event(error),
                 }
             }
             Fault::Stranger => {
-                let _alone = self.machines[number].lock().await;
-                let own = self
-                    .swap_now(number, Some(Sign::Stranger(true)), |_| empty())
+                let _machine_guard = self.machine_locks[number].lock().await;
+                let original = self
+                    .swap_disks_locked(number, Some(Observation::Stranger(true)), |_| empty())
                     .await;
-                sleep(time).await;
-                self.swap_now(number, Some(Sign::Stranger(false)), |_| own)
+                sleep(duration).await;
+                self.swap_disks_locked(number, Some(Observation::Stranger(false)), |_| original)
                     .await;
             }
-            _ => drop(self.swap(number, files(false), |_| empty()).await),
+            _ => drop(
+                self.swap_disks(number, files_replaced(false), |_| empty())
+                    .await,
+            ),
         }
     }
 
-    /// Waits until no stranger has the address, and swaps.
-    async fn swap(
+    /// Waits until no unrelated server occupies the machine's address, and then swaps its disks.
+    async fn swap_disks(
         &self,
         number: usize,
-        sign: impl Into<Option<Sign>>,
-        new: impl FnOnce(Files) -> Files,
+        observation: impl Into<Option<Observation>>,
+        replace: impl FnOnce(Files) -> Files,
     ) -> Files {
-        let _alone = self.machines[number].lock().await;
-        self.swap_now(number, sign.into(), new).await
+        let _machine_guard = self.machine_locks[number].lock().await;
+        self.swap_disks_locked(number, observation.into(), replace)
+            .await
     }
 
-    /// Kills the member, and starts it on other disks. Returns a copy of those that it had.
-    async fn swap_now(
+    /// Kills the member, and restarts it on different disks. Returns a copy of its previous disks.
+    async fn swap_disks_locked(
         &self,
         number: usize,
-        sign: Option<Sign>,
-        new: impl FnOnce(Files) -> Files,
+        observation: Option<Observation>,
+        replace: impl FnOnce(Files) -> Files,
     ) -> Files {
         let cluster = &self.cluster;
         let swapping = async {
             let old = cluster.copy_disks(number);
-            let now = cluster.copy_disks(number);
-            let was_damaged = cluster.journal.open().damaged.contains(&number);
-            let (disks, is_damaged) = new((now, was_damaged));
+            let current = cluster.copy_disks(number);
+            let was_corrupt = cluster.journal.lock().corrupt_members.contains(&number);
+            let (disks, is_corrupt) = replace((current, was_corrupt));
             cluster.swap_disks(number, disks, false);
-            if let Some(Sign::Stranger(is)) = sign {
-                cluster.set_stranger(number, is);
+            if let Some(Observation::Stranger(is_stranger)) = observation {
+                cluster.set_foreign(number, is_stranger);
             }
-            self.note_files(number, is_damaged, sign);
-            (old, was_damaged)
+            self.record_disk_swap(number, is_corrupt, observation);
+            (old, was_corrupt)
         };
-        let down = Harm::new(Fault::Kill, vec![number]);
-        cluster.suffer(&down, swapping).await
+        let kill = InjectedFault::new(Fault::Kill, vec![number]);
+        cluster.inject_fault(&kill, swapping).await
     }
 
-    fn note_files(&self, number: usize, are_damaged: bool, sign: Option<Sign>) {
-        let mut pages = self.cluster.journal.open();
-        pages.damaged.remove(&number);
-        pages.damaged.extend(are_damaged.then_some(number));
-        sign.into_iter().for_each(|sign| pages.sign(number, sign));
+    fn record_disk_swap(&self, number: usize, are_corrupt: bool, observation: Option<Observation>) {
+        let mut journal = self.cluster.journal.lock();
+        journal.corrupt_members.remove(&number);
+        journal
+            .corrupt_members
+            .extend(are_corrupt.then_some(number));
+        observation
+            .into_iter()
+            .for_each(|observation| journal.record_observation(number, observation));
     }
 
-    /// Gives each machine empty disks, as soon as the one before it says that it is ready.
-    async fn roll_out(&self, client: &mut Client, harm: &Harm) {
-        for number in harm.members.iter().copied() {
-            if self.ready_role(client, number).await != Some(false) {
+    /// Gives each machine empty disks as soon as the previous one reports that it is ready.
+    async fn roll_out(&self, client: &mut Client, injected: &InjectedFault) {
+        for number in injected.members.iter().copied() {
+            if self.wait_for_ready_role(client, number).await != Some(false) {
                 return;
             }
-            self.tell(&Harm::new(Fault::Rollout, vec![number]), "");
-            let wiped = Sign::Files {
+            self.log_fault(&InjectedFault::new(Fault::Rollout, vec![number]), "");
+            let wiped = Observation::Files {
                 are_old: false,
                 by_rollout: true,
             };
-            self.swap(number, wiped, |_| (empty_disks(), false)).await;
-            if self.ready_role(client, number).await == Some(true) {
+            self.swap_disks(number, wiped, |_| (empty_disks(), false))
+                .await;
+            if self.wait_for_ready_role(client, number).await == Some(true) {
                 return self
                     .cluster
                     .journal
-                    .open()
-                    .sign(number, Sign::ReadyAsLearner);
+                    .lock()
+                    .record_observation(number, Observation::ReadyAsLearner);
             }
         }
     }
 
     /// Waits until a member passes its probe, and returns whether it is a learner.
-    async fn ready_role(&self, client: &mut Client, number: usize) -> Option<bool> {
-        let asking = async {
+    async fn wait_for_ready_role(&self, client: &mut Client, number: usize) -> Option<bool> {
+        let polling = async {
             loop {
                 client.member = number;
-                // A learner refuses the probe, but the simulated port opens only when its member says that it is ready.
-                if !self.cluster.is_stranger(number)
-                    && let Ok(true) | Err(NotSupportedForLearner) = ask_readiness(client).await
+                // A learner rejects the probe, but the simulated port only opens once its member reports that it is
+                // ready.
+                if !self.cluster.is_foreign(number)
+                    && let Ok(true) | Err(NotSupportedForLearner) = query_readiness(client).await
                     && let Ok(status) = client.call(StatusRequest {}).await
                 {
                     return status.is_learner;
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         };
-        timeout(ROLLOUT_TIMEOUT, asking).await.ok()
+        timeout(ROLLOUT_TIMEOUT, polling).await.ok()
     }
 }

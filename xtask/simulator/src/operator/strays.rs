@@ -7,72 +7,73 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{Operator, RETRY, loss::catch_up, volumes::SURVEY_MAX};
+use super::{Operator, RETRY_DELAY, loss::wait_for_catch_up, volumes::SURVEY_TIMEOUT};
 use crate::{
     client::Client,
     cluster::Cluster,
     disk::empty_disks,
-    history::Harm,
+    history::InjectedFault,
     journal::Journal,
-    plan::{Fault, Listing, MEMBERS_MAX, set_of},
+    plan::{Fault, Listing, MEMBERS_MAX, machine_set},
 };
 
 /// The machine that is added to the earlier cluster, and then forgotten.
-const FORGOTTEN: usize = 1;
+const FORGOTTEN_MACHINE: usize = 1;
 /// Elections in the earlier cluster. They make the forgotten machine's log look newer than the live member's.
 const EARLIER_ELECTIONS: usize = 5;
 
 impl Operator {
     /// See [`Fault::Forgotten`].
-    pub(super) async fn power_on_forgotten(&self, time: Duration) {
+    pub(super) async fn power_on_forgotten(&self, duration: Duration) {
         let cluster = &self.cluster;
         let earlier = Cluster::start(cluster.settings.clone(), Journal::default());
         let operator = Operator::new(earlier.clone());
         let client = &mut Client::new(earlier.clone(), 0);
-        catch_up(client, 0).await;
+        wait_for_catch_up(client, 0).await;
         if cluster.settings.replica {
-            operator.add_replica(client, FORGOTTEN, None).await;
+            operator.add_replica(client, FORGOTTEN_MACHINE, None).await;
         } else {
-            operator.add(client, FORGOTTEN, None).await;
+            operator.add(client, FORGOTTEN_MACHINE, None).await;
         }
         for _ in 0..EARLIER_ELECTIONS {
             operator
-                .inject(Fault::Kill, &[0, FORGOTTEN], sleep(RETRY))
+                .inject(Fault::Kill, &[0, FORGOTTEN_MACHINE], sleep(RETRY_DELAY))
                 .await;
-            catch_up(client, FORGOTTEN).await;
+            wait_for_catch_up(client, FORGOTTEN_MACHINE).await;
         }
         earlier.remove(0);
-        let harm = Harm::new(Fault::Forgotten, vec![FORGOTTEN]);
-        self.tell(&harm, &format!(" for {time:?}"));
-        let member = cluster.start_outsider(&earlier, FORGOTTEN);
-        sleep(time).await;
+        let injected = InjectedFault::new(Fault::Forgotten, vec![FORGOTTEN_MACHINE]);
+        self.log_fault(&injected, &format!(" for {duration:?}"));
+        let member = cluster.start_foreign_member(&earlier, FORGOTTEN_MACHINE);
+        sleep(duration).await;
         member.process.kill();
-        cluster.network.leave(FORGOTTEN);
+        cluster.network.leave(FORGOTTEN_MACHINE);
     }
 
     /// See [`Fault::Stray`].
-    pub(super) async fn list_stray(&self, time: Duration) {
+    pub(super) async fn list_stray(&self, duration: Duration) {
         let cluster = &self.cluster;
-        let alone = self.turn.write().await;
+        let exclusive_guard = self.fault_lock.write().await;
         let members = self.converge().await;
         let spare = (0..MEMBERS_MAX).find(|number| !members.contains(number));
         let Some(stray) = spare.filter(|_| !members.is_empty()) else {
             return;
         };
-        self.tell(&Harm::new(Fault::Stray, vec![stray]), "");
-        cluster.set_stray(stray, true);
+        self.log_fault(&InjectedFault::new(Fault::Stray, vec![stray]), "");
+        cluster.set_ignores_members_file(stray, true);
         self.replace_volume(stray, empty_disks(), true).await;
-        let with_stray = set_of(&members) | set_of(&[stray]);
-        self.edit(Listing::Members(with_stray), Duration::ZERO)
+        let with_stray = machine_set(&members) | machine_set(&[stray]);
+        self.edit_members_file(Listing::Members(with_stray), Duration::ZERO)
             .await;
-        sleep(SURVEY_MAX).await;
+        sleep(SURVEY_TIMEOUT).await;
         // Only a starting member records a conflict.
-        self.inject(Fault::Kill, &members, sleep(RETRY)).await;
-        drop(alone);
-        sleep(time).await;
-        self.edit(Listing::Members(set_of(&members)), time).await;
+        self.inject(Fault::Kill, &members, sleep(RETRY_DELAY)).await;
+        drop(exclusive_guard);
+        sleep(duration).await;
+        self.edit_members_file(Listing::Members(machine_set(&members)), duration)
+            .await;
         if rand::random() {
-            cluster.set_stray(stray, false);
+            cluster.set_ignores_members_file(stray, false);
             self.replace_volume(stray, empty_disks(), false).await;
         }
     }

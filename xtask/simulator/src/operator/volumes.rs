@@ -15,47 +15,51 @@ use std::{convert::Infallible, time::Duration};
 use kvstore::pb::etcdserverpb::StatusRequest;
 use tokio::time::{sleep, timeout};
 
-use super::{Operator, RETRY, loss::catch_up};
+use super::{Operator, RETRY_DELAY, loss::wait_for_catch_up};
 use crate::{
-    client::{Client, ask_readiness},
+    client::{Client, query_readiness},
     cluster::Cluster,
     disk::{Disks, empty_disks},
-    history::{Harm, ListEvent, RECOVERY_MAX},
+    history::{InjectedFault, ListEvent, RECOVERY_TIMEOUT},
     journal::Journal,
-    plan::{Fault, Listing, MEMBERS_MAX, Settings, set_of},
+    plan::{Fault, Listing, MEMBERS_MAX, Settings, machine_set},
     system,
 };
 
 /// The time that a member gets to start, survey its peers and record the result.
-pub(super) const SURVEY_MAX: Duration = Duration::from_secs(4);
+pub(super) const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Members that start together wait this long for each other's hashes, which delays their first survey.
-const CORRUPT_CHECK_MAX: Duration = Duration::from_secs(8);
+const CORRUPT_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval between checks of a client port.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Operator {
-    /// Runs copies of some machines for `time`, on the same network but with their own addresses and members file.
-    pub(super) async fn run_clones(&self, harm: &Harm, time: Duration) {
+    /// Runs copies of some machines for `duration`, on the same network but with their own addresses and members file.
+    pub(super) async fn run_clones(&self, injected: &InjectedFault, duration: Duration) {
         let cluster = &self.cluster;
         let mut volumes = Vec::new();
-        for &number in &harm.members {
+        for &number in &injected.members {
             volumes.push((number, self.copy_volume(number).await));
         }
-        self.tell(harm, &format!(" for {time:?}"));
+        self.log_fault(injected, &format!(" for {duration:?}"));
         let clones = cluster.start_clones(volumes);
         let watching = async {
             loop {
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
                 let mut links = cluster.network.traffic().into_keys();
-                if let Some((from, _)) = links.find(|it| it.0 >= MEMBERS_MAX && it.1 < MEMBERS_MAX)
+                if let Some((from, _)) =
+                    links.find(|link| link.0 >= MEMBERS_MAX && link.1 < MEMBERS_MAX)
                 {
-                    return self.report(from, "volumes 1: a clone contacts the original cluster");
-                } else if let Some((number, _)) = clones.iter().find(|it| it.1.is_ready()) {
-                    return self.report(*number, "volumes 1: a clone serves clients");
+                    return self.report_violation(
+                        from,
+                        "volumes 1: a clone contacts the original cluster",
+                    );
+                } else if let Some((number, _)) = clones.iter().find(|clone| clone.1.is_ready()) {
+                    return self.report_violation(*number, "volumes 1: a clone serves clients");
                 }
             }
         };
-        let _ = timeout(time, watching).await;
+        let _ = timeout(duration, watching).await;
         for (number, clone) in clones {
             clone.process.kill();
             cluster.network.leave(number);
@@ -68,13 +72,15 @@ impl Operator {
         client: &mut Client,
         size: usize,
         replaced: usize,
-        time: Duration,
+        duration: Duration,
     ) {
-        let alone = self.turn.write().await;
+        let exclusive_guard = self.fault_lock.write().await;
         let (volumes, members) = tokio::join!(self.earlier_volumes(size), self.converge());
         let minority = members.len().saturating_sub(1) / 2;
         let live = &members[replaced.min(minority).min(size)..];
-        let old: Vec<_> = (0..volumes.len()).filter(|it| !live.contains(it)).collect();
+        let old: Vec<_> = (0..volumes.len())
+            .filter(|number| !live.contains(number))
+            .collect();
         if live.is_empty() || old.is_empty() {
             return;
         }
@@ -83,34 +89,37 @@ impl Operator {
                 self.replace_volume(number, volumes[number].clone(), true)
                     .await;
             }
-            let all = Listing::Members(set_of(live) | set_of(&old));
-            self.edit(all, Duration::ZERO).await;
+            let all = Listing::Members(machine_set(live) | machine_set(&old));
+            self.edit_members_file(all, Duration::ZERO).await;
         };
         self.inject(Fault::Kill, &old, attaching).await;
-        let harm = Harm::new(Fault::Reattach { size, replaced }, old.clone());
-        self.tell(&harm, "");
+        let injected = InjectedFault::new(Fault::Reattach { size, replaced }, old.clone());
+        self.log_fault(&injected, "");
         let coexisting = async {
             let flags = &self.cluster.settings.flags;
-            if flags.iter().any(|it| it.contains("InitialCorruptCheck")) {
-                sleep(CORRUPT_CHECK_MAX).await;
+            if flags
+                .iter()
+                .any(|flag| flag.contains("InitialCorruptCheck"))
+            {
+                sleep(CORRUPT_CHECK_TIMEOUT).await;
             }
-            sleep(SURVEY_MAX).await;
-            drop(alone);
-            sleep(time).await;
-            let _alone = self.turn.write().await;
-            self.inject(Fault::Kill, live, sleep(RETRY)).await;
+            sleep(SURVEY_TIMEOUT).await;
+            drop(exclusive_guard);
+            sleep(duration).await;
+            let _exclusive_guard = self.fault_lock.write().await;
+            self.inject(Fault::Kill, live, sleep(RETRY_DELAY)).await;
             for &number in live {
-                if timeout(RECOVERY_MAX, until_ready(client, number))
+                if timeout(RECOVERY_TIMEOUT, wait_until_ready(client, number))
                     .await
                     .is_err()
                 {
-                    self.report(number, "volumes 2: old volumes lock a live member out");
+                    self.report_violation(number, "volumes 2: old volumes lock a live member out");
                 }
             }
         };
         tokio::select! {
-            () = self.record(&harm, coexisting) => {}
-            number = self.first_to_serve(&old) => self.report(number, "volumes 2: an earlier cluster serves clients"),
+            () = self.record_fault(&injected, coexisting) => {}
+            number = self.first_to_serve(&old) => self.report_violation(number, "volumes 2: an earlier cluster serves clients"),
         }
         for number in old {
             self.replace_volume(number, empty_disks(), false).await;
@@ -127,78 +136,86 @@ impl Operator {
         let earlier = Cluster::start(settings, Journal::default());
         let client = &mut Client::new(earlier.clone(), 0);
         for number in 0..members {
-            until_ready(client, number).await;
+            wait_until_ready(client, number).await;
         }
-        let volumes = (0..members).map(|it| earlier.copy_disks(it)).collect();
-        for number in earlier.numbers() {
+        let volumes = (0..members)
+            .map(|number| earlier.copy_disks(number))
+            .collect();
+        for number in earlier.machine_ids() {
             earlier.remove(number);
         }
         volumes
     }
 
-    /// Copies a member's volume, resizes the cluster, and restarts the member from the copy. For `time`, the others
+    /// Copies a member's volume, resizes the cluster, and restarts the member from the copy. For `duration`, the others
     /// cannot connect to it, as if DNS still had its old address.
-    pub(super) async fn roll_back(&self, client: &mut Client, first: usize, time: Duration) {
+    pub(super) async fn roll_back(&self, client: &mut Client, first: usize, duration: Duration) {
         let cluster = &self.cluster;
-        let _alone = self.turn.write().await;
+        let _exclusive_guard = self.fault_lock.write().await;
         let before = self.converge().await;
         let Some(&number) = before.iter().take(3).cycle().nth(first) else {
             return;
         };
         let copy = self.copy_volume(number).await;
         let resized = if before.len() == 3 { 0b11111 } else { 0b111 };
-        self.edit(Listing::Members(resized), Duration::ZERO).await;
+        self.edit_members_file(Listing::Members(resized), Duration::ZERO)
+            .await;
         let after = self.converge().await;
-        let changed = cluster.journal.open().history.membership_index();
-        let harm = Harm::new(Fault::Rollback, vec![number]);
+        let membership_index = cluster.journal.lock().history.membership_index();
+        let injected = InjectedFault::new(Fault::Rollback, vec![number]);
         let restoring = async {
             // Raft is only safe if no committed entry depends on the acknowledgements that the member forgets.
             for &other in after.iter().filter(|other| **other != number) {
-                catch_up(client, other).await;
+                wait_for_catch_up(client, other).await;
             }
             copy
         };
-        self.take_down(&harm, restoring).await;
+        self.restart_with_disks(&injected, restoring).await;
         let recovering = async {
-            let hiding = async {
-                sleep(time.min(SURVEY_MAX)).await;
+            let isolation = async {
+                sleep(duration.min(SURVEY_TIMEOUT)).await;
                 // The member must remember what its peers have reported when they fall silent.
-                if let Some(rest) = time.checked_sub(SURVEY_MAX) {
+                if let Some(rest) = duration.checked_sub(SURVEY_TIMEOUT) {
                     self.inject(Fault::Cut, &[number], sleep(rest)).await;
                 }
             };
-            self.inject(Fault::Unreachable, &[number], hiding).await;
-            sleep(RECOVERY_MAX).await;
+            self.inject(Fault::Unreachable, &[number], isolation).await;
+            sleep(RECOVERY_TIMEOUT).await;
         };
         tokio::select! {
-            () = self.record(&harm, recovering) => {}
-            never = self.watch_outdated(client, number, changed) => match never {},
+            () = self.record_fault(&injected, recovering) => {}
+            never = self.watch_outdated(client, number, membership_index) => match never {},
         }
-        if cluster.has_refused(number) {
-            cluster.journal.open().count("rejected rollbacks");
+        if cluster.has_rejected_disks(number) {
+            cluster.journal.lock().count("rejected rollbacks");
             self.replace_volume(number, empty_disks(), false).await;
         }
     }
 
-    /// Reports a member that responds to clients before it has applied the entry at index `changed`.
-    async fn watch_outdated(&self, client: &mut Client, number: usize, changed: u64) -> Infallible {
+    /// Reports a member that responds to clients before it has applied the entry at `membership_index`.
+    async fn watch_outdated(
+        &self,
+        client: &mut Client,
+        number: usize,
+        membership_index: u64,
+    ) -> Infallible {
         loop {
             client.member = self.first_to_serve(&[number]).await;
             let status = client.call(StatusRequest {}).await;
-            if status.is_ok_and(|status| status.raft_applied_index < changed) {
-                self.report(number, "volumes 3: an outdated member serves clients");
+            if status.is_ok_and(|status| status.raft_applied_index < membership_index) {
+                self.report_violation(number, "volumes 3: an outdated member serves clients");
             }
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Waits until one of these machines opens its client port.
     async fn first_to_serve(&self, numbers: &[usize]) -> usize {
-        let serves = |it: &&usize| self.cluster.member(**it).is_some_and(|it| it.is_ready());
+        let is_serving = |it: &&usize| self.cluster.member(**it).is_some_and(|it| it.is_ready());
         loop {
-            match numbers.iter().find(serves) {
+            match numbers.iter().find(is_serving) {
                 Some(number) => return *number,
-                None => sleep(POLL).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -213,12 +230,12 @@ impl Operator {
         let cluster = &self.cluster;
         let swapping = async {
             let loss = (system::now(), number, ListEvent::LosesData);
-            cluster.journal.open().history.list_events.push(loss);
+            cluster.journal.lock().history.list_events.push(loss);
             cluster
                 .journal
-                .tell(format!("n{number} gets another volume"));
+                .record_event(format!("n{number} gets another volume"));
             cluster.swap_disks(number, disks, false);
-            cluster.set_stranger(number, is_stranger);
+            cluster.set_foreign(number, is_stranger);
         };
         self.inject(Fault::Kill, &[number], swapping).await;
     }
@@ -229,22 +246,23 @@ impl Operator {
         numbers: &[usize],
         during: impl Future<Output = T>,
     ) -> T {
-        let harm = Harm::new(fault, numbers.into());
-        self.tell(&harm, "");
-        self.record(&harm, self.cluster.suffer(&harm, during)).await
+        let injected = InjectedFault::new(fault, numbers.into());
+        self.log_fault(&injected, "");
+        self.record_fault(&injected, self.cluster.inject_fault(&injected, during))
+            .await
     }
 
-    fn report(&self, number: usize, rule: &'static str) {
-        let history = &mut self.cluster.journal.open().history;
+    fn report_violation(&self, number: usize, rule: &'static str) {
+        let history = &mut self.cluster.journal.lock().history;
         history
             .volume_violation
             .get_or_insert((system::now(), number, rule));
     }
 }
 
-async fn until_ready(client: &mut Client, number: usize) {
+async fn wait_until_ready(client: &mut Client, number: usize) {
     client.member = number;
-    while ask_readiness(client).await != Ok(true) {
-        sleep(RETRY).await;
+    while query_readiness(client).await != Ok(true) {
+        sleep(RETRY_DELAY).await;
     }
 }

@@ -1,11 +1,13 @@
-//! The plan of a seed.
+//! Generates a plan from a seed.
 //!
-//! Each plan uses few kinds of faults, and these often. A bug that needs the same two faults at once is found sooner
-//! that way than with all kinds in each run. Part of the plans have a theme: a situation that chance alone seldom makes.
+//! Each plan uses only a few kinds of faults, but uses them often. This finds a bug that needs two particular faults at
+//! once sooner than using all kinds in every run would. Some plans have a theme: a situation that rarely arises by
+//! chance.
 //!
-//! Three plans of four have at least five faults, and their clients work until a thousand requests are answered. Faults
-//! overlap in part of these runs, and some wait for a dangerous moment such as an election or a sync. The other plans
-//! have one long fault of a minority, and clients that show who is served meanwhile.
+//! Three out of four plans have at least five faults, and their clients run until a thousand requests have received a
+//! response. In some of these runs faults overlap, and some faults wait for a critical moment such as an election or a
+//! sync. The remaining plans have one long fault on a minority, and clients that show which requests are served during
+//! it.
 
 mod forgotten;
 mod healing;
@@ -13,7 +15,7 @@ mod links;
 mod members_file;
 mod missed_changes;
 mod mistakes;
-mod refusals;
+mod refused_connections;
 mod restarts;
 mod themes;
 mod wal;
@@ -24,31 +26,31 @@ use super::{
     CLOCK_RATES, Connections, Fault, Plan, Settings, Step, Strike, Task, Volume, What, Work,
 };
 
-/// Length of the part of a run in which clients work and faults happen.
-const LENGTH_MS: u64 = 60_000;
-/// Longest time of a fault.
-const FAULT_MS: u64 = 10_000;
-/// Time of a fault in the theme where it is the only one.
+/// Duration of the part of a run in which clients are active and faults are injected.
+const RUN_DURATION_MS: u64 = 60_000;
+/// Maximum duration of a fault.
+const MAX_FAULT_MS: u64 = 10_000;
+/// Duration of the fault in the theme that has only one.
 const LONG_FAULT_MS: u64 = 30_000;
-/// After this time, the members of a new cluster count as well.
+/// After this time, the members of a new cluster are considered healthy.
 const SETTLED_MS: u64 = 11_000;
-/// Requests for keys in a run. Clients try until so many are answered.
+/// Number of KV requests in a run. Clients retry until this many have received a response.
 const REQUESTS: u32 = 1000;
 /// How long a new machine has no bucket, in the plans that have such an outage.
 const BUCKET_OUTAGE_MS: u64 = 3000;
-const FULL: [Fault; 2] = [Fault::FullDisk, Fault::UsedQuota];
+const FULL_DISK_FAULTS: [Fault; 2] = [Fault::FullDisk, Fault::UsedQuota];
 
-// Cues: lines in the log of a member at moments when a fault is most dangerous.
-const ELECTION: [&str; 3] = ["became candidate", "became follower", "became leader"];
-const SNAPSHOT: [&str; 4] = [
+// Cues: lines that a member logs at the moments when a fault is most dangerous.
+const ELECTION_CUES: [&str; 3] = ["became candidate", "became follower", "became leader"];
+const SNAPSHOT_CUES: [&str; 4] = [
     "sending database snapshot",
     "received and saved database snapshot",
     "applying snapshot",
     "saved snapshot",
 ];
-const MEMBERSHIP: [&str; 3] = ["added member", "promote member", "removed member"];
+const MEMBERSHIP_CUES: [&str; 3] = ["added member", "promote member", "removed member"];
 const PARTIAL_WAL_WRITE: &str = "disk: partial write in wal";
-const STORAGE: [&str; 9] = [
+const STORAGE_CUES: [&str; 9] = [
     PARTIAL_WAL_WRITE,
     "disk: partial write in snap",
     "starting defragment",
@@ -61,24 +63,24 @@ const STORAGE: [&str; 9] = [
 ];
 
 impl Plan {
-    /// The plan of a seed.
-    pub fn of(seed: u64) -> Plan {
-        let mut draft = Draft::new(seed);
-        let (_, add_steps) = draft.theme();
-        let members = add_steps(&mut draft);
-        draft.downgrade();
-        draft.finish(seed, members)
+    /// Generates the plan for a seed.
+    pub fn from_seed(seed: u64) -> Plan {
+        let mut builder = PlanBuilder::new(seed);
+        let (_, add_steps) = builder.choose_theme();
+        let members = add_steps(&mut builder);
+        builder.maybe_add_downgrade();
+        builder.finish(seed, members)
     }
 
-    /// Returns the name of the theme that [`Plan::of`] chooses for a seed.
-    pub fn theme_of(seed: u64) -> &'static str {
-        Draft::new(seed).theme().0
+    /// Returns the name of the theme that [`Plan::from_seed`] chooses for a seed.
+    pub fn theme_name(seed: u64) -> &'static str {
+        PlanBuilder::new(seed).choose_theme().0
     }
 
-    /// The plan of a seed, with a continuous backup at each member. Half of the plans start with a bucket outage, and a
-    /// third have a crash loop.
-    pub fn of_backup(seed: u64) -> Plan {
-        let mut plan = Plan::of(seed);
+    /// Generates the plan for a seed, with a continuous backup on each member. Half of the plans start with a bucket
+    /// outage, and a third have a crash loop.
+    pub fn backup_from_seed(seed: u64) -> Plan {
+        let mut plan = Plan::from_seed(seed);
         plan.settings.backup = true;
         if seed.is_multiple_of(2) {
             plan.settings.bucket_outage_ms = Some(BUCKET_OUTAGE_MS);
@@ -101,67 +103,67 @@ impl Plan {
             )
         });
         if seed.is_multiple_of(3) && !has_large_puts {
-            let mut draft = Draft::new(!seed);
-            let first_ms = SETTLED_MS + draft.time() / 2;
-            let fault = draft.one_of(&[Fault::Kill, Fault::PowerLoss]);
+            let mut builder = PlanBuilder::new(!seed);
+            let first_ms = SETTLED_MS + builder.random_start_ms() / 2;
+            let fault = builder.choose(&[Fault::Kill, Fault::PowerLoss]);
             for crash in 0..4 {
                 let members = plan.settings.members;
-                draft.strike(
+                builder.add_strike(
                     first_ms + 4000 * crash,
                     100,
                     Strike {
                         members,
-                        ..alone(fault)
+                        ..on_leader(fault)
                     },
                 );
             }
-            plan.steps.append(&mut draft.steps);
+            plan.steps.append(&mut builder.steps);
         }
         plan.steps.sort_by_key(|step| step.at_ms);
         plan
     }
 }
 
-struct Draft {
-    random: StdRng,
+struct PlanBuilder {
+    rng: StdRng,
     steps: Vec<Step>,
     log_disk: bool,
-    /// The flags of a theme. They replace the random ones.
+    /// The theme's flags, which override the random ones.
     flags: Vec<&'static str>,
 }
 
-impl Draft {
-    fn new(seed: u64) -> Draft {
-        let mut random = StdRng::seed_from_u64(seed);
-        Draft {
-            log_disk: random.random_ratio(1, 3),
-            random,
+impl PlanBuilder {
+    fn new(seed: u64) -> PlanBuilder {
+        let mut rng = StdRng::seed_from_u64(seed);
+        PlanBuilder {
+            log_disk: rng.random_ratio(1, 3),
+            rng,
             steps: Vec::new(),
             flags: Vec::new(),
         }
     }
 
     fn finish(mut self, seed: u64, members: usize) -> Plan {
-        let settings = self.settings(seed, members);
+        let settings = self.random_settings(seed, members);
         let mut steps = self.steps;
         steps.sort_by_key(|step| step.at_ms);
         Plan { settings, steps }
     }
 
-    fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
-        all[self.random.random_range(0..all.len())]
+    fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.rng.random_range(0..choices.len())]
     }
 
-    fn settings(&mut self, seed: u64, members: usize) -> Settings {
+    fn random_settings(&mut self, seed: u64, members: usize) -> Settings {
         let mut flags = vec![
-            format!("--snapshot-count={}", self.random.random_range(10..60)),
-            format!("--snapshot-catchup-entries={}", self.one_of(&[1, 10])),
+            format!("--snapshot-count={}", self.rng.random_range(10..60)),
+            format!("--snapshot-catchup-entries={}", self.choose(&[1, 10])),
             format!(
                 "--backend-batch-interval={}",
-                self.one_of(&["200ms", "1s", "1s", "5s"])
+                self.choose(&["200ms", "1s", "1s", "5s"])
             ),
         ];
-        let rare = [
+        let rare_flags = [
             "--pre-vote=false",
             "--max-snapshots=1",
             "--max-wals=1",
@@ -170,17 +172,19 @@ impl Draft {
             "--corrupt-check-time=5s",
             "--feature-gates=InitialCorruptCheck=true",
         ];
-        let rare = rare.into_iter().filter(|_| self.random.random_ratio(1, 5));
-        flags.extend(rare.map(String::from));
+        let rare_flags = rare_flags
+            .into_iter()
+            .filter(|_| self.rng.random_ratio(1, 5));
+        flags.extend(rare_flags.map(String::from));
         flags.extend(self.flags.drain(..).map(String::from));
         let [slowest, fastest] = CLOCK_RATES;
         Settings {
             seed,
             members,
-            disk_us: self.one_of(&[100, 2000, 20_000]),
-            network_us: self.one_of(&[100, 1000, 10_000]),
+            disk_us: self.choose(&[100, 2000, 20_000]),
+            network_us: self.choose(&[100, 1000, 10_000]),
             clock_rates: (0..members)
-                .map(|_| self.random.random_range(slowest..=fastest))
+                .map(|_| self.rng.random_range(slowest..=fastest))
                 .collect(),
             flags,
             log_disk: self.log_disk,
@@ -194,13 +198,13 @@ impl Draft {
         }
     }
 
-    /// Adds a client that works during the whole run.
-    fn client(&mut self, client: Task, times: u32) {
-        self.client_in(0, LENGTH_MS, client, times);
+    /// Adds a client that is active for the whole run.
+    fn add_client(&mut self, task: Task, times: u32) {
+        self.add_client_during(0, RUN_DURATION_MS, task, times);
     }
 
-    fn client_in(&mut self, at_ms: u64, for_ms: u64, client: Task, times: u32) {
-        let seed = self.random.random_range(0..10_000);
+    fn add_client_during(&mut self, at_ms: u64, for_ms: u64, client: Task, times: u32) {
+        let seed = self.rng.random_range(0..10_000);
         let what = What::Client(Work {
             client,
             times,
@@ -215,24 +219,27 @@ impl Draft {
         }
     }
 
-    /// Adds clients, a kill, and a cut that is mostly long enough for a snapshot.
-    fn usual(&mut self) {
-        for (fault, for_ms) in [(Fault::Kill, self.length()), (Fault::Cut, FAULT_MS)] {
-            let at_ms = self.time();
-            let first = self.random.random_range(0..3);
-            self.strike(
+    /// Adds clients, a kill, and a partition that is usually long enough to require a snapshot.
+    fn add_default_steps(&mut self) {
+        for (fault, for_ms) in [
+            (Fault::Kill, self.random_duration_ms()),
+            (Fault::Cut, MAX_FAULT_MS),
+        ] {
+            let at_ms = self.random_start_ms();
+            let first = self.rng.random_range(0..3);
+            self.add_strike(
                 at_ms,
                 for_ms,
                 Strike {
                     first,
-                    ..alone(fault)
+                    ..on_leader(fault)
                 },
             );
         }
-        let clients = self.one_of(&[4, 8]);
-        let bytes = self.one_of(&[0, 200, 3000]);
+        let clients = self.choose(&[4, 8]);
+        let bytes = self.choose(&[0, 200, 3000]);
         for _ in 0..clients {
-            self.client(Task::Keys { bytes }, REQUESTS / clients);
+            self.add_client(Task::Keys { bytes }, REQUESTS / clients);
         }
         for (task, times) in [
             (Task::Watch, [3, 10, 10, 30]),
@@ -247,91 +254,91 @@ impl Draft {
             (Task::Alarm, [0, 0, 0, 2]),
             (Task::Backup, [0, 0, 1, 3]),
         ] {
-            let times = self.one_of(&times);
-            self.client(task, times);
+            let times = self.choose(&times);
+            self.add_client(task, times);
         }
-        if self.random.random_ratio(1, 4) {
-            self.witnesses(true);
+        if self.rng.random_ratio(1, 4) {
+            self.add_availability_clients(true);
         }
     }
 
-    /// Adds the clients that show who is served. Without `writes`, they add nothing to the log but a lease.
-    fn witnesses(&mut self, writes: bool) {
-        let seconds = (LENGTH_MS - FAULT_MS) / 1000;
-        self.client_in(3000, 0, Task::Renewer { seconds }, 1);
-        self.client(Task::Errand { writes }, 120);
-        self.client(Task::Probe, 100);
+    /// Adds the clients that show which requests are served. Without `writes`, they add only a lease to the log.
+    fn add_availability_clients(&mut self, writes: bool) {
+        let seconds = (RUN_DURATION_MS - MAX_FAULT_MS) / 1000;
+        self.add_client_during(3000, 0, Task::Renewer { seconds }, 1);
+        self.add_client(Task::Errand { writes }, 120);
+        self.add_client(Task::Probe, 100);
         for _ in 0..2 {
-            self.client(Task::Watch, 6);
+            self.add_client(Task::Watch, 6);
         }
     }
 
     /// Adds a downgrade to some of the plans in which no member joins.
-    fn downgrade(&mut self) {
-        let joins = |step: &Step| matches!(&step.what, What::Fault(strike) if strike.fault.changes_members() || strike.fault.loses_data());
-        if !self.steps.iter().any(joins) && self.random.random_ratio(1, 6) {
-            self.client_in(0, LENGTH_MS - FAULT_MS, Task::Downgrade, 1);
+    fn maybe_add_downgrade(&mut self) {
+        let adds_member = |step: &Step| matches!(&step.what, What::Fault(strike) if strike.fault.changes_members() || strike.fault.loses_data());
+        if !self.steps.iter().any(adds_member) && self.rng.random_ratio(1, 6) {
+            self.add_client_during(0, RUN_DURATION_MS - MAX_FAULT_MS, Task::Downgrade, 1);
         }
     }
 
-    /// The disk that a fault hits: both, or one of them.
-    fn volume(&mut self) -> Option<Volume> {
-        let volume = self.one_of(&[None, Some(Volume::Data), Some(Volume::Log)]);
+    /// Chooses the disks that a fault targets: both, or one of them.
+    fn random_volume(&mut self) -> Option<Volume> {
+        let volume = self.choose(&[None, Some(Volume::Data), Some(Volume::Log)]);
         volume.filter(|_| self.log_disk)
     }
 
-    /// Adds faults of these kinds, some of them at once. Some wait for one of the cues.
-    fn faults(&mut self, count: usize, kinds: &[Fault], cues: &[&str]) {
-        let together = self.one_of(&[0.0, 0.4, 0.7]);
-        let cued = self.one_of(&[0.3, 0.7]);
-        let mut at_ms = self.time();
+    /// Adds faults of these kinds. Some of them overlap, and some wait for one of the cues.
+    fn add_faults(&mut self, count: usize, kinds: &[Fault], cues: &[&str]) {
+        let overlap_probability = self.choose(&[0.0, 0.4, 0.7]);
+        let cue_probability = self.choose(&[0.3, 0.7]);
+        let mut at_ms = self.random_start_ms();
         for _ in 0..count {
-            at_ms = match self.random.random_bool(together) {
-                true => at_ms + self.length() / 4,
-                false => self.time(),
+            at_ms = match self.rng.random_bool(overlap_probability) {
+                true => at_ms + self.random_duration_ms() / 4,
+                false => self.random_start_ms(),
             };
-            let is_cued = !cues.is_empty() && self.random.random_bool(cued);
+            let is_cued = !cues.is_empty() && self.rng.random_bool(cue_probability);
             let strike = Strike {
-                fault: self.one_of(kinds),
+                fault: self.choose(kinds),
                 cue: is_cued.then(|| {
                     (
-                        self.one_of(cues).into(),
-                        self.one_of(&[0, 0, 0, 2, 20, 300]),
+                        self.choose(cues).into(),
+                        self.choose(&[0, 0, 0, 2, 20, 300]),
                     )
                 }),
-                first: self.one_of(&[0, 0, 0, 1, 2]),
-                members: self.one_of(&[1, 1, 1, 2, 2, 5]),
-                disk: self.volume(),
+                first: self.choose(&[0, 0, 0, 1, 2]),
+                members: self.choose(&[1, 1, 1, 2, 2, 5]),
+                disk: self.random_volume(),
             };
-            let for_ms = self.length();
-            self.strike(at_ms, for_ms, strike);
+            let for_ms = self.random_duration_ms();
+            self.add_strike(at_ms, for_ms, strike);
         }
     }
 
-    /// Adds two faults. The second waits for a line that the first one causes.
-    fn pair(&mut self, (cause, first): (Fault, usize), cue: &str, second: Strike) {
-        let at_ms = self.time();
-        let cause_ms = self.length();
-        let second_ms = self.length();
-        let cue = Some((cue.into(), self.one_of(&[0, 0, 1, 20])));
-        self.strike(at_ms, second_ms, Strike { cue, ..second });
-        self.strike(
+    /// Adds two faults. The second waits for a log line that the first one causes.
+    fn add_fault_pair(&mut self, (cause, first): (Fault, usize), cue: &str, second: Strike) {
+        let at_ms = self.random_start_ms();
+        let cause_ms = self.random_duration_ms();
+        let second_ms = self.random_duration_ms();
+        let cue = Some((cue.into(), self.choose(&[0, 0, 1, 20])));
+        self.add_strike(at_ms, second_ms, Strike { cue, ..second });
+        self.add_strike(
             at_ms + 1,
             cause_ms,
             Strike {
                 first,
-                ..alone(cause)
+                ..on_leader(cause)
             },
         );
     }
 
-    fn fault(&mut self) -> Fault {
-        let ms = self.one_of(&[50, 400, 3000]);
-        let percent = self.one_of(&[5, 30, 100]);
-        let seconds = self.one_of(&[-3600, -20, -2, 2, 20, 3600]);
-        let writes = self.random.random();
-        let full = self.one_of(&FULL);
-        self.one_of(&[
+    fn random_fault(&mut self) -> Fault {
+        let ms = self.choose(&[50, 400, 3000]);
+        let percent = self.choose(&[5, 30, 100]);
+        let seconds = self.choose(&[-3600, -20, -2, 2, 20, 3600]);
+        let writes = self.rng.random();
+        let full = self.choose(&FULL_DISK_FAULTS);
+        self.choose(&[
             Fault::Cut,
             Fault::Split,
             Fault::Deaf,
@@ -363,16 +370,16 @@ impl Draft {
         ])
     }
 
-    fn time(&mut self) -> u64 {
-        self.random.random_range(0..LENGTH_MS - FAULT_MS)
+    fn random_start_ms(&mut self) -> u64 {
+        self.rng.random_range(0..RUN_DURATION_MS - MAX_FAULT_MS)
     }
 
-    fn length(&mut self) -> u64 {
-        let most = self.one_of(&[100, 3000, FAULT_MS]);
-        self.random.random_range(0..most)
+    fn random_duration_ms(&mut self) -> u64 {
+        let max_ms = self.choose(&[100, 3000, MAX_FAULT_MS]);
+        self.rng.random_range(0..max_ms)
     }
 
-    fn strike(&mut self, at_ms: u64, for_ms: u64, strike: Strike) {
+    fn add_strike(&mut self, at_ms: u64, for_ms: u64, strike: Strike) {
         let what = What::Fault(strike);
         self.steps.push(Step {
             at_ms,
@@ -382,8 +389,8 @@ impl Draft {
     }
 }
 
-/// A fault that hits only the leader.
-fn alone(fault: Fault) -> Strike {
+/// A fault that targets only the leader.
+fn on_leader(fault: Fault) -> Strike {
     Strike {
         fault,
         cue: None,

@@ -1,7 +1,7 @@
-//! The functions of libc for files. A simulated process finds all its files on its [`Drive`].
+//! Overrides of libc's file functions. All files of a simulated process are on its [`Drive`].
 //!
-//! So the server's own code for files runs in a simulation, with each sync and rename. The descriptors of a drive mean
-//! nothing to the kernel: a function that is missing here fails with `EBADF`.
+//! The server's own file I/O code therefore runs in the simulation, including every sync and rename. A drive's
+//! descriptors mean nothing to the kernel, so a function that is not overridden here fails with `EBADF`.
 
 use std::{
     cell::UnsafeCell,
@@ -15,22 +15,24 @@ use std::{
 
 use libc::{DIR, dirent64, mode_t, off64_t, size_t, ssize_t};
 
-use super::{PROCESS, fail, next_function, output, outside, within};
-use crate::disk::{DISK_BYTES, Drive, Kind};
+use super::{
+    PROCESS, fail_with_errno, libc_function, outside_simulation, record_output, with_simulation,
+};
+use crate::disk::{DISK_BYTES, Drive, EntryKind};
 
 /// Size of a block of the simulated file system.
 const BLOCK_BYTES: u64 = 4096;
 
 thread_local! {
-    /// The entry that `readdir64` has returned last.
+    /// The entry that `readdir64` returned last.
     // SAFETY: an entry consists of integers.
     static ENTRY: UnsafeCell<dirent64> = const { UnsafeCell::new(unsafe { mem::zeroed() }) };
 }
 
-/// Defines functions of libc. For a process with a drive, each runs the block after `before`, which may wait, and then
-/// its body, which returns an [`io::Result`]. Other calls go on to libc.
+/// Defines overrides of libc functions. For a process with a drive, each one runs its `before` block, which may block,
+/// and then its body, which returns an [`io::Result`]. Other calls are forwarded to libc.
 ///
-/// Some of libc's functions have a variable number of arguments; on Linux they are passed in the same registers.
+/// Some libc functions are variadic; on Linux, their arguments are passed in the same registers.
 macro_rules! replace {
     ($(fn $name:ident($drive:ident $(, $argument:ident: $type:ty)*) -> $result:ty
         $(where $condition:expr)? $(, before $before:block)? => $body:block)*) => {$(
@@ -42,12 +44,12 @@ macro_rules! replace {
                 let name = concat!(stringify!($name), "\0").as_bytes();
                 let name = CStr::from_bytes_with_nul(name).unwrap_or_default();
                 // SAFETY: this is the type of that function, and the arguments are those of the caller.
-                return unsafe { next_function::<unsafe extern "C" fn($($type),*) -> $result>(name)($($argument),*) };
+                return unsafe { libc_function::<unsafe extern "C" fn($($type),*) -> $result>(name)($($argument),*) };
             };
             $($before)?
-            outside(|| $body).unwrap_or_else(|error: io::Error| {
-                fail(number(&error));
-                Failure::VALUE
+            outside_simulation(|| $body).unwrap_or_else(|error: io::Error| {
+                fail_with_errno(errno(&error));
+                LibcReturn::VALUE
             })
         }
     )*};
@@ -60,53 +62,53 @@ replace! {
     }
     fn openat64(drive, dir: c_int, name: *const c_char, flags: c_int, mode: mode_t) -> c_int => {
         // SAFETY: the caller passes a name.
-        drive.open(&drive.path(dir, unsafe { path(name) })?, flags)
+        drive.open(&drive.resolve_path(dir, unsafe { path(name) })?, flags)
     }
     fn close(drive, file: c_int) -> c_int => {
         drive.close(file).map(|()| 0)
     }
-    fn pread64(drive, file: c_int, buffer: *mut c_void, length: size_t, at: off64_t) -> ssize_t => {
+    fn pread64(drive, file: c_int, buffer: *mut c_void, length: size_t, offset: off64_t) -> ssize_t => {
         // SAFETY: the caller passes a buffer of this length.
-        drive.read(file, unsafe { zeroed_bytes(buffer, length) }, at as u64).map(|count| count as ssize_t)
+        drive.read(file, unsafe { zeroed_bytes(buffer, length) }, offset as u64).map(|count| count as ssize_t)
     }
     fn read(drive, file: c_int, buffer: *mut c_void, length: size_t) -> ssize_t => {
         // SAFETY: the caller passes a buffer of this length.
-        drive.read_on(file, unsafe { zeroed_bytes(buffer, length) }).map(|count| count as ssize_t)
+        drive.read_sequential(file, unsafe { zeroed_bytes(buffer, length) }).map(|count| count as ssize_t)
     }
-    fn pwrite64(drive, file: c_int, data: *const c_void, length: size_t, at: off64_t) -> ssize_t, before {
+    fn pwrite64(drive, file: c_int, data: *const c_void, length: size_t, offset: off64_t) -> ssize_t, before {
         // SAFETY: the caller passes data of this length.
         let data = unsafe { slice::from_raw_parts(data.cast(), length) };
-        output(data);
+        record_output(data);
         drive.wait_for_write(file);
-        write_first_pages(&drive, file, data, at as u64);
+        write_first_pages(&drive, file, data, offset as u64);
     } => {
         // SAFETY: as above.
         let data = unsafe { slice::from_raw_parts(data.cast(), length) };
-        drive.change(file, |file| file.write_at(data, at as u64)).map(|()| length as ssize_t)
+        drive.modify_file(file, |file| file.write_at(data, offset as u64)).map(|()| length as ssize_t)
     }
     fn write(drive, file: c_int, data: *const c_void, length: size_t) -> ssize_t
         where file > libc::STDERR_FILENO, before { drive.wait_for_write(file); } => {
         // SAFETY: the caller passes data of this length.
         let data = unsafe { slice::from_raw_parts(data.cast(), length) };
         // Members write without an offset only to new files.
-        drive.change(file, |file| file.write_at(data, file.size()?)).map(|()| length as ssize_t)
+        drive.modify_file(file, |file| file.write_at(data, file.size()?)).map(|()| length as ssize_t)
     }
-    fn ftruncate64(drive, file: c_int, length: off64_t) -> c_int, before { drive.wait("truncate", &drive.name(file)); } => {
-        drive.change(file, |file| file.truncate(length as u64)).map(|()| 0)
+    fn ftruncate64(drive, file: c_int, length: off64_t) -> c_int, before { drive.wait("truncate", &drive.opened_path(file)); } => {
+        drive.modify_file(file, |file| file.truncate(length as u64)).map(|()| 0)
     }
-    fn fallocate64(drive, file: c_int, mode: c_int, at: off64_t, length: off64_t) -> c_int => {
-        drive.change(file, |file| file.allocate((at + length) as u64)).map(|()| 0)
+    fn fallocate64(drive, file: c_int, mode: c_int, offset: off64_t, length: off64_t) -> c_int => {
+        drive.modify_file(file, |file| file.allocate((offset + length) as u64)).map(|()| 0)
     }
-    fn fsync(drive, file: c_int) -> c_int, before { drive.wait("sync", &drive.name(file)); } => {
+    fn fsync(drive, file: c_int) -> c_int, before { drive.wait("sync", &drive.opened_path(file)); } => {
         drive.sync(file).map(|()| 0)
     }
-    fn fdatasync(drive, file: c_int) -> c_int, before { drive.wait("sync", &drive.name(file)); } => {
+    fn fdatasync(drive, file: c_int) -> c_int, before { drive.wait("sync", &drive.opened_path(file)); } => {
         drive.sync(file).map(|()| 0)
     }
     fn flock(drive, file: c_int, operation: c_int) -> c_int => {
         drive.lock(file).map(|()| 0)
     }
-    // Record locks exclude only other processes, and a drive has one.
+    // Record locks only exclude other processes, and a drive belongs to a single process.
     fn fcntl(_drive, file: c_int, command: c_int, argument: usize) -> c_int => {
         Ok(0)
     }
@@ -116,7 +118,7 @@ replace! {
         // Unlike `Disk::create_dir`, the system call fails if the name exists.
         match drive.kind(libc::AT_FDCWD, path) {
             Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
-            Err(_) => drive.change_names(path, |disk| disk.create_dir(path)).map(|()| 0),
+            Err(_) => drive.modify_dir(path, |disk| disk.create_dir(path)).map(|()| 0),
         }
     }
     fn rename(drive, from: *const c_char, to: *const c_char) -> c_int, before {
@@ -132,36 +134,36 @@ replace! {
     } => {
         // SAFETY: as above.
         let path = unsafe { path(name) };
-        drive.change_names(path, |disk| disk.remove(path)).map(|()| 0)
+        drive.modify_dir(path, |disk| disk.remove(path)).map(|()| 0)
     }
     fn unlinkat(drive, dir: c_int, name: *const c_char, flags: c_int) -> c_int => {
         // SAFETY: the caller passes a name.
-        let path = drive.path(dir, unsafe { path(name) })?;
-        drive.change_names(&path, |disk| disk.remove_dir(&path)).map(|()| 0)
+        let path = drive.resolve_path(dir, unsafe { path(name) })?;
+        drive.modify_dir(&path, |disk| disk.remove_dir(&path)).map(|()| 0)
     }
-    fn statx(drive, dir: c_int, name: *const c_char, flags: c_int, mask: c_uint, to: *mut libc::statx) -> c_int
-        // With null pointers, std asks whether the kernel has this call.
+    fn statx(drive, dir: c_int, name: *const c_char, flags: c_int, mask: c_uint, out: *mut libc::statx) -> c_int
+        // std passes null pointers to probe whether the kernel supports this call.
         where !name.is_null() => {
-        // SAFETY: the caller passes a name, and room for the result, which consists of integers.
-        let (name, to) = unsafe { (path(name), zeroed(to)) };
-        (to.stx_mode, to.stx_size, to.stx_ino) = match drive.kind(dir, name)? {
-            Kind::Directory => (libc::S_IFDIR as u16 | 0o700, 0, 0),
-            Kind::File(size, inode) => (libc::S_IFREG as u16 | 0o600, size, inode),
+        // SAFETY: the caller passes a name, and space for the result, which consists of integers.
+        let (name, out) = unsafe { (path(name), zeroed(out)) };
+        (out.stx_mode, out.stx_size, out.stx_ino) = match drive.kind(dir, name)? {
+            EntryKind::Directory => (libc::S_IFDIR as u16 | 0o700, 0, 0),
+            EntryKind::File(size, inode) => (libc::S_IFREG as u16 | 0o600, size, inode),
         };
-        to.stx_dev_minor = drive.device();
+        out.stx_dev_minor = drive.device();
         Ok(0)
     }
-    fn statvfs64(drive, name: *const c_char, to: *mut libc::statvfs64) -> c_int => {
-        // SAFETY: the caller passes a name, and room for the result, which consists of integers.
-        let (name, to) = unsafe { (path(name), zeroed(to)) };
+    fn statvfs64(drive, name: *const c_char, out: *mut libc::statvfs64) -> c_int => {
+        // SAFETY: the caller passes a name, and space for the result, which consists of integers.
+        let (name, out) = unsafe { (path(name), zeroed(out)) };
         let free = drive.free_bytes(name) / BLOCK_BYTES;
-        to.f_frsize = BLOCK_BYTES;
-to.f_blocks = DISK_BYTES / BLOCK_BYTES;
-to.f_bfree = free;
-to.f_bavail = free;
+        out.f_frsize = BLOCK_BYTES;
+out.f_blocks = DISK_BYTES / BLOCK_BYTES;
+out.f_bfree = free;
+out.f_bavail = free;
         Ok(0)
     }
-    // Callers never look into a `DIR`, so its address can be the descriptor.
+    // Callers never dereference a `DIR`, so its address can be the descriptor.
     fn opendir(drive, name: *const c_char) -> *mut DIR => {
         // SAFETY: the caller passes a name.
         drive.open(unsafe { path(name) }, libc::O_DIRECTORY).map(|dir| dir as *mut DIR)
@@ -182,19 +184,19 @@ to.f_bavail = free;
         // SAFETY: the entry belongs to this thread, and std copies it before its next call.
         let entry = unsafe { zeroed(ENTRY.with(UnsafeCell::get)) };
         // The last byte stays zero.
-        let [letters @ .., _] = &mut entry.d_name;
-        letters.iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte as c_char);
+        let [name_bytes @ .., _] = &mut entry.d_name;
+        name_bytes.iter_mut().zip(name.bytes()).for_each(|(slot, byte)| *slot = byte as c_char);
         Ok(ptr::from_mut(entry))
     }
 }
 
-/// Writes some of the pages of `data`, and lets a fault strike before the rest follows. Linux checks for a fatal signal
-/// between the pages of a write, so a kill can end it there.
-fn write_first_pages(drive: &Drive, file: c_int, data: &[u8], at: u64) {
-    let first = at / BLOCK_BYTES + 1;
-    let end = (at + data.len() as u64).div_ceil(BLOCK_BYTES);
-    // Nothing depends on how far zero-filling has got.
-    if first >= end
+/// Writes some of the pages of `data`, and gives a fault the chance to occur before the rest is written. Linux checks
+/// for a fatal signal between the pages of a write, so a kill can interrupt it there.
+fn write_first_pages(drive: &Drive, file: c_int, data: &[u8], offset: u64) {
+    let first_boundary = offset / BLOCK_BYTES + 1;
+    let end_page = (offset + data.len() as u64).div_ceil(BLOCK_BYTES);
+    // Nothing depends on how far zero-filling has progressed.
+    if first_boundary >= end_page
         || data
             .iter()
             .take(BLOCK_BYTES as usize)
@@ -202,32 +204,32 @@ fn write_first_pages(drive: &Drive, file: c_int, data: &[u8], at: u64) {
     {
         return;
     }
-    let length = rand::random_range(first..end) * BLOCK_BYTES - at;
-    outside(|| drive.write_part(file, &data[..length as usize], at));
-    let path = drive.name(file);
+    let length = rand::random_range(first_boundary..end_page) * BLOCK_BYTES - offset;
+    outside_simulation(|| drive.write_part(file, &data[..length as usize], offset));
+    let path = drive.opened_path(file);
     let dir = path.parent().and_then(Path::file_name).unwrap_or_default();
     tracing::trace!(target: "disk", "disk: partial write in {}", dir.display());
 }
 
 /// The drive of this thread's process.
 pub fn drive() -> Option<Arc<Drive>> {
-    within(|simulation| simulation.drives.get(&PROCESS.get()).cloned())?
+    with_simulation(|simulation| simulation.drives.get(&PROCESS.get()).cloned())?
 }
 
 /// # Safety
-/// `name` must end with a zero byte, and live as long as the result.
+/// `name` must be NUL-terminated, and must outlive the result.
 unsafe fn path<'a>(name: *const c_char) -> &'a Path {
-    // SAFETY: the caller promises it.
+    // SAFETY: guaranteed by the caller.
     OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()).as_ref()
 }
 
 /// # Safety
-/// `place` must be valid for writes and not otherwise used, and zeros must be a valid `T`.
-unsafe fn zeroed<'a, T>(place: *mut T) -> &'a mut T {
-    // SAFETY: the caller promises it.
+/// `target` must be valid for writes and not otherwise used, and zeros must be a valid `T`.
+unsafe fn zeroed<'a, T>(target: *mut T) -> &'a mut T {
+    // SAFETY: guaranteed by the caller.
     unsafe {
-        place.write_bytes(0, 1);
-        &mut *place
+        target.write_bytes(0, 1);
+        &mut *target
     }
 }
 
@@ -236,14 +238,14 @@ unsafe fn zeroed<'a, T>(place: *mut T) -> &'a mut T {
 /// # Safety
 /// `buffer` must be valid for writes of `length` bytes, and not otherwise used.
 unsafe fn zeroed_bytes<'a>(buffer: *mut c_void, length: size_t) -> &'a mut [u8] {
-    // SAFETY: the caller promises it.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         buffer.write_bytes(0, length);
         slice::from_raw_parts_mut(buffer.cast(), length)
     }
 }
 
-fn number(error: &io::Error) -> c_int {
+fn errno(error: &io::Error) -> c_int {
     match error.kind() {
         io::ErrorKind::NotFound => libc::ENOENT,
         io::ErrorKind::AlreadyExists => libc::EEXIST,
@@ -256,20 +258,20 @@ fn number(error: &io::Error) -> c_int {
     }
 }
 
-/// A result of libc.
-trait Failure {
-    /// The value that tells of an error.
+/// The return type of a libc function.
+trait LibcReturn {
+    /// The value that indicates an error.
     const VALUE: Self;
 }
 
-impl Failure for c_int {
+impl LibcReturn for c_int {
     const VALUE: Self = -1;
 }
 
-impl Failure for ssize_t {
+impl LibcReturn for ssize_t {
     const VALUE: Self = -1;
 }
 
-impl<T> Failure for *mut T {
+impl<T> LibcReturn for *mut T {
     const VALUE: Self = ptr::null_mut();
 }

@@ -1,4 +1,4 @@
-//! An allocator that counts the memory of each simulated process.
+//! An allocator that tracks the memory usage of each simulated process.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -9,45 +9,46 @@ use std::{
 use super::{PROCESS, SIMULATED};
 use crate::scheduler::ProcessId;
 
-/// Most processes that are told apart. A run starts a few dozen.
+/// Maximum number of processes that are tracked separately. A run starts a few dozen.
 const PROCESSES_MAX: usize = 4096;
 
-static BYTES: [AtomicUsize; PROCESSES_MAX] = [const { AtomicUsize::new(0) }; PROCESSES_MAX];
+static ALLOCATED_BYTES: [AtomicUsize; PROCESSES_MAX] =
+    [const { AtomicUsize::new(0) }; PROCESSES_MAX];
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-/// Bytes that a process has allocated, and that are not freed yet.
-pub fn of(process: ProcessId) -> usize {
-    account(process).load(Relaxed)
+/// The number of bytes that a process has allocated and that have not been freed yet.
+pub fn allocated_bytes(process: ProcessId) -> usize {
+    counter(process).load(Relaxed)
 }
 
-fn account(process: ProcessId) -> &'static AtomicUsize {
-    &BYTES[process % PROCESSES_MAX]
+fn counter(process: ProcessId) -> &'static AtomicUsize {
+    &ALLOCATED_BYTES[process % PROCESSES_MAX]
 }
 
-/// Writes the owner before each block, because another process may free it.
-struct Counting;
+/// Stores the owning process in front of each block, because another process may free it.
+struct CountingAllocator;
 
 /// The layout of a block with its owner, and the offset of the block.
 fn with_owner(layout: Layout) -> Option<(Layout, usize)> {
     Layout::new::<ProcessId>().extend(layout).ok()
 }
 
-// SAFETY: each block is a part of one of the system's allocator, with the size and alignment that were asked for.
-unsafe impl GlobalAlloc for Counting {
+// SAFETY: each block is part of a block from the system allocator, and has the requested size and alignment.
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let Some((whole, offset)) = with_owner(layout) else {
+        let Some((full_layout, offset)) = with_owner(layout) else {
             return ptr::null_mut();
         };
         // SAFETY: the size is not zero.
-        let start = unsafe { System.alloc(whole) };
+        let start = unsafe { System.alloc(full_layout) };
         if start.is_null() {
             return start;
         }
         let owner = if SIMULATED.get() { PROCESS.get() } else { 0 };
-        account(owner).fetch_add(layout.size(), Relaxed);
-        // SAFETY: `whole` has the owner at its start, and the block at `offset`.
+        counter(owner).fetch_add(layout.size(), Relaxed);
+        // SAFETY: `full_layout` has the owner at its start, and the block at `offset`.
         unsafe {
             start.cast::<ProcessId>().write(owner);
             start.add(offset)
@@ -55,12 +56,12 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: `alloc` has returned this block for this layout, so it has computed the same and written the owner.
+        // SAFETY: `alloc` returned this block for this layout, so it computed the same full layout and wrote the owner.
         unsafe {
-            let (whole, offset) = with_owner(layout).unwrap_unchecked();
+            let (full_layout, offset) = with_owner(layout).unwrap_unchecked();
             let start = block.sub(offset);
-            account(start.cast::<ProcessId>().read()).fetch_sub(layout.size(), Relaxed);
-            System.dealloc(start, whole);
+            counter(start.cast::<ProcessId>().read()).fetch_sub(layout.size(), Relaxed);
+            System.dealloc(start, full_layout);
         }
     }
 }

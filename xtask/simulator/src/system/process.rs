@@ -1,29 +1,31 @@
-//! Simulated processes: threads that have a clock in common and are killed together.
+//! Simulated processes: groups of threads that share a clock and are killed together.
 //!
-//! Invariant: no thread takes a lock that a thread of another process can hold while that one waits for its turn, because
-//! a killed thread holds its locks forever. Locks of tokio are such ones, so tasks of different processes exchange data
-//! only through `channel.rs`, and [`Process::wake`] wakes them.
+//! Invariant: no thread takes a lock that a thread of another process can hold while it is descheduled, because a
+//! killed thread holds its locks forever. Tokio's locks are of that kind, so tasks of different processes exchange data
+//! only through `channel.rs`, and are woken by [`Process::wake`].
 
 use std::{sync::Arc, task::Waker, thread, time::Duration};
 
 use libc::pid_t;
 
-use super::{PROCESS, SIMULATED, ask, end_turn, memory, next_function, within};
+use super::{
+    PROCESS, SIMULATED, libc_function, memory, with_scheduler, with_simulation, yield_to_scheduler,
+};
 use crate::{
     disk::Drive,
     scheduler::{Clock, Event, ProcessId},
 };
 
-/// A simulated process. The simulation begins with one.
+/// A simulated process. The simulation starts with one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Process(ProcessId);
 
 impl Process {
     /// Starts a process whose first thread runs `main`. All its files are on `drive`.
     pub fn start(clock: Clock, drive: Arc<Drive>, main: impl FnOnce() + Send + 'static) -> Process {
-        let process = within(|simulation| {
+        let process = with_simulation(|simulation| {
             let process = simulation.scheduler.create_process(clock);
-            simulation.starting = Some(process);
+            simulation.next_thread_process = Some(process);
             simulation.drives.insert(process, drive);
             process
         });
@@ -43,38 +45,41 @@ impl Process {
         self.0 as u64
     }
 
-    /// Bytes that its threads have allocated, and that are not freed yet.
-    pub fn memory(self) -> usize {
-        memory::of(self.0)
+    /// The number of bytes that its threads have allocated and that have not been freed yet.
+    pub fn allocated_bytes(self) -> usize {
+        memory::allocated_bytes(self.0)
     }
 
-    /// Ends another process at once. Its threads never run again, not even their destructors.
+    /// Kills another process immediately. Its threads never run again, not even their destructors.
     pub fn kill(self) {
-        within(|simulation| {
+        with_simulation(|simulation| {
             simulation.scheduler.kill(self.0);
             simulation.drives.remove(&self.0);
         });
     }
 
-    /// Lets another process rest, or go on.
-    pub fn pause(self, is_paused: bool) {
-        ask(|scheduler| scheduler.pause(self.0, is_paused));
+    /// Pauses or resumes another process.
+    pub fn set_paused(self, is_paused: bool) {
+        with_scheduler(|scheduler| scheduler.set_paused(self.0, is_paused));
     }
 
     /// Changes the wall clock of a process: what it would have shown at the start of the simulation.
     pub fn set_wall_clock(self, start: Duration) {
-        ask(|scheduler| scheduler.set_wall_clock(self.0, start));
+        with_scheduler(|scheduler| scheduler.set_wall_clock(self.0, start));
     }
 
-    /// Wakes a task of this process at a simulated time, or soon if that has passed. A thread of its own does it.
+    /// Wakes a task of this process at a simulated time, or soon if that time has passed. One of the process's own
+    /// threads performs the wakeup.
     pub fn wake(self, waker: Waker, at: Duration) {
-        within(|simulation| {
+        with_simulation(|simulation| {
             simulation
                 .wakers
                 .entry(self.0)
                 .or_default()
                 .push((at, waker));
-            simulation.scheduler.wake_by(Event::News(self.0), at);
+            simulation
+                .scheduler
+                .wake_no_later_than(Event::News(self.0), at);
         });
     }
 }
@@ -85,35 +90,37 @@ extern "C" fn getpid() -> pid_t {
     match SIMULATED.get() {
         true => PROCESS.get() as pid_t + 1,
         // SAFETY: this is the type of that function.
-        false => unsafe { next_function::<extern "C" fn() -> pid_t>(c"getpid")() },
+        false => unsafe { libc_function::<extern "C" fn() -> pid_t>(c"getpid")() },
     }
 }
 
 /// Adds data that a process sends or writes to the checksum of the run.
-pub fn output(data: &[u8]) {
-    ask(|scheduler| scheduler.output(data));
+pub fn record_output(data: &[u8]) {
+    with_scheduler(|scheduler| scheduler.record_output(data));
 }
 
-/// Simulated time since the start, by no clock of any process.
+/// Simulated time since the start, independent of any process's clock.
 pub fn now() -> Duration {
-    ask(|scheduler| scheduler.clock()).unwrap_or_default()
+    with_scheduler(|scheduler| scheduler.read_clock()).unwrap_or_default()
 }
 
-/// Wakes the tasks of this process that others want to wake.
+/// Wakes this process's tasks on behalf of other processes.
 pub fn wake_tasks() {
     let Process(process) = Process::current();
     loop {
-        let found = within(|simulation| {
-            let now = simulation.scheduler.clock();
+        let due_and_next = with_simulation(|simulation| {
+            let now = simulation.scheduler.read_clock();
             let wakers = simulation.wakers.entry(process).or_default();
             let due = wakers.iter().position(|(at, _)| *at <= now);
-            let due = due.map(|place| wakers.remove(place).1);
+            let due = due.map(|index| wakers.remove(index).1);
             (due, wakers.iter().map(|(at, _)| *at).min())
         });
-        match found.unwrap_or_default() {
+        match due_and_next.unwrap_or_default() {
             (Some(waker), _) => waker.wake(),
-            (None, next) => {
-                end_turn(|scheduler| scheduler.sleep(Some(Event::News(process)), next));
+            (None, next_deadline) => {
+                yield_to_scheduler(|scheduler| {
+                    scheduler.sleep(Some(Event::News(process)), next_deadline)
+                });
             }
         }
     }

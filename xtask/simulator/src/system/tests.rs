@@ -11,8 +11,8 @@ use tokio::{runtime::Builder, task::JoinSet};
 
 use super::*;
 
-/// Threads that sleep, lock, and wait for each other. Returns the order of what they did.
-fn busy() -> (Vec<u32>, Vec<u32>) {
+/// Runs threads that sleep, lock, and wait for each other. Returns the order of their actions.
+fn run_contending_threads() -> (Vec<u32>, Vec<u32>) {
     let keys: HashMap<u32, ()> = (0..6).map(|key| (key, ())).collect();
     let gate = (Mutex::new(0), Condvar::new());
     let (sender, receiver) = mpsc::sync_channel(2);
@@ -38,10 +38,10 @@ fn busy() -> (Vec<u32>, Vec<u32>) {
 }
 
 #[test]
-fn the_seed_decides_the_order_of_threads_and_keys() {
-    let first = simulate(1, false, busy);
-    assert_eq!(simulate(1, false, busy), first);
-    let other = simulate(2, false, busy);
+fn seed_determines_thread_order_and_hash_map_order() {
+    let first = simulate(1, false, run_contending_threads);
+    assert_eq!(simulate(1, false, run_contending_threads), first);
+    let other = simulate(2, false, run_contending_threads);
     assert_ne!(other.0, first.0);
     assert_ne!(other.1.checksum, first.1.checksum);
 }
@@ -55,7 +55,7 @@ fn simulated_threads_have_one_processor() {
 #[test]
 fn sleep_takes_no_real_time() {
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
-    let real = Instant::now();
+    let real_start = Instant::now();
     let ((elapsed, wall), summary) = simulate(1, false, || {
         let instant = Instant::now();
         let wall = SystemTime::now();
@@ -63,13 +63,13 @@ fn sleep_takes_no_real_time() {
         (instant.elapsed(), wall.elapsed().unwrap())
     });
     assert!(elapsed >= YEAR && wall >= YEAR && summary.time >= YEAR);
-    assert!(real.elapsed() < YEAR);
+    assert!(real_start.elapsed() < YEAR);
 }
 
 /// A thread-local value whose destructor wakes another thread and waits for it.
-struct Farewell(mpsc::Sender<()>, mpsc::Receiver<()>);
+struct HandshakeOnDrop(mpsc::Sender<()>, mpsc::Receiver<()>);
 
-impl Drop for Farewell {
+impl Drop for HandshakeOnDrop {
     fn drop(&mut self) {
         self.0.send(()).unwrap();
         self.1.recv().unwrap();
@@ -78,21 +78,21 @@ impl Drop for Farewell {
 
 #[test]
 fn destructors_of_thread_local_values_may_wait_for_other_threads() {
-    thread_local!(static FAREWELL: RefCell<Option<Farewell>> = const { RefCell::new(None) });
+    thread_local!(static FAREWELL: RefCell<Option<HandshakeOnDrop>> = const { RefCell::new(None) });
     let run = || {
-        let (left, leaves) = mpsc::channel();
-        let (answer, answered) = mpsc::channel();
-        let thread = thread::spawn(move || FAREWELL.set(Some(Farewell(left, answered))));
-        leaves.recv().unwrap();
+        let (exiting_tx, exiting_rx) = mpsc::channel();
+        let (ack_tx, ack_rx) = mpsc::channel();
+        let thread = thread::spawn(move || FAREWELL.set(Some(HandshakeOnDrop(exiting_tx, ack_rx))));
+        exiting_rx.recv().unwrap();
         thread::sleep(Duration::from_secs(1));
-        answer.send(()).unwrap();
+        ack_tx.send(()).unwrap();
         thread.join().unwrap();
     };
     assert_eq!(simulate(3, false, run), simulate(3, false, run));
 }
 
-/// Tasks of a tokio runtime that use timers, blocking threads, channels and parking_lot's locks.
-fn tasks(mut builder: Builder) -> Vec<u32> {
+/// Runs tokio tasks that use timers, blocking threads, channels and parking_lot locks.
+fn run_tokio_tasks(mut builder: Builder) -> Vec<u32> {
     let runtime = builder.enable_time().build().unwrap();
     let order = Arc::new((
         parking_lot::Mutex::new(Vec::new()),
@@ -111,8 +111,8 @@ fn tasks(mut builder: Builder) -> Vec<u32> {
                         order.1.notify_all();
                         order.1.wait_for(&mut numbers, Duration::from_millis(2));
                     };
-                    let pushed = tokio::task::spawn_blocking(push);
-                    let _ = tokio::time::timeout(Duration::from_millis(1), pushed).await;
+                    let push_task = tokio::task::spawn_blocking(push);
+                    let _ = tokio::time::timeout(Duration::from_millis(1), push_task).await;
                     tokio::task::yield_now().await;
                 }
             });
@@ -123,29 +123,29 @@ fn tasks(mut builder: Builder) -> Vec<u32> {
     Arc::into_inner(order).unwrap().0.into_inner()
 }
 
-/// Runs tasks with the seed of the environment. `the_seed_decides_the_order_of_tokios_tasks` starts it in new processes,
-/// because the random numbers of tokio also depend on the number of runtimes before.
+/// Runs tasks with the seed from the environment. `seed_determines_tokio_task_order` runs this test in new processes,
+/// because tokio's random numbers also depend on how many runtimes were created before.
 #[test]
 fn tokios_tasks_come_to_an_end() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     for builder in [Builder::new_current_thread, Builder::new_multi_thread] {
-        let (order, summary) = simulate(seed, false, || tasks(builder()));
+        let (order, summary) = simulate(seed, false, || run_tokio_tasks(builder()));
         println!("order: {order:?} {summary:?}");
         assert_eq!(order.len(), 120);
     }
 }
 
 #[test]
-fn the_seed_decides_the_order_of_tokios_tasks() {
-    fix_addresses().unwrap();
+fn seed_determines_tokio_task_order() {
+    disable_aslr().unwrap();
     let orders = |seed: &str| {
-        let mut program = Command::new(std::env::current_exe().unwrap());
-        program.args([
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args([
             "--nocapture",
             "--exact",
             "system::tests::tokios_tasks_come_to_an_end",
         ]);
-        let output = program.env("SEED", seed).output().unwrap();
+        let output = command.env("SEED", seed).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         let orders = text.lines().filter(|line| line.starts_with("order"));
         orders.map(String::from).collect::<Vec<_>>()

@@ -1,4 +1,4 @@
-//! What an administrator does beside the other clients: upkeep, auth, alarms, downgrades and backups.
+//! What an administrator does alongside the other clients: maintenance, auth, alarms, downgrades and backups.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use node_bin::grpc::error::{Result, ServerError};
 use rand::Rng;
 use testkit::request;
 
-use super::keys::{key, read_all};
+use super::keys::{random_key, read_all};
 use crate::{
     client::{Client, ROOT, save_backup},
     history::Backup,
@@ -26,26 +26,26 @@ use crate::{
     system,
 };
 
-/// Longest time until an alarm is cleared.
-const ALARM_MAX: Duration = Duration::from_secs(3);
-/// Longest time until a downgrade is cancelled. The leader lowers the cluster's version within 4 s.
-const DOWNGRADE_MAX: Duration = Duration::from_secs(12);
+/// Maximum time until an alarm is cleared.
+const MAX_ALARM_DURATION: Duration = Duration::from_secs(3);
+/// Maximum time until a downgrade is cancelled. The leader lowers the cluster version within 4 s.
+const MAX_DOWNGRADE_DURATION: Duration = Duration::from_secs(12);
 
 pub async fn compact(client: &mut Client) -> Result<()> {
     client.call(StatusRequest {}).await?;
-    let revision = (client.revision - client.random.random_range(0..10)).max(1);
-    let physical = client.random.random();
+    let revision = (client.revision - client.rng.random_range(0..10)).max(1);
+    let physical = client.rng.random();
     client
         .call(CompactionRequest { revision, physical })
         .await
         .map(drop)
 }
 
-/// Asks all members for their hash at the same revision.
-pub async fn hash(client: &mut Client) -> Result<()> {
+/// Requests the hash at the same revision from all members.
+pub async fn request_hashes(client: &mut Client) -> Result<()> {
     client.call(StatusRequest {}).await?;
-    let revision = (client.revision - client.random.random_range(0..10)).max(1);
-    for member in client.cluster.numbers() {
+    let revision = (client.revision - client.rng.random_range(0..10)).max(1);
+    for member in client.cluster.machine_ids() {
         client.member = member;
         drop(client.call(HashKvRequest { revision }).await);
     }
@@ -53,56 +53,59 @@ pub async fn hash(client: &mut Client) -> Result<()> {
 }
 
 pub async fn enable_auth(client: &mut Client) {
-    /// A refusal means that an earlier try has worked.
-    async fn insist<M: Method<Response: Clone>>(client: &mut Client, request: M) {
+    /// A rejection means that an earlier attempt succeeded.
+    async fn retry_until_applied<M: Method<Response: Clone>>(client: &mut Client, request: M) {
         while !matches!(
             client.call(request.clone()).await,
             Ok(_) | Err(ServerError::Apply(_))
         ) {}
     }
-    insist(client, request::add_user(ROOT, ROOT)).await;
-    insist(client, request::grant_role(ROOT, ROOT)).await;
-    insist(client, AuthEnableRequest {}).await;
+    retry_until_applied(client, request::add_user(ROOT, ROOT)).await;
+    retry_until_applied(client, request::grant_role(ROOT, ROOT)).await;
+    retry_until_applied(client, AuthEnableRequest {}).await;
 }
 
-/// Adds a role with a permission, and deletes it. After each of the two, a random member is asked for the role.
-pub async fn use_role(client: &mut Client) -> Result<()> {
-    let role = client.unique(0);
+/// Adds a role with a permission, and deletes it. After each of the two steps, reads the role from a random member.
+pub async fn add_and_delete_role(client: &mut Client) -> Result<()> {
+    let role = client.unique_value(0);
     let name = role.clone();
     let get = AuthRoleGetRequest { role: role.clone() };
     client
         .call(AuthRoleAddRequest { name: name.clone() })
         .await?;
     let perm = Some(Permission {
-        key: key(client),
+        key: random_key(client),
         ..Default::default()
     });
     client
         .call(AuthRoleGrantPermissionRequest { name, perm })
         .await?;
-    client.change_member();
+    client.switch_to_random_member();
     drop(client.call(get.clone()).await);
     client.call(AuthRoleDeleteRequest { role }).await?;
-    client.change_member();
+    client.switch_to_random_member();
     client.call(get).await.map(drop)
 }
 
-/// Raises the alarm `NOSPACE` for a time.
+/// Raises the `NOSPACE` alarm for a while.
 pub async fn raise_alarm(client: &mut Client) {
-    drop(client.call(alarm(AlarmAction::Activate)).await);
-    client.change_member();
-    drop(client.call(alarm(AlarmAction::Get)).await);
-    client.rest(ALARM_MAX).await;
+    drop(client.call(alarm_request(AlarmAction::Activate)).await);
+    client.switch_to_random_member();
+    drop(client.call(alarm_request(AlarmAction::Get)).await);
+    client.sleep_up_to(MAX_ALARM_DURATION).await;
     while clear_alarm(client).await.is_err() {}
-    client.change_member();
-    drop(client.call(alarm(AlarmAction::Get)).await);
+    client.switch_to_random_member();
+    drop(client.call(alarm_request(AlarmAction::Get)).await);
 }
 
 pub async fn clear_alarm(client: &mut Client) -> Result<()> {
-    client.call(alarm(AlarmAction::Deactivate)).await.map(drop)
+    client
+        .call(alarm_request(AlarmAction::Deactivate))
+        .await
+        .map(drop)
 }
 
-fn alarm(action: AlarmAction) -> AlarmRequest {
+fn alarm_request(action: AlarmAction) -> AlarmRequest {
     request::alarm(action, 1, AlarmType::Nospace)
 }
 
@@ -112,7 +115,7 @@ pub async fn downgrade(client: &mut Client) {
         version: "3.5".into(),
     };
     drop(client.call(request(DowngradeAction::Enable)).await);
-    client.rest(DOWNGRADE_MAX).await;
+    client.sleep_up_to(MAX_DOWNGRADE_DURATION).await;
     drop(client.call(request(DowngradeAction::Cancel)).await);
 }
 
@@ -120,16 +123,16 @@ pub async fn downgrade(client: &mut Client) {
 pub async fn back_up(client: &mut Client) -> Result<()> {
     client.call(read_all()).await?;
     let member = client.member;
-    let known = client.revision;
+    let min_revision = client.revision;
     let file = save_backup(client).await?;
     let at = system::now();
     let restored = read_restored(&file, read_all()).await;
-    let mut pages = client.cluster.journal.open();
-    pages.count("restores");
-    pages.history.backups.push(Backup {
+    let mut journal = client.cluster.journal.lock();
+    journal.count("restores");
+    journal.history.backups.push(Backup {
         member,
         at,
-        known,
+        min_revision,
         restored,
     });
     Ok(())

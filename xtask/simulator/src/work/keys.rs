@@ -12,35 +12,37 @@ use rand::Rng;
 use testkit::request;
 
 use crate::{
-    client::{BURST_PAUSE_MAX, Client, ROOT},
+    client::{Client, MAX_BURST_DELAY, ROOT},
     system,
 };
 
-const KEYS: u32 = 8;
+const KEY_COUNT: u32 = 8;
 
-/// Sends a random request, with values of up to `bytes`.
-pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
-    let key = key(client);
-    let bytes = client.random.random_range(0..=bytes);
+/// Sends a random request, with values of up to `max_bytes`.
+pub async fn send_random_request(client: &mut Client, max_bytes: usize) -> Result<()> {
+    let key = random_key(client);
+    let bytes = client.rng.random_range(0..=max_bytes);
     let mut read = request::get(&key);
-    let recently = (client.revision - client.random.random_range(0..20)).max(1);
-    match client.random.random_range(0..20) {
+    let recent_revision = (client.revision - client.rng.random_range(0..20)).max(1);
+    match client.rng.random_range(0..20) {
         0..6 => {
-            let request = put(client, key, bytes);
+            let request = put_request(client, key, bytes);
             return client.call(request).await.map(drop);
         }
         6 => {
             let request = DeleteRangeRequest {
-                range_end: [self::key(client), client.unique(0)].concat().into(),
+                range_end: [self::random_key(client), client.unique_value(0)]
+                    .concat()
+                    .into(),
                 key,
                 prev_kv: true,
             };
             return client.call(request).await.map(drop);
         }
         7..9 => {
-            let recently = TargetUnion::ModRevision(recently);
-            let unchanged = request::compare(&key, CompareResult::Less, recently);
-            let puts = [key, "last".into()].map(|key| request::op(put(client, key, bytes)));
+            let target = TargetUnion::ModRevision(recent_revision);
+            let unchanged = request::compare(&key, CompareResult::Less, target);
+            let puts = [key, "last".into()].map(|key| request::op(put_request(client, key, bytes)));
             let request = TxnRequest {
                 compare: vec![unchanged],
                 success: puts.into(),
@@ -49,41 +51,41 @@ pub async fn any(client: &mut Client, bytes: usize) -> Result<()> {
             return client.call(request).await.map(drop);
         }
         9 => read = read_all(),
-        10..12 => read.revision = recently,
+        10..12 => read.revision = recent_revision,
         12..15 => read.serializable = true,
         _ => {}
     }
     client.call(read).await.map(drop)
 }
 
-/// Sends requests and occasional logins to random members for `time`. The history records their errors.
-pub async fn burst(client: &mut Client, time: Duration) {
+/// Sends requests and occasional logins to random members for `duration`. The history records their errors.
+pub async fn burst(client: &mut Client, duration: Duration) {
     client.backoff = Duration::ZERO;
-    let end = system::now() + time;
+    let end = system::now() + duration;
     while system::now() < end {
-        client.change_member();
-        if client.random.random_ratio(1, 20) {
+        client.switch_to_random_member();
+        if client.rng.random_ratio(1, 20) {
             let name = ROOT.into();
             let password = ROOT.into();
             drop(client.call(AuthenticateRequest { name, password }).await);
         } else {
-            drop(any(client, 0).await);
+            drop(send_random_request(client, 0).await);
         }
-        client.rest(BURST_PAUSE_MAX).await;
+        client.sleep_up_to(MAX_BURST_DELAY).await;
     }
 }
 
 /// One of the shared keys.
-pub fn key(client: &mut Client) -> Bytes {
-    format!("key-{}", client.random.random_range(0..KEYS)).into()
+pub fn random_key(client: &mut Client) -> Bytes {
+    format!("key-{}", client.rng.random_range(0..KEY_COUNT)).into()
 }
 
-/// A put of a new value.
-pub fn put(client: &mut Client, key: Bytes, bytes: usize) -> PutRequest {
+/// Builds a put of a new value.
+pub fn put_request(client: &mut Client, key: Bytes, bytes: usize) -> PutRequest {
     PutRequest {
         key,
-        value: client.unique(bytes),
-        prev_kv: client.random.random(),
+        value: client.unique_value(bytes),
+        prev_kv: client.rng.random(),
         ..Default::default()
     }
 }

@@ -1,4 +1,4 @@
-//! Sessions: a lease that is kept alive while its client has keys, holds a lock or leads in an election.
+//! Sessions: a lease that is kept alive while its client has keys, holds a lock or leads an election.
 
 use std::{ops::Range, time::Duration};
 
@@ -16,52 +16,58 @@ use rand::Rng;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::keys::{key, put};
-use crate::{client::Client, history::Hold, plan::Task, system};
+use super::keys::{put_request, random_key};
+use crate::{client::Client, history::LockHold, plan::Task, system};
 
-const TTL_S: Range<i64> = 2..5;
-/// Longest time for which a client uses its lease.
-const HOLD_MAX: Duration = Duration::from_secs(6);
-/// Maximum pause between the requests of a roaming client, and their timeout.
-const ROAMING_PAUSE_MAX: Duration = Duration::from_millis(300);
+const TTL_SECS: Range<i64> = 2..5;
+/// Maximum time for which a client uses its lease.
+const MAX_HOLD_TIME: Duration = Duration::from_secs(6);
+/// Maximum delay between the requests of a roaming client, and also their timeout.
+const MAX_ROAMING_DELAY: Duration = Duration::from_millis(300);
 
 /// Runs a session. At its end, the client revokes the lease or lets it expire.
-pub async fn session(mut client: Client, task: Task) {
-    let ttl = client.random.random_range(TTL_S);
+pub async fn run_session(mut client: Client, task: Task) {
+    let ttl = client.rng.random_range(TTL_SECS);
     let Ok(lease) = client.call(LeaseGrantRequest { id: 0, ttl }).await else {
         return;
     };
     let id = lease.id;
     let done = CancellationToken::new();
-    let keeper = Client::new(client.cluster.clone(), client.random.random());
-    let using = async {
+    let keep_alive_client = Client::new(client.cluster.clone(), client.rng.random());
+    let use_lease = async {
         // After an error, the client gives up.
         let _ = match task {
             Task::Lock => lock(&mut client, id).await,
-            Task::Election => lead(&mut client, id).await,
+            Task::Election => campaign(&mut client, id).await,
             _ => attach_keys(&mut client, id).await,
         };
         done.cancel();
     };
     tokio::join!(
-        using,
-        keep_alive(keeper, id, Duration::from_secs(ttl as u64), &done)
+        use_lease,
+        keep_alive(
+            keep_alive_client,
+            id,
+            Duration::from_secs(ttl as u64),
+            &done
+        )
     );
-    if client.random.random_ratio(1, 3) {
+    if client.rng.random_ratio(1, 3) {
         drop(client.call(LeaseRevokeRequest { id }).await);
     }
 }
 
-/// Renews a lease until it is gone or `done`: every third of its time, or always at about its end.
+/// Renews a lease until it is gone or `done` is cancelled: either every third of its TTL, or always around the time it
+/// expires.
 async fn keep_alive(mut client: Client, id: i64, ttl: Duration, done: &CancellationToken) {
-    let is_late = client.random.random_ratio(1, 3);
-    client.timeout = ttl / client.random.random_range(2..20);
+    let is_late = client.rng.random_ratio(1, 3);
+    client.timeout = ttl / client.rng.random_range(2..20);
     loop {
-        let pause = match is_late {
-            true => ttl.mul_f64(client.random.random_range(0.8..1.3)),
+        let delay = match is_late {
+            true => ttl.mul_f64(client.rng.random_range(0.8..1.3)),
             false => ttl / 3,
         };
-        if timeout(pause, done.cancelled()).await.is_ok() {
+        if timeout(delay, done.cancelled()).await.is_ok() {
             return;
         }
         while !done.is_cancelled() {
@@ -75,32 +81,32 @@ async fn keep_alive(mut client: Client, id: i64, ttl: Duration, done: &Cancellat
 }
 
 /// Renews a new lease at random members, so that after an early election both leaders receive renewals for it.
-pub async fn roam(mut client: Client) {
-    client.timeout = ROAMING_PAUSE_MAX;
+pub async fn renew_on_random_members(mut client: Client) {
+    client.timeout = MAX_ROAMING_DELAY;
     let grant = LeaseGrantRequest {
         id: 0,
-        ttl: TTL_S.start,
+        ttl: TTL_SECS.start,
     };
     let Ok(lease) = client.call(grant).await else {
         return;
     };
-    for _ in 0..client.random.random_range(2..8) {
-        client.rest(ROAMING_PAUSE_MAX).await;
-        client.change_member();
+    for _ in 0..client.rng.random_range(2..8) {
+        client.sleep_up_to(MAX_ROAMING_DELAY).await;
+        client.switch_to_random_member();
         drop(client.call(LeaseKeepAliveRequest { id: lease.id }).await);
     }
 }
 
 async fn attach_keys(client: &mut Client, lease: i64) -> Result<()> {
-    let own = |name| Bytes::from(format!("lease/{lease:x}/{name}"));
-    for key in [own("a"), own("b"), key(client)] {
+    let lease_key = |name| Bytes::from(format!("lease/{lease:x}/{name}"));
+    for key in [lease_key("a"), lease_key("b"), random_key(client)] {
         let request = PutRequest {
             lease,
-            ..put(client, key, 0)
+            ..put_request(client, key, 0)
         };
         client.call(request).await?;
     }
-    client.rest(HOLD_MAX).await;
+    client.sleep_up_to(MAX_HOLD_TIME).await;
     Ok(())
 }
 
@@ -117,9 +123,9 @@ async fn lock(client: &mut Client, lease: i64) -> Result<()> {
         .await
 }
 
-async fn lead(client: &mut Client, lease: i64) -> Result<()> {
+async fn campaign(client: &mut Client, lease: i64) -> Result<()> {
     let name = Bytes::from("election");
-    let value = client.unique(0);
+    let value = client.unique_value(0);
     let request = CampaignRequest {
         name: name.clone(),
         lease,
@@ -135,10 +141,13 @@ async fn lead(client: &mut Client, lease: i64) -> Result<()> {
 }
 
 async fn hold(client: &mut Client, name: Bytes, lease: i64) {
-    let since = system::now();
-    client.rest(HOLD_MAX).await;
-    let time = since..system::now();
-    let mut pages = client.cluster.journal.open();
-    pages.count("locks and elections");
-    pages.history.holds.push(Hold { name, lease, time });
+    let acquired_at = system::now();
+    client.sleep_up_to(MAX_HOLD_TIME).await;
+    let time = acquired_at..system::now();
+    let mut journal = client.cluster.journal.lock();
+    journal.count("locks and elections");
+    journal
+        .history
+        .lock_holds
+        .push(LockHold { name, lease, time });
 }

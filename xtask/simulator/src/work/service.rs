@@ -1,4 +1,4 @@
-//! Clients that show who is served during a fault. They wait only briefly for each member.
+//! Clients that show which requests are served during a fault. They wait only briefly for each member.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,113 +11,132 @@ use node_bin::grpc::error::{Result, ServerError};
 use testkit::request;
 use tokio::time::sleep;
 
-use super::keys::{key, put};
+use super::keys::{put_request, random_key};
 use crate::{
-    client::{Client, ask_readiness},
+    client::{Client, query_readiness},
     cluster::Cluster,
-    history::{Miss, Probe},
+    history::{FailedAttempt, Probe},
     system,
 };
 
-/// The deadline of each try.
-const TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause between two renewals.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
-/// Time to live of a renewed lease. By the fastest clock it covers that pause, three election timeouts, and a try at
-/// each member of a minority.
-const TTL_S: i64 = 8;
+/// The timeout of each attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Interval between two renewals.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The TTL of a renewed lease. Even on the fastest clock, it covers that interval, three election timeouts, and an
+/// attempt on each member of a minority.
+const TTL_SECS: i64 = 8;
 
 /// Puts or reads a key.
 pub async fn put_or_read(client: &mut Client, writes: bool) {
-    // The history has their answers.
+    // The history records the responses.
     match writes {
         true => drop(
-            errand(client, |client| {
-                let key = key(client);
-                put(client, key, 0)
+            send_with_failover(client, |client| {
+                let key = random_key(client);
+                put_request(client, key, 0)
             })
             .await,
         ),
-        false => drop(errand(client, read).await),
+        false => drop(send_with_failover(client, read_request).await),
     }
 }
 
-/// Keeps a lease alive for a time.
-pub async fn renew(mut client: Client, time: Duration) {
+/// Keeps a lease alive for `duration`.
+pub async fn renew(mut client: Client, duration: Duration) {
     let client = &mut client;
-    let end = system::now() + time;
-    let Ok(lease) = errand(client, |_| LeaseGrantRequest { id: 0, ttl: TTL_S }).await else {
+    let end = system::now() + duration;
+    let Ok(lease) = send_with_failover(client, |_| LeaseGrantRequest {
+        id: 0,
+        ttl: TTL_SECS,
+    })
+    .await
+    else {
         return;
     };
     while system::now() < end {
-        match errand(client, |_| LeaseKeepAliveRequest { id: lease.id }).await {
+        match send_with_failover(client, |_| LeaseKeepAliveRequest { id: lease.id }).await {
             Ok(renewed) if renewed.ttl <= 0 => break,
-            Ok(_) => sleep(RENEWAL_PAUSE).await,
+            Ok(_) => sleep(RENEWAL_INTERVAL).await,
             // The client has logged in again.
             Err(_) => {}
         }
     }
     let renewed = (lease.id, system::now());
-    client.cluster.journal.open().history.renewed.push(renewed);
+    client
+        .cluster
+        .journal
+        .lock()
+        .history
+        .renewed_leases
+        .push(renewed);
 }
 
-/// Takes a request from member to member until one serves it. A refusal by the store is an answer too.
-async fn errand<M: Method<Response: Clone>>(
+/// Sends a request to one member after another until one serves it. A rejection by the store also counts as a response.
+async fn send_with_failover<M: Method<Response: Clone>>(
     client: &mut Client,
-    request: impl Fn(&mut Client) -> M,
+    make_request: impl Fn(&mut Client) -> M,
 ) -> Result<M::Response> {
-    client.timeout = TIMEOUT;
-    client.is_unlucky = false;
-    client.goes_in_order = true;
-    let mut misses = Vec::new();
+    client.timeout = ATTEMPT_TIMEOUT;
+    client.is_flaky = false;
+    client.is_round_robin = true;
+    let mut failed_attempts = Vec::new();
     loop {
         let member = client.member;
-        let sent = system::now();
-        let request = request(client);
+        let sent_at = system::now();
+        let request = make_request(client);
         match client.call(request).await {
-            Err(error) if !matches!(error, ServerError::Apply(_)) => misses.push(Miss {
-                member,
-                time: sent..system::now(),
-                method: M::PATH,
-                error,
-            }),
-            answer => {
-                client.cluster.journal.open().history.errands.push(misses);
-                return answer;
+            Err(error) if !matches!(error, ServerError::Apply(_)) => {
+                failed_attempts.push(FailedAttempt {
+                    member,
+                    time: sent_at..system::now(),
+                    method: M::PATH,
+                    error,
+                })
+            }
+            response => {
+                client
+                    .cluster
+                    .journal
+                    .lock()
+                    .history
+                    .retried_requests
+                    .push(failed_attempts);
+                return response;
             }
         }
     }
 }
 
-/// Probes all members at once.
+/// Probes all members concurrently.
 pub async fn probe_all(cluster: &Arc<Cluster>) {
-    let members = cluster.numbers().into_iter();
+    let members = cluster.machine_ids().into_iter();
     join_all(members.map(|member| probe(cluster, member))).await;
 }
 
 async fn probe(cluster: &Arc<Cluster>, member: usize) {
     let client = &mut Client::new(cluster.clone(), rand::random());
     client.member = member;
-    client.timeout = TIMEOUT;
-    client.is_unlucky = false;
-    let sent = system::now();
-    let request = read(client);
-    let is_ready = ask_readiness(client).await.ok();
+    client.timeout = ATTEMPT_TIMEOUT;
+    client.is_flaky = false;
+    let sent_at = system::now();
+    let request = read_request(client);
+    let is_ready = query_readiness(client).await.ok();
     let error = match is_ready {
         Some(true) => client.call(request).await.err(),
         _ => None,
     };
-    let lie = error.filter(|error| !matches!(error, ServerError::Apply(_)));
-    let time = sent..system::now();
+    let read_error = error.filter(|error| !matches!(error, ServerError::Apply(_)));
+    let time = sent_at..system::now();
     let probe = Probe {
         member,
         time,
         is_ready,
-        lie,
+        read_error,
     };
-    cluster.journal.open().history.probes.push(probe);
+    cluster.journal.lock().history.probes.push(probe);
 }
 
-fn read(client: &mut Client) -> RangeRequest {
-    request::get(key(client))
+fn read_request(client: &mut Client) -> RangeRequest {
+    request::get(random_key(client))
 }

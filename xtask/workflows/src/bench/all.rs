@@ -1,9 +1,9 @@
 //! `cargo xtask bench all [TEXT]`: measures all tables of the performance appendix with one server binary and writes them,
 //! along with the performance page's chart and the README's headline figures.
 //!
-//! The figures of each part stay in `target/bench/HASH/`, named after the binary's SHA-256, so a later call measures only
-//! what is missing. A part that has failed a check keeps its figures: to repeat it until it passes would put the luckiest
-//! run on the page.
+//! Each benchmark's figures are saved in `target/bench/HASH/`, named after the binary's SHA-256, so a later invocation
+//! measures only what is missing. A benchmark that failed a check keeps its figures, because repeating it until it
+//! passes would publish the luckiest run.
 
 use std::{fs, path::Path, thread::available_parallelism};
 
@@ -17,12 +17,12 @@ use super::{
         Layout::{self, Grid, List},
     },
     report,
-    rounds::Programs,
+    rounds::Binaries,
 };
-use crate::{go_etcd::MEASURED, workspace};
+use crate::{go_etcd::BENCHMARK_RELEASE, workspace};
 
-/// The command of each table. It is also the name of its markers.
-const PARTS: [(&str, Layout); 16] = [
+/// The command that produces each table. It is also the name in the table's markers.
+const BENCHMARKS: [(&str, Layout); 16] = [
     ("bench kubernetes", Grid),
     ("bench nodes", Grid),
     ("bench quiet", List),
@@ -41,10 +41,10 @@ const PARTS: [(&str, Layout); 16] = [
     ("bench links", Grid),
 ];
 
-/// These parts run no server. They measure libraries that are built from the work tree.
-const LIBRARY_PARTS: [&str; 2] = ["bench transport", "bench replica"];
+/// These benchmarks run no server. They measure libraries that are built from the working tree.
+const LIBRARY_BENCHMARKS: [&str; 2] = ["bench transport", "bench replica"];
 
-/// The rows of the README: the title, and the part, case and figure in the appendix.
+/// The rows of the README's table: the title, followed by the benchmark, case and figure in the appendix.
 #[rustfmt::skip]
 const HEADLINES: [[&str; 4]; 7] = [
     ["CPU usage of three members serving Kubernetes with 1000 nodes (millicores)", "bench kubernetes", "Kubernetes", "CPU usage (millicores)"],
@@ -56,79 +56,87 @@ const HEADLINES: [[&str; 4]; 7] = [
     ["**Where etcd is ahead:** peak memory while 1000 clients write for a fixed time (MB)", "bench", "put, 1000 clients", "peak memory (MB)"],
 ];
 
-/// Measures the missing parts whose commands contain the text. Writes the pages once no part is missing.
-pub fn bench(text: &str, programs: &Programs) -> Result<()> {
-    let names = PARTS.map(|(name, _)| name);
-    let selected = select(&names, text)?;
+/// Runs the missing benchmarks whose commands contain `filter`. Writes the pages once none is missing.
+pub fn bench(filter: &str, binaries: &Binaries) -> Result<()> {
+    let names = BENCHMARKS.map(|(name, _)| name);
+    let selected = select(&names, filter)?;
     if clean_commit()?.is_none() {
         bail!("the page names a commit, so commit your changes first");
     }
     if workspace::uses_test_builds() {
         bail!("the page is about an optimised server, so unset SERVER_PROFILE");
     }
-    let original = programs.server()?;
+    let original = binaries.server()?;
     let hash = short_hash(&original)?;
-    let folder = format!("bench/{hash}");
-    let series = Series::open(&folder)?;
-    // Measure a copy, because a later build may replace the original between two parts.
-    let server = workspace::folder(&folder)?.join("node-bin");
+    let dir = format!("bench/{hash}");
+    let series = Series::open(&dir)?;
+    // Measure a copy, because a later build may replace the original between two benchmarks.
+    let server = workspace::target_subdir(&dir)?.join("node-bin");
     if !short_hash(&server).is_ok_and(|copied| copied == hash) {
         fs::copy(&original, &server).context("cannot copy the server")?;
     }
-    let version = workspace::output_of(workspace::program(&server).arg("--version"))?;
+    let version = workspace::output_of(workspace::new_command(&server).arg("--version"))?;
     let mut origin = server_origin(&version, &hash)?;
     println!("{origin}\nTo resume, pass --server {}", server.display());
 
-    let figures = |name: &str| {
+    let saved_figures = |name: &str| {
         let json = workspace::read(&series.file(name, "json")).ok()?;
         let record = series.result(name)?;
-        // The page could not say which sources were measured.
-        if LIBRARY_PARTS.contains(&name) && record.commit.is_none() {
+        // Without a commit, the page could not state which sources were measured.
+        if LIBRARY_BENCHMARKS.contains(&name) && record.commit.is_none() {
             return None;
         }
         report::cells(&serde_json::from_str(&json).ok()?)
     };
     for name in selected {
-        if figures(name).is_none() {
+        if saved_figures(name).is_none() {
             let json = series.file(name, "json");
             // If this run fails, it must not inherit the figures of a discarded one.
             let _ = fs::remove_file(&json);
             let mut options = vec![Path::new("--json"), json.as_path()];
-            if !LIBRARY_PARTS.contains(&name) {
+            if !LIBRARY_BENCHMARKS.contains(&name) {
                 options.extend([Path::new("--server"), server.as_path()]);
             }
             series.run(name, &options)?;
         }
     }
-    if let Some(tables) = names.into_iter().map(figures).collect::<Option<Vec<_>>>() {
+    if let Some(tables) = names
+        .into_iter()
+        .map(saved_figures)
+        .collect::<Option<Vec<_>>>()
+    {
         let readme_path = workspace::root().join("README.md");
         let mut readme = workspace::read(&readme_path)?;
         let mut overview = workspace::read(&page::overview_path())?;
-        let mut page = workspace::read(&page::path())?;
-        for name in LIBRARY_PARTS {
+        let mut page = workspace::read(&page::appendix_path())?;
+        for name in LIBRARY_BENCHMARKS {
             if let Some(commit) = series.result(name).and_then(|record| record.commit) {
                 origin += &format!("\n`{name}` measured the library at commit `{commit}`.");
             }
         }
-        page::replace(&mut overview, "method", &method(&origin, &machine()?))?;
-        for ((name, layout), cells) in PARTS.into_iter().zip(tables) {
+        page::replace(
+            &mut overview,
+            "method",
+            &methodology_text(&origin, &describe_machine()?),
+        )?;
+        for ((name, layout), cells) in BENCHMARKS.into_iter().zip(tables) {
             page::replace(&mut page, name, &page::render(&cells, layout))?;
         }
         page::replace(&mut readme, "bench all", &headlines(&page)?)?;
         workspace::write(&chart::path(), chart::draw(&page)?)?;
-        workspace::write(&page::path(), page)?;
+        workspace::write(&page::appendix_path(), page)?;
         workspace::write(&page::overview_path(), overview)?;
         workspace::write(&readme_path, readme)?;
         println!("\nThe performance pages and the README have the new figures.");
     } else {
         println!("\nThe pages stay as they are until all parts have figures.");
     }
-    series.conclude(&names)
+    series.summarize(&names)
 }
 
 fn short_hash(file: &Path) -> Result<String> {
-    let printed = workspace::output_of(workspace::program("sha256sum").arg(file))?;
-    Ok(format!("{printed:.12}"))
+    let output = workspace::output_of(workspace::new_command("sha256sum").arg(file))?;
+    Ok(format!("{output:.12}"))
 }
 
 /// Identifies the measured build from its `--version` output, because the work tree may be at another commit.
@@ -144,16 +152,16 @@ fn server_origin(version: &str, hash: &str) -> Result<String> {
     ))
 }
 
-fn method(origin: &str, machine: &str) -> String {
+fn methodology_text(origin: &str, machine: &str) -> String {
     format!(
         "{origin}\nThe test machine has {machine}.\n\n\
-         `node-bin` and etcd {MEASURED} run alternately on that machine, and the clients share its cores. Each figure is the\n\
+         `node-bin` and etcd {BENCHMARK_RELEASE} run alternately on that machine, and the clients share its cores. Each figure is the\n\
          median of several rounds, except for long benchmarks, which run once. Peak memory is the maximum over all members\n\
          and rounds."
     )
 }
 
-fn machine() -> Result<String> {
+fn describe_machine() -> Result<String> {
     let field = |file: &str, key: &str| {
         let text = workspace::read(file.as_ref()).ok()?;
         let line = text.lines().find(|line| line.starts_with(key))?;
@@ -165,8 +173,8 @@ fn machine() -> Result<String> {
     let kib = kib.and_then(|kib| kib.strip_suffix(" kB")?.parse::<f64>().ok());
     let gib = kib.context("cannot read the size of the memory")? / f64::from(1 << 20);
     let mut df = workspace::command("df --output=fstype");
-    let printed = workspace::output_of(df.arg(workspace::target()))?;
-    let file_system = printed.lines().last().unwrap_or_default().trim();
+    let output = workspace::output_of(df.arg(workspace::target()))?;
+    let file_system = output.lines().last().unwrap_or_default().trim();
     Ok(format!(
         "{cores} cores ({model}), {gib:.0} GiB of memory and {file_system}"
     ))
@@ -175,8 +183,8 @@ fn machine() -> Result<String> {
 /// The table of headline figures, with a column for each server and one for the ratio.
 fn headlines(page: &str) -> Result<String> {
     let mut table = String::from("| Measurement | `node-bin` | etcd | Ratio |\n|---|--:|--:|--:|");
-    for [title, part, case, figure] in HEADLINES {
-        let cell = page::cell(page, [part, case, figure])?;
+    for [title, benchmark, case, figure] in HEADLINES {
+        let cell = page::cell(page, [benchmark, case, figure])?;
         let columns = cell.text.replace(" / ", " | ").replace(" = ", " | ");
         table += &format!("\n| {title} | {columns} |");
     }
@@ -198,13 +206,13 @@ mod tests {
     }
 
     #[test]
-    fn the_page_and_the_readme_are_as_the_command_writes_them() {
-        let page = workspace::read(&page::path()).unwrap();
+    fn the_page_and_readme_match_the_generated_output() {
+        let page = workspace::read(&page::appendix_path()).unwrap();
         let readme = workspace::read(&workspace::root().join("README.md")).unwrap();
         let mut overview = workspace::read(&page::overview_path()).unwrap();
         let mut new_page = page.clone();
         let mut new_readme = readme.clone();
-        for (name, layout) in PARTS {
+        for (name, layout) in BENCHMARKS {
             let table = page::render(&page::read(&page, name).unwrap(), layout);
             page::replace(&mut new_page, name, &table).unwrap();
         }
@@ -215,7 +223,14 @@ mod tests {
             workspace::read(&chart::path()).unwrap()
         );
         // The page names the release that was measured.
-        assert!(overview.contains(method("", "").split_once(MEASURED).unwrap().1));
+        assert!(
+            overview.contains(
+                methodology_text("", "")
+                    .split_once(BENCHMARK_RELEASE)
+                    .unwrap()
+                    .1
+            )
+        );
         page::replace(&mut overview, "method", "two cores").unwrap();
     }
 }

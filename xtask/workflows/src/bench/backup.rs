@@ -1,16 +1,16 @@
-//! `cargo xtask bench backup`: what a continuous backup costs the puts of three members.
+//! `cargo xtask bench backup`: measures how a continuous backup affects puts on a three-member cluster.
 //!
-//! Two clusters of our server take turns. The leader of one sends an encrypted backup to a folder. It is the busiest member,
-//! so that is the worst place for the sender.
+//! Two node-bin clusters run alternately. The leader of one writes an encrypted backup to a directory. The leader is
+//! the busiest member, so this is the worst case.
 
 use anyhow::Result;
 
 use super::{
-    calls::{MANY, calls},
     clients::Clients,
     figure::Kind,
     report::Report,
-    rounds::{Case, Programs, round, rounds},
+    requests::{MANY_CLIENTS, run_requests},
+    rounds::{Binaries, Case, multi_round, run_round},
 };
 use crate::{
     cluster::Cluster,
@@ -19,48 +19,52 @@ use crate::{
 };
 
 const CASES: [Case; 2] = [
-    rounds("put, 1 client", |server| calls(server, "put", (1, 1))),
-    rounds("put, 1000 clients", |server| calls(server, "put", MANY)),
+    multi_round("put, 1 client", |server| {
+        run_requests(server, "put", (1, 1))
+    }),
+    multi_round("put, 1000 clients", |server| {
+        run_requests(server, "put", MANY_CLIENTS)
+    }),
 ];
-/// Number of pairs of rounds: one with the backup, and one without.
-const PAIRS: usize = 7;
+/// The number of pairs of rounds. Each pair has one round with the backup and one without.
+const ROUND_PAIRS: usize = 7;
 
-/// Runs the workflow.
-pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
-    let server = programs.server()?;
+/// Runs the benchmark.
+pub fn bench(binaries: &Binaries, report: &mut Report) -> Result<()> {
+    let server = binaries.server()?;
     let clients = Clients::build()?;
-    // Not the system's folder for temporary files, which may be in memory.
-    let dir = tempfile::tempdir_in(workspace::folder("bench")?)?;
+    // Not the system temp directory, which may be in memory.
+    let dir = tempfile::tempdir_in(workspace::target_subdir("bench")?)?;
     #[allow(deprecated, reason = "most users have such a key")]
     let recipient = age::x25519::Identity::generate().to_public();
-    let mut with = Cluster::new(&[&*server; 3], &[])?;
-    with.members[0].extra.extend([
+    let mut with_backup = Cluster::new(&[&*server; 3], &[])?;
+    with_backup.members[0].extra_flags.extend([
         format!("--backup-url=file://{}", dir.path().display()),
         format!("--backup-recipient={recipient}"),
     ]);
-    let mut without = Cluster::new(&[&*server; 3], &[])?;
-    without.start_all()?;
-    with.run(|with| {
-        move_leader(with, 0)?;
-        wait_backed_up(with)?;
+    let mut without_backup = Cluster::new(&[&*server; 3], &[])?;
+    without_backup.start_all()?;
+    with_backup.run(|with_backup| {
+        move_leader(with_backup, 0)?;
+        wait_backed_up(with_backup)?;
         for case in &CASES {
-            let mut ours = Vec::new();
-            let mut theirs = Vec::new();
-            for _ in 0..PAIRS {
-                ours.push(round(with, case, None, &clients)?);
+            let mut backup_rounds = Vec::new();
+            let mut baseline_rounds = Vec::new();
+            for _ in 0..ROUND_PAIRS {
+                backup_rounds.push(run_round(with_backup, case, None, &clients)?);
                 // A backup that does nothing would cost nothing, and one that lags would slow the other cluster.
-                wait_backed_up(with)?;
-                theirs.push(round(&mut without, case, None, &clients)?);
+                wait_backed_up(with_backup)?;
+                baseline_rounds.push(run_round(&mut without_backup, case, None, &clients)?);
             }
             // Only the rate has a limit. The per-thread figures are published for `bench` alone.
-            for figure in ours.iter_mut().flatten() {
+            for figure in backup_rounds.iter_mut().flatten() {
                 figure.kind = match figure.kind {
                     Kind::Rate => Kind::Rate,
                     Kind::Cost | Kind::NoisyCost => Kind::Plain,
                     Kind::Plain | Kind::Detail => Kind::Detail,
                 };
             }
-            report.add(case.name, &ours, &theirs);
+            report.add(case.name, &backup_rounds, &baseline_rounds);
         }
         Ok(())
     })

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::page;
 
-/// Each bar's title, and its part, case and figure in the appendix.
+/// Each bar's title, and its benchmark, case and figure in the appendix.
 #[rustfmt::skip]
 const BARS: [(&str, [&str; 3]); 10] = [
     ("Kubernetes with 1000 nodes: CPU usage", ["bench kubernetes", "Kubernetes", "CPU usage (millicores)"]),
@@ -23,18 +23,18 @@ const BARS: [(&str, [&str; 3]); 10] = [
     ("a million keys: restart after kill -9", ["bench store", "restart after kill -9", "time (s)"]),
 ];
 
-/// Lengths in pixels: the column of the titles, the longest bar, the space for its number, and the height of a row.
-const TITLES: f64 = 320.0;
-const LONGEST: f64 = 400.0;
-const NUMBER: f64 = 50.0;
-const ROW: f64 = 26.0;
+/// Sizes in pixels: the title column, the longest bar, the space for its label, and the height of a row.
+const TITLE_WIDTH: f64 = 320.0;
+const MAX_BAR_WIDTH: f64 = 400.0;
+const LABEL_WIDTH: f64 = 50.0;
+const ROW_HEIGHT: f64 = 26.0;
 
-/// The file.
+/// Returns the path of the SVG file.
 pub fn path() -> PathBuf {
     page::overview_path().with_extension("svg")
 }
 
-/// The chart of a page, as SVG.
+/// Renders the chart for the figures in `page` as SVG.
 pub fn draw(page: &str) -> Result<String> {
     let ratio = |(title, name): (&'static str, _)| {
         let ratio = page::cell(page, name)?.ratio();
@@ -44,35 +44,35 @@ pub fn draw(page: &str) -> Result<String> {
         ))
     };
     let mut bars: Vec<(&str, f64)> = BARS.into_iter().map(ratio).collect::<Result<_>>()?;
-    bars.sort_by(|one, other| one.1.total_cmp(&other.1));
-    let unit = LONGEST / bars.iter().fold(1.0, |most, (_, ratio)| ratio.max(most));
-    let width = TITLES + LONGEST + NUMBER;
-    let height = ROW * (BARS.len() as f64 + 3.0);
-    let go = TITLES + unit;
-    let top = 2.0 * ROW;
-    let bottom = height - ROW / 2.0;
+    bars.sort_by(|a, b| a.1.total_cmp(&b.1));
+    let unit = MAX_BAR_WIDTH / bars.iter().fold(1.0, |max, (_, ratio)| ratio.max(max));
+    let width = TITLE_WIDTH + MAX_BAR_WIDTH + LABEL_WIDTH;
+    let height = ROW_HEIGHT * (BARS.len() as f64 + 3.0);
+    let etcd_x = TITLE_WIDTH + unit;
+    let top = 2.0 * ROW_HEIGHT;
+    let bottom = height - ROW_HEIGHT / 2.0;
     // The background is for pages with a dark theme.
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
          font-family=\"sans-serif\" font-size=\"13\" fill=\"#1f2328\">\n\
          <rect width=\"{width}\" height=\"{height}\" fill=\"#fff\"/>\n\
          <text x=\"12\" y=\"22\" font-weight=\"bold\">Cost of node-bin relative to etcd (shorter is better)</text>\n\
-         <path d=\"M{go:.0} {top}V{bottom}\" stroke=\"#1f2328\" stroke-dasharray=\"4 3\"/>\n\
-         <text x=\"{go:.0}\" y=\"{}\" text-anchor=\"middle\">etcd = 1</text>\n",
+         <path d=\"M{etcd_x:.0} {top}V{bottom}\" stroke=\"#1f2328\" stroke-dasharray=\"4 3\"/>\n\
+         <text x=\"{etcd_x:.0}\" y=\"{}\" text-anchor=\"middle\">etcd = 1</text>\n",
         top - 6.0
     );
     for (row, (title, ratio)) in (0..).zip(bars) {
-        let y = top + ROW * f64::from(row) + 6.0;
+        let y = top + ROW_HEIGHT * f64::from(row) + 6.0;
         let length = ratio * unit;
         let baseline = y + 13.0;
         let colour = if ratio > 1.0 { "#d1711f" } else { "#2f6fb5" };
         svg += &format!(
             "<text x=\"{}\" y=\"{baseline}\" text-anchor=\"end\">{title}</text>\n\
-             <rect x=\"{TITLES}\" y=\"{y}\" width=\"{length:.0}\" height=\"17\" fill=\"{colour}\"/>\n\
+             <rect x=\"{TITLE_WIDTH}\" y=\"{y}\" width=\"{length:.0}\" height=\"17\" fill=\"{colour}\"/>\n\
              <text x=\"{:.0}\" y=\"{baseline}\" stroke=\"#fff\" stroke-width=\"4\" paint-order=\"stroke\">{}</text>\n",
-            TITLES - 8.0,
-            TITLES + length + 6.0,
-            page::rounded_ratio(ratio),
+            TITLE_WIDTH - 8.0,
+            TITLE_WIDTH + length + 6.0,
+            page::format_ratio(ratio),
         );
     }
     Ok(svg + "</svg>\n")

@@ -1,4 +1,4 @@
-//! Runs the bench target `clients` of kvstore, whose clients put and watch.
+//! Runs kvstore's `clients` bench target, a load generator whose clients put and watch.
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
@@ -6,30 +6,30 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use crate::{
-    background::Background,
+    background::BackgroundProcess,
     go_etcd,
-    workspace::{self, parsed},
+    workspace::{self, parse_json},
 };
 
-/// Longest time for a load, and for its preparation. A million keys take minutes.
-const LOAD_DEADLINE: Duration = Duration::from_secs(3600);
+/// The timeout for a load, and for its preparation. Loading a million keys takes minutes.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The program, built like the servers.
+/// The load generator binary, built with the same profile as the servers.
 pub struct Clients(PathBuf);
 
-/// A load whose measured time has begun. Dropping it ends the clients.
-pub struct Started(Background);
+/// A load whose measurement has started. Dropping it stops the clients.
+pub struct RunningLoad(BackgroundProcess);
 
 /// The result of a load.
-pub struct Measured {
-    /// The figures of the clients.
+pub struct LoadResult {
+    /// The figures that the clients reported.
     pub figures: Value,
     /// CPU time of the servers.
     pub cpu_seconds: f64,
 }
 
 impl Clients {
-    /// Builds the program.
+    /// Builds the load generator.
     pub fn build() -> Result<Clients> {
         workspace::build_bench("kvstore", "clients").map(Clients)
     }
@@ -40,40 +40,40 @@ impl Clients {
     }
 
     /// Runs a load. `cpu_seconds` returns the CPU time of the servers so far.
-    pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Result<f64>) -> Result<Measured> {
-        let mut started = self.start(load)?;
+    pub fn run(&self, load: &Value, cpu_seconds: impl Fn() -> Result<f64>) -> Result<LoadResult> {
+        let mut running = self.start(load)?;
         let before = cpu_seconds()?;
-        let figures = started.figures()?;
-        Ok(Measured {
+        let figures = running.wait_for_figures()?;
+        Ok(LoadResult {
             figures,
             cpu_seconds: cpu_seconds()? - before,
         })
     }
 
-    /// Starts a load, and waits until its measured time begins.
-    pub fn start(&self, load: &Value) -> Result<Started> {
-        let mut clients = Background::start(&mut Command::new(&self.0))?;
-        clients.say(&load.to_string())?;
-        // It prints one line at the start of the measured time and one at its end.
-        clients.line_within(LOAD_DEADLINE)?;
-        Ok(Started(clients))
+    /// Starts a load and waits until its measurement starts.
+    pub fn start(&self, load: &Value) -> Result<RunningLoad> {
+        let mut clients = BackgroundProcess::start(&mut Command::new(&self.0))?;
+        clients.write_line(&load.to_string())?;
+        // The generator prints one line when the measurement starts and one when it finishes.
+        clients.read_line_within(LOAD_TIMEOUT)?;
+        Ok(RunningLoad(clients))
     }
 }
 
-impl Started {
-    /// Ends a load that has no fixed length, and returns its figures.
+impl RunningLoad {
+    /// Stops a load that has no fixed duration, and returns its figures.
     pub fn stop(mut self) -> Result<Value> {
-        self.0.say("stop")?;
-        self.figures()
+        self.0.write_line("stop")?;
+        self.wait_for_figures()
     }
 
-    /// Waits for the end of the measured time.
-    pub fn figures(&mut self) -> Result<Value> {
-        parsed(&self.0.line_within(LOAD_DEADLINE)?)
+    /// Waits for the measurement to finish, and returns its figures.
+    pub fn wait_for_figures(&mut self) -> Result<Value> {
+        parse_json(&self.0.read_line_within(LOAD_TIMEOUT)?)
     }
 }
 
-impl Measured {
+impl LoadResult {
     /// One of the clients' figures, such as `/event_us/p50`.
     pub fn figure(&self, path: &str) -> Result<f64> {
         let figure = self.figures.pointer(path).and_then(Value::as_f64);

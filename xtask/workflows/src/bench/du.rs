@@ -12,9 +12,9 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::{
     figure::Kind::Plain,
     median,
+    puts::{load, measure_puts_during},
     report::Report,
-    rounds::Programs,
-    writing::{load, puts_beside},
+    rounds::Binaries,
 };
 use crate::{client::block_on, cluster::Cluster, workspace};
 
@@ -22,68 +22,66 @@ use crate::{client::block_on, cluster::Cluster, workspace};
 const FLAGS: &[&str] = &["--quota-backend-bytes=-1", "--unsafe-no-fsync"];
 const VALUE_BYTES: usize = 32;
 /// A command is repeated for at least this long.
-const SPAN: Duration = Duration::from_secs(4);
+const MIN_DURATION: Duration = Duration::from_secs(4);
 /// Time for the member to commit the loaded keys.
-const SETTLING: Duration = Duration::from_secs(5);
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
 /// The allowed increase in the p99 latency of puts. A scan that shares two cores with them costs a scheduler time slice.
 const PUT_DELAY_US_MAX: f64 = 5000.0;
 
 /// Runs one of the server's tools with `-w json`.
-pub fn json_of(server: &Path, words: &[&str]) -> Result<Value> {
-    let mut tool = workspace::program(server);
-    workspace::parsed(&workspace::output_of(
-        tool.args(words).args(["-w", "json"]),
-    )?)
+pub fn run_tool_json(server: &Path, args: &[&str]) -> Result<Value> {
+    let mut tool = workspace::new_command(server);
+    workspace::parse_json(&workspace::output_of(tool.args(args).args(["-w", "json"]))?)
 }
 
-pub fn bench(keys: u64, part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
-    if !"du".contains(part) {
+pub fn bench(keys: u64, case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
+    if !"du".contains(case_filter) {
         return Ok(());
     }
-    let server = programs.server()?;
+    let server = binaries.server()?;
     Cluster::new(&[&server], FLAGS)?.run(|cluster| {
         let member = &cluster.members[0];
         let url = &member.client_url;
         let file = member.data_dir.with_extension("db");
         let file = &*file.to_string_lossy();
-        for added in [0..keys / 10, keys / 10..keys] {
-            let keys = added.end;
-            block_on(load(url, added, VALUE_BYTES))?;
-            std::thread::sleep(SETTLING);
-            let counted = json_of(&server, &["etcdctl", "du", "--endpoints", url])?;
+        for new_keys in [0..keys / 10, keys / 10..keys] {
+            let keys = new_keys.end;
+            block_on(load(url, new_keys, VALUE_BYTES))?;
+            std::thread::sleep(SETTLE_DELAY);
+            let du_output = run_tool_json(&server, &["etcdctl", "du", "--endpoints", url])?;
             ensure!(
-                counted["prefixes"][0]["keys"] == keys,
-                "du reports {counted}"
+                du_output["prefixes"][0]["keys"] == keys,
+                "du reports {du_output}"
             );
-            let idle = block_on(puts_beside(url, 1, async {
-                sleep(SPAN).await;
+            let idle = block_on(measure_puts_during(url, 1, async {
+                sleep(MIN_DURATION).await;
                 Ok(())
             }))?;
             let mut online = 0.0;
-            let busy = block_on(puts_beside(url, 1, async {
+            let busy = block_on(measure_puts_during(url, 1, async {
                 let server = server.clone();
                 let url = url.clone();
                 online = spawn_blocking(move || {
-                    seconds(&server, &["etcdctl", "du", "--endpoints", &url])
+                    median_seconds(&server, &["etcdctl", "du", "--endpoints", &url])
                 })
                 .await??;
                 Ok(())
             }))?;
-            workspace::output_of(workspace::program(&server).args([
+            workspace::output_of(workspace::new_command(&server).args([
                 "snapshot",
                 "save",
                 file,
                 "--endpoints",
                 url,
             ]))?;
-            let offline = seconds(&server, &["etcdutl", "du", file])?;
-            let status = seconds(&server, &["etcdutl", "snapshot", "status", file])?;
+            let offline = median_seconds(&server, &["etcdutl", "du", file])?;
+            let status = median_seconds(&server, &["etcdutl", "snapshot", "status", file])?;
             let figures = vec![
-                Plain.of("etcdctl du (s)", online),
-                Plain.of("p99 put latency without du (ms)", idle.p99_us / 1e3),
-                Plain.of("p99 put latency during du (ms)", busy.p99_us / 1e3),
-                Plain.of("etcdutl du (s)", offline),
-                Plain.of("etcdutl snapshot status (s)", status),
+                Plain.figure("etcdctl du (s)", online),
+                Plain.figure("p99 put latency without du (ms)", idle.p99_us / 1e3),
+                Plain.figure("p99 put latency during du (ms)", busy.p99_us / 1e3),
+                Plain.figure("etcdutl du (s)", offline),
+                Plain.figure("etcdutl snapshot status (s)", status),
             ];
             report.add(&format!("du, {keys} keys"), &[figures], &[]);
             report.require(
@@ -104,13 +102,13 @@ pub fn bench(keys: u64, part: &str, programs: &Programs, report: &mut Report) ->
 }
 
 /// Returns the median duration of a command.
-fn seconds(server: &Path, words: &[&str]) -> Result<f64> {
-    let first = Instant::now();
+fn median_seconds(server: &Path, args: &[&str]) -> Result<f64> {
+    let loop_started = Instant::now();
     let mut times = Vec::new();
-    while first.elapsed() < SPAN {
-        let begun = Instant::now();
-        json_of(server, words)?;
-        times.push(begun.elapsed().as_secs_f64());
+    while loop_started.elapsed() < MIN_DURATION {
+        let started = Instant::now();
+        run_tool_json(server, args)?;
+        times.push(started.elapsed().as_secs_f64());
     }
     Ok(median(times))
 }

@@ -1,35 +1,35 @@
-//! A measured figure. Its kind says how it is judged.
+//! A measured figure. Its kind determines how it is checked.
 
-/// The name of the figure that most cases have: of the member with the most memory, and the largest of all rounds.
-pub const PEAK: &str = "peak memory (MB)";
+/// The name of the peak memory figure, which most cases report. It is the maximum over all members and rounds.
+pub const PEAK_MEMORY: &str = "peak memory (MB)";
 
 /// One figure of a round.
 #[derive(Clone, Copy)]
 pub struct Figure {
-    /// With the unit after a comma.
+    /// The display name, including the unit.
     pub name: &'static str,
     pub value: f64,
     pub kind: Kind,
 }
 
-/// The first three kinds have a ratio to the other server, which is judged.
+/// For the first three kinds, the ratio to the other server is computed and checked.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Kind {
-    /// More is better.
+    /// Higher is better.
     Rate,
-    /// Less is better.
+    /// Lower is better.
     Cost,
-    /// A cost that a few events decide, such as a p99 or a single run that waits for the disk.
+    /// A cost that depends on only a few events, such as a p99 or a single run that waits for the disk.
     NoisyCost,
-    /// Chance decides too much of it for a ratio, or the other server has no such figure.
+    /// Too noisy for a ratio, or not available for the other server.
     Plain,
-    /// The same, and the page leaves it out.
+    /// Like `Plain`, but omitted from the performance page.
     Detail,
 }
 
 impl Kind {
-    /// A figure of this kind.
-    pub fn of(self, name: &'static str, value: f64) -> Figure {
+    /// Creates a figure of this kind.
+    pub fn figure(self, name: &'static str, value: f64) -> Figure {
         Figure {
             name,
             value,

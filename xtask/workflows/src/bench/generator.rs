@@ -1,36 +1,39 @@
-//! `cargo xtask bench generator`: the cases of `calls` with etcd's own load generator, `tools/benchmark`.
+//! `cargo xtask bench generator`: runs the cases of `requests` with etcd's own load generator, `tools/benchmark`.
 //!
-//! It uses Go's client, which sends more metadata and pings than ours, and needs more of the cores for itself.
+//! It uses etcd's Go client, which sends more metadata and pings than this workspace's client, and uses more CPU
+//! itself.
 
 use anyhow::{Context, Result};
 
 use super::{
-    calls::{MANY, VALUE_BYTES, named},
     figure::Figure,
-    rounds::{Case, Server, rounds},
+    requests::{MANY_CLIENTS, VALUE_BYTES, standard_figures},
+    rounds::{Case, Server, multi_round},
 };
 use crate::{
     client::{Client, block_on},
     go_etcd, workspace,
 };
 
-/// Number of calls in a round of one client, and of many.
-const CALLS: (usize, usize) = (2000, 30_000);
+/// The number of requests per round, with one client and with many.
+const REQUESTS_PER_ROUND: (usize, usize) = (2000, 30_000);
 /// The key that all ranges read.
 const KEY: &str = "read";
 
 pub const CASES: &[Case] = &[
-    rounds("generator, put, 1 client", |server| put(server, (1, 1))),
-    rounds("generator, put, 1000 clients", |server| put(server, MANY)),
-    rounds("generator, linearizable range, 1000 clients", |server| {
+    multi_round("generator, put, 1 client", |server| put(server, (1, 1))),
+    multi_round("generator, put, 1000 clients", |server| {
+        put(server, MANY_CLIENTS)
+    }),
+    multi_round("generator, linearizable range, 1000 clients", |server| {
         range(server, "l")
     }),
-    rounds("generator, serializable range, 1000 clients", |server| {
+    multi_round("generator, serializable range, 1000 clients", |server| {
         range(server, "s")
     }),
     Case {
         members: 1,
-        ..rounds("generator, put, 1 client, one member", |server| {
+        ..multi_round("generator, put, 1 client, one member", |server| {
             put(server, (1, 1))
         })
     },
@@ -45,31 +48,44 @@ fn range(server: &Server, consistency: &str) -> Result<Vec<Figure>> {
     let value = [b'v'; VALUE_BYTES];
     block_on(async { Client::lazy(&server.endpoint)?.put(KEY, value).await })?;
     let load = format!("range {KEY} --consistency {consistency}");
-    run(server, &load, MANY)
+    run(server, &load, MANY_CLIENTS)
 }
 
 /// Runs the generator, and measures the CPU time of the servers.
-fn run(server: &Server, load: &str, (connections, each): (usize, usize)) -> Result<Vec<Figure>> {
-    let clients = connections * each;
-    let calls = if clients == 1 { CALLS.0 } else { CALLS.1 };
+fn run(
+    server: &Server,
+    load: &str,
+    (connections, clients_per_connection): (usize, usize),
+) -> Result<Vec<Figure>> {
+    let clients = connections * clients_per_connection;
+    let request_count = if clients == 1 {
+        REQUESTS_PER_ROUND.0
+    } else {
+        REQUESTS_PER_ROUND.1
+    };
     let urls = server.endpoints[..connections.min(server.endpoints.len())].join(",");
-    let options = format!("--conns {connections} --clients {clients} --total {calls}");
-    let mut generator = workspace::program(go_etcd::load_generator()?);
+    let options = format!("--conns {connections} --clients {clients} --total {request_count}");
+    let mut generator = workspace::new_command(go_etcd::load_generator()?);
     generator.args(format!("{load} {options} --precise --endpoints {urls}").split(' '));
-    let before = server.cpu_seconds_of_all()?;
+    let before = server.cluster_cpu_seconds()?;
     let report = workspace::output_of(&mut generator)?;
-    let cpu_us = (server.cpu_seconds_of_all()? - before) * 1e6 / calls as f64;
-    let [rate, median, p99] = figures(&report).with_context(|| format!("it reports:\n{report}"))?;
-    Ok(named([rate, cpu_us, median * 1e6, p99 * 1e6]))
+    let cpu_us = (server.cluster_cpu_seconds()? - before) * 1e6 / request_count as f64;
+    let [rate, median, p99] =
+        parse_report(&report).with_context(|| format!("it reports:\n{report}"))?;
+    Ok(standard_figures([rate, cpu_us, median * 1e6, p99 * 1e6]))
 }
 
-/// Calls per second, and the median and p99 of their latencies in seconds. `None` if a call has failed.
-fn figures(report: &str) -> Option<[f64; 3]> {
-    let after = |label: &str| {
+/// Parses the requests per second, and the median and p99 latency in seconds. Returns `None` if any request failed.
+fn parse_report(report: &str) -> Option<[f64; 3]> {
+    let value_after = |label: &str| {
         let (_, rest) = report.split_once(label)?;
         rest.split_whitespace().next()?.parse().ok()
     };
-    let figures = [after("Requests/sec:")?, after("50% in")?, after("99% in")?];
+    let figures = [
+        value_after("Requests/sec:")?,
+        value_after("50% in")?,
+        value_after("99% in")?,
+    ];
     (!report.contains("Error distribution")).then_some(figures)
 }
 
@@ -78,9 +94,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_counts_only_without_failed_calls() {
+    fn a_report_with_failed_requests_is_rejected() {
         let report = "  Requests/sec:\t812.5\n  50% in 0.00125 secs.\n  99% in 4e-03 secs.\n";
-        assert_eq!(figures(report), Some([812.5, 0.00125, 0.004]));
-        assert_eq!(figures(&format!("{report}Error distribution:\n")), None);
+        assert_eq!(parse_report(report), Some([812.5, 0.00125, 0.004]));
+        assert_eq!(
+            parse_report(&format!("{report}Error distribution:\n")),
+            None
+        );
     }
 }

@@ -25,17 +25,17 @@ use super::{
     clients::Clients,
     figure::Kind::Plain,
     median,
+    puts::{key_name, load},
     report::Report,
-    rounds::Programs,
+    rounds::Binaries,
     usage::{bytes_read, peak_mb},
-    writing::{key_name, load},
 };
 use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     process::eventually,
-    steps::readd,
-    workers::spread,
+    steps::remove_and_add,
+    workers::distribute,
     workspace,
 };
 
@@ -47,63 +47,70 @@ const SPARE_BYTES: u64 = 3 << 30;
 const MEMORY_LIMIT: u64 = 4 << 30;
 const AGING_ROUNDS: usize = 2;
 const PAGE_KEYS: u64 = 500;
-const ABSENCE: Duration = Duration::from_secs(60);
+const DOWNTIME: Duration = Duration::from_secs(60);
 const STEP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Puts per second, and the size of their values.
-type Writes = (u32, usize);
-const LIGHT_WRITES: Writes = (100, 256);
-const MANY_WRITES: Writes = (5000, 256);
-const LARGE_WRITES: Writes = (1000, 20_000);
+type WriteLoad = (u32, usize);
+const LIGHT_WRITES: WriteLoad = (100, 256);
+const FREQUENT_WRITES: WriteLoad = (5000, 256);
+const LARGE_WRITES: WriteLoad = (1000, 20_000);
 
-/// Runs the workflow.
-pub fn bench(keys: u64, case: &str, programs: &Programs, report: &mut Report) -> Result<()> {
-    let [one, two, three] =
+/// Runs the benchmark.
+pub fn bench(keys: u64, case: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
+    let [run_one_member, run_two_members, run_three_members] =
         ["one member", "two members", "three members"].map(|name| name.contains(case));
-    ensure!(one || two || three, "--case must be one, two or three");
+    ensure!(
+        run_one_member || run_two_members || run_three_members,
+        "--case must be one, two or three"
+    );
     let cluster_keys = keys / 5 * 3;
     // While a member is being replaced, the writer adds up to as much again to the databases and the leader's WAL.
-    let space = [(one, 1, keys), (two, 2, keys), (three, 3, 2 * cluster_keys)];
+    let space = [
+        (run_one_member, 1, keys),
+        (run_two_members, 2, keys),
+        (run_three_members, 3, 2 * cluster_keys),
+    ];
     for (_, members, keys) in space.into_iter().filter(|(is_selected, ..)| *is_selected) {
         check_free_space(members * (keys * FILE_BYTES_PER_KEY + SPARE_BYTES))?;
     }
     let containers = (0..3).map(|_| Container::new(MEMORY_LIMIT));
     let containers: Vec<_> = containers.collect::<Result<_>>()?;
-    let server = programs.server()?;
+    let server = binaries.server()?;
     let clients = &Clients::build()?;
-    let cluster_of = |size| {
+    let new_cluster = |size| {
         let mut cluster = Cluster::new(&vec![&*server; size], &["--quota-backend-bytes=-1"])?;
         for (member, container) in cluster.members.iter_mut().zip(&containers) {
             member.launcher = container.launcher().into();
         }
         anyhow::Ok(cluster)
     };
-    if one || two {
-        let mut cluster = cluster_of(2)?;
+    if run_one_member || run_two_members {
+        let mut cluster = new_cluster(2)?;
         let learner = cluster.members.remove(1);
         cluster.run(|cluster| {
             let client = &fill(cluster, keys)?;
             with_writer(clients, client, LIGHT_WRITES, || {
                 let read_time = cold_start(cluster, report)?;
-                if two {
+                if run_two_members {
                     add_member(cluster, learner, client, read_time, report)?;
                 }
-                if one {
-                    list(client, keys, report)?;
+                if run_one_member {
+                    measure_list_pages(client, keys, report)?;
                     compact_and_defragment(&cluster.members[0], client, keys, report)?;
                 }
                 Ok(())
             })
         })?;
     }
-    if three {
-        cluster_of(3)?.run(|cluster| recover_follower(cluster, clients, cluster_keys, report))?;
+    if run_three_members {
+        new_cluster(3)?.run(|cluster| recover_follower(cluster, clients, cluster_keys, report))?;
     }
     Ok(())
 }
 
 fn check_free_space(needed: u64) -> Result<()> {
-    let dir = workspace::folder("clusters")?;
+    let dir = workspace::target_subdir("clusters")?;
     let sizes = rustix::fs::statvfs(&dir)?;
     let free = sizes.f_bavail * sizes.f_frsize;
     ensure!(
@@ -134,15 +141,20 @@ fn fill(cluster: &mut Cluster, keys: u64) -> Result<Client> {
 }
 
 fn update_two_percent(client: &Client, keys: u64) -> Result<()> {
-    let chosen = rand::seq::index::sample(&mut rand::rng(), keys as usize, keys as usize / 50);
-    let batches: Vec<_> = chosen.into_vec().chunks(100).map(Vec::from).collect();
+    let sampled_keys =
+        rand::seq::index::sample(&mut rand::rng(), keys as usize, keys as usize / 50);
+    let batches: Vec<_> = sampled_keys.into_vec().chunks(100).map(Vec::from).collect();
     let update = |client: Client, batch: Vec<usize>| async move {
         let put = |key| request::put(key_name(key as u64), [b'u'; VALUE_BYTES]);
         let txn = request::txn(batch.into_iter().map(put));
         client.call(txn).await?;
         Ok(())
     };
-    block_on(spread(vec![client.clone(); 4], batches.into_iter(), update))
+    block_on(distribute(
+        vec![client.clone(); 4],
+        batches.into_iter(),
+        update,
+    ))
 }
 
 fn compact(client: &Client) -> Result<()> {
@@ -154,7 +166,7 @@ fn compact(client: &Client) -> Result<()> {
 fn with_writer(
     clients: &Clients,
     leader: &Client,
-    (rate, value_bytes): Writes,
+    (rate, value_bytes): WriteLoad,
     work: impl FnOnce() -> Result<()>,
 ) -> Result<f64> {
     let writer = clients.start(&json!({
@@ -164,8 +176,8 @@ fn with_writer(
         "value_bytes": value_bytes,
     }))?;
     work()?;
-    let reached = writer.stop()?["puts_per_second"].as_f64();
-    reached.context("the writer did not report its rate")
+    let achieved_rate = writer.stop()?["puts_per_second"].as_f64();
+    achieved_rate.context("the writer did not report its rate")
 }
 
 /// Kills and restarts the member. Returns the time for one sequential read of its database.
@@ -189,8 +201,8 @@ fn cold_start(cluster: &mut Cluster, report: &mut Report) -> Result<f64> {
         ("time (s)", seconds),
         ("peak memory (MB)", peak_mb(&cluster.members)?),
     ];
-    add(report, "cold start", &figures);
-    at_most(report, "time ÷ sequential read", seconds / read_time, 1.3);
+    add_figures(report, "cold start", &figures);
+    require_at_most(report, "time ÷ sequential read", seconds / read_time, 1.3);
     Ok(read_time)
 }
 
@@ -208,8 +220,8 @@ fn add_member(
         cluster.members[1].wait_healthy(STEP_TIMEOUT)
     })?;
     let peak = ("peak memory (MB)", peak_mb(&cluster.members)?);
-    add(report, "adding a member", &[("time (s)", seconds), peak]);
-    at_most(report, "time ÷ sequential read", seconds / read_time, 4.0);
+    add_figures(report, "adding a member", &[("time (s)", seconds), peak]);
+    require_at_most(report, "time ÷ sequential read", seconds / read_time, 4.0);
     cluster.members[1].kill();
     cluster.wipe(1)?;
     cluster.members.truncate(1);
@@ -218,8 +230,8 @@ fn add_member(
 }
 
 /// Reads the first and the last page of a list at a fixed revision, as a Kubernetes API server does.
-fn list(client: &Client, keys: u64, report: &mut Report) -> Result<()> {
-    let revision = eventually(ABSENCE, || block_on(client.revision()))?;
+fn measure_list_pages(client: &Client, keys: u64, report: &mut Report) -> Result<()> {
+    let revision = eventually(DOWNTIME, || block_on(client.revision()))?;
     let page_ms = |first| {
         let mut page = request::range_at(key_name(first), key_name(keys), revision);
         page.limit = PAGE_KEYS as i64;
@@ -229,8 +241,8 @@ fn list(client: &Client, keys: u64, report: &mut Report) -> Result<()> {
     let first = page_ms(0)?;
     let last = page_ms(keys - PAGE_KEYS)?;
     let figures = [("first page (ms)", first), ("last page (ms)", last)];
-    add(report, "a page of a list", &figures);
-    at_most(report, "first page ÷ last page", first / last, 2.0);
+    add_figures(report, "a page of a list", &figures);
+    require_at_most(report, "first page ÷ last page", first / last, 2.0);
     Ok(())
 }
 
@@ -247,17 +259,17 @@ fn compact_and_defragment(
     let seconds = timed(|| compact(client))?;
     let share = (bytes_read(member)? - before) / size as f64;
     let figures = [("time (s)", seconds)];
-    add(report, "compacting 2% of the keys", &figures);
-    at_most(report, "bytes read ÷ file size", share, 0.3);
+    add_figures(report, "compacting 2% of the keys", &figures);
+    require_at_most(report, "bytes read ÷ file size", share, 0.3);
     eprintln!("defragmenting");
     let seconds = timed(|| Ok(block_on(client.call(DefragmentRequest {})).map(drop)?))?;
-    let size = fs::metadata(database(member))?.len();
+    let size = fs::metadata(db_path(member))?.len();
     let figures = [
         ("time (s)", seconds),
         ("file size (GB)", size as f64 / 1e9),
         ("peak memory (MB)", peak_mb([member])?),
     ];
-    add(report, "defragmentation", &figures);
+    add_figures(report, "defragmentation", &figures);
     Ok(())
 }
 
@@ -272,7 +284,7 @@ fn recover_follower(
     let follower = (cluster.leader()? + 1) % 3;
     let term = || anyhow::Ok(block_on(client.call(StatusRequest {}))?.raft_term);
     for (name, writes, is_replaced) in [
-        ("a follower is stopped for 60 s", MANY_WRITES, false),
+        ("a follower is stopped for 60 s", FREQUENT_WRITES, false),
         ("a follower is replaced", LARGE_WRITES, true),
     ] {
         eprintln!("{name}");
@@ -281,10 +293,10 @@ fn recover_follower(
         let rate = with_writer(clients, client, writes, || {
             cluster.members[follower].kill();
             if is_replaced {
-                readd(cluster, follower, false)?;
+                remove_and_add(cluster, follower, false)?;
             } else {
                 evict(&cluster.members[follower])?;
-                sleep(ABSENCE);
+                sleep(DOWNTIME);
                 cluster.start(follower)?;
             }
             // The health check includes a linearizable read, which succeeds only once the member has caught up.
@@ -296,9 +308,9 @@ fn recover_follower(
             ("puts per second", rate),
             ("peak memory (MB)", peak_mb(&cluster.members)?),
         ];
-        add(report, name, &figures);
+        add_figures(report, name, &figures);
         let shortfall = 1.0 - rate / f64::from(writes.0);
-        at_most(
+        require_at_most(
             report,
             "share of the write rate that was not reached",
             shortfall.max(0.0),
@@ -306,19 +318,19 @@ fn recover_follower(
         );
         let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
         let snapshots = snapshots.unwrap_or_default();
-        at_most(report, "snapshots", snapshots, is_replaced.into());
-        at_most(report, "elections", (term()? - first_term) as f64, 0.0);
+        require_at_most(report, "snapshots", snapshots, is_replaced.into());
+        require_at_most(report, "elections", (term()? - first_term) as f64, 0.0);
     }
     Ok(())
 }
 
-fn database(member: &Member) -> PathBuf {
+fn db_path(member: &Member) -> PathBuf {
     member.data_dir.join("member/snap/db")
 }
 
 /// Drops the member's database from the page cache, and returns the open file.
 fn evict(member: &Member) -> Result<File> {
-    let path = database(member);
+    let path = db_path(member);
     let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
     // The kernel does not drop dirty pages.
     file.sync_all()?;
@@ -333,12 +345,14 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     work().map(|()| start.elapsed().as_secs_f64())
 }
 
-fn add(report: &mut Report, step: &str, figures: &[(&'static str, f64)]) {
-    let figures = figures.iter().map(|(name, value)| Plain.of(name, *value));
+fn add_figures(report: &mut Report, step: &str, figures: &[(&'static str, f64)]) {
+    let figures = figures
+        .iter()
+        .map(|(name, value)| Plain.figure(name, *value));
     report.add(step, &[figures.collect()], &[]);
 }
 
-fn at_most(report: &mut Report, name: &str, value: f64, target: f64) {
+fn require_at_most(report: &mut Report, name: &str, value: f64, target: f64) {
     let text = format!("{name}: {value:.2}, with a target of at most {target}");
     report.require(value <= target, &text);
 }

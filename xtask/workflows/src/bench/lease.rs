@@ -25,126 +25,140 @@ use super::{
         Kind::{Cost, Detail, NoisyCost, Rate},
     },
     median,
-    rounds::{Case, Server, once, rounds},
-    writing::puts_beside,
+    puts::measure_puts_during,
+    rounds::{Case, Server, multi_round, single_round},
 };
 use crate::{
     client::{Client, block_on, clients},
-    workers::spread,
+    workers::distribute,
 };
 
 /// Length of a round.
-const ROUND: Duration = Duration::from_secs(3);
-/// Number of repetitions within a case that has one round.
+const ROUND_DURATION: Duration = Duration::from_secs(3);
+/// The number of repetitions within a case that has only one round.
 const WINDOWS: usize = 5;
 
 /// Number of streams that renew leases. Each has its own connection, as in a client.
-const KEEPERS: i64 = 10;
-/// Number of leases of one stream. Each is renewed again as soon as the answer has arrived.
-const KEPT: i64 = 100;
+const KEEP_ALIVE_STREAMS: i64 = 10;
+/// The number of leases per stream. Each is renewed again as soon as the response arrives.
+const LEASES_PER_STREAM: i64 = 100;
 /// Time to live of those leases, in seconds.
-const KEPT_S: i64 = 600;
+const LEASE_TTL_SECS: i64 = 600;
 
 /// Number of leases that expire together.
-const ENDING: i64 = 100_000;
-/// Longest time to grant them. Go's server can need more than a minute on a slow machine.
-const GRANT_DEADLINE: Duration = Duration::from_secs(120);
+const EXPIRING_LEASES: i64 = 100_000;
+/// The timeout for granting them. etcd can need more than a minute on a slow machine.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of clients that grant or revoke leases.
-const GRANTERS: usize = 128;
-/// Number of clients that put meanwhile.
-const PUTTERS: usize = 16;
+const GRANT_CLIENTS: usize = 128;
+/// The number of clients that put while the leases expire.
+const PUT_CLIENTS: usize = 16;
 
 pub const CASES: &[Case] = &[
-    rounds("1000 leases renewed continuously on 10 streams", |server| {
+    multi_round("1000 leases renewed continuously on 10 streams", |server| {
         block_on(keep_alive(server))
     }),
-    once("100 000 leases expiring at once", |server| {
-        block_on(end_together(server))
+    single_round("100 000 leases expiring at once", |server| {
+        block_on(mass_expiry(server))
     }),
 ];
 
 async fn keep_alive(server: &Server<'_>) -> Result<Vec<Figure>> {
     let renewals = Arc::new(AtomicU64::new(0));
-    let mut keepers = JoinSet::new();
-    for keeper in 0..KEEPERS {
+    let mut renewal_tasks = JoinSet::new();
+    for stream_index in 0..KEEP_ALIVE_STREAMS {
         let client = Client::lazy(&server.endpoint)?;
-        let ids = 1 + keeper * KEPT..1 + (keeper + 1) * KEPT;
+        let ids = 1 + stream_index * LEASES_PER_STREAM..1 + (stream_index + 1) * LEASES_PER_STREAM;
         for id in ids.clone() {
-            client.call(LeaseGrantRequest { id, ttl: KEPT_S }).await?;
+            client
+                .call(LeaseGrantRequest {
+                    id,
+                    ttl: LEASE_TTL_SECS,
+                })
+                .await?;
         }
-        keepers.spawn(renew(client, ids, renewals.clone()));
+        renewal_tasks.spawn(renew(client, ids, renewals.clone()));
     }
-    sleep(ROUND / 10).await;
-    let begun = Instant::now();
+    sleep(ROUND_DURATION / 10).await;
+    let started = Instant::now();
     let before = renewals.load(Relaxed);
-    let cpu_before = server.cpu_seconds()?;
-    sleep(ROUND).await;
+    let cpu_before = server.leader_cpu_seconds()?;
+    sleep(ROUND_DURATION).await;
     let renewed = (renewals.load(Relaxed) - before).max(1) as f64;
-    let elapsed = begun.elapsed();
-    let cpu = server.cpu_seconds()? - cpu_before;
-    if let Some(ended) = keepers.try_join_next() {
-        ended.context("a client panicked")??;
+    let elapsed = started.elapsed();
+    let cpu = server.leader_cpu_seconds()? - cpu_before;
+    if let Some(result) = renewal_tasks.try_join_next() {
+        result.context("a client panicked")??;
     }
-    keepers.shutdown().await;
+    renewal_tasks.shutdown().await;
     let revoke = |client: Client, id| async move { Ok(client.revoke(id).await?) };
-    spread(granters(server)?, 1..1 + KEEPERS * KEPT, revoke).await?;
+    distribute(
+        grant_clients(server)?,
+        1..1 + KEEP_ALIVE_STREAMS * LEASES_PER_STREAM,
+        revoke,
+    )
+    .await?;
     Ok(vec![
-        Rate.of("renewals per second", renewed / elapsed.as_secs_f64()),
-        Cost.of("server CPU per renewal (µs)", cpu * 1e6 / renewed),
+        Rate.figure("renewals per second", renewed / elapsed.as_secs_f64()),
+        Cost.figure("server CPU per renewal (µs)", cpu * 1e6 / renewed),
     ])
 }
 
 /// Renews leases on one stream until the task is aborted.
 async fn renew(client: Client, ids: Range<i64>, renewals: Arc<AtomicU64>) -> Result<()> {
-    let ended = "the stream of renewals has ended";
-    let (requests, sent) = mpsc::channel(KEPT as usize);
+    let closed_message = "the stream of renewals has ended";
+    let (requests, request_rx) = mpsc::channel(LEASES_PER_STREAM as usize);
     for id in ids {
         requests
             .send(LeaseKeepAliveRequest { id })
             .await
-            .context(ended)?;
+            .context(closed_message)?;
     }
-    let mut answers = client.stream(ReceiverStream::new(sent)).await?;
+    let mut responses = client.stream(ReceiverStream::new(request_rx)).await?;
     loop {
-        let renewed = answers.message().await?;
-        let renewed = renewed.context(ended)?;
-        if renewed.ttl != KEPT_S {
-            bail!("lease {} has expired", renewed.id);
+        let response = responses.message().await?;
+        let response = response.context(closed_message)?;
+        if response.ttl != LEASE_TTL_SECS {
+            bail!("lease {} has expired", response.id);
         }
         renewals.fetch_add(1, Relaxed);
-        let request = LeaseKeepAliveRequest { id: renewed.id };
-        requests.send(request).await.context(ended)?;
+        let request = LeaseKeepAliveRequest { id: response.id };
+        requests.send(request).await.context(closed_message)?;
     }
 }
 
-/// Latency of puts, without leases and while the leader revokes them. Stops the members, so it is the last case.
-async fn end_together(server: &Server<'_>) -> Result<Vec<Figure>> {
-    let without = put_p99(server).await?;
-    let end = Instant::now() + GRANT_DEADLINE;
+/// Measures put latency without leases, and while the leader revokes expired ones. It stops the members, so it must be
+/// the last case.
+async fn mass_expiry(server: &Server<'_>) -> Result<Vec<Figure>> {
+    let baseline_p99 = put_p99(server).await?;
+    let expires_at = Instant::now() + GRANT_TIMEOUT;
     let grant = move |client: Client, id| async move {
-        let left = end.saturating_duration_since(Instant::now());
-        let grant = request::grant_lease(id, left.as_secs() as i64);
+        let ttl = expires_at.saturating_duration_since(Instant::now());
+        let grant = request::grant_lease(id, ttl.as_secs() as i64);
         Ok(client.call(grant).await.map(drop)?)
     };
-    spread(granters(server)?, 1..1 + ENDING, grant).await?;
-    if Instant::now() + ROUND > end {
-        bail!("{ENDING} leases are not granted within {GRANT_DEADLINE:?}");
+    distribute(grant_clients(server)?, 1..1 + EXPIRING_LEASES, grant).await?;
+    if Instant::now() + ROUND_DURATION > expires_at {
+        bail!("{EXPIRING_LEASES} leases are not granted within {GRANT_TIMEOUT:?}");
     }
-    sleep_until(end).await;
-    let beside = put_p99(server).await?;
-    let left = Client::lazy(&server.endpoint)?
+    sleep_until(expires_at).await;
+    let expiry_p99 = put_p99(server).await?;
+    let remaining = Client::lazy(&server.endpoint)?
         .call(LeaseLeasesRequest {})
         .await?
         .leases
         .len();
-    // The other leases would disturb the next server, and Go's needs many minutes to revoke them.
+    // Revoking the remaining leases would disturb the next server's run, and takes etcd many minutes.
     for member in &server.members {
         member.process()?.signal("STOP")?;
     }
     Ok(vec![
-        NoisyCost.of("baseline p99 put latency (µs)", without),
-        NoisyCost.of("p99 put latency during expiry (µs)", beside),
-        Detail.of("leases ended meanwhile", (ENDING - left as i64) as f64),
+        NoisyCost.figure("baseline p99 put latency (µs)", baseline_p99),
+        NoisyCost.figure("p99 put latency during expiry (µs)", expiry_p99),
+        Detail.figure(
+            "leases ended meanwhile",
+            (EXPIRING_LEASES - remaining as i64) as f64,
+        ),
     ])
 }
 
@@ -153,15 +167,19 @@ async fn put_p99(server: &Server<'_>) -> Result<f64> {
     let mut rounds = Vec::new();
     for _ in 0..WINDOWS {
         let round = async {
-            sleep(ROUND).await;
+            sleep(ROUND_DURATION).await;
             Ok(())
         };
-        rounds.push(puts_beside(&server.endpoint, PUTTERS, round).await?.p99_us);
+        rounds.push(
+            measure_puts_during(&server.endpoint, PUT_CLIENTS, round)
+                .await?
+                .p99_us,
+        );
     }
     Ok(median(rounds))
 }
 
-/// Clients with a connection each.
-fn granters(server: &Server<'_>) -> Result<Vec<Client>> {
-    clients(&vec![server.endpoint.clone(); GRANTERS])
+/// Returns clients for granting and revoking leases, each with its own connection.
+fn grant_clients(server: &Server<'_>) -> Result<Vec<Client>> {
+    clients(&vec![server.endpoint.clone(); GRANT_CLIENTS])
 }

@@ -1,13 +1,14 @@
 //! `cargo xtask bench links`: three members whose peer ports are behind slow links.
 //!
-//! A follower catches up by entries, and then by a snapshot. Then clients put at the leader. Both servers take both roles.
-//! The data is written while the links are fast.
+//! A follower catches up from the log, and then from a snapshot. Then clients put to the leader. Each server is
+//! measured both as leader and as follower. The data is written before the links are throttled.
 //!
-//! A relay with a rate and a delay is before each peer port. The workflow fails if a follower does not catch up in two
-//! minutes, or has other data. With `--against`, it mixes our members with those of an earlier release. In one row,
-//! clients write meanwhile at a fifth of the link's rate. Only the row with Kubernetes' objects runs an API server.
+//! A relay that limits bandwidth and adds latency sits in front of each peer port. The benchmark fails if a follower
+//! does not catch up within two minutes, or if its data differs. With `--against`, it mixes node-bin members with those
+//! of an earlier release. In one case, clients write at a fifth of the link's bandwidth during the catch-up. Only the
+//! case with Kubernetes objects runs an API server.
 
-pub mod wire;
+pub mod throttle;
 
 use std::{
     path::Path,
@@ -27,15 +28,15 @@ use tokio::{
     time::sleep,
 };
 
-use self::wire::{Shape, Wires};
+use self::throttle::{LinkShape, ThrottledRelays};
 use super::{
     figure::{
         Figure,
         Kind::{Cost, Detail, NoisyCost, Plain, Rate},
     },
+    puts::measure_puts_during,
     report::Report,
-    rounds::Programs,
-    writing::puts_beside,
+    rounds::Binaries,
 };
 use crate::{
     client::{Client, block_on},
@@ -47,79 +48,86 @@ use crate::{
 
 const MB_PER_SECOND: [u64; 3] = [1, 10, 100];
 const ROUND_TRIPS_MS: [u64; 3] = [0, 30, 150];
-/// The follower lacks what its link carries in this many seconds, and at most `MB_MAX`.
-const SECONDS: u64 = 10;
-/// More would cause a snapshot.
-const MB_MAX: u64 = 120;
-/// Most bytes and keys of one entry.
-const ENTRY: (usize, usize) = (250_000, 100);
-/// The data fits these numbers of entries, and `SMALL_PUTS` do not.
+/// The follower falls behind by as much data as its link carries in this many seconds, up to `MAX_BACKLOG_MB`.
+const BACKLOG_SECONDS: u64 = 10;
+/// A larger backlog would trigger a snapshot.
+const MAX_BACKLOG_MB: u64 = 120;
+/// The maximum number of bytes and of keys in one entry.
+const ENTRY_LIMITS: (usize, usize) = (250_000, 100);
+/// The backlog fits within these entry counts, but `SMALL_PUTS` entries do not.
 const FLAGS: &[&str] = &["--snapshot-count=2000", "--snapshot-catchup-entries=1500"];
 const SMALL_PUTS: usize = 3600;
-/// Our leader compacts its log once the database has committed the entries, which can take a second.
+/// A node-bin leader compacts its log once the database has committed the entries, which can take a second.
 const COMPACTION_WAIT: Duration = Duration::from_secs(3);
 /// A leader retains entries for a follower until it has noticed that the follower has caught up.
 const CAUGHT_UP_WAIT: Duration = Duration::from_secs(3);
-const PUTTERS: usize = 64;
-const PUT_TIME: Duration = Duration::from_secs(3);
-const CATCH_UP_DEADLINE: Duration = Duration::from_secs(120);
-/// The member that falls behind. The first one leads.
+const PUT_CLIENTS: usize = 64;
+const PUT_DURATION: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The index of the member that falls behind. Member 0 is the leader.
 const FOLLOWER: usize = 2;
 
-/// A link, and the data that crosses it.
-struct Row {
+/// A benchmark case: a link, and the data that crosses it.
+struct LinkCase {
     name: String,
-    shape: Shape,
+    shape: LinkShape,
     bytes: usize,
     has_real_objects: bool,
     /// Whether clients write at a fifth of the link's rate while the follower catches up. Both followers share the leader's link.
     has_writes: bool,
 }
 
-/// Runs the rows whose names contain `part`.
-pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
-    let rows = Vec::from_iter(rows().filter(|row| row.name.contains(part)));
-    if rows.is_empty() {
-        bail!("no case contains `{part}`");
+/// Runs the cases whose names contain `case_filter`.
+pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
+    let cases = Vec::from_iter(cases().filter(|case| case.name.contains(case_filter)));
+    if cases.is_empty() {
+        bail!("no case contains `{case_filter}`");
     }
-    let server = programs.server()?;
-    let baseline = programs.baseline()?;
-    let ours = ("ours", &*server);
-    let other = (baseline.name, &*baseline.program);
-    for row in rows {
-        let values = match row.has_real_objects {
+    let server = binaries.server()?;
+    let baseline = binaries.baseline()?;
+    let node_bin = ("ours", &*server);
+    let baseline_server = (baseline.name, &*baseline.binary);
+    for case in cases {
+        let values = match case.has_real_objects {
             true => workspace::or_skip(kubernetes::objects(&server))?,
-            false => Some(Vec::from_iter((0..8).map(|_| noise()))),
+            false => Some(Vec::from_iter((0..8).map(|_| random_value()))),
         };
         let Some(values) = values else { continue };
-        let tcp = block_on(plain_tcp(&row)).context("plain TCP")?;
-        let pair = |leader: (&str, &Path), follower: (&str, &Path)| {
-            let name = format!("{}, {} leads, {} follows", row.name, leader.0, follower.0);
-            match measure(&row, &values, [leader.1, leader.1, follower.1]) {
+        let tcp = block_on(plain_tcp_seconds(&case)).context("plain TCP")?;
+        let measure_pair = |leader: (&str, &Path), follower: (&str, &Path)| {
+            let name = format!("{}, {} leads, {} follows", case.name, leader.0, follower.0);
+            match measure(&case, &values, [leader.1, leader.1, follower.1]) {
                 Ok(figures) => Ok((name, figures)),
                 Err(error) => bail!("{name}: {error:#}"),
             }
         };
         let mut figures = vec![
-            Plain.of("data (MB)", row.bytes as f64 / 1e6),
-            Plain.of("plain TCP (s)", tcp),
+            Plain.figure("data (MB)", case.bytes as f64 / 1e6),
+            Plain.figure("plain TCP (s)", tcp),
         ];
-        figures.extend(pair(ours, ours)?.1);
-        report.add(&row.name, &[figures], &[pair(other, other)?.1]);
-        for (leader, follower) in [(ours, other), (other, ours)] {
-            let (name, figures) = pair(leader, follower)?;
-            let details = figures.iter().map(|one| Detail.of(one.name, one.value));
+        figures.extend(measure_pair(node_bin, node_bin)?.1);
+        report.add(
+            &case.name,
+            &[figures],
+            &[measure_pair(baseline_server, baseline_server)?.1],
+        );
+        for (leader, follower) in [(node_bin, baseline_server), (baseline_server, node_bin)] {
+            let (name, figures) = measure_pair(leader, follower)?;
+            let details = figures
+                .iter()
+                .map(|figure| Detail.figure(figure.name, figure.value));
             report.add(&name, &[details.collect()], &[]);
         }
     }
     Ok(())
 }
 
-fn rows() -> impl Iterator<Item = Row> {
-    let all = MB_PER_SECOND.into_iter();
-    let all = all.flat_map(|mb| ROUND_TRIPS_MS.map(|ms| (mb, ms, false, false)));
-    all.chain([(10, 30, false, true), (10, 30, true, false)])
-        .map(|(mb, ms, has_real_objects, has_writes)| Row {
+fn cases() -> impl Iterator<Item = LinkCase> {
+    let bandwidths = MB_PER_SECOND.into_iter();
+    let combinations = bandwidths.flat_map(|mb| ROUND_TRIPS_MS.map(|ms| (mb, ms, false, false)));
+    combinations
+        .chain([(10, 30, false, true), (10, 30, true, false)])
+        .map(|(mb, ms, has_real_objects, has_writes)| LinkCase {
             name: match has_real_objects {
                 true => format!("Kubernetes objects, at {mb} MB/s and {ms} ms"),
                 false if has_writes => {
@@ -127,92 +135,92 @@ fn rows() -> impl Iterator<Item = Row> {
                 }
                 false => format!("{mb} MB/s, {ms} ms"),
             },
-            shape: Shape {
+            shape: LinkShape {
                 bytes_per_second: mb as f64 * 1e6,
                 round_trip: Duration::from_millis(ms),
             },
-            bytes: (mb * SECONDS).min(MB_MAX) as usize * 1_000_000,
+            bytes: (mb * BACKLOG_SECONDS).min(MAX_BACKLOG_MB) as usize * 1_000_000,
             has_real_objects,
             has_writes,
         })
 }
 
-/// A value that cannot be compressed.
-fn noise() -> Bytes {
-    let mut bytes = vec![0; ENTRY.0];
+/// Returns an incompressible value.
+fn random_value() -> Bytes {
+    let mut bytes = vec![0; ENTRY_LIMITS.0];
     rand::rng().fill(&mut bytes[..]);
     bytes.into()
 }
 
-/// The seconds that the bytes of a row take on one connection.
-async fn plain_tcp(row: &Row) -> io::Result<f64> {
+/// Returns how many seconds the case's data takes to cross the link on one plain TCP connection.
+async fn plain_tcp_seconds(case: &LinkCase) -> io::Result<f64> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let mut wires = Wires::default();
-    let address = wires.add(listener.local_addr()?)?;
-    wires.set(Some(row.shape));
-    let begun = Instant::now();
+    let mut relays = ThrottledRelays::default();
+    let address = relays.add(listener.local_addr()?)?;
+    relays.set_shape(Some(case.shape));
+    let started = Instant::now();
     let sending = async {
-        let zeros = vec![0; row.bytes];
+        let zeros = vec![0; case.bytes];
         io::copy_buf(&mut &zeros[..], &mut TcpStream::connect(address).await?).await
     };
     let receiving = async {
-        let bytes = listener.accept().await?.0.take(row.bytes as u64);
+        let bytes = listener.accept().await?.0.take(case.bytes as u64);
         io::copy_buf(
-            &mut io::BufReader::with_capacity(ENTRY.0, bytes),
+            &mut io::BufReader::with_capacity(ENTRY_LIMITS.0, bytes),
             &mut io::sink(),
         )
         .await
     };
     tokio::try_join!(sending, receiving)?;
-    Ok(begun.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
-/// Measures the puts, and both ways to catch up: the time from the start of the follower until it is healthy, and the bytes on
-/// all links meanwhile.
-fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figure>> {
-    let mut cluster = Cluster::new(&programs, FLAGS)?;
-    let mut wires = Wires::default();
+/// Measures puts and both ways of catching up. For each catch-up, it reports the time from starting the follower until
+/// it is healthy, and the bytes sent on all links during that time.
+fn measure(case: &LinkCase, values: &[Bytes], binaries: [&Path; 3]) -> Result<Vec<Figure>> {
+    let mut cluster = Cluster::new(&binaries, FLAGS)?;
+    let mut relays = ThrottledRelays::default();
     for member in &mut cluster.members {
-        let own = member.peer_url.trim_start_matches("http://").parse();
-        let own = own.with_context(|| member.peer_url.to_owned())?;
-        let relay = block_on(async { wires.add(own) })?;
+        let listen_addr = member.peer_url.trim_start_matches("http://").parse();
+        let listen_addr = listen_addr.with_context(|| member.peer_url.to_owned())?;
+        let relay = block_on(async { relays.add(listen_addr) })?;
         member
-            .extra
-            .push(format!("--listen-peer-urls=http://{own}"));
+            .extra_flags
+            .push(format!("--listen-peer-urls=http://{listen_addr}"));
         member.peer_url = format!("http://{relay}");
     }
     cluster.run(|cluster| {
         move_leader(cluster, 0)?;
         let url = cluster.members[0].client_url.clone();
         let leader = Client::lazy(&url)?;
-        let mut catch_up = |entries: Vec<TxnRequest>, at_once, needs_snapshot| {
-            wires.set(None);
+        let mut catch_up = |entries: Vec<TxnRequest>, concurrency, needs_snapshot| {
+            relays.set_shape(None);
             cluster.members[FOLLOWER].terminate()?;
-            let calls = stream::iter(entries).map(|entry| leader.call(entry));
+            let requests = stream::iter(entries).map(|entry| leader.call(entry));
             block_on(
-                calls
-                    .buffer_unordered(at_once)
+                requests
+                    .buffer_unordered(concurrency)
                     .try_for_each(async |_| Ok(())),
             )?;
             if needs_snapshot {
                 thread::sleep(COMPACTION_WAIT);
             }
-            wires.set(Some(row.shape));
-            let begun = Instant::now();
-            let before = wires.carried();
+            relays.set_shape(Some(case.shape));
+            let started = Instant::now();
+            let before = relays.bytes_transferred();
             cluster.start(FOLLOWER)?;
             let follower = &mut cluster.members[FOLLOWER];
-            let rate = row.shape.bytes_per_second / 5.0;
+            let rate = case.shape.bytes_per_second / 5.0;
             let writes =
-                (row.has_writes).then(|| tokio::spawn(write_steadily(leader.clone(), rate)));
-            let healthy = follower.wait_healthy(CATCH_UP_DEADLINE);
+                (case.has_writes).then(|| tokio::spawn(write_steadily(leader.clone(), rate)));
+            let healthy = follower.wait_healthy(CATCH_UP_TIMEOUT);
             if let Some(writes) = writes {
                 writes.abort();
                 block_on(writes).unwrap_or(Ok(()))?;
             }
             healthy?;
-            let carried = (wires.carried() - before) as f64 / 1e6;
-            let measured = (begun.elapsed().as_secs_f64(), carried);
+            let transferred_mb = (relays.bytes_transferred() - before) as f64 / 1e6;
+            let measured = (started.elapsed().as_secs_f64(), transferred_mb);
             let snapshots = follower.metric("etcd_network_snapshot_receive_success");
             if needs_snapshot && snapshots < Some(1.0) {
                 bail!("the follower has caught up without a snapshot");
@@ -229,48 +237,50 @@ fn measure(row: &Row, values: &[Bytes], programs: [&Path; 3]) -> Result<Vec<Figu
                 false => bail!("the follower has other data than the leader"),
             }
         };
-        let by_entries = catch_up(entries(values, row.bytes), 4, false)?;
+        let by_entries = catch_up(backlog_txns(values, case.bytes), 4, false)?;
         thread::sleep(CAUGHT_UP_WAIT);
-        let small = txn(vec![(0, Bytes::new())]);
-        let by_snapshot = catch_up(vec![small; SMALL_PUTS], PUTTERS, true)?;
-        let puts = block_on(puts_beside(&url, PUTTERS, async {
-            sleep(PUT_TIME).await;
+        let small_txn = txn(vec![(0, Bytes::new())]);
+        let by_snapshot = catch_up(vec![small_txn; SMALL_PUTS], PUT_CLIENTS, true)?;
+        let puts = block_on(measure_puts_during(&url, PUT_CLIENTS, async {
+            sleep(PUT_DURATION).await;
             Ok(())
         }))?;
         Ok(vec![
-            Cost.of("log catch-up time (s)", by_entries.0),
-            Cost.of("log catch-up traffic (MB)", by_entries.1),
-            Cost.of("snapshot catch-up time (s)", by_snapshot.0),
-            Cost.of("snapshot catch-up traffic (MB)", by_snapshot.1),
-            Rate.of("puts per second", puts.puts_per_second),
-            NoisyCost.of("p99 put latency (ms)", puts.p99_us / 1e3),
+            Cost.figure("log catch-up time (s)", by_entries.0),
+            Cost.figure("log catch-up traffic (MB)", by_entries.1),
+            Cost.figure("snapshot catch-up time (s)", by_snapshot.0),
+            Cost.figure("snapshot catch-up traffic (MB)", by_snapshot.1),
+            Rate.figure("puts per second", puts.puts_per_second),
+            NoisyCost.figure("p99 put latency (ms)", puts.p99_us / 1e3),
         ])
     })
 }
 
-/// Puts so many bytes a second, until one put fails.
+/// Puts at the given byte rate until a put fails.
 async fn write_steadily(leader: Client, bytes_per_second: f64) -> Result<()> {
-    let ticks = tokio::time::interval(Duration::from_secs_f64(ENTRY.0 as f64 / bytes_per_second));
+    let ticks = tokio::time::interval(Duration::from_secs_f64(
+        ENTRY_LIMITS.0 as f64 / bytes_per_second,
+    ));
     let ticks = stream::unfold(ticks, |mut ticks| async {
         Some((Ok(ticks.tick().await), ticks))
     });
     let leader = &leader;
-    let value = &noise();
+    let value = &random_value();
     let write = |_| async move {
         leader.call(put("steady", value.clone())).await?;
         Ok(())
     };
-    ticks.try_for_each_concurrent(PUTTERS, write).await
+    ticks.try_for_each_concurrent(PUT_CLIENTS, write).await
 }
 
-/// Transactions that put these values in turn, under new keys, until they have so many bytes.
-fn entries(values: &[Bytes], bytes: usize) -> Vec<TxnRequest> {
+/// Builds transactions that put these values in rotation, under new keys, until they total `bytes` bytes.
+fn backlog_txns(values: &[Bytes], bytes: usize) -> Vec<TxnRequest> {
     let mut values = (1..).zip(values.iter().cloned().cycle());
     let mut total = 0;
     let next = || {
         let before = total;
         let mut puts = Vec::new();
-        while total < bytes.min(before + ENTRY.0) && puts.len() < ENTRY.1 {
+        while total < bytes.min(before + ENTRY_LIMITS.0) && puts.len() < ENTRY_LIMITS.1 {
             let (key, value) = values.next()?;
             total += value.len();
             puts.push((key, value));

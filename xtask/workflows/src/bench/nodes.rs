@@ -12,29 +12,29 @@ use super::{
     },
     pods,
     report::Report,
-    rounds::{Case, Programs, Server, measure, once, rounds},
+    rounds::{Binaries, Case, Server, measure, multi_round, single_round},
 };
 
-/// Callers that share the connection to one member.
-const CALLERS: usize = 100;
+/// The number of clients that share the connection to one member.
+const CLIENTS_PER_CONNECTION: usize = 100;
 /// Size of a lease as the API server stores it.
 const VALUE_BYTES: usize = 450;
 
 const CASES: &[Case] = &[
-    rounds("130 000 nodes", |server| renew(server, 130_000, 130_000)),
-    once("a million nodes", |server| {
+    multi_round("130 000 nodes", |server| renew(server, 130_000, 130_000)),
+    single_round("a million nodes", |server| {
         renew(server, 1_000_000, 400_000)
     }),
 ];
 
-/// Measures the lease cases and then the [`pods`] cases whose names contain `part`. Each group gets new clusters, so
+/// Measures the lease cases and then the [`pods`] cases whose names contain `case_filter`. Each group gets new clusters, so
 /// that the data of one does not affect the other.
-pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
+pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
     let mut groups = vec![CASES, pods::CASES];
-    groups.retain(|cases| cases.iter().any(|case| case.name.contains(part)));
-    ensure!(!groups.is_empty(), "no case contains `{part}`");
+    groups.retain(|cases| cases.iter().any(|case| case.name.contains(case_filter)));
+    ensure!(!groups.is_empty(), "no case contains `{case_filter}`");
     for cases in groups {
-        measure(cases, part, false, programs, report)?;
+        measure(cases, case_filter, false, binaries, report)?;
     }
     Ok(())
 }
@@ -43,22 +43,22 @@ fn renew(server: &Server, nodes: u64, updates: u64) -> Result<Vec<Figure>> {
     let load = json!({
         "load": "nodes",
         "urls": server.endpoints,
-        "callers_per_connection": CALLERS,
+        "callers_per_connection": CLIENTS_PER_CONNECTION,
         "nodes": nodes,
         "updates": updates,
         "value_bytes": VALUE_BYTES,
     });
-    let measured = server.clients.run(&load, || server.cpu_seconds_of_all())?;
+    let measured = server.clients.run(&load, || server.cluster_cpu_seconds())?;
     let updates = updates as f64;
     let figure = |path| measured.figure(path);
     Ok(vec![
-        Rate.of("updates per second", updates / figure("/seconds")?),
-        Cost.of(
+        Rate.figure("updates per second", updates / figure("/seconds")?),
+        Cost.figure(
             "server CPU per update (µs)",
             measured.cpu_seconds * 1e6 / updates,
         ),
-        NoisyCost.of("p99 latency (ms)", figure("/latency_us/p99")? / 1e3),
-        NoisyCost.of(
+        NoisyCost.figure("p99 latency (ms)", figure("/latency_us/p99")? / 1e3),
+        NoisyCost.figure(
             "p99 watch event latency (ms)",
             figure("/event_us/p99")? / 1e3,
         ),

@@ -1,4 +1,4 @@
-//! The tables of the performance appendix: writes them between markers, and reads them as the reference of a run.
+//! The tables of the performance appendix: writes them between markers, and reads them back as the reference for a run.
 
 use std::{ops::Range, path::PathBuf};
 
@@ -6,10 +6,10 @@ use anyhow::{Context, Result};
 
 use crate::workspace;
 
-/// What stands for a table without figures.
-const EMPTY: &str = "Not measured yet.";
-/// The head of the only column of [`Layout::List`].
-const LIST_HEAD: &str = "node-bin / etcd = ratio";
+/// The placeholder for a table that has no figures.
+const EMPTY_TABLE: &str = "Not measured yet.";
+/// The header of the only column in [`Layout::List`].
+const LIST_HEADER: &str = "node-bin / etcd = ratio";
 
 /// A figure of a case, as the page shows it.
 #[derive(Clone, Debug, PartialEq)]
@@ -41,12 +41,12 @@ impl Cell {
     }
 }
 
-/// The appendix, which has all the tables.
-pub fn path() -> PathBuf {
+/// Returns the path of the appendix, which has all the tables.
+pub fn appendix_path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance-appendix.md")
 }
 
-/// The performance page, which has the chart and the method.
+/// Returns the path of the performance page, which has the chart and the methodology.
 pub fn overview_path() -> PathBuf {
     workspace::root().join("node-bin/docs/performance.md")
 }
@@ -56,56 +56,59 @@ pub fn find<'a>(cells: &'a [Cell], case: &str, figure: &str) -> Option<&'a Cell>
     cells.iter().find(is_named)
 }
 
-/// The cell of a figure of a case, in the table of a part.
-pub fn cell(page: &str, [part, case, figure]: [&str; 3]) -> Result<Cell> {
-    let cell = find(&read(page, part)?, case, figure).cloned();
-    cell.with_context(|| format!("`{part}` has no figure `{case}: {figure}`"))
+/// Returns the cell for a case's figure in a benchmark's table.
+pub fn cell(page: &str, [benchmark, case, figure]: [&str; 3]) -> Result<Cell> {
+    let cell = find(&read(page, benchmark)?, case, figure).cloned();
+    cell.with_context(|| format!("`{benchmark}` has no figure `{case}: {figure}`"))
 }
 
-/// The text of a cell: `OURS / THEIRS = **RATIO**`.
-pub fn text(ours: f64, theirs: Option<f64>, ratio: Option<f64>) -> String {
-    let mut text = rounded(ours);
-    text.extend(theirs.map(|theirs| format!(" / {}", rounded(theirs))));
-    text.extend(ratio.map(|ratio| format!(" = **{}**", rounded_ratio(ratio))));
+/// Formats a cell as `NODE_BIN / BASELINE = **RATIO**`.
+pub fn format_cell(node_bin: f64, baseline: Option<f64>, ratio: Option<f64>) -> String {
+    let mut text = format_figure(node_bin);
+    text.extend(baseline.map(|baseline| format!(" / {}", format_figure(baseline))));
+    text.extend(ratio.map(|ratio| format!(" = **{}**", format_ratio(ratio))));
     text
 }
 
-/// A figure with three significant digits. An infinite one is that of a member that has died.
-fn rounded(value: f64) -> String {
+/// Formats a figure with three significant digits. An infinite value means that the member died.
+fn format_figure(value: f64) -> String {
     if value.is_infinite() {
         return "died".into();
     }
     let value: f64 = format!("{value:.2e}").parse().unwrap_or(value);
     let mut text = value.to_string();
     if value >= 10_000.0 {
-        for at in (1..text.len() - 2).rev().step_by(3) {
-            text.insert(at, ' ');
+        for index in (1..text.len() - 2).rev().step_by(3) {
+            text.insert(index, ' ');
         }
     }
     text
 }
 
-/// A ratio with two decimals, or more if a later run needs them as its reference.
-pub fn rounded_ratio(ratio: f64) -> String {
+/// Formats a ratio with two decimals, or more if a later run needs the precision for its reference.
+pub fn format_ratio(ratio: f64) -> String {
     match ratio {
         10.0.. => format!("{ratio:.0}"),
         0.0995.. => format!("{ratio:.2}"),
-        _ => rounded(format!("{ratio:.1e}").parse().unwrap_or(ratio)),
+        _ => format_figure(format!("{ratio:.1e}").parse().unwrap_or(ratio)),
     }
 }
 
-/// The table of these cells, in their order.
+/// Renders the cells as a table, preserving their order.
 pub fn render(cells: &[Cell], layout: Layout) -> String {
     if cells.is_empty() {
-        return EMPTY.into();
+        return EMPTY_TABLE.into();
     }
-    let place = |cell: &Cell| match layout {
+    let position = |cell: &Cell| match layout {
         Layout::Grid => [cell.case.clone(), cell.figure.clone()],
-        Layout::List => [format!("{}: {}", cell.case, cell.figure), LIST_HEAD.into()],
+        Layout::List => [
+            format!("{}: {}", cell.case, cell.figure),
+            LIST_HEADER.into(),
+        ],
     };
     let [rows, columns] = [0, 1].map(|axis| {
         let mut names = Vec::new();
-        for name in cells.iter().map(|cell| place(cell)[axis].clone()) {
+        for name in cells.iter().map(|cell| position(cell)[axis].clone()) {
             if !names.contains(&name) {
                 names.push(name);
             }
@@ -117,42 +120,44 @@ pub fn render(cells: &[Cell], layout: Layout) -> String {
     for row in &rows {
         table += &format!("\n| {row} |");
         for column in &columns {
-            let cell = cells.iter().find(|cell| place(cell) == [&**row, &**column]);
+            let cell = cells
+                .iter()
+                .find(|cell| position(cell) == [&**row, &**column]);
             table += &cell.map_or(" |".into(), |cell| format!(" {} |", cell.text));
         }
     }
     table
 }
 
-/// The cells of the table between the markers of this name.
+/// Parses the cells of the table between the markers with this name.
 pub fn read(page: &str, name: &str) -> Result<Vec<Cell>> {
     let lines = page[between_markers(page, name)?].lines();
     let mut rows = lines.map(|line| Vec::from_iter(line.split('|').skip(1).map(str::trim)));
-    let head = rows.next().unwrap_or_default();
+    let header = rows.next().unwrap_or_default();
     let mut cells = Vec::new();
     for row in rows.skip(1) {
-        for (column, text) in head.iter().zip(&row).skip(1) {
-            let listed = row[0].split_once(": ").filter(|_| *column == LIST_HEAD);
-            let (case, figure) = listed.unwrap_or((row[0], column));
+        for (column, text) in header.iter().zip(&row).skip(1) {
+            let list_entry = row[0].split_once(": ").filter(|_| *column == LIST_HEADER);
+            let (case, figure) = list_entry.unwrap_or((row[0], column));
             cells.extend((!text.is_empty()).then(|| Cell::new(case, figure, text)));
         }
     }
     Ok(cells)
 }
 
-/// Replaces what stands between the markers of this name.
+/// Replaces the text between the markers with this name.
 pub fn replace(page: &mut String, name: &str, text: &str) -> Result<()> {
     page.replace_range(between_markers(page, name)?, text);
     Ok(())
 }
 
-/// The lines between `<!-- begin NAME -->` and `<!-- end -->`. An empty line parts them from each marker.
+/// Returns the range between `<!-- begin NAME -->` and `<!-- end -->`. A blank line separates it from each marker.
 fn between_markers(page: &str, name: &str) -> Result<Range<usize>> {
     let marker = format!("<!-- begin {name} -->\n\n");
-    let range = page.find(&marker).and_then(|at| {
-        let start = at + marker.len();
+    let range = page.find(&marker).and_then(|offset| {
+        let start = offset + marker.len();
         let end = start + page[start..].find("\n\n<!-- end -->")?;
-        // Otherwise the end is that of the next table, and the prose before it would be lost.
+        // Otherwise the end marker belongs to the next table, and the prose before that table would be lost.
         (!page[start..end].contains("<!--")).then_some(start..end)
     });
     range.with_context(|| format!("the markers of `{name}` are missing"))
@@ -164,20 +169,23 @@ mod tests {
 
     #[test]
     fn figures_have_three_digits_and_small_ratios_two() {
-        for (ours, theirs, expected) in [
+        for (node_bin, baseline, expected) in [
             (1000.4, 734.2, "1000 / 734 = **1.36**"),
             (20_649.0, 9996.0, "20 600 / 10 000 = **2.07**"),
             (1_301_000.0, 5700.0, "1 300 000 / 5700 = **228**"),
             (0.6123, 388.0, "0.612 / 388 = **0.0016**"),
             (0.0, 171_000.0, "0 / 171 000 = **0**"),
         ] {
-            assert_eq!(text(ours, Some(theirs), Some(ours / theirs)), expected);
+            assert_eq!(
+                format_cell(node_bin, Some(baseline), Some(node_bin / baseline)),
+                expected
+            );
         }
-        assert_eq!(text(240.0, Some(f64::INFINITY), None), "240 / died");
+        assert_eq!(format_cell(240.0, Some(f64::INFINITY), None), "240 / died");
     }
 
     #[test]
-    fn a_table_is_read_as_it_was_written() {
+    fn tables_round_trip_in_every_layout() {
         let cells = [
             Cell::new("put", "time, s", "1 / 2 = **0.50**"),
             Cell::new("get", "reads", "7"),
@@ -188,7 +196,7 @@ mod tests {
         for (cells, layout, table) in [
             (&cells[..], Layout::Grid, grid),
             (&cells[..], Layout::List, list),
-            (&[], Layout::Grid, EMPTY),
+            (&[], Layout::Grid, EMPTY_TABLE),
         ] {
             assert_eq!(render(cells, layout), table);
             let page = format!("<!-- begin a -->\n\n{table}\n\n<!-- end -->");
@@ -199,12 +207,13 @@ mod tests {
 
     #[test]
     fn only_the_text_between_its_own_markers_is_replaced() {
-        let part = |name, text| format!("prose\n<!-- begin {name} -->\n\n{text}\n\n<!-- end -->\n");
-        let mut page = part("a b", "old") + &part("a", "old") + &part("c", "old");
+        let section =
+            |name, text| format!("prose\n<!-- begin {name} -->\n\n{text}\n\n<!-- end -->\n");
+        let mut page = section("a b", "old") + &section("a", "old") + &section("c", "old");
         replace(&mut page, "a", "new").unwrap();
         assert_eq!(
             page,
-            part("a b", "old") + &part("a", "new") + &part("c", "old")
+            section("a b", "old") + &section("a", "new") + &section("c", "old")
         );
         assert!(replace(&mut page, "b", "new").is_err());
         assert!(replace(&mut page.replacen("<!-- end -->", "", 1), "a b", "new").is_err());

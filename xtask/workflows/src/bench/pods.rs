@@ -11,7 +11,7 @@ use super::{
         Figure,
         Kind::{Cost, NoisyCost, Plain, Rate},
     },
-    rounds::{Case, Server, rounds},
+    rounds::{Case, Server, multi_round},
     usage::device_bytes_written,
 };
 use crate::workspace;
@@ -23,13 +23,13 @@ const CLIENTS: usize = 50;
 const ROUND_SECONDS: u64 = 20;
 
 pub const CASES: &[Case] = &[
-    rounds("16 kB pods, as fast as possible", |server| {
+    multi_round("16 kB pods, as fast as possible", |server| {
         update(server, None, 2 * KEYS)
     }),
-    rounds("16 kB pods, 1000 per second", |server| {
+    multi_round("16 kB pods, 1000 per second", |server| {
         update(server, Some(1000), 1000 * ROUND_SECONDS)
     }),
-    rounds("16 kB pods, 200 per second", |server| {
+    multi_round("16 kB pods, 200 per second", |server| {
         update(server, Some(200), 200 * ROUND_SECONDS)
     }),
 ];
@@ -48,25 +48,25 @@ fn update(server: &Server, per_second: Option<u64>, updates: u64) -> Result<Vec<
     // All members share one device, to which the other cluster writes nothing while it is idle. The first round also
     // counts the creation of the keys, which the median ignores.
     let written_before = workspace::or_skip(device_bytes_written(data_dir))?;
-    let measured = clients.run(&load, || server.cpu_seconds_of_all())?;
+    let measured = clients.run(&load, || server.cluster_cpu_seconds())?;
     let updates = updates as f64;
     let cpu_us = measured.cpu_seconds * 1e6 / updates;
     let milliseconds = |path| anyhow::Ok(measured.figure(path)? / 1e3);
     // At a fixed rate, the throughput shows whether the server has kept up.
     let throughput = if per_second.is_none() { Rate } else { Plain };
     let mut figures = vec![
-        throughput.of("updates per second", updates / measured.figure("/seconds")?),
-        Cost.of("server CPU per update (µs)", cpu_us),
-        Cost.of("median latency (ms)", milliseconds("/latency_us/p50")?),
-        NoisyCost.of("p99 latency (ms)", milliseconds("/latency_us/p99")?),
-        NoisyCost.of(
+        throughput.figure("updates per second", updates / measured.figure("/seconds")?),
+        Cost.figure("server CPU per update (µs)", cpu_us),
+        Cost.figure("median latency (ms)", milliseconds("/latency_us/p50")?),
+        NoisyCost.figure("p99 latency (ms)", milliseconds("/latency_us/p99")?),
+        NoisyCost.figure(
             "p99 watch event latency (ms)",
             milliseconds("/event_us/p99")?,
         ),
     ];
     if let Some(before) = written_before {
         let per_member = (device_bytes_written(data_dir)? - before) / server.members.len() as f64;
-        figures.push(Cost.of(
+        figures.push(Cost.figure(
             "disk writes per update and member (kB)",
             per_member / updates / 1e3,
         ));

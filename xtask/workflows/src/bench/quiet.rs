@@ -1,7 +1,7 @@
-//! `cargo xtask bench quiet`: what a small cluster costs while it does little or nothing.
+//! `cargo xtask bench quiet`: measures the resource usage of a small cluster that is idle or lightly loaded.
 //!
-//! These loads leave the cores idle, so our three members and the other server's run side by side. Only the burst takes
-//! turns.
+//! These loads leave the cores idle, so the node-bin cluster and the baseline cluster run concurrently. Only the burst
+//! case runs on one cluster at a time.
 
 mod volume;
 
@@ -19,12 +19,12 @@ use tokio::time::interval;
 
 use self::volume::Volume;
 use super::{
-    calls::{MANY, VALUE_BYTES},
     clients::Clients,
-    figure::{Figure, Kind::Cost, PEAK},
+    figure::{Figure, Kind::Cost, PEAK_MEMORY},
     report::Report,
-    rounds::Programs,
-    usage::{cpu_seconds, own_bytes, peak_mb},
+    requests::{MANY_CLIENTS, VALUE_BYTES},
+    rounds::Binaries,
+    usage::{anonymous_bytes, cpu_seconds, peak_mb},
 };
 use crate::{
     client::{Client, block_on},
@@ -33,83 +33,91 @@ use crate::{
 };
 
 const MEMBERS: usize = 3;
-/// Time after a start that is not measured.
-const SETTLING: Duration = Duration::from_secs(5);
+/// The warm-up time after startup, which is not measured.
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
 /// Length of a case with puts; three times the longest `--backend-batch-interval`.
-const PUTTING: Duration = Duration::from_secs(30);
-/// Length of an idle time. Linux counts CPU time in steps of 10 ms, and an idle member takes few.
-const IDLE: Duration = Duration::from_secs(60);
-/// The single puts renew the leases of this many Kubernetes nodes.
+const PUT_DURATION: Duration = Duration::from_secs(30);
+/// The duration of an idle period. Linux counts CPU time in 10 ms ticks, and an idle member uses only a few.
+const IDLE_DURATION: Duration = Duration::from_secs(60);
+/// The fixed-rate puts renew the leases of this many Kubernetes nodes.
 const LEASES: u32 = 50;
 const LEASE_BYTES: usize = 450;
-/// Puts of each client of the burst, and its number of keys.
+/// The number of puts and of keys per client in the burst case.
 const BURST_PUTS: usize = 200;
 const BURST_KEYS: usize = 20;
 
-/// The figures of our server and of the other.
-type Both = [Vec<Figure>; 2];
-/// A name, and what measures both servers.
-type Case = (&'static str, fn([&Path; 2]) -> Result<Option<Both>>);
+/// The figures of node-bin and of the baseline.
+type FigurePair = [Vec<Figure>; 2];
+/// A case's name, and the function that measures both servers.
+type Case = (&'static str, fn([&Path; 2]) -> Result<Option<FigurePair>>);
 
 const CASES: [Case; 5] = [
-    ("idle", |programs| idle(programs).map(Some)),
-    ("5 puts per second", |programs| puts(programs, 5, &[])),
-    ("10 puts per second", |programs| puts(programs, 10, &[])),
+    ("idle", |binaries| measure_idle(binaries).map(Some)),
+    ("5 puts per second", |binaries| {
+        measure_puts(binaries, 5, &[])
+    }),
+    ("10 puts per second", |binaries| {
+        measure_puts(binaries, 10, &[])
+    }),
     (
         "10 puts per second with --backend-batch-interval=10s",
-        |programs| puts(programs, 10, &["--backend-batch-interval=10s"]),
+        |binaries| measure_puts(binaries, 10, &["--backend-batch-interval=10s"]),
     ),
-    ("200 000 puts from 1000 clients", |programs| {
-        burst(programs).map(Some)
+    ("200 000 puts from 1000 clients", |binaries| {
+        measure_burst(binaries).map(Some)
     }),
 ];
 
-/// Measures the cases whose names contain `part`.
-pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
-    let cases = Vec::from_iter(CASES.iter().filter(|(name, _)| name.contains(part)));
+/// Measures the cases whose names contain `case_filter`.
+pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
+    let cases = Vec::from_iter(CASES.iter().filter(|(name, _)| name.contains(case_filter)));
     if cases.is_empty() {
-        bail!("no case contains `{part}`");
+        bail!("no case contains `{case_filter}`");
     }
-    let server = programs.server()?;
-    let baseline = programs.baseline()?;
+    let server = binaries.server()?;
+    let baseline = binaries.baseline()?;
     for (name, measure) in cases {
         eprintln!("{name} …");
-        if let Some([ours, theirs]) = measure([&server, &baseline.program])? {
-            report.add(name, &[ours], &[theirs]);
+        if let Some([node_bin_figures, baseline_figures]) = measure([&server, &baseline.binary])? {
+            report.add(name, &[node_bin_figures], &[baseline_figures]);
         }
     }
     Ok(())
 }
 
-fn idle(programs: [&Path; 2]) -> Result<Both> {
-    let clusters = each(programs, started)?;
+fn measure_idle(binaries: [&Path; 2]) -> Result<FigurePair> {
+    let clusters = try_map(binaries, start_cluster)?;
     let cpu = |cluster: &Cluster| cluster.members.iter().map(cpu_seconds).sum::<Result<f64>>();
-    sleep(SETTLING);
-    let before = each(clusters.each_ref(), cpu)?;
-    sleep(IDLE);
-    each([0, 1], |at| {
-        let cores = (cpu(&clusters[at])? - before[at]) / IDLE.as_secs_f64();
+    sleep(SETTLE_DELAY);
+    let before = try_map(clusters.each_ref(), cpu)?;
+    sleep(IDLE_DURATION);
+    try_map([0, 1], |index| {
+        let cores = (cpu(&clusters[index])? - before[index]) / IDLE_DURATION.as_secs_f64();
         Ok(vec![
-            Cost.of("CPU usage of all members (millicores)", cores * 1e3),
-            Cost.of("anonymous memory (MB)", anonymous_mb(&clusters[at])?),
+            Cost.figure("CPU usage of all members (millicores)", cores * 1e3),
+            Cost.figure("anonymous memory (MB)", anonymous_mb(&clusters[index])?),
         ])
     })
 }
 
-/// Puts at a fixed rate. Each member has a device of its own. `None` if the system gives none.
-fn puts(programs: [&Path; 2], per_second: u32, flags: &[&str]) -> Result<Option<Both>> {
-    let volumes = each([(); 2], |()| each([(); MEMBERS], |()| Volume::new()));
+/// Puts at a fixed rate, with each member on its own block device. Returns `None` if loop devices are unavailable.
+fn measure_puts(
+    binaries: [&Path; 2],
+    per_second: u32,
+    flags: &[&str],
+) -> Result<Option<FigurePair>> {
+    let volumes = try_map([(); 2], |()| try_map([(); MEMBERS], |()| Volume::new()));
     let Some(volumes) = workspace::or_skip(volumes)? else {
         return Ok(None);
     };
-    let mut clusters = each([0, 1], |at| {
-        let mut cluster = Cluster::new(&[programs[at]; MEMBERS], flags)?;
-        for (member, volume) in cluster.members.iter_mut().zip(&volumes[at]) {
+    let mut clusters = try_map([0, 1], |index| {
+        let mut cluster = Cluster::new(&[binaries[index]; MEMBERS], flags)?;
+        for (member, volume) in cluster.members.iter_mut().zip(&volumes[index]) {
             member.data_dir = volume.path().join("data");
         }
         cluster.start_all().map(|()| cluster)
     })?;
-    let clients = each(clusters.each_mut(), |cluster| {
+    let clients = try_map(clusters.each_mut(), |cluster| {
         let leader = cluster.leader()?;
         Client::lazy(&cluster.members[leader].client_url)
     })?;
@@ -124,44 +132,47 @@ fn puts(programs: [&Path; 2], per_second: u32, flags: &[&str]) -> Result<Option<
             anyhow::Ok(())
         })))
     };
-    let written = |at: usize| -> Result<f64> { volumes[at].iter().map(Volume::written).sum() };
-    put_for(SETTLING)?;
-    let before = each([0, 1], written)?;
-    let begun = Instant::now();
-    put_for(PUTTING)?;
-    let member_seconds = MEMBERS as f64 * begun.elapsed().as_secs_f64();
-    let figures = each([0, 1], |at| {
-        let rate = (written(at)? - before[at]) / member_seconds;
-        Ok(vec![Cost.of("disk writes per member (kB/s)", rate / 1e3)])
+    let written =
+        |index: usize| -> Result<f64> { volumes[index].iter().map(Volume::bytes_written).sum() };
+    put_for(SETTLE_DELAY)?;
+    let before = try_map([0, 1], written)?;
+    let started = Instant::now();
+    put_for(PUT_DURATION)?;
+    let member_seconds = MEMBERS as f64 * started.elapsed().as_secs_f64();
+    let figures = try_map([0, 1], |index| {
+        let rate = (written(index)? - before[index]) / member_seconds;
+        Ok(vec![
+            Cost.figure("disk writes per member (kB/s)", rate / 1e3),
+        ])
     });
     figures.map(Some)
 }
 
 /// Many clients put, a compaction removes the history, and the members are idle for a minute.
-fn burst(programs: [&Path; 2]) -> Result<Both> {
+fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
     let clients = Clients::build()?;
-    let compacted = each(programs, |program| {
-        let cluster = started(program)?;
+    let compacted = try_map(binaries, |binary| {
+        let cluster = start_cluster(binary)?;
         let load = json!({
             "load": "burst",
             "urls": cluster.endpoints(),
-            "connections": MANY.0,
-            "clients_per_connection": MANY.1,
+            "connections": MANY_CLIENTS.0,
+            "clients_per_connection": MANY_CLIENTS.1,
             "puts_per_client": BURST_PUTS,
             "keys_per_client": BURST_KEYS,
             "value_bytes": VALUE_BYTES,
         });
-        clients.start(&load)?.figures()?;
+        clients.start(&load)?.wait_for_figures()?;
         let peak = peak_mb(&cluster.members)?;
-        let client = Client::with_timeout(&cluster.members[0].client_url, IDLE)?;
+        let client = Client::with_timeout(&cluster.members[0].client_url, IDLE_DURATION)?;
         block_on(client.call(request::physical_compaction(block_on(client.revision())?)))?;
         Ok((cluster, peak, Instant::now()))
     })?;
-    each(compacted, |(cluster, peak, at)| {
-        sleep(IDLE.saturating_sub(at.elapsed()));
+    try_map(compacted, |(cluster, peak, compacted_at)| {
+        sleep(IDLE_DURATION.saturating_sub(compacted_at.elapsed()));
         Ok(vec![
-            Cost.of(PEAK, peak),
-            Cost.of(
+            Cost.figure(PEAK_MEMORY, peak),
+            Cost.figure(
                 "anonymous memory one minute after compaction (MB)",
                 anonymous_mb(&cluster)?,
             ),
@@ -169,20 +180,21 @@ fn burst(programs: [&Path; 2]) -> Result<Both> {
     })
 }
 
-fn started(program: &Path) -> Result<Cluster> {
-    let mut cluster = Cluster::new(&[program; MEMBERS], &[])?;
+fn start_cluster(binary: &Path) -> Result<Cluster> {
+    let mut cluster = Cluster::new(&[binary; MEMBERS], &[])?;
     cluster.start_all().map(|()| cluster)
 }
 
-/// Memory of the largest member, without the pages of files. The kernel can drop those.
+/// Returns the highest anonymous memory usage of any member. File-backed pages are excluded, because the kernel can
+/// drop them.
 fn anonymous_mb(cluster: &Cluster) -> Result<f64> {
-    let larger = |most: f64, member| Ok(most.max(own_bytes(member)? / 1e6));
-    cluster.members.iter().try_fold(0.0, larger)
+    let max_mb = |max: f64, member| Ok(max.max(anonymous_bytes(member)? / 1e6));
+    cluster.members.iter().try_fold(0.0, max_mb)
 }
 
 /// Maps an array, and stops at the first error.
-fn each<T, U, const N: usize>(all: [T; N], map: impl FnMut(T) -> Result<U>) -> Result<[U; N]> {
-    let mapped: Vec<U> = all.into_iter().map(map).collect::<Result<_>>()?;
+fn try_map<T, U, const N: usize>(items: [T; N], map: impl FnMut(T) -> Result<U>) -> Result<[U; N]> {
+    let mapped: Vec<U> = items.into_iter().map(map).collect::<Result<_>>()?;
     mapped
         .try_into()
         .or_else(|_| bail!("an array has changed its length"))

@@ -1,8 +1,8 @@
-//! `cargo xtask bench ranges`: how answers of many MiB slow down puts.
+//! `cargo xtask bench ranges`: measures how responses of many MiB slow down puts.
 //!
-//! Three members have 100 MiB of data. Readers repeatedly read all of it from one member, while one client puts at the
-//! leader at a low rate. The figures are the latencies of the puts and of `/health`, leader changes and late heartbeats.
-//! Readers do not decode the answers, so that they use little CPU time.
+//! Three members hold 100 MiB of data. Readers repeatedly read all of it from one member, while one client puts to the
+//! leader at a low rate. The figures are the latencies of the puts and of `/health`, leader changes and late
+//! heartbeats. Readers do not decode the responses, so that they use little CPU time.
 
 use std::time::{Duration, Instant};
 
@@ -16,9 +16,9 @@ use super::{
         Kind::{Detail, NoisyCost, Rate},
     },
     percentile,
-    reading::{READ_DEADLINE, bytes},
-    rounds::{Case, Server, once},
-    writing::load,
+    puts::load,
+    raw_codec::{READ_TIMEOUT, response_size},
+    rounds::{Case, Server, single_round},
 };
 use crate::{
     client::{Client, block_on},
@@ -33,25 +33,25 @@ const VALUE_BYTES: usize = 300;
 /// Number of clients that read all keys.
 const READERS: usize = 4;
 /// Length of a round.
-const ROUND: Duration = Duration::from_secs(10);
-/// Pause between two puts, and between two requests for `/health`.
-const PUT_PAUSE: Duration = Duration::from_millis(20);
-const HEALTH_PAUSE: Duration = Duration::from_millis(100);
+const ROUND_DURATION: Duration = Duration::from_secs(10);
+/// The delay between puts, and between `/health` requests.
+const PUT_INTERVAL: Duration = Duration::from_millis(20);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 
 pub const CASES: &[Case] = &[
-    once("no reads", |server| round(server, 0, 0, true)),
-    once("serializable reads from the leader", |server| {
+    single_round("no reads", |server| round(server, 0, 0, true)),
+    single_round("serializable reads from the leader", |server| {
         round(server, READERS, 0, true)
     }),
-    once("linearizable reads from the leader", |server| {
+    single_round("linearizable reads from the leader", |server| {
         round(server, READERS, 0, false)
     }),
-    once("linearizable reads from a follower", |server| {
+    single_round("linearizable reads from a follower", |server| {
         round(server, READERS, 1, false)
     }),
 ];
 
-/// Runs readers at one member, which is the leader if `member` is 0. The first round writes the keys.
+/// Runs readers against one member, which is the leader if `member` is 0. The first round writes the keys.
 fn round(
     server: &Server,
     readers: usize,
@@ -73,52 +73,54 @@ fn round(
         block_on(load(&server.endpoint, 0..KEYS, VALUE_BYTES))?;
         block_on(Client::lazy(&server.endpoint)?.put("bench-filled", ""))?;
     }
-    let everything = RangeRequest {
+    let full_range = RangeRequest {
         serializable,
         ..request::all_keys()
     };
     let before = counters();
-    let (mut puts, mut healths, reads) = block_on(run(
+    let (mut puts, mut health_latencies, reads) = block_on(run(
         &server.endpoint,
         &server.endpoints[member],
         readers,
-        everything,
+        full_range,
     ))?;
     let after = counters();
     Ok(vec![
-        NoisyCost.of("median put latency (ms)", percentile(&mut puts, 0.5) / 1e3),
-        NoisyCost.of("p99 put latency (ms)", percentile(&mut puts, 0.99) / 1e3),
-        Detail.of("maximum put latency (ms)", percentile(&mut puts, 1.0) / 1e3),
-        Detail.of(
+        NoisyCost.figure("median put latency (ms)", percentile(&mut puts, 0.5) / 1e3),
+        NoisyCost.figure("p99 put latency (ms)", percentile(&mut puts, 0.99) / 1e3),
+        Detail.figure("maximum put latency (ms)", percentile(&mut puts, 1.0) / 1e3),
+        Detail.figure(
             "maximum /health latency (ms)",
-            percentile(&mut healths, 1.0) / 1e3,
+            percentile(&mut health_latencies, 1.0) / 1e3,
         ),
         // A rate of zero would fail.
-        (if readers == 0 { Detail } else { Rate }).of("reads", reads as f64),
-        Detail.of("leader changes", after.0 - before.0),
-        Detail.of("late heartbeats", after.1 - before.1),
+        (if readers == 0 { Detail } else { Rate }).figure("reads", reads as f64),
+        Detail.figure("leader changes", after.0 - before.0),
+        Detail.figure("late heartbeats", after.1 - before.1),
     ])
 }
 
-/// Reads, puts and requests `/health` for [`ROUND`]. Returns the latencies of puts and health requests, and the number
+/// Reads, puts and requests `/health` for [`ROUND_DURATION`]. Returns the latencies of puts and health requests, and the number
 /// of reads.
 async fn run(
     leader: &str,
-    asked: &str,
+    read_endpoint: &str,
     readers: usize,
-    everything: RangeRequest,
+    full_range: RangeRequest,
 ) -> Result<(Vec<Duration>, Vec<Duration>, u64)> {
     let mut workers = Workers::default();
     for _ in 0..readers {
-        let stop = workers.stop();
-        let everything = everything.clone();
+        let stop = workers.stop_token();
+        let full_range = full_range.clone();
         let mut reads = 0u64;
-        let reader = Client::with_timeout(asked, READ_DEADLINE)?;
+        let reader = Client::with_timeout(read_endpoint, READ_TIMEOUT)?;
         workers.spawn(async move {
             while !stop.is_cancelled() {
-                let read = reader.call_with(everything.clone(), bytes()).await?;
-                if read < KEYS as usize * VALUE_BYTES {
-                    bail!("a read of all keys returned only {read} bytes");
+                let bytes_read = reader
+                    .call_with(full_range.clone(), response_size())
+                    .await?;
+                if bytes_read < KEYS as usize * VALUE_BYTES {
+                    bail!("a read of all keys returned only {bytes_read} bytes");
                 }
                 reads += 1;
             }
@@ -126,25 +128,25 @@ async fn run(
         });
     }
     let url = format!("{leader}/health");
-    let stop_health = workers.stop();
+    let stop_health = workers.stop_token();
     let health = tokio::task::spawn_blocking(move || {
-        let mut took = Vec::new();
+        let mut latencies = Vec::new();
         while !stop_health.is_cancelled() {
-            let begun = Instant::now();
+            let started = Instant::now();
             http_client::get(&url)?;
-            took.push(begun.elapsed());
-            std::thread::sleep(HEALTH_PAUSE);
+            latencies.push(started.elapsed());
+            std::thread::sleep(HEALTH_INTERVAL);
         }
-        anyhow::Ok(took)
+        anyhow::Ok(latencies)
     });
     let leader = leader.to_owned();
-    let took = tokio::task::spawn_blocking(move || put_latencies(&leader)).await??;
+    let latencies = tokio::task::spawn_blocking(move || put_latencies(&leader)).await??;
     let reads: u64 = workers.finish().await?.iter().sum();
     let health = health.await.context("a client panicked")??;
-    Ok((took, health, reads))
+    Ok((latencies, health, reads))
 }
 
-/// Sends puts for [`ROUND`]. They get their own runtime, because they would otherwise queue behind the readers in this
+/// Sends puts for [`ROUND_DURATION`]. They get their own runtime, because they would otherwise queue behind the readers in this
 /// process, and would wait longer the faster the server delivers the reads.
 fn put_latencies(leader: &str) -> Result<Vec<Duration>> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -152,14 +154,14 @@ fn put_latencies(leader: &str) -> Result<Vec<Duration>> {
         .build()?;
     runtime.block_on(async {
         let client = Client::lazy(leader)?;
-        let begun = Instant::now();
-        let mut took = Vec::new();
-        while begun.elapsed() < ROUND {
-            let put = Instant::now();
+        let started = Instant::now();
+        let mut latencies = Vec::new();
+        while started.elapsed() < ROUND_DURATION {
+            let put_started = Instant::now();
             client.put("beside", "v").await?;
-            took.push(put.elapsed());
-            tokio::time::sleep(PUT_PAUSE).await;
+            latencies.push(put_started.elapsed());
+            tokio::time::sleep(PUT_INTERVAL).await;
         }
-        Ok(took)
+        Ok(latencies)
     })
 }

@@ -1,8 +1,8 @@
 //! `cargo xtask bench replica`: commands of 256 bytes through `raft-node-replica`, hashicorp/raft, dragonboat and ezraft.
 //!
-//! Each run is a new process with three members, which use TCP and sync their logs. Its clients call the leader.
-//! `Replica` runs in the bench target of `raft-node-replica`, the Go libraries in `peers/replicas`, and ezraft in
-//! `peers/ezraft`.
+//! Each run is a new process with three members, which use TCP and sync their logs. Its clients send commands to the
+//! leader. `Replica` runs in the bench target of `raft-node-replica`, the Go libraries in `peers/replicas`, and ezraft
+//! in `peers/ezraft`.
 
 use std::path::{Path, PathBuf};
 
@@ -20,39 +20,40 @@ use super::{
 use crate::{go_etcd, workspace};
 
 const ROUNDS: usize = 3;
-/// Clients, milliseconds of a run, and bytes of the state. The last run is long enough for snapshots.
+/// The number of clients, the run time in milliseconds, and the state size in bytes. The last run is long enough for
+/// snapshots.
 const LOADS: [(&str, [usize; 3]); 3] = [
     ("1 client", [1, 2000, 0]),
     ("1000 clients", [1000, 2000, 0]),
     ("1000 clients, 200 MB", [1000, 6000, 200_000_000]),
 ];
 
-/// Runs the workflow.
+/// Runs the benchmark.
 pub fn bench(report: &mut Report) -> Result<()> {
-    let ours = workspace::build_bench("raft-node-replica", "commands")?;
-    let go = go_etcd::build_peer("replicas")?;
+    let replica_binary = workspace::build_bench("raft-node-replica", "commands")?;
+    let go_binary = go_etcd::build_peer("replicas")?;
     let ezraft = build_ezraft()?;
-    // Each library's name in the output, its program, and its name for that program.
+    // Each library's display name, its binary, and the argument that selects it in that binary.
     let libraries = [
-        ("hashicorp/raft", &go, "hashicorp"),
-        ("dragonboat with Pebble", &go, "dragonboat"),
-        ("dragonboat with Tan", &go, "dragonboat-tan"),
+        ("hashicorp/raft", &go_binary, "hashicorp"),
+        ("dragonboat with Pebble", &go_binary, "dragonboat"),
+        ("dragonboat with Tan", &go_binary, "dragonboat-tan"),
         ("ezraft", &ezraft, "ezraft"),
     ];
     for (name, load @ [.., state_bytes]) in LOADS {
         let mut with_view = Vec::new();
         let mut without_view = Vec::new();
-        let mut others = libraries.map(|_| Vec::new());
+        let mut library_rounds = libraries.map(|_| Vec::new());
         for _ in 0..ROUNDS {
-            with_view.push(run(&ours, "view", load)?);
+            with_view.push(run(&replica_binary, "view", load)?);
             if state_bytes > 0 {
-                without_view.push(run(&ours, "no-view", load)?);
+                without_view.push(run(&replica_binary, "no-view", load)?);
             }
-            for ((_, program, library), rounds) in libraries.iter().zip(&mut others) {
-                rounds.push(run(program, library, load)?);
+            for ((_, binary, library), rounds) in libraries.iter().zip(&mut library_rounds) {
+                rounds.push(run(binary, library, load)?);
             }
         }
-        for ((library, ..), rounds) in libraries.iter().zip(&others) {
+        for ((library, ..), rounds) in libraries.iter().zip(&library_rounds) {
             report.add(&format!("{name}, {library}"), &with_view, rounds);
         }
         if state_bytes > 0 {
@@ -70,33 +71,33 @@ pub fn bench(report: &mut Report) -> Result<()> {
 fn build_ezraft() -> Result<PathBuf> {
     let mut build =
         workspace::cargo("build --release --locked --manifest-path xtask/peers/ezraft/Cargo.toml");
-    build.env("CARGO_TARGET_DIR", workspace::folder("ezraft")?);
+    build.env("CARGO_TARGET_DIR", workspace::target_subdir("ezraft")?);
     workspace::executable(&mut build, "ezraft-peer").context(
         "cannot build the ezraft peer, which needs pkg-config and OpenSSL's headers (Debian: libssl-dev)",
     )
 }
 
-fn run(program: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Figure>> {
-    // Not the system's folder for temporary files, which may be in memory.
-    let dir = tempfile::tempdir_in(workspace::folder("bench")?)?;
-    let mut command = workspace::program(program);
+fn run(binary: &Path, library: &str, load: [usize; 3]) -> Result<Vec<Figure>> {
+    // Not the system temp directory, which may be in memory.
+    let dir = tempfile::tempdir_in(workspace::target_subdir("bench")?)?;
+    let mut command = workspace::new_command(binary);
     command
         .arg(library)
         .arg(dir.path())
         .args(load.map(|number| number.to_string()));
-    let printed = workspace::output_of(command.args(free_ports(3)?.iter().map(u16::to_string)))?;
-    figures(&printed).with_context(|| format!("no figures in `{printed}`"))
+    let output = workspace::output_of(command.args(free_ports(3)?.iter().map(u16::to_string)))?;
+    parse_figures(&output).with_context(|| format!("no figures in `{output}`"))
 }
 
-fn figures(printed: &str) -> Option<Vec<Figure>> {
-    let answer: Value = serde_json::from_str(printed.lines().last()?).ok()?;
-    let commands = answer["commands"].as_f64()?;
-    let micros = |name: &str| Some(answer[name].as_f64()? / 1e3);
+fn parse_figures(output: &str) -> Option<Vec<Figure>> {
+    let result: Value = serde_json::from_str(output.lines().last()?).ok()?;
+    let commands = result["commands"].as_f64()?;
+    let micros = |name: &str| Some(result[name].as_f64()? / 1e3);
     Some(vec![
-        Rate.of("commands per second", commands / micros("ns")? * 1e6),
-        Cost.of("CPU time (µs)", micros("cpu_ns")? / commands),
-        Cost.of("median latency (ms)", micros("p50_ns")? / 1e3),
-        NoisyCost.of("p99 latency (ms)", micros("p99_ns")? / 1e3),
-        Plain.of("maximum latency (ms)", micros("max_ns")? / 1e3),
+        Rate.figure("commands per second", commands / micros("ns")? * 1e6),
+        Cost.figure("CPU time (µs)", micros("cpu_ns")? / commands),
+        Cost.figure("median latency (ms)", micros("p50_ns")? / 1e3),
+        NoisyCost.figure("p99 latency (ms)", micros("p99_ns")? / 1e3),
+        Plain.figure("maximum latency (ms)", micros("max_ns")? / 1e3),
     ])
 }

@@ -1,30 +1,30 @@
-//! Prints the figures of a run, and judges each ratio: passed, failed, or not tried for lack of a reference.
+//! Prints the figures of a run and checks each ratio: it passes, fails, or is skipped if there is no reference.
 
 use anyhow::Result;
 use serde_json::{Value, json};
 use xtask::conclusion::{self, Conclusion};
 
 use super::{
-    figure::{Figure, Kind, PEAK},
+    figure::{Figure, Kind, PEAK_MEMORY},
     median,
     page::{self, Cell},
 };
 
-/// The factor by which two runs of one program can differ on a shared machine with two cores.
+/// The factor by which two runs of the same binary can differ on a shared machine with two cores.
 const NOISE: f64 = 1.25;
-/// The further factor for a [`Kind::NoisyCost`].
+/// The additional factor for a [`Kind::NoisyCost`].
 const TAIL_NOISE: f64 = 2.0;
-/// The least rate with a backup, relative to that without.
+/// The minimum throughput with a backup, relative to the throughput without one.
 const BACKUP_SHARE_MIN: f64 = 0.9;
 
-/// What our server runs against, and so what a ratio should be.
+/// What node-bin is compared with, which determines the expected ratios.
 pub enum Reference {
-    /// Go's server, with the ratios of this table of the page.
+    /// etcd. The expected ratios come from this table of the performance page.
     Page(Vec<Cell>),
-    /// Another build of ours, which should be no better.
+    /// Another build of node-bin, which should be no faster.
     OtherBuild,
     /// etcd's `etcdctl` and `etcdutl`. The corresponding `node-bin` commands should be at least as fast.
-    GoTools,
+    EtcdTools,
     /// The same server without a backup.
     WithoutBackup,
 }
@@ -33,37 +33,43 @@ impl Reference {
     /// The name of the other server in the output.
     fn name(&self) -> &'static str {
         match self {
-            Reference::Page(_) | Reference::GoTools => "Go",
+            Reference::Page(_) | Reference::EtcdTools => "Go",
             Reference::OtherBuild => "other",
             Reference::WithoutBackup => "without",
         }
     }
 
-    /// Judges a figure by its values in the rounds of both servers. Also returns the expected ratio.
-    fn judge(&self, case: &str, figure: Figure, values: [&[f64]; 2]) -> (Conclusion, Option<f64>) {
+    /// Checks a figure, given its per-round values for both servers. Also returns the expected ratio.
+    fn evaluate(
+        &self,
+        case: &str,
+        figure: Figure,
+        values: [&[f64]; 2],
+    ) -> (Conclusion, Option<f64>) {
         let (expected, noise) = match self {
-            // The page's ratio has the noise of its own two runs.
+            // The page's ratio includes the noise of its own two runs.
             Reference::Page(cells) => {
                 let cell = page::find(cells, case, figure.name);
                 (cell.and_then(Cell::ratio), NOISE * NOISE)
             }
-            Reference::OtherBuild | Reference::GoTools => (Some(1.0), NOISE),
+            Reference::OtherBuild | Reference::EtcdTools => (Some(1.0), NOISE),
             Reference::WithoutBackup => (Some(BACKUP_SHARE_MIN), NOISE),
         };
         let ratio = ratio(figure.name, values);
-        // Memory can shrink, and a mean of no calls is no number.
+        // Memory growth can be negative, and the mean of zero requests is NaN.
         let is_measured = ratio >= 0.0 && ratio.is_finite();
         let Some(expected) = expected.filter(|expected| *expected >= 0.0 && is_measured) else {
-            return (Conclusion::NotTried, None);
+            return (Conclusion::Skipped, None);
         };
         let is_worse = match figure.kind {
-            Kind::Rate => ratio * noise < expected || summary(figure.name, values[0]) == 0.0,
+            Kind::Rate => ratio * noise < expected || aggregate(figure.name, values[0]) == 0.0,
             Kind::NoisyCost => ratio > expected * noise * TAIL_NOISE,
             _ => ratio > expected * noise,
         };
-        // A sign test sees a loss that is smaller than the noise: chance rarely puts all pairs of rounds but one below it.
+        // A sign test detects a loss that is smaller than the noise: it is unlikely that all pairs of rounds but one
+        // fall below the expected ratio by chance.
         let pairs = values[0].iter().zip(values[1]);
-        let good_pairs = pairs.filter(|(ours, theirs)| **ours >= **theirs * expected);
+        let good_pairs = pairs.filter(|(node_bin, baseline)| **node_bin >= **baseline * expected);
         let is_steady_loss = matches!(self, Reference::WithoutBackup) && good_pairs.count() <= 1;
         match is_worse || is_steady_loss {
             true => (Conclusion::Failed, Some(expected)),
@@ -92,70 +98,80 @@ impl Report {
     }
 
     /// Records a case, and prints it.
-    pub fn add(&mut self, case: &str, ours: &[Vec<Figure>], theirs: &[Vec<Figure>]) {
-        println!("{case}:\n{}", self.record(case, ours, theirs).join("\n"));
+    pub fn add(&mut self, case: &str, node_bin: &[Vec<Figure>], baseline: &[Vec<Figure>]) {
+        println!(
+            "{case}:\n{}",
+            self.record(case, node_bin, baseline).join("\n")
+        );
     }
 
-    /// Keeps and judges the rounds of a case. The other server may lack figures or rounds. Returns a line for each figure.
+    /// Stores and checks the rounds of a case. The baseline may be missing figures or rounds. Returns a line for each
+    /// figure.
     pub fn record(
         &mut self,
         case: &str,
-        ours: &[Vec<Figure>],
-        theirs: &[Vec<Figure>],
+        node_bin: &[Vec<Figure>],
+        baseline: &[Vec<Figure>],
     ) -> Vec<String> {
         let mut lines = Vec::new();
         let mut figures = Vec::new();
-        let other = self.reference.name();
-        for figure @ Figure { name, kind, .. } in ours[0].iter().copied() {
-            let [ours, theirs] = [ours, theirs].map(|rounds| {
-                let named = rounds.iter().flatten().filter(|one| one.name == name);
-                Vec::from_iter(named.map(|one| one.value))
+        let baseline_name = self.reference.name();
+        for figure @ Figure { name, kind, .. } in node_bin[0].iter().copied() {
+            let [node_bin, baseline] = [node_bin, baseline].map(|rounds| {
+                let matching = rounds.iter().flatten().filter(|sample| sample.name == name);
+                Vec::from_iter(matching.map(|sample| sample.value))
             });
-            let us = summary(name, &ours);
-            let them = (!theirs.is_empty()).then(|| summary(name, &theirs));
-            let has_ratio = kind.has_ratio() && them.is_some();
-            let ratio = has_ratio.then(|| ratio(name, [&ours, &theirs]));
-            let mut line = format!("  {name:<44} ours {us:>12.2}");
-            line.extend(them.map(|them| format!("  {other} {them:>12.2}")));
+            let node_bin_value = aggregate(name, &node_bin);
+            let baseline_value = (!baseline.is_empty()).then(|| aggregate(name, &baseline));
+            let has_ratio = kind.has_ratio() && baseline_value.is_some();
+            let ratio = has_ratio.then(|| ratio(name, [&node_bin, &baseline]));
+            let mut line = format!("  {name:<44} ours {node_bin_value:>12.2}");
+            line.extend(
+                baseline_value
+                    .map(|baseline_value| format!("  {baseline_name} {baseline_value:>12.2}")),
+            );
             if let Some(ratio) = ratio {
-                let (conclusion, expected) = self.reference.judge(case, figure, [&ours, &theirs]);
-                let expected = expected.map_or("none".into(), page::rounded_ratio);
-                let ratio = page::rounded_ratio(ratio);
-                let judged = format!("ratio {ratio}, reference {expected}");
-                line += &format!("  {judged}: {conclusion}");
-                self.count(conclusion, format!("{case}: {name}: {judged}"));
+                let (conclusion, expected) =
+                    self.reference
+                        .evaluate(case, figure, [&node_bin, &baseline]);
+                let expected = expected.map_or("none".into(), page::format_ratio);
+                let ratio = page::format_ratio(ratio);
+                let comparison = format!("ratio {ratio}, reference {expected}");
+                line += &format!("  {comparison}: {conclusion}");
+                self.record_check(conclusion, format!("{case}: {name}: {comparison}"));
             }
             lines.push(line);
-            let cell = (kind != Kind::Detail).then(|| page::text(us, them, ratio));
+            let cell = (kind != Kind::Detail)
+                .then(|| page::format_cell(node_bin_value, baseline_value, ratio));
             figures.push(json!({
-                "figure": name, "ours": us, other.to_lowercase(): them, "ratio": ratio, "cell": cell,
+                "figure": name, "ours": node_bin_value, baseline_name.to_lowercase(): baseline_value, "ratio": ratio, "cell": cell,
             }));
         }
         self.cases.push(json!({ "case": case, "figures": figures }));
         lines
     }
 
-    /// Counts a check. The text is shown at the end if it has failed.
-    pub fn count(&mut self, conclusion: Conclusion, text: String) {
+    /// Records the outcome of a check. If it failed, `text` is printed at the end of the run.
+    pub fn record_check(&mut self, conclusion: Conclusion, text: String) {
         self.conclusions.push(conclusion);
         if conclusion == Conclusion::Failed {
             self.failures.push(text);
         }
     }
 
-    /// Counts a check against a fixed limit.
-    pub fn require(&mut self, holds: bool, limit: &str) {
-        let conclusion = if holds {
+    /// Records a check against a fixed limit.
+    pub fn require(&mut self, passed: bool, limit: &str) {
+        let conclusion = if passed {
             Conclusion::Passed
         } else {
             Conclusion::Failed
         };
         println!("  {conclusion}  {limit}");
-        self.count(conclusion, limit.into());
+        self.record_check(conclusion, limit.into());
     }
 
-    /// Concludes from all checks.
-    pub fn conclude(self) -> Result<()> {
+    /// Prints the failures and returns the overall outcome of all checks.
+    pub fn finish(self) -> Result<()> {
         for failure in self.failures {
             println!("FAILED: {failure}");
         }
@@ -163,7 +179,7 @@ impl Report {
     }
 }
 
-/// The cells of the page in what `--json` has written.
+/// Extracts the page's cells from the output of `--json`.
 pub fn cells(cases: &Value) -> Option<Vec<Cell>> {
     let mut cells = Vec::new();
     for case in cases.as_array()? {
@@ -178,36 +194,44 @@ pub fn cells(cases: &Value) -> Option<Vec<Cell>> {
     Some(cells)
 }
 
-/// The one value that stands for all rounds.
-fn summary(name: &str, values: &[f64]) -> f64 {
+/// Aggregates the values of all rounds: the maximum for peak memory, and otherwise the median.
+fn aggregate(name: &str, values: &[f64]) -> f64 {
     match name {
-        PEAK => values.iter().copied().fold(0.0, f64::max),
+        PEAK_MEMORY => values.iter().copied().fold(0.0, f64::max),
         _ => median(values.to_vec()),
     }
 }
 
 fn ratio(name: &str, values: [&[f64]; 2]) -> f64 {
-    let [ours, theirs] = values.map(|values| summary(name, values));
+    let [node_bin, baseline] = values.map(|values| aggregate(name, values));
     // Both may be zero.
-    if ours == theirs { 1.0 } else { ours / theirs }
+    if node_bin == baseline {
+        1.0
+    } else {
+        node_bin / baseline
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use Conclusion::{Failed, NotTried, Passed};
+    use Conclusion::{Failed, Passed, Skipped};
     use Kind::{Cost, Detail, NoisyCost, Plain, Rate};
 
     use super::*;
 
-    /// The conclusions if the other server has 100 in each round.
-    fn judged(reference: Reference, kind: Kind, ours: &[f64]) -> Vec<Conclusion> {
-        let ours = Vec::from_iter(ours.iter().map(|value| vec![kind.of("figure", *value)]));
-        let theirs = vec![vec![kind.of("figure", 100.0)]; ours.len()];
+    /// Returns the outcomes when the baseline measures 100 in every round.
+    fn outcomes(reference: Reference, kind: Kind, node_bin: &[f64]) -> Vec<Conclusion> {
+        let node_bin = Vec::from_iter(
+            node_bin
+                .iter()
+                .map(|value| vec![kind.figure("figure", *value)]),
+        );
+        let baseline = vec![vec![kind.figure("figure", 100.0)]; node_bin.len()];
         let mut report = Report::new(reference);
-        report.record("case", &ours, &theirs);
+        report.record("case", &node_bin, &baseline);
         let conclusions = report.conclusions.clone();
-        if !conclusions.is_empty() && !conclusions.contains(&NotTried) {
-            assert_eq!(report.conclude().is_err(), conclusions == [Failed]);
+        if !conclusions.is_empty() && !conclusions.contains(&Skipped) {
+            assert_eq!(report.finish().is_err(), conclusions == [Failed]);
         }
         conclusions
     }
@@ -229,45 +253,55 @@ mod tests {
             (&build, NoisyCost, [1.0, 249.0], 251.0),
         ];
         for (reference, kind, good, bad) in cases {
-            for ours in good {
-                assert_eq!(judged(reference(), kind, &[ours]), [Passed], "{ours}");
+            for node_bin in good {
+                assert_eq!(
+                    outcomes(reference(), kind, &[node_bin]),
+                    [Passed],
+                    "{node_bin}"
+                );
             }
-            assert_eq!(judged(reference(), kind, &[bad]), [Failed], "{bad}");
+            assert_eq!(outcomes(reference(), kind, &[bad]), [Failed], "{bad}");
         }
     }
 
     #[test]
-    fn a_ratio_without_a_reference_or_a_value_is_not_tried() {
+    fn a_ratio_without_a_reference_or_a_value_is_skipped() {
         for reference in [page("other", "1 / 1 = **1.00**"), page("case", "1 / 1")] {
-            assert_eq!(judged(reference, Cost, &[100.0]), [NotTried]);
+            assert_eq!(outcomes(reference, Cost, &[100.0]), [Skipped]);
         }
-        assert_eq!(judged(Reference::OtherBuild, Cost, &[f64::NAN]), [NotTried]);
-        assert_eq!(judged(Reference::OtherBuild, Plain, &[900.0]), []);
+        assert_eq!(
+            outcomes(Reference::OtherBuild, Cost, &[f64::NAN]),
+            [Skipped]
+        );
+        assert_eq!(outcomes(Reference::OtherBuild, Plain, &[900.0]), []);
     }
 
     #[test]
     fn a_backup_fails_for_a_steady_loss_or_a_large_one() {
-        for (ours, expected) in [
+        for (node_bin, expected) in [
             ([80.0, 95.0, 85.0, 120.0, 70.0, 88.0, 80.0], Passed),
             ([80.0, 89.0, 85.0, 120.0, 70.0, 88.0, 80.0], Failed),
             ([60.0, 95.0, 60.0, 120.0, 60.0, 60.0, 60.0], Failed),
         ] {
-            assert_eq!(judged(Reference::WithoutBackup, Rate, &ours), [expected]);
+            assert_eq!(
+                outcomes(Reference::WithoutBackup, Rate, &node_bin),
+                [expected]
+            );
         }
     }
 
     #[test]
     fn the_page_gets_medians_the_largest_peak_and_no_details() {
         let round = |value| {
-            let figures = [(Cost, "time"), (Cost, PEAK), (Detail, "elections")];
-            Vec::from(figures.map(|(kind, name)| kind.of(name, value)))
+            let figures = [(Cost, "time"), (Cost, PEAK_MEMORY), (Detail, "elections")];
+            Vec::from(figures.map(|(kind, name)| kind.figure(name, value)))
         };
         let mut report = Report::new(Reference::OtherBuild);
-        let theirs = vec![Cost.of("time", 4.0)];
-        report.record("put", &[1.0, 9.0, 2.0].map(round), &[theirs]);
+        let baseline = vec![Cost.figure("time", 4.0)];
+        report.record("put", &[1.0, 9.0, 2.0].map(round), &[baseline]);
         let expected = [
             Cell::new("put", "time", "2 / 4 = **0.50**"),
-            Cell::new("put", PEAK, "9"),
+            Cell::new("put", PEAK_MEMORY, "9"),
         ];
         assert_eq!(cells(&report.cases.into()).unwrap(), expected);
     }

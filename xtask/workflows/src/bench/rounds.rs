@@ -1,6 +1,6 @@
-//! Runs cases for a cluster of our members and one of Go's, and prints both figures of each.
+//! Runs cases against a node-bin cluster and an etcd cluster, and prints the figures of both.
 //!
-//! Both clusters run all the time and take turns.
+//! Both clusters stay up for the whole run, and their rounds alternate.
 
 use std::path::{Path, PathBuf};
 
@@ -9,53 +9,53 @@ use serde_json::Value;
 use xtask::cluster::Member;
 
 use super::{
-    clients::{Clients, Measured},
-    figure::{Figure, Kind::Cost, PEAK},
+    clients::{Clients, LoadResult},
+    figure::{Figure, Kind::Cost, PEAK_MEMORY},
     report::Report,
-    usage::{cpu_seconds, forget_peaks, peak_mb},
+    usage::{cpu_seconds, peak_mb, reset_peak_memory},
 };
 use crate::{
     certificates::Certificates,
     cluster::Cluster,
-    go_etcd::{GoEtcd, MEASURED},
+    go_etcd::{BENCHMARK_RELEASE, GoEtcd},
     workspace,
 };
 
 /// Number of rounds of each case for each cluster.
 const ROUNDS: usize = 5;
-/// Usual number of members.
+/// The default number of members.
 const MEMBERS: usize = 3;
-/// The name of Go's server in the output.
-pub const GO: &str = "Go";
-/// Largest number of attempts at a round in which the leader changes.
-const ROUND_TRIES_MAX: usize = 3;
+/// The name of etcd in the output.
+pub const ETCD_NAME: &str = "Go";
+/// The maximum number of attempts at a round, which is retried if the leader changes.
+const MAX_ROUND_ATTEMPTS: usize = 3;
 
-/// A workload, and the figures it gives.
+/// A workload that produces figures.
 pub struct Case {
     pub name: &'static str,
     /// Number of members of the cluster.
     pub members: usize,
-    /// Whether it runs only once, because it takes long.
-    pub once: bool,
+    /// Whether the case runs only once, because it is slow.
+    pub is_single_round: bool,
     pub run: fn(&Server) -> Result<Vec<Figure>>,
 }
 
-/// A case with several rounds.
-pub const fn rounds(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
+/// Creates a case with several rounds.
+pub const fn multi_round(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
     Case {
         name,
         members: MEMBERS,
-        once: false,
+        is_single_round: false,
         run,
     }
 }
 
-/// A case that takes long.
-pub const fn once(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
+/// Creates a slow case with only one round.
+pub const fn single_round(name: &'static str, run: fn(&Server) -> Result<Vec<Figure>>) -> Case {
     Case {
         name,
         members: MEMBERS,
-        once: true,
+        is_single_round: true,
         run,
     }
 }
@@ -66,8 +66,8 @@ pub struct Server<'a> {
     pub endpoint: String,
     /// URLs of all members, the leader first.
     pub endpoints: Vec<String>,
-    /// The certificate of the authority, if clients use TLS.
-    pub authority: Option<&'a str>,
+    /// The CA certificate, if clients use TLS.
+    pub ca_cert: Option<&'a str>,
     /// All members, the leader first.
     pub members: Vec<&'a Member>,
     pub clients: &'a Clients,
@@ -77,12 +77,12 @@ impl Server<'_> {
     fn new<'a>(
         cluster: &'a Cluster,
         leader: usize,
-        authority: Option<&'a str>,
+        ca_cert: Option<&'a str>,
         clients: &'a Clients,
     ) -> Server<'a> {
         let mut members: Vec<&Member> = cluster.members.iter().collect();
         members.rotate_left(leader);
-        let url = |member: &&Member| match (authority, &member.secure_url) {
+        let url = |member: &&Member| match (ca_cert, &member.secure_url) {
             (Some(_), Some(url)) => url.clone(),
             _ => member.client_url.clone(),
         };
@@ -90,7 +90,7 @@ impl Server<'_> {
         Server {
             endpoint: endpoints[0].clone(),
             endpoints,
-            authority,
+            ca_cert,
             members,
             clients,
         }
@@ -98,133 +98,136 @@ impl Server<'_> {
 
     /// Runs a load with the clients of [`Clients`]. Measures the CPU time of the leader, because the followers only
     /// replicate.
-    pub fn run(&self, load: &Value) -> Result<Measured> {
-        self.clients.run(load, || self.cpu_seconds())
+    pub fn run(&self, load: &Value) -> Result<LoadResult> {
+        self.clients.run(load, || self.leader_cpu_seconds())
     }
 
     /// CPU time of all members so far.
-    pub fn cpu_seconds_of_all(&self) -> Result<f64> {
+    pub fn cluster_cpu_seconds(&self) -> Result<f64> {
         self.members.iter().map(|member| cpu_seconds(member)).sum()
     }
 
     /// CPU time of the leader so far, user and system.
-    pub fn cpu_seconds(&self) -> Result<f64> {
+    pub fn leader_cpu_seconds(&self) -> Result<f64> {
         cpu_seconds(self.members[0])
     }
 }
 
-/// The server that ours is compared with.
+/// The server that node-bin is compared with.
 pub struct Baseline {
     /// Its name in the output.
     pub name: &'static str,
-    pub program: PathBuf,
+    pub binary: PathBuf,
 }
 
-/// The programs that the command line names.
-pub struct Programs {
+/// The server binaries given on the command line.
+pub struct Binaries {
     pub server: Option<PathBuf>,
     pub against: Option<PathBuf>,
 }
 
-impl Programs {
-    /// The named server, or else that of the workspace.
+impl Binaries {
+    /// Returns the server given on the command line, or else builds the workspace's server.
     pub fn server(&self) -> Result<PathBuf> {
         self.server
             .clone()
-            .map_or_else(workspace::build_measured_server, Ok)
+            .map_or_else(workspace::build_benchmark_server, Ok)
     }
 
-    /// The named program to compare with, or else Go's server.
+    /// Returns the baseline given on the command line, or else etcd.
     pub fn baseline(&self) -> Result<Baseline> {
         Ok(match self.against.clone() {
-            Some(program) => Baseline {
+            Some(binary) => Baseline {
                 name: "other",
-                program,
+                binary,
             },
             None => Baseline {
-                name: GO,
-                program: GoEtcd::obtain(MEASURED)?.etcd,
+                name: ETCD_NAME,
+                binary: GoEtcd::obtain(BENCHMARK_RELEASE)?.etcd,
             },
         })
     }
 }
 
-/// Measures those of the cases whose names contain `part`, with TLS for clients or without it.
+/// Measures the cases whose names contain `case_filter`, with or without client TLS.
 pub fn measure(
     cases: &[Case],
-    part: &str,
-    secure: bool,
-    programs: &Programs,
+    case_filter: &str,
+    use_tls: bool,
+    binaries: &Binaries,
     report: &mut Report,
 ) -> Result<()> {
     let cases: Vec<&Case> = cases
         .iter()
-        .filter(|case| case.name.contains(part))
+        .filter(|case| case.name.contains(case_filter))
         .collect();
     if cases.is_empty() {
-        bail!("no case contains `{part}`");
+        bail!("no case contains `{case_filter}`");
     }
-    let server = programs.server()?;
+    let server = binaries.server()?;
     let clients = Clients::build()?;
-    let baseline = programs.baseline()?;
-    let files = crate::tempdir()?;
-    let certificates = secure
-        .then(|| Certificates::new(files.path()))
+    let baseline = binaries.baseline()?;
+    let cert_dir = crate::tempdir()?;
+    let certificates = use_tls
+        .then(|| Certificates::new(cert_dir.path()))
         .transpose()?;
-    let authority = certificates
+    let ca_cert = certificates
         .as_ref()
-        .map(|files| workspace::read(&files.authority))
+        .map(|certs| workspace::read(&certs.authority))
         .transpose()?;
-    let cluster = |program: &Path, members| {
-        let mut cluster = Cluster::new(&vec![program; members], &[])?;
-        if let Some(files) = &certificates {
-            cluster.secure_clients(&files.certificate, &files.key)?;
+    let start_cluster = |binary: &Path, members| {
+        let mut cluster = Cluster::new(&vec![binary; members], &[])?;
+        if let Some(certs) = &certificates {
+            cluster.enable_client_tls(&certs.certificate, &certs.key)?;
         }
         cluster.start_all()?;
         anyhow::Ok(cluster)
     };
-    for cases in cases.chunk_by(|one, next| one.members == next.members) {
+    for cases in cases.chunk_by(|case, next| case.members == next.members) {
         let members = cases[0].members;
-        let mut ours = cluster(&server, members)?;
-        let mut theirs = cluster(&baseline.program, members)?;
+        let mut node_bin_cluster = start_cluster(&server, members)?;
+        let mut baseline_cluster = start_cluster(&baseline.binary, members)?;
         for case in cases {
-            let mut of_ours = Vec::new();
-            let mut of_theirs = Vec::new();
-            for _ in 0..if case.once { 1 } else { ROUNDS } {
+            let mut node_bin_rounds = Vec::new();
+            let mut baseline_rounds = Vec::new();
+            for _ in 0..if case.is_single_round { 1 } else { ROUNDS } {
                 let run = |cluster: &mut Cluster, name| {
-                    let figures = round(cluster, case, authority.as_deref(), &clients);
+                    let figures = run_round(cluster, case, ca_cert.as_deref(), &clients);
                     figures.with_context(|| format!("{}, {name}", case.name))
                 };
-                of_ours.push(run(&mut ours, "ours")?);
-                let mut figures = run(&mut theirs, baseline.name);
-                // Go's proxy ends a watch stream that is full for 50 ms, and that says nothing about ours.
-                if let (Err(error), GO, false) = (&figures, baseline.name, case.once) {
+                node_bin_rounds.push(run(&mut node_bin_cluster, "ours")?);
+                let mut figures = run(&mut baseline_cluster, baseline.name);
+                // etcd's proxy closes a watch stream that stays full for 50 ms, which is irrelevant to node-bin, so
+                // retry the round.
+                if let (Err(error), ETCD_NAME, false) =
+                    (&figures, baseline.name, case.is_single_round)
+                {
                     println!("{error:#}; the round is repeated");
-                    figures = run(&mut theirs, GO);
+                    figures = run(&mut baseline_cluster, ETCD_NAME);
                 }
-                of_theirs.push(figures?);
+                baseline_rounds.push(figures?);
             }
-            report.add(case.name, &of_ours, &of_theirs);
+            report.add(case.name, &node_bin_rounds, &baseline_rounds);
         }
     }
     Ok(())
 }
 
-/// Runs one round. If the leader changes, the round is repeated, except for a long one.
-pub fn round(
+/// Runs one round, and repeats it if the leader changes, unless the case has only a single round.
+pub fn run_round(
     cluster: &mut Cluster,
     case: &Case,
-    authority: Option<&str>,
+    ca_cert: Option<&str>,
     clients: &Clients,
 ) -> Result<Vec<Figure>> {
-    for _ in 0..ROUND_TRIES_MAX {
+    for _ in 0..MAX_ROUND_ATTEMPTS {
         let leader = cluster.leader()?;
-        forget_peaks(&cluster.members)?;
-        let mut figures = (case.run)(&Server::new(cluster, leader, authority, clients))?;
-        figures.push(Cost.of(PEAK, peak_mb(&cluster.members)?));
-        if case.once || cluster.leader()? == leader {
+        reset_peak_memory(&cluster.members)?;
+        let mut figures = (case.run)(&Server::new(cluster, leader, ca_cert, clients))?;
+        figures.push(Cost.figure(PEAK_MEMORY, peak_mb(&cluster.members)?));
+        if case.is_single_round || cluster.leader()? == leader {
             return Ok(figures);
         }
     }
-    bail!("the leader changed in each of {ROUND_TRIES_MAX} rounds")
+    bail!("the leader changed in each of {MAX_ROUND_ATTEMPTS} rounds")
 }

@@ -1,9 +1,8 @@
-//! `cargo xtask bench storms`: busy clients ask one of three members for more than it can give.
+//! `cargo xtask bench storms`: busy clients overload one of three members.
 //!
-//! Each row starts a new cluster with 100 MB of data. A member with more than 2 GB is killed.
-//! Beside the busy clients, a quiet one renews a lease, puts and reads,
-//! and probes ask every member for `/livez` and at its peer port. The workflow fails if our server misses a limit of
-//! [`report`].
+//! Each case starts a new cluster with 100 MB of data. A member that uses more than 2 GB is killed. Alongside the busy
+//! clients, a quiet client renews a lease, puts and reads, and probes poll `/livez` and the peer port of every member.
+//! The benchmark fails if node-bin exceeds one of the limits in [`report`].
 //!
 //! | storm | the busy clients |
 //! |---|---|
@@ -14,13 +13,13 @@
 //! | `small puts` | 10 000 put 1 kB; 2000 at the gateway, where each has a connection |
 //! | `watchers` | 200 watch all keys from the first revision on, at 1 MB/s each |
 //!
-//! The places are `leader`, `follower`, the leader's JSON `gateway`, and the leader with a million `small keys` instead
-//! of 10 000 large ones.
+//! The targets are `leader`, `follower`, the leader's JSON `gateway`, and the leader with a million `small keys`
+//! instead of 10 000 large ones.
 
 pub mod container;
 mod observers;
 mod report;
-mod rows;
+mod workloads;
 
 use std::{
     path::Path,
@@ -36,16 +35,16 @@ use xtask::conclusion::Conclusion;
 use self::{
     container::Container,
     observers::Observers,
-    report::{Rule, StormResult},
-    rows::{BUSY_ADDRESS, Place, Row},
+    report::{OverloadResult, Strictness},
+    workloads::{BUSY_ADDRESS, OverloadCase, Target},
 };
 use super::{
     clients::Clients,
-    du::json_of,
+    du::run_tool_json,
+    puts::load,
     report::Report,
-    rounds::{GO, Programs},
-    usage::{forget_peaks, peak_mb},
-    writing::load,
+    rounds::{Binaries, ETCD_NAME},
+    usage::{peak_mb, reset_peak_memory},
 };
 use crate::{
     client::{Client, block_on},
@@ -55,124 +54,128 @@ use crate::{
 
 /// The members have their default settings, but large puts would soon fill the default quota.
 const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
-/// A member with more memory is killed, so that the machine survives.
-const KILLED_ABOVE_MB: f64 = 2000.0;
-/// Time between two looks at the members' memory.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+/// A member that uses more memory than this is killed, to protect the machine.
+const KILL_THRESHOLD_MB: f64 = 2000.0;
+/// The interval at which the members' memory usage is polled.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Slightly more than a time slot of `etcdctl top`.
 const TOP_SLOT: Duration = Duration::from_secs(11);
-/// The limit of `--container`.
+/// The memory limit with `--container`.
 const CONTAINER_BYTES: u64 = 512 << 20;
-/// Default length of a storm, and that with `--short`.
-const SECONDS: u64 = 20;
+/// The duration of a workload, by default and with `--short`.
+const DEFAULT_SECONDS: u64 = 20;
 const SHORT_SECONDS: u64 = 3;
-/// With `--short`, data and crowds are this many times smaller.
+/// With `--short`, the amount of data and the number of clients are divided by this.
 const SHORT_DIVISOR: usize = 10;
 
-/// The options of the workflow.
+/// The options of the benchmark.
 pub struct Options {
     is_short: bool,
-    only_ours: bool,
+    skip_baseline: bool,
     in_container: bool,
-    length: Duration,
-    /// Number of our server's threads for clients.
+    duration: Duration,
+    /// The number of tokio worker threads with which node-bin serves clients.
     workers: Option<usize>,
 }
 
 impl From<cli::Storms> for Options {
-    fn from(given: cli::Storms) -> Options {
-        let usual = if given.short { SHORT_SECONDS } else { SECONDS };
+    fn from(args: cli::Storms) -> Options {
+        let default_seconds = if args.short {
+            SHORT_SECONDS
+        } else {
+            DEFAULT_SECONDS
+        };
         Options {
-            is_short: given.short,
-            only_ours: given.only_ours || given.short,
-            in_container: given.container,
-            length: Duration::from_secs(given.seconds.unwrap_or(usual)),
-            workers: given.workers,
+            is_short: args.short,
+            skip_baseline: args.only_ours || args.short,
+            in_container: args.container,
+            duration: Duration::from_secs(args.seconds.unwrap_or(default_seconds)),
+            workers: args.workers,
         }
     }
 }
 
 impl Options {
-    fn rule(&self) -> Rule {
+    fn strictness(&self) -> Strictness {
         match (self.is_short, self.in_container) {
-            (true, _) => Rule::Short,
-            (false, true) => Rule::Survival,
-            (false, false) => Rule::Full,
+            (true, _) => Strictness::Short,
+            (false, true) => Strictness::Survival,
+            (false, false) => Strictness::Full,
         }
     }
 }
 
-/// Runs the rows whose names contain `part`. Each row is one check.
+/// Runs the cases whose names contain `case_filter`. Each case is one check.
 pub fn bench(
     options: &Options,
-    part: &str,
-    programs: &Programs,
+    case_filter: &str,
+    binaries: &Binaries,
     report: &mut Report,
 ) -> Result<()> {
-    let mut rows = rows::all(options.is_short);
-    rows.retain(|row| row.name().contains(part));
-    if rows.is_empty() {
-        bail!("no case contains `{part}`");
+    let mut cases = workloads::all(options.is_short);
+    cases.retain(|case| case.name().contains(case_filter));
+    if cases.is_empty() {
+        bail!("no case contains `{case_filter}`");
     }
     if options.in_container && workspace::or_skip(Container::new(CONTAINER_BYTES))?.is_none() {
         return Ok(());
     }
-    raise_limit_of_files();
-    let server = programs.server()?;
+    raise_open_file_limit();
+    let server = binaries.server()?;
     let clients = Clients::build()?;
-    let baseline = (!options.only_ours).then(|| programs.baseline());
+    let baseline = (!options.skip_baseline).then(|| binaries.baseline());
     let baseline = baseline.transpose()?;
-    for row in rows {
-        let name = row.name();
+    for case in cases {
+        let name = case.name();
         println!("{name}:");
-        let run = |label: &str, program: &Path| {
-            let result = run_storm(program, &server, &row, options, &clients);
+        let run = |label: &str, binary: &Path| {
+            let result = run_overload_case(binary, &server, &case, options, &clients);
             let result = result.with_context(|| format!("{name}, {label}"))?;
             println!("  {label:<5} {result}");
             anyhow::Ok(result)
         };
-        let ours = run("ours", &server)?;
-        let mut of_theirs = Vec::new();
-        let mut misses = ours.misses(options.rule());
+        let node_bin_result = run("ours", &server)?;
+        let mut baseline_rounds = Vec::new();
+        let mut violations = node_bin_result.violations(options.strictness());
         if let Some(baseline) = &baseline {
-            let theirs = run(baseline.name, &baseline.program)?;
-            of_theirs.push(theirs.figures());
-            if baseline.name != GO && options.rule() == Rule::Full {
-                misses.extend(ours.is_behind(&theirs));
+            let baseline_result = run(baseline.name, &baseline.binary)?;
+            baseline_rounds.push(baseline_result.figures());
+            if baseline.name != ETCD_NAME && options.strictness() == Strictness::Full {
+                violations.extend(node_bin_result.throughput_regression(&baseline_result));
             }
         }
-        report.record(&name, &[ours.figures()], &of_theirs);
-        let conclusion = match misses.is_empty() {
+        report.record(&name, &[node_bin_result.figures()], &baseline_rounds);
+        let conclusion = match violations.is_empty() {
             true => Conclusion::Passed,
             false => Conclusion::Failed,
         };
-        let misses = misses.join("; ");
-        println!("  {conclusion}  {misses}");
-        report.count(conclusion, format!("{name}: {misses}"));
+        let violations = violations.join("; ");
+        println!("  {conclusion}  {violations}");
+        report.record_check(conclusion, format!("{name}: {violations}"));
     }
     Ok(())
 }
 
-/// The busy clients inherit the limit, and need a socket each at the gateway.
-fn raise_limit_of_files() {
+/// Raises the open file limit. The busy clients inherit it, and each needs its own socket at the gateway.
+fn raise_open_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Otherwise the errors of the clients tell of it.
+    // If this fails, it shows up in the clients' errors.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-/// Runs one storm on a new cluster. `tool` provides `etcdctl top`.
-fn run_storm(
-    program: &Path,
+/// Runs one overload case on a new cluster. `tool` provides `etcdctl top`.
+fn run_overload_case(
+    binary: &Path,
     tool: &Path,
-    row: &Row,
+    case: &OverloadCase,
     options: &Options,
     clients: &Clients,
-) -> Result<StormResult> {
-    // Declared first, so that the members end before their containers are removed.
+) -> Result<OverloadResult> {
+    // Declared first, so that the members exit before their containers are removed.
     let mut containers = Vec::new();
-    let mut cluster = Cluster::new(&[program; 3], FLAGS)?;
+    let mut cluster = Cluster::new(&[binary; 3], FLAGS)?;
     for member in &mut cluster.members {
         if let Some(workers) = options.workers {
             member.launcher = vec!["env".into(), format!("TOKIO_WORKER_THREADS={workers}")];
@@ -185,28 +188,32 @@ fn run_storm(
     }
     cluster.run(|cluster| {
         let divisor = if options.is_short { SHORT_DIVISOR } else { 1 };
-        let (keys, value_bytes) = row.data();
-        let first = &cluster.members[0].client_url;
-        block_on(load(first, 0..(keys / divisor) as u64, value_bytes))?;
-        // A linearizable read at each member waits until it has all keys.
+        let (keys, value_bytes) = case.dataset_size();
+        let first_url = &cluster.members[0].client_url;
+        block_on(load(first_url, 0..(keys / divisor) as u64, value_bytes))?;
+        // A linearizable read on each member waits until that member has all keys.
         cluster.wait_healthy()?;
-        // Loading the data must not count as part of the storm, and `top` looks back up to one slot further than asked.
-        let last = format!("{}s", options.length.as_secs());
-        if program == tool {
+        // Loading the data must not count as part of the workload, and `top` looks back up to one slot further than
+        // requested.
+        let top_window = format!("{}s", options.duration.as_secs());
+        if binary == tool {
             sleep(TOP_SLOT);
         }
-        let called = (cluster.leader()? + usize::from(row.place == Place::Follower)) % 3;
-        let url = cluster.members[called].client_url.clone();
+        let target_index = (cluster.leader()? + usize::from(case.target == Target::Follower)) % 3;
+        let url = cluster.members[target_index].client_url.clone();
         let term_before = highest_term(cluster)?;
-        forget_peaks(&cluster.members)?;
+        reset_peak_memory(&cluster.members)?;
 
         let observers = Observers::start(cluster, &url)?;
-        let mut clients = clients.start(&row.load(&url, divisor, options.length))?;
-        let (peak_mb, mut lost) = look_after(cluster, options.length);
-        let busy = lost.is_none().then(|| clients.figures()).transpose()?;
+        let mut clients = clients.start(&case.load(&url, divisor, options.duration))?;
+        let (peak_mb, mut member_loss) = monitor_members(cluster, options.duration);
+        let busy_stats = member_loss
+            .is_none()
+            .then(|| clients.wait_for_figures())
+            .transpose()?;
         drop(clients);
         let observed = observers.finish()?;
-        let wrong_top = match json_of(
+        let top_mismatch = match run_tool_json(
             tool,
             &[
                 "etcdctl",
@@ -214,7 +221,7 @@ fn run_storm(
                 "--endpoints",
                 &url,
                 "--last",
-                &last,
+                &top_window,
                 "--command-timeout=30s",
             ],
         ) {
@@ -223,52 +230,52 @@ fn run_storm(
             Err(error) => Some(format!("{error:#}")),
         };
         let mut elections = 0;
-        if lost.is_none() {
+        if member_loss.is_none() {
             match highest_term(cluster) {
                 Ok(term) => elections = term - term_before,
                 Err(error) => {
-                    lost = Some(format!("a member does not answer afterwards: {error:#}"))
+                    member_loss = Some(format!("a member does not answer afterwards: {error:#}"))
                 }
             }
         }
-        Ok(StormResult {
+        Ok(OverloadResult {
             peak_mb,
-            lost,
+            member_loss,
             elections,
-            observed,
-            wrong_top,
-            busy: busy.unwrap_or_default(),
+            observations: observed,
+            top_mismatch,
+            busy_stats: busy_stats.unwrap_or_default(),
         })
     })
 }
 
-/// Watches the members for this long. Returns their peak of memory, and what happened if one of them was lost.
-fn look_after(cluster: &mut Cluster, length: Duration) -> (f64, Option<String>) {
-    let begun = Instant::now();
+/// Monitors the members for `duration`. Returns their peak memory usage, and the reason if a member was lost.
+fn monitor_members(cluster: &mut Cluster, duration: Duration) -> (f64, Option<String>) {
+    let started = Instant::now();
     let mut peak = 0.0_f64;
-    while begun.elapsed() < length {
-        sleep(LOOK_PAUSE);
-        let ended = cluster
+    while started.elapsed() < duration {
+        sleep(MEMORY_POLL_INTERVAL);
+        let loss = cluster
             .members
             .iter()
             .find_map(|member| match peak_mb([member]) {
-                Ok(own) => {
-                    peak = peak.max(own);
-                    (own > KILLED_ABOVE_MB).then_some("was killed for its memory")
+                Ok(member_peak) => {
+                    peak = peak.max(member_peak);
+                    (member_peak > KILL_THRESHOLD_MB).then_some("was killed for its memory")
                 }
                 Err(_) => Some("ended"),
             });
-        if let Some(how) = ended {
-            // The observers then fail at once.
+        if let Some(reason) = loss {
+            // This makes the observers fail immediately.
             cluster.members.iter_mut().for_each(|member| member.kill());
-            let after = begun.elapsed();
-            return (peak, Some(format!("a member {how} after {after:.1?}")));
+            let elapsed = started.elapsed();
+            return (peak, Some(format!("a member {reason} after {elapsed:.1?}")));
         }
     }
     (peak, None)
 }
 
-/// Each election raises the term, also one that the old leader wins.
+/// Returns the highest term of any member. Every election raises the term, even one that the old leader wins.
 fn highest_term(cluster: &Cluster) -> Result<u64> {
     cluster.members.iter().try_fold(0, |highest, member| {
         let status = block_on(Client::lazy(&member.client_url)?.call(StatusRequest {}))?;

@@ -1,30 +1,30 @@
-//! `cargo xtask bench tools`: commands of `etcdctl` and `etcdutl` from the start of the process to its end, with our
-//! tools and Go's in turn.
+//! `cargo xtask bench tools`: measures the run time of `etcdctl` and `etcdutl` commands from process start to exit,
+//! alternating between node-bin's tools and etcd's.
 
 use std::{path::Path, time::Instant};
 
 use anyhow::Result;
 
-use super::{figure::Kind::Cost, report::Report, rounds::Programs, writing::load};
+use super::{figure::Kind::Cost, puts::load, report::Report, rounds::Binaries};
 use crate::{
     client::block_on,
     cluster::Cluster,
-    go_etcd::{GoEtcd, MEASURED},
+    go_etcd::{BENCHMARK_RELEASE, GoEtcd},
     workspace,
 };
 
-/// Together 400 MB.
+/// 400 MB of data in total.
 const KEYS: u64 = 400_000;
 const VALUE_BYTES: usize = 900;
 const FLAGS: &[&str] = &["--quota-backend-bytes=-1"];
 /// Number of runs of each command.
 const RUNS: usize = 20;
 
-/// Runs the workflow.
-pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
-    let server = programs.server()?;
-    let go = GoEtcd::obtain(MEASURED)?;
-    let etcdutl = go.etcdutl()?;
+/// Runs the benchmark.
+pub fn bench(binaries: &Binaries, report: &mut Report) -> Result<()> {
+    let server = binaries.server()?;
+    let etcd = GoEtcd::obtain(BENCHMARK_RELEASE)?;
+    let etcdutl = etcd.etcdutl()?;
     let mut cluster = Cluster::new(&[&server], FLAGS)?;
     cluster.start_all()?;
     let url = cluster.members[0].client_url.clone();
@@ -34,32 +34,36 @@ pub fn bench(programs: &Programs, report: &mut Report) -> Result<()> {
     let get = ["get", "k", "--endpoints", &url];
     let status = ["endpoint", "status", "--endpoints", &url];
     let save = ["snapshot", "save", &file, "--endpoints", &url];
-    // The last one reads the file of the one before.
+    // The last command reads the file that the previous one saves.
     let commands: [(&str, &Path, &[&str]); 4] = [
-        ("etcdctl get", &go.etcdctl, &get),
-        ("etcdctl endpoint status", &go.etcdctl, &status),
-        ("etcdctl snapshot save", &go.etcdctl, &save),
+        ("etcdctl get", &etcd.etcdctl, &get),
+        ("etcdctl endpoint status", &etcd.etcdctl, &status),
+        ("etcdctl snapshot save", &etcd.etcdctl, &save),
         (
             "etcdutl snapshot status",
             &etcdutl,
             &["snapshot", "status", &file],
         ),
     ];
-    for (title, gos, words) in commands {
-        let ours = [&[&title[.."etcdctl".len()]], words].concat();
-        let mut of_ours = Vec::new();
-        let mut of_go = Vec::new();
+    for (title, etcd_tool, args) in commands {
+        let node_bin_args = [&[&title[.."etcdctl".len()]], args].concat();
+        let mut node_bin_rounds = Vec::new();
+        let mut etcd_rounds = Vec::new();
         for _ in 0..RUNS {
-            of_ours.push(vec![Cost.of("time (ms)", milliseconds(&server, &ours)?)]);
-            of_go.push(vec![Cost.of("time (ms)", milliseconds(gos, words)?)]);
+            node_bin_rounds.push(vec![
+                Cost.figure("time (ms)", run_time_ms(&server, &node_bin_args)?),
+            ]);
+            etcd_rounds.push(vec![
+                Cost.figure("time (ms)", run_time_ms(etcd_tool, args)?),
+            ]);
         }
-        report.add(title, &of_ours, &of_go);
+        report.add(title, &node_bin_rounds, &etcd_rounds);
     }
     Ok(())
 }
 
-fn milliseconds(program: &Path, words: &[&str]) -> Result<f64> {
-    let begun = Instant::now();
-    workspace::output_of(workspace::program(program).args(words))?;
-    Ok(begun.elapsed().as_secs_f64() * 1e3)
+fn run_time_ms(binary: &Path, args: &[&str]) -> Result<f64> {
+    let started = Instant::now();
+    workspace::output_of(workspace::new_command(binary).args(args))?;
+    Ok(started.elapsed().as_secs_f64() * 1e3)
 }

@@ -1,12 +1,12 @@
-//! The `counting` case of `cargo xtask bench usage`: the instructions that counting for `top` adds to a serializable
-//! range. Callgrind counts them in this build and in the one that `--against` names.
+//! The `counting` case of `cargo xtask bench usage`: measures how many instructions the accounting for `top` adds to a
+//! serializable range. Callgrind counts them in this build and in the one given with `--against`.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use testkit::request;
 
-use super::{figure::Kind::Plain, report::Report, rounds::Programs};
+use super::{figure::Kind::Plain, report::Report, rounds::Binaries};
 use crate::{
     client::{Client, block_on},
     cluster::Cluster,
@@ -23,22 +23,23 @@ const DISPATCH: &str = "node_*grpc::methods::*::serve::{{closure}}";
 const CONNECTION: &str = "<node_api::client_port::http2::Http2<*Future>::poll";
 const OVERHEAD_MAX: f64 = 0.01;
 
-pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()> {
-    let Some(other) = programs
+pub fn bench(case_filter: &str, binaries: &Binaries, report: &mut Report) -> Result<()> {
+    let Some(baseline) = binaries
         .against
         .as_ref()
-        .filter(|_| "counting".contains(part))
+        .filter(|_| "counting".contains(case_filter))
     else {
         return Ok(());
     };
     if !workspace::is_installed("valgrind") {
         return workspace::skip("valgrind is not installed".into());
     }
-    let added = per_range(&programs.server()?, DISPATCH)? - per_range(other, DISPATCH)?;
-    let total = per_range(other, CONNECTION)?;
+    let added = instructions_per_range(&binaries.server()?, DISPATCH)?
+        - instructions_per_range(baseline, DISPATCH)?;
+    let total = instructions_per_range(baseline, CONNECTION)?;
     let figures = vec![
-        Plain.of("instructions per serializable range", total),
-        Plain.of("instructions added by counting", added),
+        Plain.figure("instructions per serializable range", total),
+        Plain.figure("instructions added by counting", added),
     ];
     report.add("counting", &[figures], &[]);
     report.require(
@@ -49,7 +50,7 @@ pub fn bench(part: &str, programs: &Programs, report: &mut Report) -> Result<()>
 }
 
 /// Sends ranges one at a time, and returns the mean number of instructions that each one takes in `function`.
-fn per_range(server: &Path, function: &str) -> Result<f64> {
+fn instructions_per_range(server: &Path, function: &str) -> Result<f64> {
     let profile = tempfile::NamedTempFile::new()?;
     let mut cluster = Cluster::new(&[server], &[])?;
     cluster.members[0].launcher = vec![

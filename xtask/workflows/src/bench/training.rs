@@ -1,62 +1,62 @@
-//! The load with which `cargo xtask pgo` records how the server runs: cases of the benchmarks, and random changes.
+//! The training load with which `cargo xtask pgo` profiles the server: benchmark cases and random writes.
 
 use std::{path::Path, thread::sleep, time::Duration};
 
 use anyhow::Result;
 
 use super::{
-    calls,
     clients::Clients,
-    generator, kubernetes, lease,
-    rounds::{Case, round},
+    generator, kubernetes, lease, requests,
+    rounds::{Case, run_round},
     watch,
 };
 use crate::{
     certificates::Certificates, client::block_on, cluster::Cluster, go_etcd, load::Load, workspace,
 };
 
-/// The cases, and whether clients use TLS. Those that take long or need another cluster are left out.
+/// The cases, and whether clients use TLS. Slow cases and those that need a different cluster are omitted.
 const CASES: [(&[Case], bool); 4] = [
-    (calls::CASES, false),
-    (calls::CASES, true),
+    (requests::CASES, false),
+    (requests::CASES, true),
     (watch::CASES, false),
     (lease::CASES, false),
 ];
 /// Number of clients that put, delete and send transactions, and how long they do so.
 const WORKERS: usize = 32;
-const CHANGES: Duration = Duration::from_secs(5);
+const RANDOM_WRITES_DURATION: Duration = Duration::from_secs(5);
 
-/// Runs the load against three members, and stops them so that they can write their records.
-pub fn train(program: &Path) -> Result<()> {
+/// Runs the load against three members, then stops them so that they write their profiles.
+pub fn train(binary: &Path) -> Result<()> {
     let clients = Clients::build()?;
     let mut cases = CASES.to_vec();
-    // Most users have Go's client, whose pings and metadata take paths that ours leave out.
+    // Most users use etcd's Go client, whose pings and metadata exercise code paths that this workspace's clients do
+    // not.
     match go_etcd::load_generator() {
         Ok(_) => cases.push((generator::CASES, false)),
         Err(reason) => workspace::skip(format!("the load of Go's client: {reason:#}"))?,
     }
     match crate::kubernetes::obtain() {
-        Ok(_) => kubernetes::train(program)?,
+        Ok(_) => kubernetes::train(binary)?,
         Err(reason) => workspace::skip(format!("the load of Kubernetes: {reason:#}"))?,
     }
-    let files = crate::tempdir()?;
-    let certificates = Certificates::new(files.path())?;
-    let authority = workspace::read(&certificates.authority)?;
-    let mut cluster = Cluster::new(&[program; 3], &[])?;
-    cluster.secure_clients(&certificates.certificate, &certificates.key)?;
+    let cert_dir = crate::tempdir()?;
+    let certificates = Certificates::new(cert_dir.path())?;
+    let ca_cert = workspace::read(&certificates.authority)?;
+    let mut cluster = Cluster::new(&[binary; 3], &[])?;
+    cluster.enable_client_tls(&certificates.certificate, &certificates.key)?;
     cluster.run(|cluster| {
-        for (cases, secure) in cases {
-            let authority = secure.then_some(&*authority);
+        for (cases, use_tls) in cases {
+            let ca_cert = use_tls.then_some(&*ca_cert);
             let members = cluster.members.len();
-            let short = |case: &&Case| !case.once && case.members == members;
-            for case in cases.iter().filter(short) {
-                println!("{}{}", case.name, if secure { ", TLS" } else { "" });
-                round(cluster, case, authority, &clients)?;
+            let is_included = |case: &&Case| !case.is_single_round && case.members == members;
+            for case in cases.iter().filter(is_included) {
+                println!("{}{}", case.name, if use_tls { ", TLS" } else { "" });
+                run_round(cluster, case, ca_cert, &clients)?;
             }
         }
         println!("random changes");
         let load = Load::start(&cluster.endpoints(), WORKERS, Duration::ZERO, 1)?;
-        sleep(CHANGES);
+        sleep(RANDOM_WRITES_DURATION);
         block_on(load.finish())?;
         let mut members = cluster.members.iter_mut();
         members.try_for_each(|member| member.terminate().map(drop))

@@ -1,9 +1,10 @@
-//! `cargo xtask bench transport`: appends between two transports, compared with Go's transport and raw TCP.
+//! `cargo xtask bench transport`: sends appends between two transports, and compares them with etcd's rafthttp and raw
+//! TCP.
 //!
-//! Each variant is one process with both ends. Our transport and raw TCP, which sends the same bytes, are in the bench
-//! target of `transport-http`; Go's is `peers/bench`. The window is the number of messages in flight; a window of one
-//! measures a round trip. A message counts when the receiver's `process` is called. The allocations that create the
-//! message do not count.
+//! Each variant is one process that runs both ends. This workspace's transport and raw TCP, which sends the same bytes,
+//! are in the bench target of `transport-http`; etcd's transport is in `peers/bench`. The window is the number of
+//! messages in flight; a window of one measures a round trip. A message is counted when the receiver's `process` is
+//! called. The allocations that create the message are not counted.
 
 use std::time::Duration;
 
@@ -17,64 +18,64 @@ use super::{
     },
     report::Report,
 };
-use crate::{background::Background, go_etcd, workspace};
+use crate::{background::BackgroundProcess, go_etcd, workspace};
 
 const ROUNDS: usize = 5;
 /// Length of one run.
-const RUN: Duration = Duration::from_millis(300);
-/// Payloads in bytes.
+const RUN_DURATION: Duration = Duration::from_millis(300);
+/// Payload sizes in bytes.
 const SIZES: [usize; 6] = [64, 256, 1 << 10, 4 << 10, 64 << 10, 1 << 20];
 /// Messages in flight, and the largest payload for this window.
 const WINDOWS: [(usize, usize); 3] = [(1, 1 << 20), (64, 1 << 20), (2048, 16 << 10)];
 
-/// Runs the workflow.
+/// Runs the benchmark.
 pub fn bench(report: &mut Report) -> Result<()> {
-    let program = workspace::build_bench("transport-http", "transport")?;
-    let start = |mode| Background::start(workspace::program(&program).arg(mode));
-    let mut ours = start("transport")?;
+    let binary = workspace::build_bench("transport-http", "transport")?;
+    let start = |mode| BackgroundProcess::start(workspace::new_command(&binary).arg(mode));
+    let mut transport = start("transport")?;
     let mut tcp = start("tcp")?;
-    let go = workspace::or_skip(go_etcd::build_peer("bench"))?;
-    let go = go.map(|go| Background::start(&mut workspace::program(go)));
-    let mut go = go.transpose()?;
-    for (window, largest) in WINDOWS {
-        for size in SIZES.into_iter().filter(|size| *size <= largest) {
-            // A program reads a run from each line of stdin, and answers with one line of JSON.
-            let run = |program: &mut Background| {
-                program.say(&format!("{size} {window} {}", RUN.as_millis()))?;
-                let answer = program.line()?;
-                figures(&answer).with_context(|| format!("no figures in `{answer}`"))
+    let etcd = workspace::or_skip(go_etcd::build_peer("bench"))?;
+    let etcd = etcd.map(|etcd| BackgroundProcess::start(&mut workspace::new_command(etcd)));
+    let mut etcd = etcd.transpose()?;
+    for (window, max_size) in WINDOWS {
+        for size in SIZES.into_iter().filter(|size| *size <= max_size) {
+            // Each process reads a run's parameters from a line of stdin, and responds with one line of JSON.
+            let run = |process: &mut BackgroundProcess| {
+                process.write_line(&format!("{size} {window} {}", RUN_DURATION.as_millis()))?;
+                let response = process.read_line()?;
+                parse_figures(&response).with_context(|| format!("no figures in `{response}`"))
             };
-            let mut of_ours = Vec::new();
-            let mut of_go = Vec::new();
+            let mut transport_rounds = Vec::new();
+            let mut etcd_rounds = Vec::new();
             for _ in 0..ROUNDS {
-                let mut figures = run(&mut ours)?;
-                figures.push(Plain.of("raw TCP (µs)", run(&mut tcp)?[0].value));
-                of_ours.push(figures);
-                of_go.extend(go.as_mut().map(run).transpose()?);
+                let mut figures = run(&mut transport)?;
+                figures.push(Plain.figure("raw TCP (µs)", run(&mut tcp)?[0].value));
+                transport_rounds.push(figures);
+                etcd_rounds.extend(etcd.as_mut().map(run).transpose()?);
             }
             report.add(
-                &format!("{}, {window} in flight", shown(size)),
-                &of_ours,
-                &of_go,
+                &format!("{}, {window} in flight", format_size(size)),
+                &transport_rounds,
+                &etcd_rounds,
             );
         }
     }
     Ok(())
 }
 
-/// The cost of one message. The time is first.
-fn figures(answer: &str) -> Option<Vec<Figure>> {
-    let answer: Value = serde_json::from_str(answer).ok()?;
-    let messages = answer["messages"].as_f64().filter(|count| *count > 0.0)?;
-    let per_message = |name: &str| Some(answer[name].as_f64()? / messages);
+/// Parses a response into per-message costs. The first figure is the time.
+fn parse_figures(response: &str) -> Option<Vec<Figure>> {
+    let response: Value = serde_json::from_str(response).ok()?;
+    let messages = response["messages"].as_f64().filter(|count| *count > 0.0)?;
+    let per_message = |name: &str| Some(response[name].as_f64()? / messages);
     Some(vec![
-        Cost.of("time (µs)", per_message("ns")? / 1e3),
-        Detail.of("CPU time (µs)", per_message("cpu_ns")? / 1e3),
-        Detail.of("allocations", per_message("allocs")?),
+        Cost.figure("time (µs)", per_message("ns")? / 1e3),
+        Detail.figure("CPU time (µs)", per_message("cpu_ns")? / 1e3),
+        Detail.figure("allocations", per_message("allocs")?),
     ])
 }
 
-fn shown(bytes: usize) -> String {
+fn format_size(bytes: usize) -> String {
     match bytes {
         0..0x400 => format!("{bytes} B"),
         0x400..0x10_0000 => format!("{} KiB", bytes >> 10),
@@ -88,16 +89,21 @@ mod tests {
 
     #[test]
     fn figures_are_per_message() {
-        let read = figures(r#"{"messages":4,"ns":400,"cpu_ns":600,"allocs":2}"#).unwrap();
-        assert!(read.iter().map(|figure| figure.value).eq([0.1, 0.15, 0.5]));
-        assert!(figures(r#"{"messages":0,"ns":400,"cpu_ns":600,"allocs":2}"#).is_none());
-        assert!(figures("").is_none());
+        let parsed = parse_figures(r#"{"messages":4,"ns":400,"cpu_ns":600,"allocs":2}"#).unwrap();
+        assert!(
+            parsed
+                .iter()
+                .map(|figure| figure.value)
+                .eq([0.1, 0.15, 0.5])
+        );
+        assert!(parse_figures(r#"{"messages":0,"ns":400,"cpu_ns":600,"allocs":2}"#).is_none());
+        assert!(parse_figures("").is_none());
     }
 
     #[test]
-    fn sizes_are_shown_in_their_unit() {
+    fn sizes_are_formatted_with_binary_units() {
         assert_eq!(
-            SIZES.map(shown),
+            SIZES.map(format_size),
             ["64 B", "256 B", "1 KiB", "4 KiB", "64 KiB", "1 MiB"]
         );
     }

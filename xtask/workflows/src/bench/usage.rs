@@ -70,27 +70,27 @@ pub fn resident_bytes(member: &Member) -> Result<f64> {
     status_bytes(member.process()?, "VmRSS:")
 }
 
-/// Memory in use without the pages of the program, which all members share, in bytes.
-pub fn own_bytes(member: &Member) -> Result<f64> {
+/// Anonymous memory in use, in bytes. It excludes the pages of the binary, which all members share.
+pub fn anonymous_bytes(member: &Member) -> Result<f64> {
     status_bytes(member.process()?, "RssAnon:")
 }
 
-/// The most memory that one of the members has used since its start or [`forget_peaks`], in MB.
+/// The highest peak memory usage of any member since it started or since [`reset_peak_memory`], in MB.
 pub fn peak_mb<'a>(members: impl IntoIterator<Item = &'a Member>) -> Result<f64> {
-    let larger = |peak: f64, member: &Member| Ok(peak.max(process_peak_mb(member.process()?)?));
-    members.into_iter().try_fold(0.0, larger)
+    let max_peak = |peak: f64, member: &Member| Ok(peak.max(process_peak_mb(member.process()?)?));
+    members.into_iter().try_fold(0.0, max_peak)
 }
 
-/// The most memory that a process has used, in MB.
+/// The peak memory usage of a process, in MB.
 pub fn process_peak_mb(process: &Process) -> Result<f64> {
     Ok(status_bytes(process, "VmHWM:")? / 1e6)
 }
 
-/// Lets the peaks begin again at the memory in use.
-pub fn forget_peaks<'a>(members: impl IntoIterator<Item = &'a Member>) -> Result<()> {
-    let forget =
+/// Resets each member's peak memory usage to its current usage.
+pub fn reset_peak_memory<'a>(members: impl IntoIterator<Item = &'a Member>) -> Result<()> {
+    let reset =
         |member: &Member| workspace::write(&proc_file(member.process()?, "clear_refs"), "5");
-    members.into_iter().try_for_each(forget)
+    members.into_iter().try_for_each(reset)
 }
 
 fn status_bytes(process: &Process, key: &str) -> Result<f64> {
@@ -112,7 +112,7 @@ fn thread_name(stat: &str) -> Option<&str> {
     Some(stat.split_once(" (")?.1.rsplit_once(") ")?.0)
 }
 
-/// The sum of fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain blanks and parentheses.
+/// The sum of fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain spaces and parentheses.
 fn process_ticks(stat: &str) -> Option<f64> {
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
     let user: f64 = fields.next()?.parse().ok()?;
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_times_are_found_behind_an_odd_name() {
+    fn stat_is_parsed_when_the_name_has_spaces_and_parentheses() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 250 50 0 0 20 0 1 0 5 6 7";
         assert_eq!(process_ticks(stat), Some(300.0));
         assert_eq!(thread_name(stat), Some("a) b"));

@@ -1,4 +1,4 @@
-//! `cargo xtask bench watch`: measures watches at our server and at Go's.
+//! `cargo xtask bench watch`: measures watches on node-bin and on etcd.
 
 mod cases;
 mod client;

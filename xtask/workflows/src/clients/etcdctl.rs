@@ -1,12 +1,12 @@
-//! Runs every command of `etcdctl` against a cluster of ours and one of Go's.
+//! Runs every `etcdctl` command against a node-bin cluster and an etcd cluster.
 //!
-//! Both clusters get the same commands at the same time. The output must be the one in the scenario. If the scenario
-//! has none, the output must be the same for both clusters. Ids, addresses and terms are ignored.
+//! Both clusters receive the same commands concurrently. The output must match the scenario's expected output or, if
+//! the scenario has none, be the same for both clusters. Ids, addresses and terms are ignored.
 
 mod keys;
+mod maintenance;
 mod members;
 mod sessions;
-mod upkeep;
 mod users;
 
 use std::{path::Path, thread};
@@ -20,8 +20,8 @@ use crate::{
     go_etcd::GoEtcd,
 };
 
-/// Commands that need no server, and one that `interop backup` runs.
-const ELSEWHERE: &[&str] = &[
+/// Commands that are not run here: those that need no server, and one that `interop backup` runs.
+const EXCLUDED_COMMANDS: &[&str] = &[
     "completion",
     "migrate",
     "snapshot restore",
@@ -32,52 +32,61 @@ const ELSEWHERE: &[&str] = &[
 
 /// The server that etcdctl talks to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Server {
-    Ours,
-    Go,
+enum ServerKind {
+    NodeBin,
+    Etcd,
 }
 
-/// Runs all commands of `client` against three members of ours and three of `server`.
-pub fn etcdctl(client: &GoEtcd, ours: &Path, server: &GoEtcd) -> Result<()> {
-    let (ours, gos) = thread::scope(|scope| {
-        let ours = scope.spawn(|| on_three(&client.etcdctl, ours, Server::Ours));
-        let gos = on_three(&client.etcdctl, &server.etcd, Server::Go);
-        (ours.join(), gos)
+/// Runs all commands of `client` against three node-bin members and three members of `server`.
+pub fn etcdctl(client: &GoEtcd, node_bin: &Path, server: &GoEtcd) -> Result<()> {
+    let (node_bin_result, etcd_result) = thread::scope(|scope| {
+        let node_bin_thread =
+            scope.spawn(|| run_on_new_cluster(&client.etcdctl, node_bin, ServerKind::NodeBin));
+        let etcd_result = run_on_new_cluster(&client.etcdctl, &server.etcd, ServerKind::Etcd);
+        (node_bin_thread.join(), etcd_result)
     });
-    let ours = ours
+    let node_bin_exchanges = node_bin_result
         .ok()
         .context("the commands to our cluster panicked")??;
-    let gos = gos.context("on Go's own cluster")?;
-    for (ours, go) in ours.iter().zip(&gos) {
-        if ours != go {
-            bail!("ours and Go's differ:\n{ours:#?}\n{go:#?}");
+    let etcd_exchanges = etcd_result.context("on Go's own cluster")?;
+    for (node_bin_exchange, etcd_exchange) in node_bin_exchanges.iter().zip(&etcd_exchanges) {
+        if node_bin_exchange != etcd_exchange {
+            bail!("ours and Go's differ:\n{node_bin_exchange:#?}\n{etcd_exchange:#?}");
         }
     }
-    if ours.len() != gos.len() {
-        bail!("{} commands to ours, {} to Go's", ours.len(), gos.len());
+    if node_bin_exchanges.len() != etcd_exchanges.len() {
+        bail!(
+            "{} commands to ours, {} to Go's",
+            node_bin_exchanges.len(),
+            etcd_exchanges.len()
+        );
     }
     println!(
         "etcdctl {}: {} commands print the same of ours and of Go {}",
         client.version,
-        ours.len(),
+        node_bin_exchanges.len(),
         server.version
     );
     Ok(())
 }
 
-fn on_three(program: &Path, server: &Path, kind: Server) -> Result<Vec<Exchange>> {
+fn run_on_new_cluster(
+    etcdctl_path: &Path,
+    server: &Path,
+    kind: ServerKind,
+) -> Result<Vec<Exchange>> {
     Cluster::new(&[server; MEMBERS], FLAGS)?.run(|cluster| {
-        let mut ctl = Etcdctl::new(program, cluster.endpoints());
+        let mut ctl = Etcdctl::new(etcdctl_path, cluster.endpoints());
         scenario(&mut ctl, cluster, kind)?;
         Ok(ctl.exchanges)
     })
 }
 
-fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: Server) -> Result<()> {
+fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: ServerKind) -> Result<()> {
     keys::keys(ctl)?;
     keys::watches(ctl)?;
     members::endpoints(ctl)?;
-    // The hashes equal Go's only while no key has had a lease: ids of leases are random.
+    // The hashes match etcd's only until a key has had a lease, because lease ids are random.
     ctl.run("endpoint hashkv")?;
     sessions::leases(ctl)?;
     sessions::lock(ctl)?;
@@ -85,19 +94,23 @@ fn scenario(ctl: &mut Etcdctl, cluster: &mut Cluster, kind: Server) -> Result<()
     keys::mirror(ctl)?;
     members::alarms(ctl)?;
     members::leadership(ctl, cluster)?;
-    upkeep::database(ctl, cluster)?;
-    upkeep::downgrade(ctl)?;
+    maintenance::snapshot_and_defrag(ctl, cluster)?;
+    maintenance::downgrade(ctl)?;
     users::users(ctl)?;
     ctl.endpoints = cluster.endpoints();
-    // The other members may apply later that authentication is off.
+    // The other members may not have applied `auth disable` yet.
     members::endpoints(ctl)?;
     members::members(ctl, cluster)?;
-    if kind == Server::Go {
+    if kind == ServerKind::Etcd {
         return Ok(());
     }
-    upkeep::checks(ctl)?;
-    let mut untried = ctl.untried()?;
-    untried.retain(|command| !ELSEWHERE.iter().any(|other| command.starts_with(other)));
+    maintenance::perf_checks(ctl)?;
+    let mut untried = ctl.untested_commands()?;
+    untried.retain(|command| {
+        !EXCLUDED_COMMANDS
+            .iter()
+            .any(|excluded| command.starts_with(excluded))
+    });
     if !untried.is_empty() {
         bail!("these commands were not tried: {untried:?}");
     }

@@ -1,7 +1,7 @@
-//! Runs the same command lines with Go's `etcdutl` and ours, on copies of a data directory, and compares stdout and exit
-//! status.
+//! Runs the same command lines with the `etcdutl` of etcd and of node-bin, on copies of a data directory, and compares
+//! stdout and exit status.
 //!
-//! The status of a database has the hash of all its rows, so that it also shows what a migration has changed.
+//! `snapshot status` includes a hash of the whole database, so it also shows what a migration changed.
 
 use std::path::Path;
 
@@ -10,8 +10,9 @@ use anyhow::Result;
 use super::{
     FLAGS,
     formats::{
-        Compared::{Bytes, Status},
-        Printed, compare, run,
+        CommandOutput,
+        CompareMode::{Bytes, Status},
+        compare, run,
     },
 };
 use crate::{cluster::Cluster, go_etcd::GoEtcd, steps::put_many, workspace};
@@ -20,31 +21,36 @@ use crate::{cluster::Cluster, go_etcd::GoEtcd, steps::put_many, workspace};
 const KEYS: usize = 100;
 const DATABASE: &str = "member/snap/db";
 const MIGRATE: &str = "migrate --data-dir=. --target-version";
-/// Targets of the migrations, one after the other. Neither tool knows 3.8, whereas only node-bin's knows 3.7.
+/// The target versions of the migrations, in order. Neither tool supports 3.8, and only node-bin's supports 3.7.
 #[rustfmt::skip]
 const VERSIONS: [&str; 10] =
     ["3.6", "3.5", "3.5", "3.8", "3.6", "3.8 --force", "3.6", "3.6 --force", "3.4", "3.6.0"];
 
-/// Compares our `etcdutl` with Go's.
-pub fn files(server: &Path, ours: &Path, go: &GoEtcd) -> Result<()> {
-    let gos = go.etcdutl()?;
-    for source in [server, &go.etcd] {
+/// Compares node-bin's `etcdutl` with etcd's.
+pub fn compare_etcdutl(server: &Path, node_bin_etcdutl: &Path, etcd: &GoEtcd) -> Result<()> {
+    let etcd_etcdutl = etcd.etcdutl()?;
+    for source in [server, &etcd.etcd] {
         let mut cluster = Cluster::new(&[source], FLAGS)?;
         cluster.start_all()?;
         put_many(&cluster.members[0].client_url, "k", KEYS)?;
         cluster.members[0].terminate()?;
-        let data = &cluster.members[0].data_dir;
-        compare("etcdutl", &record(data, ours)?, &record(data, &gos)?, go)?;
+        let data_dir = &cluster.members[0].data_dir;
+        compare(
+            "etcdutl",
+            &record(data_dir, node_bin_etcdutl)?,
+            &record(data_dir, &etcd_etcdutl)?,
+            etcd,
+        )?;
     }
     Ok(())
 }
 
 /// Runs all command lines on a copy of a data directory.
-fn record(data: &Path, etcdutl: &Path) -> Result<Vec<Printed>> {
+fn record(data_dir: &Path, etcdutl: &Path) -> Result<Vec<CommandOutput>> {
     let dir = crate::tempdir()?;
     workspace::run(
         workspace::command("cp -r")
-            .arg(data.join("member"))
+            .arg(data_dir.join("member"))
             .arg(dir.path()),
     )?;
     let status = format!("snapshot status {DATABASE}");
@@ -54,8 +60,11 @@ fn record(data: &Path, etcdutl: &Path) -> Result<Vec<Printed>> {
         .into();
     for version in VERSIONS {
         // The size depends on the pages that a tool has freed.
-        let changed = format!("{status} | cut -d, -f1-3,5");
-        lines.extend([(Bytes, format!("{MIGRATE}={version}")), (Bytes, changed)]);
+        let status_without_size = format!("{status} | cut -d, -f1-3,5");
+        lines.extend([
+            (Bytes, format!("{MIGRATE}={version}")),
+            (Bytes, status_without_size),
+        ]);
     }
     let plain = [
         "version x -w x",
@@ -67,9 +76,9 @@ fn record(data: &Path, etcdutl: &Path) -> Result<Vec<Printed>> {
         "defrag",
     ];
     lines.extend(plain.map(|line| (Bytes, line.into())));
-    // Their texts for help differ.
+    // The tools' help texts differ.
     lines.extend(["snapshot", "nonsense", "help migrate"].map(|line| (Status, line.into())));
-    // Go's tool changes the file.
+    // This comes last, because etcd's tool modifies the file.
     lines.push((Bytes, format!("hashkv {DATABASE}")));
     let lines = lines.into_iter();
     lines

@@ -1,7 +1,8 @@
-//! Runs the same command lines with Go's `etcdctl` and ours, in every format, and compares stdout and exit status.
+//! Runs the same command lines with the `etcdctl` of etcd and of node-bin, in every output format, and compares stdout
+//! and exit status.
 //!
-//! Each tool has a new member of its own with the same name, addresses and token. So ids and revisions are the same, and
-//! the outputs must be equal byte by byte.
+//! Each tool gets its own new member with the same name, addresses and cluster token. Ids and revisions are therefore
+//! the same, and the outputs must be identical byte for byte.
 
 use std::{
     fs,
@@ -12,28 +13,28 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::{cluster::Cluster, etcdctl::without_ids, go_etcd::GoEtcd, workspace};
+use crate::{cluster::Cluster, etcdctl::normalize, go_etcd::GoEtcd, workspace};
 
-use Compared::{Bytes, Shape, Status, Words};
+use CompareMode::{Bytes, Shape, Status, Words};
 
 /// What must be equal.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Compared {
+pub enum CompareMode {
     /// The output and the exit status.
     Bytes,
-    /// The same without ids and numbers, because they are random or durations.
+    /// Like `Bytes`, but ignoring ids and numbers, which are random or are durations.
     Shape,
-    /// As `Shape`, with the words in any order: that of members depends on their ids.
+    /// Like `Shape`, but ignoring word order, because the order of members depends on their ids.
     Words,
     /// The exit status.
     Status,
 }
 
-/// The arguments, and the stdin.
-type Line = (&'static str, &'static str);
+/// A command's arguments and its stdin.
+type CommandLine = (&'static str, &'static str);
 
-const MOST: &str = "simple fields json protobuf";
-const ALL: &str = "simple fields json protobuf table";
+const NO_TABLE: &str = "simple fields json protobuf";
+const ALL_FORMATS: &str = "simple fields json protobuf table";
 const NO_FIELDS: &str = "simple json protobuf";
 const NO_PROTOBUF: &str = "simple fields json table";
 const SIMPLE: &str = "simple";
@@ -42,11 +43,11 @@ const JSON_WITHOUT_HEX: &str = "json";
 /// The id of the lease in the command lines, which etcdctl cannot choose.
 const LEASE: &str = "1234abcd";
 
-/// The command lines, and what each reads from its stdin. A format that a command does not support is tried only if the
-/// command succeeds and changes nothing: Go's tool notices it after the call.
+/// The command lines, and what each reads from stdin. A format that a command does not support is tried only if the
+/// command succeeds and changes nothing, because etcd's tool notices the problem only after sending the request.
 #[rustfmt::skip]
-const LINES: &[(Compared, &str, &[Line])] = &[
-    (Bytes, MOST, &[
+const COMMAND_LINES: &[(CompareMode, &str, &[CommandLine])] = &[
+    (Bytes, NO_TABLE, &[
         ("put fruit/apple red", ""),
         ("put --prev-kv fruit/apple green", ""),
         ("put fruit/banana", "yellow\n"),
@@ -89,7 +90,7 @@ const LINES: &[(Compared, &str, &[Line])] = &[
         ("lease timetolive 77 --keys", ""),
     ]),
     (Bytes, "protobuf", &[("lease grant 100", ""), ("lease timetolive 1234abcd", "")]),
-    (Bytes, ALL, &[
+    (Bytes, ALL_FORMATS, &[
         ("get fruit/apple", ""),
         ("get fruit/ --prefix", ""),
         ("get fruit/ --prefix --keys-only --limit=1", ""),
@@ -194,7 +195,7 @@ const LINES: &[(Compared, &str, &[Line])] = &[
         ("--endpoints=127.0.0.1:1 --command-timeout=300ms endpoint health", ""),
         ("--endpoints=127.0.0.1:1 --command-timeout=300ms endpoint status", ""),
     ]),
-    // The first word of an error may be a text for help.
+    // The output of these may be a help text, so compare only the exit status.
     (Status, SIMPLE, &[
         ("get a --nonsense", ""), ("nonsense", ""), ("get a --limit=x", ""), ("get -h", ""), ("snapshot", ""),
         ("help --endpoints=:::", ""), ("completion x", ""),
@@ -204,57 +205,68 @@ const LINES: &[(Compared, &str, &[Line])] = &[
     (Words, JSON_WITHOUT_HEX, &[("member list", "")]),
 ];
 
-/// What a command line printed.
-pub struct Printed {
+/// The output and exit status of a command line.
+pub struct CommandOutput {
     pub line: String,
-    pub compared: Compared,
+    pub mode: CompareMode,
     status: Option<i32>,
     output: Vec<u8>,
 }
 
-/// Compares our `etcdctl` with Go's.
-pub fn formats(server: &Path, ours: &Path, go: &GoEtcd) -> Result<()> {
+/// Compares node-bin's `etcdctl` with etcd's.
+pub fn compare_formats(server: &Path, node_bin_etcdctl: &Path, etcd: &GoEtcd) -> Result<()> {
     let mut cluster = Cluster::new(&[server], super::FLAGS)?;
-    let go_prints = record(&mut cluster, &go.etcdctl)?;
-    let ours = record(&mut cluster, ours)?;
-    compare("etcdctl", &ours, &go_prints, go)
+    let etcd_outputs = record(&mut cluster, &etcd.etcdctl)?;
+    let node_bin_outputs = record(&mut cluster, node_bin_etcdctl)?;
+    compare("etcdctl", &node_bin_outputs, &etcd_outputs, etcd)
 }
 
-/// Compares what both tools have printed.
-pub fn compare(tool: &str, ours: &[Printed], go_prints: &[Printed], go: &GoEtcd) -> Result<()> {
-    let different = ours.iter().zip(go_prints).filter(|(ours, go)| {
-        let is_same = match ours.compared {
-            Bytes => ours.output == go.output,
-            Shape => shape(&ours.output) == shape(&go.output),
-            Words => words(&ours.output) == words(&go.output),
-            Status => true,
-        };
-        ours.status != go.status || !is_same
-    });
-    let different = different.map(|(ours, go)| {
-        let [ours_prints, go_prints] = [ours, go].map(|printed| {
-            let output = printed.output.escape_ascii();
-            format!("status {:?}, {output}", printed.status)
+/// Compares the outputs of both tools.
+pub fn compare(
+    tool: &str,
+    node_bin_outputs: &[CommandOutput],
+    etcd_outputs: &[CommandOutput],
+    etcd: &GoEtcd,
+) -> Result<()> {
+    let differences = node_bin_outputs
+        .iter()
+        .zip(etcd_outputs)
+        .filter(|(node_bin, etcd)| {
+            let is_same = match node_bin.mode {
+                Bytes => node_bin.output == etcd.output,
+                Shape => mask_numbers(&node_bin.output) == mask_numbers(&etcd.output),
+                Words => sorted_words(&node_bin.output) == sorted_words(&etcd.output),
+                Status => true,
+            };
+            node_bin.status != etcd.status || !is_same
         });
-        format!("{}\n  ours: {ours_prints}\n  Go's: {go_prints}", ours.line)
+    let differences = differences.map(|(node_bin, etcd)| {
+        let [node_bin_text, etcd_text] = [node_bin, etcd].map(|result| {
+            let output = result.output.escape_ascii();
+            format!("status {:?}, {output}", result.status)
+        });
+        format!(
+            "{}\n  ours: {node_bin_text}\n  Go's: {etcd_text}",
+            node_bin.line
+        )
     });
-    let different: Vec<String> = different.collect();
-    if different.is_empty() {
-        let count = ours.len();
-        let version = &go.version;
+    let differences: Vec<String> = differences.collect();
+    if differences.is_empty() {
+        let count = node_bin_outputs.len();
+        let version = &etcd.version;
         println!("{count} command lines print the same with our {tool} and that of Go {version}");
         return Ok(());
     }
-    let count = different.len();
-    let lines = different.join("\n");
+    let count = differences.len();
+    let lines = differences.join("\n");
     bail!("{count} command lines differ:\n{lines}")
 }
 
 /// Runs all command lines against a new member.
-fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<Printed>> {
+fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<CommandOutput>> {
     let member = &mut cluster.members[0];
     member.kill();
-    // There is none before the first start.
+    // The directory does not exist before the first start.
     let _ = fs::remove_dir_all(&member.data_dir);
     let endpoint = member.client_url.clone();
     let dir = member.log.with_extension("files");
@@ -263,84 +275,84 @@ fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<Printed>> {
     let id = i64::from_str_radix(LEASE, 16).unwrap_or_default();
     let lease = format!(r#"{{"TTL":1000,"ID":{id}}}"#);
     let grant = format!("{endpoint}/v3/lease/grant");
-    workspace::output_of(workspace::program("curl").args(["-sf", &grant, "-d", &lease]))?;
-    let mut all = Vec::new();
-    for (compared, formats, lines) in LINES {
+    workspace::output_of(workspace::new_command("curl").args(["-sf", &grant, "-d", &lease]))?;
+    let mut outputs = Vec::new();
+    for (mode, formats, lines) in COMMAND_LINES {
         for ((line, input), format) in lines
             .iter()
             .flat_map(|line| formats.split(' ').map(move |format| (line, format)))
         {
-            // Errors and plain lines are the same with it.
+            // `--hex` does not affect errors or plain lines.
             let hex: &[&str] = match *formats {
                 SIMPLE | JSON_WITHOUT_HEX => &[""],
                 _ => &["", "--hex "],
             };
             for hex in hex {
                 let line = format!("-w {format} {hex}{line}");
-                all.push(run(etcdctl, (&dir, &endpoint), (*compared, line), input)?);
+                outputs.push(run(etcdctl, (&dir, &endpoint), (*mode, line), input)?);
             }
         }
     }
-    Ok(all)
+    Ok(outputs)
 }
 
-/// Runs a command line in a folder.
+/// Runs a command line in a directory.
 pub fn run(
     tool: &Path,
     (dir, endpoint): (&Path, &str),
-    (compared, line): (Compared, String),
+    (mode, line): (CompareMode, String),
     input: &str,
-) -> Result<Printed> {
-    let mut command = workspace::program("sh");
+) -> Result<CommandOutput> {
+    let mut command = workspace::new_command("sh");
     command
         .args(["-c", &format!("exec \"$0\" {line}")])
         .arg(tool);
     command.env("ETCDCTL_ENDPOINTS", endpoint).current_dir(dir);
-    let (status, output) =
-        output_of(&mut command, input).with_context(|| format!("`{} {line}`", tool.display()))?;
-    Ok(Printed {
+    let (status, output) = run_with_stdin(&mut command, input)
+        .with_context(|| format!("`{} {line}`", tool.display()))?;
+    Ok(CommandOutput {
         line,
-        compared,
+        mode,
         status,
         output,
     })
 }
 
-fn output_of(command: &mut Command, input: &str) -> io::Result<(Option<i32>, Vec<u8>)> {
+fn run_with_stdin(command: &mut Command, input: &str) -> io::Result<(Option<i32>, Vec<u8>)> {
     command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
     let mut child = command.spawn()?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A command that reads nothing may have ended.
+        // A command that does not read stdin may already have exited.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
     Ok((output.status.code(), output.stdout))
 }
 
-/// An output without ids and numbers.
-fn shape(output: &[u8]) -> String {
-    let text = without_ids(&String::from_utf8_lossy(output));
+/// Returns the output with ids and numbers masked.
+fn mask_numbers(output: &[u8]) -> String {
+    let text = normalize(&String::from_utf8_lossy(output));
     let mut shape = String::new();
-    for letter in text.chars() {
-        match letter {
+    for c in text.chars() {
+        match c {
             '0'..='9' | '.' if shape.ends_with('#') => {}
             '0'..='9' => shape.push('#'),
             // Durations have different units, and columns different widths.
             'µ' | 'm' if shape.ends_with('#') => {}
-            ' ' | '-' if shape.ends_with(letter) => {}
-            _ => shape.push(letter),
+            ' ' | '-' if shape.ends_with(c) => {}
+            _ => shape.push(c),
         }
     }
     shape
 }
 
-/// The words of an output, sorted.
-fn words(output: &[u8]) -> Vec<String> {
-    let shape = shape(output);
-    let words = shape.split(|letter: char| !letter.is_alphanumeric());
+/// Returns the words of the masked output, sorted.
+fn sorted_words(output: &[u8]) -> Vec<String> {
+    let shape = mask_numbers(output);
+    let words = shape.split(|c: char| !c.is_alphanumeric());
     let mut words: Vec<String> = words.map(Into::into).collect();
     words.sort();
     words

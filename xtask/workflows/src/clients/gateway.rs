@@ -7,8 +7,8 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use crate::{
-    background::Background,
-    workspace::{self, parsed},
+    background::BackgroundProcess,
+    workspace::{self, parse_json},
 };
 
 /// Puts, reads, watches and leases through different members, then logs in.
@@ -18,43 +18,43 @@ pub fn curl(endpoints: &[String]) -> Result<()> {
     };
     let key = BASE64_STANDARD.encode("curl");
     let value = BASE64_STANDARD.encode("1");
-    let mut watch = Background::start(&mut request(
+    let mut watch = BackgroundProcess::start(&mut request(
         first,
         "watch",
         &json!({"create_request": {"key": key}}),
     ))?;
-    expect(&parsed(&watch.line()?)?, "/result/created", true)?;
+    expect_field(&parse_json(&watch.read_line()?)?, "/result/created", true)?;
 
     let lease = post(second, "lease/grant", &json!({"TTL": 60}), &[])?;
-    expect(&lease, "/TTL", "60")?;
+    expect_field(&lease, "/TTL", "60")?;
     let put = json!({"key": key, "value": value, "lease": lease["ID"]});
     let put = post(third, "kv/put", &put, &[])?;
-    let event = parsed(&watch.line()?)?;
-    expect(&event, "/result/events/0/kv/value", &*value)?;
+    let event = parse_json(&watch.read_line()?)?;
+    expect_field(&event, "/result/events/0/kv/value", &*value)?;
     let range = post(first, "kv/range", &json!({"key": key}), &[])?;
-    expect(&range, "/count", "1")?;
-    expect(&range, "/kvs/0/value", &*value)?;
-    expect(&range, "/kvs/0/lease", lease["ID"].clone())?;
-    expect(
+    expect_field(&range, "/count", "1")?;
+    expect_field(&range, "/kvs/0/value", &*value)?;
+    expect_field(&range, "/kvs/0/lease", lease["ID"].clone())?;
+    expect_field(
         &range,
         "/kvs/0/mod_revision",
         put["header"]["revision"].clone(),
     )?;
-    let kept = post(first, "lease/keepalive", &json!({"ID": lease["ID"]}), &[])?;
-    expect(&kept, "/result/TTL", "60")?;
+    let keep_alive = post(first, "lease/keepalive", &json!({"ID": lease["ID"]}), &[])?;
+    expect_field(&keep_alive, "/result/TTL", "60")?;
     post(third, "lease/revoke", &json!({"ID": lease["ID"]}), &[])?;
-    let event = parsed(&watch.line()?)?;
-    expect(&event, "/result/events/0/type", "DELETE")?;
-    let refused = post(first, "kv/put", &json!({"value": value}), &[])?;
-    expect(&refused, "/message", "etcdserver: key is not provided")?;
-    expect(&refused, "/code", 3)?;
-    log_in(first, &key)?;
+    let event = parse_json(&watch.read_line()?)?;
+    expect_field(&event, "/result/events/0/type", "DELETE")?;
+    let rejection = post(first, "kv/put", &json!({"value": value}), &[])?;
+    expect_field(&rejection, "/message", "etcdserver: key is not provided")?;
+    expect_field(&rejection, "/code", 3)?;
+    check_auth(first, &key)?;
     println!("curl puts, reads, watches, leases and logs in through the JSON gateway");
     Ok(())
 }
 
-/// With authentication on, a call without a token is refused.
-fn log_in(member: &str, key: &str) -> Result<()> {
+/// Checks that with authentication enabled, a request is rejected without a token and accepted with one.
+fn check_auth(member: &str, key: &str) -> Result<()> {
     let root = json!({"name": "root", "password": "toor"});
     post(member, "auth/user/add", &root, &[])?;
     post(member, "auth/role/add", &json!({"name": "root"}), &[])?;
@@ -62,10 +62,10 @@ fn log_in(member: &str, key: &str) -> Result<()> {
     post(member, "auth/user/grant", &grant, &[])?;
     post(member, "auth/enable", &json!({}), &[])?;
     let range = json!({"key": key});
-    let refused = post(member, "kv/range", &range, &[])?;
-    expect(&refused, "/message", "etcdserver: user name is empty")?;
-    let answer = post(member, "auth/authenticate", &root, &[])?;
-    let token = answer["token"].as_str().unwrap_or_default();
+    let rejection = post(member, "kv/range", &range, &[])?;
+    expect_field(&rejection, "/message", "etcdserver: user name is empty")?;
+    let response = post(member, "auth/authenticate", &root, &[])?;
+    let token = response["token"].as_str().unwrap_or_default();
     let token = ["-H", &format!("Authorization: {token}")];
     let allowed = post(member, "kv/range", &range, &token)?;
     post(member, "auth/disable", &json!({}), &token)?;
@@ -75,9 +75,9 @@ fn log_in(member: &str, key: &str) -> Result<()> {
     Ok(())
 }
 
-/// Posts to one member and returns the answer. It may be an error of the API.
+/// Posts to one member and returns the response, which may be an API error.
 fn post(member: &str, path: &str, body: &Value, arguments: &[&str]) -> Result<Value> {
-    parsed(&workspace::output_of(
+    parse_json(&workspace::output_of(
         request(member, path, body).args(arguments),
     )?)
 }
@@ -89,12 +89,12 @@ fn request(member: &str, path: &str, body: &Value) -> Command {
     curl
 }
 
-/// Checks one field of an answer.
-fn expect(answer: &Value, field: &str, expected: impl Into<Value>) -> Result<()> {
+/// Checks one field of a response.
+fn expect_field(response: &Value, field: &str, expected: impl Into<Value>) -> Result<()> {
     let expected = expected.into();
     ensure!(
-        answer.pointer(field) == Some(&expected),
-        "{field} should be {expected} in {answer}"
+        response.pointer(field) == Some(&expected),
+        "{field} should be {expected} in {response}"
     );
     Ok(())
 }

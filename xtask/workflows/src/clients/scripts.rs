@@ -1,5 +1,5 @@
-//! Client libraries from package registries. A program in `xtask/peers/` uses each; its last argument are the members'
-//! URLs.
+//! Client libraries from package registries. Each is exercised by a program in `xtask/peers/`, whose last argument is
+//! the members' URLs.
 
 use std::{
     fs,
@@ -15,8 +15,8 @@ use crate::workspace;
 /// Installs Python's `etcd3` and `etcd3gw` into a virtual environment.
 pub fn python() -> Result<Command> {
     let scripts = workspace::root().join("xtask/peers/python");
-    let python = environment(
-        &workspace::folder("clients/python")?,
+    let python = create_venv(
+        &workspace::target_subdir("clients/python")?,
         &scripts.join("requirements.txt"),
     )?;
     let mut command = Command::new(python);
@@ -24,8 +24,8 @@ pub fn python() -> Result<Command> {
     Ok(command)
 }
 
-/// Creates a virtual environment with these packages, and returns its Python.
-fn environment(dir: &Path, requirements: &Path) -> Result<PathBuf> {
+/// Creates a virtual environment with these packages, and returns the path of its Python interpreter.
+fn create_venv(dir: &Path, requirements: &Path) -> Result<PathBuf> {
     workspace::output_of(workspace::command("python3 -m venv").arg(dir))?;
     let python = dir.join("bin/python");
     let mut install = Command::new(&python);
@@ -37,9 +37,9 @@ fn environment(dir: &Path, requirements: &Path) -> Result<PathBuf> {
 /// Builds the program that uses the crate `etcd-client`.
 pub fn rust() -> Result<Command> {
     let package = workspace::root().join("xtask/peers/etcd-client");
-    let dir = workspace::folder("clients/rust")?;
+    let dir = workspace::target_subdir("clients/rust")?;
     // The crate needs protoc at build time. A Python package has it.
-    let python = environment(&dir.join("protoc"), &package.join("requirements.txt"))?;
+    let python = create_venv(&dir.join("protoc"), &package.join("requirements.txt"))?;
     let protoc = dir.join("protoc/protoc");
     let script = format!(
         "#!/bin/sh\nexec {} -m grpc_tools.protoc \"$@\"\n",
@@ -57,7 +57,7 @@ pub fn rust() -> Result<Command> {
 
 /// Installs npm's `etcd3`.
 pub fn npm() -> Result<Command> {
-    let dir = workspace::folder("clients")?;
+    let dir = workspace::target_subdir("clients")?;
     workspace::run(workspace::command("cp -R xtask/peers/npm").arg(&dir))?;
     let dir = dir.join("npm");
     let mut install = workspace::command("npm ci --ignore-scripts --no-audit --no-fund");

@@ -1,9 +1,10 @@
-//! `cargo xtask compare certificates`: which certificates Go's programs accept, and which ours.
+//! `cargo xtask compare certificates`: compares which certificates etcd and node-bin accept.
 //!
-//! Two servers of each kind run with TLS on all ports. One pair has usual certificates; the files of the other pair hold
-//! one form after the other. Go's clients and ours then connect to both, with usual certificates and with the form.
-//! Every answer must be the one in the table of forms, which a test in `transport-http` checks without Go. Finally, the revocation
-//! list of the running servers is replaced with one form after the other.
+//! Two servers of each kind run with TLS on all ports. One pair has ordinary certificates; the other pair's files are
+//! overwritten with each certificate form under test in turn. The clients of etcd and node-bin then connect to both
+//! pairs, with ordinary certificates and with the form under test. Every result must match the table of forms, which a
+//! test in `transport-http` checks without etcd. Finally, the revocation list of the running servers is replaced with
+//! each list under test in turn.
 
 #[path = "../../../../transport-http/tests/transport/tls/forms/mod.rs"]
 mod forms;
@@ -27,46 +28,47 @@ use transport_http::{
 
 use self::forms::{
     Form, REVOKED,
-    lists::{self, List},
+    lists::{self, RevocationList},
 };
 use crate::{
     certificates::{Authority, Certificates},
     client::block_on,
     cluster::Cluster,
     go_etcd::{self, GoEtcd},
-    interop::transport::go_peer::GoPeer,
+    interop::transport::etcd_peer::EtcdPeer,
     workspace::{self, write},
 };
 
-/// Longest time until our server notices changed files. It checks them at most once a second.
-const UNSEEN_MAX: Duration = Duration::from_secs(1);
-/// Timeout of `etcdctl`, which tries again after a refusal. If an expected answer does not come in the short time, the
-/// long one decides.
-const ETCDCTL: [&str; 2] = ["1s", "15s"];
-/// Timeout of our client.
-const DEADLINE: Duration = Duration::from_secs(15);
+/// The maximum time until node-bin notices changed files. It checks them at most once a second.
+const MAX_RELOAD_DELAY: Duration = Duration::from_secs(1);
+/// The timeouts for `etcdctl`, which retries after a rejection. If an expected response does not arrive within the
+/// short timeout, the long one is tried.
+const ETCDCTL_TIMEOUTS: [&str; 2] = ["1s", "15s"];
+/// The timeout of node-bin's client.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the comparison.
-pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
+pub fn compare(server: &Path, etcd: &GoEtcd) -> Result<()> {
     let peer = go_etcd::build_peer("rafthttp")?;
     let dir = crate::tempdir()?;
     let forms = forms::all();
     println!(
         "== {} certificates at Go {} and at ours",
         forms.len(),
-        go.version
+        etcd.version
     );
-    let mut stage = Stage::new(dir.path(), go, &peer, server, &forms)?;
+    let mut fixture = Fixture::new(dir.path(), etcd, &peer, server, &forms)?;
     let mut differences = Vec::new();
     for form in &forms {
-        // While our server reads changed files, other handshakes still get the previous form. A real difference stays.
-        if let Some(first) = block_on(stage.show(form))?.first() {
+        // While node-bin reloads changed files, other handshakes still get the previous form, so retry. A real
+        // difference persists.
+        if let Some(first) = block_on(fixture.check_form(form))?.first() {
             println!("once more, after: {first}");
-            differences.extend(block_on(stage.show(form))?);
+            differences.extend(block_on(fixture.check_form(form))?);
         }
     }
     for list in lists::all() {
-        differences.extend(block_on(stage.revoke(&list))?);
+        differences.extend(block_on(fixture.check_crl(&list))?);
     }
     if differences.is_empty() {
         println!("all answers are equal");
@@ -79,107 +81,116 @@ pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
     )
 }
 
-/// A server of Go and one of ours with the same files.
-struct Pair {
-    files: Certificates,
-    go: Cluster,
-    ours: Cluster,
-    /// Go's client of peer ports.
-    peer: GoPeer,
+/// An etcd server and a node-bin server that use the same certificate files.
+struct ServerPair {
+    certs: Certificates,
+    etcd: Cluster,
+    node_bin: Cluster,
+    /// etcd's rafthttp client, for connecting to peer ports.
+    peer: EtcdPeer,
 }
 
-impl Pair {
+impl ServerPair {
     fn new(
-        files: Certificates,
-        revoked: &Path,
-        go: &GoEtcd,
+        certs: Certificates,
+        crl_file: &Path,
+        etcd: &GoEtcd,
         peer: &Path,
         server: &Path,
-    ) -> Result<Pair> {
-        let start = |program: &Path| -> Result<Cluster> {
-            let mut cluster = Cluster::new(&[program], &[])?;
-            cluster.secure_clients(&files.certificate, &files.key)?;
+    ) -> Result<ServerPair> {
+        let start = |binary: &Path| -> Result<Cluster> {
+            let mut cluster = Cluster::new(&[binary], &[])?;
+            cluster.enable_client_tls(&certs.certificate, &certs.key)?;
             let member = &mut cluster.members[0];
-            files.give_to(member);
-            member.extra.extend([
-                format!("--trusted-ca-file={}", files.authority.display()),
-                format!("--client-crl-file={}", revoked.display()),
-                format!("--peer-crl-file={}", revoked.display()),
+            certs.enable_peer_tls(member);
+            member.extra_flags.extend([
+                format!("--trusted-ca-file={}", certs.authority.display()),
+                format!("--client-crl-file={}", crl_file.display()),
+                format!("--peer-crl-file={}", crl_file.display()),
             ]);
             cluster.start_all()?;
             Ok(cluster)
         };
-        let dir = files.certificate.parent().unwrap_or(Path::new("."));
+        let dir = certs.certificate.parent().unwrap_or(Path::new("."));
         let id = MemberId(1);
         let cluster = ClusterId(1);
-        Ok(Pair {
-            go: start(&go.etcd)?,
-            ours: start(server)?,
-            peer: GoPeer::start(peer, id, cluster, dir, Some(&files))?,
-            files,
+        Ok(ServerPair {
+            etcd: start(&etcd.etcd)?,
+            node_bin: start(server)?,
+            peer: EtcdPeer::start(peer, id, cluster, dir, Some(&certs))?,
+            certs,
         })
     }
 }
 
-struct Stage {
+struct Fixture {
     etcdctl: PathBuf,
-    usual: Pair,
-    shown: Pair,
+    ordinary: ServerPair,
+    under_test: ServerPair,
     /// The revocation list of all servers.
     crl_file: PathBuf,
     /// A client with the serial number [`REVOKED`].
     revoked: Certificates,
 }
 
-impl Stage {
-    fn new(dir: &Path, go: &GoEtcd, peer: &Path, server: &Path, forms: &[Form]) -> Result<Stage> {
-        let folder = |name| {
+impl Fixture {
+    fn new(
+        dir: &Path,
+        etcd: &GoEtcd,
+        peer: &Path,
+        server: &Path,
+        forms: &[Form],
+    ) -> Result<Fixture> {
+        let create_subdir = |name| {
             let path = dir.join(name);
             workspace::create_dir(&path).map(|()| path)
         };
-        let authority = Authority::new(&folder("usual")?)?;
+        let authority = Authority::new(&create_subdir("usual")?)?;
         let crl_file = dir.join("revoked.crl");
-        write(&crl_file, authority.revoke(&[REVOKED]))?;
-        let usual = authority.issue("usual")?;
-        let shown = Certificates {
-            certificate: folder("shown")?.join("shown.pem"),
+        write(&crl_file, authority.revocation_list(&[REVOKED]))?;
+        let ordinary = authority.issue("usual")?;
+        let under_test = Certificates {
+            certificate: create_subdir("shown")?.join("shown.pem"),
             key: dir.join("shown/key.pem"),
-            authority: usual.authority.clone(),
+            authority: ordinary.authority.clone(),
         };
-        authority.renew(&shown)?;
+        authority.renew(&under_test)?;
         // All servers and clients trust all authorities.
-        let own = fs::read_to_string(&usual.authority)?;
-        let others: String = forms.iter().map(|form| &form.trusted[..]).collect();
-        write(&usual.authority, own + &others)?;
-        Ok(Stage {
-            etcdctl: go.etcdctl.clone(),
-            usual: Pair::new(usual, &crl_file, go, peer, server)?,
-            shown: Pair::new(shown, &crl_file, go, peer, server)?,
+        let own_ca = fs::read_to_string(&ordinary.authority)?;
+        let form_cas: String = forms.iter().map(|form| &form.trusted[..]).collect();
+        write(&ordinary.authority, own_ca + &form_cas)?;
+        Ok(Fixture {
+            etcdctl: etcd.etcdctl.clone(),
+            ordinary: ServerPair::new(ordinary, &crl_file, etcd, peer, server)?,
+            under_test: ServerPair::new(under_test, &crl_file, etcd, peer, server)?,
             crl_file,
             revoked: authority.issue_with_serial("revoked", REVOKED)?,
         })
     }
 
-    /// Replaces the revocation list, and returns the answers that differ from the expected ones.
-    async fn revoke(&self, list: &List) -> Result<Vec<String>> {
+    /// Replaces the revocation list, and returns the results that differ from the expected ones.
+    async fn check_crl(&self, list: &RevocationList) -> Result<Vec<String>> {
         match &list.file {
             Some(file) => write(&self.crl_file, file)?,
             None => fs::remove_file(&self.crl_file)?,
         }
-        sleep(2 * UNSEEN_MAX).await;
+        sleep(2 * MAX_RELOAD_DELAY).await;
         let mut differences = Vec::new();
-        for (server, cluster) in [("etcd", &self.usual.go), ("node-bin", &self.usual.ours)] {
+        for (server, cluster) in [
+            ("etcd", &self.ordinary.etcd),
+            ("node-bin", &self.ordinary.node_bin),
+        ] {
             let member = &cluster.members[0];
             let urls = [
                 member.secure_url.clone().unwrap_or_default(),
                 member.peer_url.clone(),
             ];
-            for (client, files, expected) in [
-                ("a valid", &self.usual.files, list.admits_others),
+            for (client, certs, expected) in [
+                ("a valid", &self.ordinary.certs, list.admits_others),
                 ("a revoked", &self.revoked, list.admits_revoked),
             ] {
                 for url in &urls {
-                    if reaches(files, &format!("{url}/version")).await? != expected {
+                    if node_bin_connects(certs, &format!("{url}/version")).await? != expected {
                         differences.push(format!(
                             "a CRL {}: {client} client of {server} at {url}: accepted is {}",
                             list.name, !expected
@@ -192,46 +203,47 @@ impl Stage {
         Ok(differences)
     }
 
-    /// Returns the answers that differ from the form's.
-    async fn show(&mut self, form: &Form) -> Result<Vec<String>> {
-        write(&self.shown.files.certificate, &form.chain)?;
-        write(&self.shown.files.key, &form.key)?;
-        sleep(UNSEEN_MAX).await;
-        let usual = &mut self.usual;
-        let shown = &mut self.shown;
-        // One of both sides has the form: first the client, then the server.
+    /// Presents a certificate form, and returns the results that differ from the expected ones.
+    async fn check_form(&mut self, form: &Form) -> Result<Vec<String>> {
+        write(&self.under_test.certs.certificate, &form.chain)?;
+        write(&self.under_test.certs.key, &form.key)?;
+        sleep(MAX_RELOAD_DELAY).await;
+        let ordinary = &mut self.ordinary;
+        let under_test = &mut self.under_test;
+        // One side presents the form: the client in the first connection, and the server in the second.
         let (by_client, by_server) = tokio::join!(
             connect(
                 &self.etcdctl,
-                (&shown.files, &mut shown.peer),
-                (&usual.go, &usual.ours),
-                (form.from_client, form.from_member),
+                (&under_test.certs, &mut under_test.peer),
+                (&ordinary.etcd, &ordinary.node_bin),
+                (form.accepted_from_client, form.accepted_from_member),
             ),
             connect(
                 &self.etcdctl,
-                (&usual.files, &mut usual.peer),
-                (&shown.go, &shown.ours),
-                (form.from_server, form.from_server),
+                (&ordinary.certs, &mut ordinary.peer),
+                (&under_test.etcd, &under_test.node_bin),
+                (form.accepted_from_server, form.accepted_from_server),
             ),
         );
-        let named =
-            |shower| move |answer| format!("{}, shown by the {shower}: {answer}", form.name);
-        let differences = by_client.into_iter().map(named("client"));
+        let label_with = |presenter| {
+            move |difference| format!("{}, shown by the {presenter}: {difference}", form.name)
+        };
+        let differences = by_client.into_iter().map(label_with("client"));
         let differences = differences
-            .chain(by_server.into_iter().map(named("server")))
+            .chain(by_server.into_iter().map(label_with("server")))
             .collect();
         println!("{}", form.name);
         Ok(differences)
     }
 }
 
-/// Connects each kind of client to the servers of Go and of ours. `expected` are the answers at client ports and at peer
-/// ports. Returns the other ones.
+/// Connects each kind of client to etcd and to node-bin, expecting the given results at the client ports and at the
+/// peer ports. Returns the mismatches.
 async fn connect(
-    program: &Path,
-    (files, peer): (&Certificates, &mut GoPeer),
-    (go, ours): (&Cluster, &Cluster),
-    (at_client_port, at_peer_port): (bool, bool),
+    binary: &Path,
+    (certs, peer): (&Certificates, &mut EtcdPeer),
+    (etcd, node_bin): (&Cluster, &Cluster),
+    (expected_at_client_port, expected_at_peer_port): (bool, bool),
 ) -> Vec<String> {
     let client_url = |cluster: &Cluster| cluster.members[0].secure_url.clone().unwrap_or_default();
     let peer_url = |cluster: &Cluster| format!("{}/version", cluster.members[0].peer_url);
@@ -242,49 +254,50 @@ async fn connect(
             differences.push(format!("{connection}: accepted is {accepted:?}"));
         }
     };
-    for (whose, server) in [("Go's", go), ("our", ours)] {
-        let accepted = etcdctl(program, files, client_url(server), at_client_port).await;
+    for (owner, server) in [("Go's", etcd), ("our", node_bin)] {
+        let accepted =
+            etcdctl_connects(binary, certs, client_url(server), expected_at_client_port).await;
         check(
-            format!("etcdctl to {whose} client port"),
-            at_client_port,
+            format!("etcdctl to {owner} client port"),
+            expected_at_client_port,
             accepted,
         );
-        let accepted = peer.reaches(&peer_url(server));
+        let accepted = peer.can_reach(&peer_url(server));
         check(
-            format!("Go's member to {whose} peer port"),
-            at_peer_port,
+            format!("Go's member to {owner} peer port"),
+            expected_at_peer_port,
             accepted,
         );
     }
-    let accepted = reaches(files, &client_url(go)).await;
+    let accepted = node_bin_connects(certs, &client_url(etcd)).await;
     check(
         "our member to Go's client port".into(),
-        at_client_port,
+        expected_at_client_port,
         accepted,
     );
-    let accepted = reaches(files, &peer_url(go)).await;
+    let accepted = node_bin_connects(certs, &peer_url(etcd)).await;
     check(
         "our member to Go's peer port".into(),
-        at_peer_port,
+        expected_at_peer_port,
         accepted,
     );
     differences
 }
 
-/// Whether Go's client with these files gets an answer.
-async fn etcdctl(
-    program: &Path,
-    files: &Certificates,
+/// Whether `etcdctl` gets a response when it uses these certificates.
+async fn etcdctl_connects(
+    binary: &Path,
+    certs: &Certificates,
     url: String,
     expected: bool,
 ) -> Result<bool> {
-    for timeout in ETCDCTL {
-        let mut command = Command::new(program);
+    for timeout in ETCDCTL_TIMEOUTS {
+        let mut command = Command::new(binary);
         command
             .arg(format!("--endpoints={url}"))
-            .arg(format!("--cacert={}", files.authority.display()))
-            .arg(format!("--cert={}", files.certificate.display()))
-            .arg(format!("--key={}", files.key.display()))
+            .arg(format!("--cacert={}", certs.authority.display()))
+            .arg(format!("--cert={}", certs.certificate.display()))
+            .arg(format!("--key={}", certs.key.display()))
             .arg(format!("--command-timeout={timeout}"))
             .args(["get", "a"]);
         let output = command.output().await;
@@ -296,16 +309,18 @@ async fn etcdctl(
     Ok(false)
 }
 
-/// Whether our client with these files gets an answer.
-async fn reaches(files: &Certificates, url: &str) -> Result<bool> {
+/// Whether node-bin's client gets a response when it uses these certificates.
+async fn node_bin_connects(certs: &Certificates, url: &str) -> Result<bool> {
     let settings = TlsSettings {
         client_cert_auth: false,
-        ..files.settings()
+        ..certs.settings()
     };
     let Ok(tls) = Tls::load(settings, &SharedRecorder::default()) else {
         return Ok(false);
     };
-    let client = Client::over(Arc::new(TlsConnector::new(tls)), DEADLINE);
-    let answer = client.get(url, HeaderMap::new(), DEADLINE, 64 << 10).await;
-    Ok(answer.is_ok())
+    let client = Client::with_connector(Arc::new(TlsConnector::new(tls)), CLIENT_TIMEOUT);
+    let response = client
+        .get(url, HeaderMap::new(), CLIENT_TIMEOUT, 64 << 10)
+        .await;
+    Ok(response.is_ok())
 }

@@ -1,11 +1,15 @@
-//! `cargo xtask compare clients`: our admission control must not hurt ordinary clients that Go's server serves.
+//! `cargo xtask compare clients`: checks that node-bin's admission control does not degrade ordinary clients that etcd
+//! serves.
 //!
-//! A seed determines a mix of slow, far, frozen and healthy clients; `xtask/peers/mixes` draws and runs it. [`servers`]
-//! gives the mix a new member of Go's and then one of ours, and [`verdict`] compares what the healthy clients saw.
+//! A seed determines a mix of slow, distant, frozen and healthy clients, which `xtask/peers/mixes` generates and runs.
+//! [`servers`] runs the mix against a new etcd member and then a new node-bin member, and [`verdict`] compares what the
+//! healthy clients observed.
 //!
-//! Cores are shared, so a mix that fails on time alone runs again. More errors than at Go's fail at once.
+//! Cores are shared, so a mix that fails only on timing is retried. A mix with more errors than on etcd fails
+//! immediately.
 //!
-//! A mix has up to three loads, each over gRPC, the JSON gateway or the proxy. Light bystanders use the same routes.
+//! A mix has up to three loads, each over gRPC, the JSON gateway or the proxy. Light background clients use the same
+//! routes.
 //!
 //! | load | what its clients do |
 //! |---|---|
@@ -17,18 +21,19 @@
 //! | far client | puts and reads large values with round trips of up to 120 ms; five calls in a row count as one wait |
 //! | burst | send up to 1000 puts at once |
 //!
-//! In half of the mixes, our member and our proxy each have a cgroup of 256 MiB. Without cgroups, the member gets a
-//! quarter of that as `--max-in-flight-bytes`, and the output says so. Go's server does not adapt to a limit, so it
-//! runs without one.
+//! In half of the mixes, node-bin's member and proxy each have a cgroup of 256 MiB. If cgroups are unavailable, the
+//! member gets a quarter of that as `--max-in-flight-bytes`, and the output says so. etcd does not adapt to a memory
+//! limit, so it runs without one.
 //!
-//! Our member and proxy must survive every mix. The rest is judged only if Go's member and proxy each stay below half
-//! of the limit, or below 1 GB without one. Then a mix fails if a client that is not frozen:
+//! node-bin's member and proxy must survive every mix. Everything else is checked only if etcd's member and proxy each
+//! stay below half of the limit, or below 1 GB if there is none. In that case, a mix fails if a client that is not
+//! frozen:
 //!
-//! - has more errors than at Go's server; calls time out 12 s after the mix begins;
-//! - has a longest wait of more than twice that at Go's, plus a second. Such a mix gets three tries.
+//! - has more errors than on etcd; requests time out 12 s after the mix starts;
+//! - has a maximum wait of more than twice that on etcd, plus a second. Such a mix gets three attempts.
 //!
-//! A failure prints the mix, the figures of both servers, and the command that repeats it. `--short` allows ten seconds
-//! instead of one, and times out after 30 s. Use an optimised server for all other runs.
+//! A failure prints the mix, the figures of both servers, and the command that reproduces it. `--short` allows ten
+//! seconds instead of one, and times out after 30 s. Use an optimised server for all other runs.
 
 mod mix;
 pub(super) mod servers;
@@ -46,40 +51,40 @@ use anyhow::{Context, Result, bail};
 use xtask::cli;
 
 use self::{
-    mix::{Mix, Mixes},
-    servers::Limit,
+    mix::{Mix, MixTool},
+    servers::MemoryLimit,
     verdict::{LIMIT_BYTES, MixVerdict},
 };
 use crate::{
     bench::Container,
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
     workspace,
 };
 
 /// Default seeds, and those of `--short`.
 const SEEDS: Range<u64> = 0..200;
 const SHORT_SEEDS: Range<u64> = 0..4;
-/// Most runs of one mix.
-const TRIES: u32 = 3;
+/// The maximum number of attempts at one mix.
+const MAX_ATTEMPTS: u32 = 3;
 
-/// What all mixes of a run share.
+/// The settings shared by all mixes of a run.
 struct Comparison {
-    mixes: Mixes,
-    go: PathBuf,
-    ours: PathBuf,
-    /// How our server learns of a memory limit.
-    limit: Limit,
+    mixes: MixTool,
+    etcd: PathBuf,
+    node_bin: PathBuf,
+    /// How node-bin learns of a memory limit.
+    limit: MemoryLimit,
     is_short: bool,
-    judges_timings: bool,
-    /// The command that repeats a mix, without its seed.
+    checks_timings: bool,
+    /// The command that reproduces a mix, without its seed.
     command: String,
 }
 
-/// How a mix ended.
+/// The outcome of a mix.
 #[derive(Clone, Copy, PartialEq)]
-enum Ending {
+enum MixOutcome {
     Passed,
-    NotJudged,
+    Inconclusive,
     Failed,
 }
 
@@ -88,133 +93,150 @@ pub fn compare(options: cli::CompareClients, seed: Option<u64>) -> Result<()> {
     let is_short = options.short;
     let jobs = options.jobs.max(1);
     let server = options.server;
-    let usual = if is_short { SHORT_SEEDS } else { SEEDS };
-    let seeds = cli::chosen_seeds(seed, options.seeds).unwrap_or(usual);
-    let needed = GoEtcd::obtain(COMPARED).and_then(|go| Ok((go, Mixes::build(is_short)?)));
-    let Some((go, mixes)) = workspace::or_skip(needed)? else {
+    let default_seeds = if is_short { SHORT_SEEDS } else { SEEDS };
+    let seeds = cli::chosen_seeds(seed, options.seeds).unwrap_or(default_seeds);
+    let prerequisites =
+        GoEtcd::obtain(REFERENCE_RELEASE).and_then(|etcd| Ok((etcd, MixTool::build(is_short)?)));
+    let Some((etcd, mixes)) = workspace::or_skip(prerequisites)? else {
         return Ok(());
     };
     let mut command = String::from("cargo xtask compare clients");
     command.extend(is_short.then_some(" --short"));
     command.extend(options.no_timings.then_some(" --no-timings"));
     command.extend(server.iter().map(|path| format!(" --server {path}")));
-    let ours = workspace::given_or_built_server(server)?;
+    let node_bin = workspace::resolve_server_binary(server)?;
     println!(
         "== mixes {seeds:?} of clients at Go {} and at ours, {jobs} at a time",
-        go.version
+        etcd.version
     );
     let limit = Container::new(LIMIT_BYTES).map_or_else(
-        |why| {
+        |error| {
             println!(
-                "{why:#}; instead, our member gets a quarter of the limit as --max-in-flight-bytes"
+                "{error:#}; instead, our member gets a quarter of the limit as --max-in-flight-bytes"
             );
-            Limit::Flag
+            MemoryLimit::Flag
         },
-        |_| Limit::Cgroup,
+        |_| MemoryLimit::Cgroup,
     );
     let comparison = Comparison {
         mixes,
-        go: go.etcd,
-        ours,
+        etcd: etcd.etcd,
+        node_bin,
         limit,
         is_short,
-        judges_timings: !options.no_timings,
+        checks_timings: !options.no_timings,
         command,
     };
     summarize(comparison.run_all(seeds, jobs))
 }
 
 impl Comparison {
-    fn run_all(&self, seeds: Range<u64>, jobs: usize) -> Vec<(u64, Ending)> {
+    fn run_all(&self, seeds: Range<u64>, jobs: usize) -> Vec<(u64, MixOutcome)> {
         let count = seeds.end - seeds.start;
-        let begun = Instant::now();
+        let started = Instant::now();
         let seeds = Mutex::new(seeds);
-        let mut endings = Vec::new();
-        let next = || seeds.lock().ok()?.next();
+        let mut outcomes = Vec::new();
+        let next_seed = || seeds.lock().ok()?.next();
         let (sender, results) = mpsc::sync_channel(jobs);
         thread::scope(|threads| {
             for sender in vec![sender; jobs] {
                 threads.spawn(move || {
-                    while let Some(seed) = next() {
+                    while let Some(seed) = next_seed() {
                         // The receiver outlives the threads.
                         let _ = sender.send((seed, self.run(seed)));
                     }
                 });
             }
             for (seed, result) in results {
-                let (ending, text) =
-                    result.unwrap_or_else(|why| (Ending::Failed, format!("FAILED: {why:#}")));
-                endings.push((seed, ending));
-                let done = endings.len();
-                let seconds = begun.elapsed().as_secs();
+                let (outcome, text) = result
+                    .unwrap_or_else(|error| (MixOutcome::Failed, format!("FAILED: {error:#}")));
+                outcomes.push((seed, outcome));
+                let done = outcomes.len();
+                let seconds = started.elapsed().as_secs();
                 println!("{done} of {count}, {seconds} s: mix {seed}, {text}");
-                if ending == Ending::Failed {
+                if outcome == MixOutcome::Failed {
                     println!("  to repeat it: {} --seed {seed}\n", self.command);
                 }
             }
         });
-        endings
+        outcomes
     }
 
-    /// Runs one mix until it has a result. Returns that, and the text for the user.
-    fn run(&self, seed: u64) -> Result<(Ending, String)> {
-        let mix = self.mixes.draw(seed)?;
-        let mut earlier = String::new();
-        for _ in 1..TRIES {
+    /// Runs one mix, with retries, until it has a result. Returns the outcome and a message for the user.
+    fn run(&self, seed: u64) -> Result<(MixOutcome, String)> {
+        let mix = self.mixes.generate(seed)?;
+        let mut retry_notes = String::new();
+        for _ in 1..MAX_ATTEMPTS {
             match self.run_once(&mix) {
-                Ok((MixVerdict::Slower(why), _)) => earlier += &format!("; repeated after: {why}"),
+                Ok((MixVerdict::Slower(reason), _)) => {
+                    retry_notes += &format!("; repeated after: {reason}")
+                }
                 // Another process can take a port before the server binds it.
-                Err(why) => eprintln!("mix {seed} runs again: {why:#}"),
-                Ok(judged) => return Ok(report(&mix, judged, &earlier)),
+                Err(error) => eprintln!("mix {seed} runs again: {error:#}"),
+                Ok(result) => return Ok(report(&mix, result, &retry_notes)),
             }
         }
-        Ok(report(&mix, self.run_once(&mix)?, &earlier))
+        Ok(report(&mix, self.run_once(&mix)?, &retry_notes))
     }
 
     /// Returns the verdict, and the figures of both servers as a table.
     fn run_once(&self, mix: &Mix) -> Result<(MixVerdict, String)> {
-        // Go's server does not adapt to a limit. Without one, its peak shows what it needs.
-        let go = servers::run(&self.go, Limit::None, mix);
-        let go = go.context("the run with Go's server broke off")?;
+        // etcd does not adapt to a limit. Without one, its peak memory shows how much it needs.
+        let etcd = servers::run(&self.etcd, MemoryLimit::None, mix);
+        let etcd = etcd.context("the run with Go's server broke off")?;
         let limit = if mix.is_limited {
             self.limit
         } else {
-            Limit::None
+            MemoryLimit::None
         };
-        let ours = servers::run(&self.ours, limit, mix);
-        let ours = ours.context("the run with our server broke off")?;
-        let verdict = match verdict::judge(&ours, &go, mix.is_limited, self.is_short) {
-            MixVerdict::Slower(why) if !self.judges_timings => MixVerdict::Passed(why),
+        let node_bin = servers::run(&self.node_bin, limit, mix);
+        let node_bin = node_bin.context("the run with our server broke off")?;
+        let verdict = match verdict::evaluate(&node_bin, &etcd, mix.is_limited, self.is_short) {
+            MixVerdict::Slower(reason) if !self.checks_timings => MixVerdict::Passed(reason),
             verdict => verdict,
         };
-        Ok((verdict, verdict::table(&ours, &go)))
+        Ok((verdict, verdict::table(&node_bin, &etcd)))
     }
 }
 
-fn report(mix: &Mix, (verdict, table): (MixVerdict, String), earlier: &str) -> (Ending, String) {
+fn report(
+    mix: &Mix,
+    (verdict, table): (MixVerdict, String),
+    retry_notes: &str,
+) -> (MixOutcome, String) {
     let title = mix.title();
     match verdict {
-        MixVerdict::Passed(how) => (Ending::Passed, format!("{title}: passed, {how}{earlier}")),
-        MixVerdict::NotJudged(why) => (Ending::NotJudged, format!("{title}: not judged, {why}")),
-        MixVerdict::Slower(why) | MixVerdict::Failed(why) => (
-            Ending::Failed,
-            format!("{title}: FAILED: {why}\n{}\n{table}", mix.words()),
+        MixVerdict::Passed(details) => (
+            MixOutcome::Passed,
+            format!("{title}: passed, {details}{retry_notes}"),
+        ),
+        MixVerdict::Inconclusive(reason) => (
+            MixOutcome::Inconclusive,
+            format!("{title}: not judged, {reason}"),
+        ),
+        MixVerdict::Slower(reason) | MixVerdict::Failed(reason) => (
+            MixOutcome::Failed,
+            format!("{title}: FAILED: {reason}\n{}\n{table}", mix.description()),
         ),
     }
 }
 
-fn summarize(mut endings: Vec<(u64, Ending)>) -> Result<()> {
-    endings.sort_by_key(|(seed, _)| *seed);
-    let [passed, not_judged, failed] =
-        [Ending::Passed, Ending::NotJudged, Ending::Failed].map(|wanted| {
-            let found = endings.iter().filter(|(_, ending)| *ending == wanted);
-            found.map(|(seed, _)| *seed).collect::<Vec<_>>()
-        });
-    let summary = format!("{} passed, {} not judged", passed.len(), not_judged.len());
+fn summarize(mut outcomes: Vec<(u64, MixOutcome)>) -> Result<()> {
+    outcomes.sort_by_key(|(seed, _)| *seed);
+    let [passed, inconclusive, failed] = [
+        MixOutcome::Passed,
+        MixOutcome::Inconclusive,
+        MixOutcome::Failed,
+    ]
+    .map(|wanted| {
+        let matching = outcomes.iter().filter(|(_, outcome)| *outcome == wanted);
+        matching.map(|(seed, _)| *seed).collect::<Vec<_>>()
+    });
+    let summary = format!("{} passed, {} not judged", passed.len(), inconclusive.len());
     if !failed.is_empty() {
         bail!("{summary}, {} failed: {failed:?}", failed.len());
     }
-    if passed.is_empty() && not_judged.len() > 1 {
+    if passed.is_empty() && inconclusive.len() > 1 {
         bail!("{summary}: Go's server needed too much memory for every mix");
     }
     if passed.is_empty() {
@@ -229,10 +251,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_fails_with_one_mix_or_if_it_judges_nothing() {
-        use Ending::*;
-        let run = |endings: [Ending; 2]| summarize((0..).zip(endings).collect());
-        run([Passed, NotJudged]).unwrap();
-        assert!(run([Passed, Failed]).is_err() && run([NotJudged, NotJudged]).is_err());
+    fn a_run_fails_if_any_mix_fails_or_all_are_inconclusive() {
+        use MixOutcome::*;
+        let run = |outcomes: [MixOutcome; 2]| summarize((0..).zip(outcomes).collect());
+        run([Passed, Inconclusive]).unwrap();
+        assert!(run([Passed, Failed]).is_err() && run([Inconclusive, Inconclusive]).is_err());
     }
 }

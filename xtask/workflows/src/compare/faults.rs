@@ -1,12 +1,12 @@
-//! `cargo xtask compare faults`: who is served while one of three members has a fault, at ours and at Go's.
+//! `cargo xtask compare faults`: compares the availability of node-bin and etcd while one of three members has a fault.
 //!
-//! Each row of the table is a fault, the role of the faulty member, and a load. It runs with a new cluster of our
-//! server and then with one of Go's, both with their default settings. [`fault`] makes and heals the fault, [`observe`]
-//! has the clients, and [`verdict`] compares what they saw.
+//! Each row of the table combines a fault, the role of the faulty member, and a load. It runs against a new node-bin
+//! cluster and then against a new etcd cluster, both with default settings. [`fault`] injects and heals the fault,
+//! [`observe`] runs the clients, and [`verdict`] compares what they observed.
 //!
-//! Each fault but `stall` has four rows: at the `leader` and at a `follower`, in a `quiet` cluster (two puts) and a
-//! `busy` one (up to 40 puts a second). It lasts 16 s. The servers have their default settings. Their data is in
-//! memory, and their logs are in `target/faults/`.
+//! Every fault except `stall` has four rows: on the `leader` or on a `follower`, in a `quiet` cluster (two puts) or a
+//! `busy` one (up to 40 puts a second). A fault lasts 16 s. The servers keep their data in memory, and their logs are
+//! in `target/faults/`.
 //!
 //! | fault | what happens to the member |
 //! |---|---|
@@ -18,18 +18,19 @@
 //! | `cut` | it exchanges no byte with its peers; clients still reach it |
 //! | `wipe` | it starts with an empty directory, and its flags name only itself, as those of kubeadm's first member do |
 //!
-//! Putters, a reader, a watcher and a lease holder begin at the faulty member and move on after an error. A call times
-//! out after 1.5 s. A member that ends is started again. A row fails if:
+//! Writers, a reader, a watcher and a lease holder start on the faulty member and fail over after an error. A request
+//! times out after 1.5 s. A member that exits is restarted. A row fails if:
 //!
-//! - ours loses an acknowledged put, answers a stale read, misses an event or does not recover, whatever Go's does;
-//! - the clients of `stall` get an error that Go's do not get;
-//! - ours loses a renewed lease that Go's keeps, or keeps an abandoned one over 6 s longer;
-//! - a call, an event or the recovery takes over 3 s longer than at Go's;
-//! - a probe misleads over 3 s longer than Go's: `/health`, `/readyz` or gRPC health passes while reads fail, or
-//!   `/livez` fails while they work.
+//! - node-bin loses an acknowledged put, serves a stale read, misses an event or does not recover, even if etcd does
+//!   too;
+//! - the clients of `stall` get an error that etcd's clients do not get;
+//! - node-bin loses a renewed lease that etcd retains, or retains an abandoned one over 6 s longer;
+//! - a request, an event or the recovery takes over 3 s longer than with etcd;
+//! - a probe is wrong for over 3 s longer than etcd's: a health check passes while reads fail (`/health`, `/readyz`,\n
+//!   gRPC health), or `/livez` fails while they succeed.
 //!
-//! Elections are random and cores are shared, so a row gets a second try for all but the first reason. The last table
-//! names those rows.
+//! Elections are random and CPU cores are shared, so a row that fails for any reason but the first is retried once. The
+//! final table lists those rows.
 
 pub mod fault;
 mod observe;
@@ -55,16 +56,16 @@ use self::{
     verdict::ClientRecord,
 };
 use crate::{
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
     sandbox, workspace,
 };
 
-/// How long a fault lasts: a wait until its end is longer than any that [`verdict`] tolerates.
-const FAULT_TIME: Duration = Duration::from_secs(16);
-/// Rows that run at the same time. They mostly wait.
-const AT_ONCE: usize = 3;
-/// The rows of `--short`: one of each fault.
-const SHORT: [&str; 7] = [
+/// How long a fault lasts. A client that blocks for the whole fault exceeds every tolerance in [`verdict`].
+const FAULT_DURATION: Duration = Duration::from_secs(16);
+/// Number of rows that run concurrently. They spend most of their time waiting.
+const CONCURRENCY: usize = 3;
+/// The rows that `--short` runs: one per fault.
+const SHORT_ROWS: [&str; 7] = [
     "full follower quiet",
     "slow leader busy",
     "hang leader quiet",
@@ -81,35 +82,38 @@ struct Row {
     load: Load,
 }
 
-/// How a row ended.
-enum Ending {
+/// The outcome of a row.
+enum Outcome {
     Passed,
-    PassedSecondTry,
+    PassedOnRetry,
     Failed(String),
 }
 
-/// Runs the rows whose names contain a text.
+/// Runs the rows whose names contain the filter text.
 pub fn compare(options: cli::CompareFaults) -> Result<()> {
-    let text = options.text.unwrap_or_default();
+    let filter = options.text.unwrap_or_default();
     let is_short = options.short;
-    let rows = select(&text, is_short)?;
-    let needed = sandbox::check().and_then(|()| GoEtcd::obtain(COMPARED));
-    let Some(go) = workspace::or_skip(needed)? else {
+    let rows = select_rows(&filter, is_short)?;
+    let prerequisites = sandbox::check().and_then(|()| GoEtcd::obtain(REFERENCE_RELEASE));
+    let Some(etcd) = workspace::or_skip(prerequisites)? else {
         return Ok(());
     };
-    let server = workspace::given_or_built_server(options.server)?;
+    let server = workspace::resolve_server_binary(options.server)?;
     if sandbox::is_inside() {
         sandbox::set_up()?;
-        return run_table(rows, &server, &go, !options.no_timings);
+        return run_table(rows, &server, &etcd, !options.no_timings);
     }
-    let mut again = sandbox::command()?;
-    again.args(["compare", "faults", &text, "--server"]);
-    again.arg(server).args(is_short.then_some("--short"));
-    sandbox::run(again.args(options.no_timings.then_some("--no-timings")))
+    let mut sandboxed_command = sandbox::command()?;
+    sandboxed_command.args(["compare", "faults", &filter, "--server"]);
+    sandboxed_command
+        .arg(server)
+        .args(is_short.then_some("--short"));
+    sandbox::run(sandboxed_command.args(options.no_timings.then_some("--no-timings")))
 }
 
-/// The rows whose names contain `text`. Neighbours have different faults, so the costly ones do not run together.
-fn select(text: &str, is_short: bool) -> Result<Vec<Row>> {
+/// The rows whose names contain `filter`. Adjacent rows have different faults, so the expensive ones do not run
+/// together.
+fn select_rows(filter: &str, is_short: bool) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for load in [Load::Quiet, Load::Busy] {
         for role in [Role::Leader, Role::Follower] {
@@ -123,68 +127,76 @@ fn select(text: &str, is_short: bool) -> Result<Vec<Row>> {
     });
     rows.retain(|row| {
         let name = row.to_string();
-        name.contains(text) && (!is_short || SHORT.contains(&&*name))
+        name.contains(filter) && (!is_short || SHORT_ROWS.contains(&&*name))
     });
     if rows.is_empty() {
         bail!(
-            "no row contains `{text}`; rows have names like `{}`",
-            SHORT[0]
+            "no row contains `{filter}`; rows have names like `{}`",
+            SHORT_ROWS[0]
         );
     }
     Ok(rows)
 }
 
-fn run_table(all: Vec<Row>, server: &Path, go: &GoEtcd, judges_timings: bool) -> Result<()> {
+fn run_table(
+    selected_rows: Vec<Row>,
+    server: &Path,
+    etcd: &GoEtcd,
+    checks_timings: bool,
+) -> Result<()> {
     let mut rows = Vec::new();
-    for row in all {
-        let possible = row.fault.check().with_context(|| format!("{row}"));
-        rows.extend(workspace::or_skip(possible)?.map(|()| row));
+    for row in selected_rows {
+        let support_check = row
+            .fault
+            .check_supported()
+            .with_context(|| format!("{row}"));
+        rows.extend(workspace::or_skip(support_check)?.map(|()| row));
     }
     let count = rows.len();
     if count == 0 {
         return Ok(());
     }
     println!(
-        "== {count} faults at Go {} and at ours, {AT_ONCE} at a time; each takes about a minute",
-        go.version
+        "== {count} faults at Go {} and at ours, {CONCURRENCY} at a time; each takes about a minute",
+        etcd.version
     );
     let next = AtomicUsize::new(0);
     let done = AtomicUsize::new(0);
     let runtime = Handle::current();
-    let begun = Instant::now();
+    let started = Instant::now();
     let work = || {
         let _entered = runtime.enter();
-        let mut endings = Vec::new();
+        let mut outcomes = Vec::new();
         while let Some(&row) = rows.get(next.fetch_add(1, Ordering::Relaxed)) {
-            let ending = run_row(row, server, &go.etcd, judges_timings);
-            endings.push((
+            let outcome = run_row(row, server, &etcd.etcd, checks_timings);
+            outcomes.push((
                 row,
-                ending.unwrap_or_else(|why| Ending::Failed(format!("{why:#}"))),
+                outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))),
             ));
             let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-            println!("{done} of {count}, {} s", begun.elapsed().as_secs());
+            println!("{done} of {count}, {} s", started.elapsed().as_secs());
         }
-        endings
+        outcomes
     };
-    let endings: Result<Vec<_>, _> = thread::scope(|threads| {
-        let workers: Vec<_> = (0..AT_ONCE).map(|_| threads.spawn(work)).collect();
+    let outcomes: Result<Vec<_>, _> = thread::scope(|threads| {
+        let workers: Vec<_> = (0..CONCURRENCY).map(|_| threads.spawn(work)).collect();
         workers.into_iter().map(|worker| worker.join()).collect()
     });
-    let endings = endings.ok().context("a row panicked")?;
-    summarize(endings.into_iter().flatten().collect())
+    let outcomes = outcomes.ok().context("a row panicked")?;
+    summarize(outcomes.into_iter().flatten().collect())
 }
 
-fn summarize(mut endings: Vec<(Row, Ending)>) -> Result<()> {
-    endings.sort_by_key(|(row, _)| row.to_string());
+fn summarize(mut outcomes: Vec<(Row, Outcome)>) -> Result<()> {
+    outcomes.sort_by_key(|(row, _)| row.to_string());
     println!();
     let mut failed = 0;
-    for (row, ending) in &endings {
-        let result = match ending {
-            Ending::Passed => "passed".into(),
-            Ending::PassedSecondTry => "passed at the second try".into(),
-            Ending::Failed(why) => {
+    for (row, outcome) in &outcomes {
+        let result = match outcome {
+            Outcome::Passed => "passed".into(),
+            Outcome::PassedOnRetry => "passed at the second try".into(),
+            Outcome::Failed(error) => {
                 failed += 1;
-                format!("FAILED: {why}")
+                format!("FAILED: {error}")
             }
         };
         println!("{:<22} {result}", row.to_string());
@@ -193,74 +205,81 @@ fn summarize(mut endings: Vec<(Row, Ending)>) -> Result<()> {
         0 => Ok(()),
         _ => bail!(
             "{failed} of {} rows failed; the logs of the members are in {}",
-            endings.len(),
-            workspace::folder("faults")?.display()
+            outcomes.len(),
+            workspace::target_subdir("faults")?.display()
         ),
     }
 }
 
-fn run_row(row: Row, server: &Path, go: &Path, judges_timings: bool) -> Result<Ending> {
-    let mut worse = Vec::new();
-    for (attempt, passed) in [(1, Ending::Passed), (2, Ending::PassedSecondTry)] {
-        let at = |program, name| {
-            let logs = format!("faults/{row}/{name}-{attempt}").replace(' ', "-");
-            let seen = run(row, program, &workspace::folder(&logs)?);
-            seen.with_context(|| format!("the run with {name} broke off"))
+fn run_row(row: Row, server: &Path, etcd: &Path, checks_timings: bool) -> Result<Outcome> {
+    let mut regressions = Vec::new();
+    for (attempt, pass_outcome) in [(1, Outcome::Passed), (2, Outcome::PassedOnRetry)] {
+        let run_with = |binary, name| {
+            let log_dir = format!("faults/{row}/{name}-{attempt}").replace(' ', "-");
+            let record = run(row, binary, &workspace::target_subdir(&log_dir)?);
+            record.with_context(|| format!("the run with {name} broke off"))
         };
-        let own = at(server, "ours")?;
-        if !judges_timings && own.wrong.is_empty() && own.errors.is_empty() && !own.lost_lease {
-            return Ok(passed);
+        let node_bin_record = run_with(server, "ours")?;
+        if !checks_timings
+            && node_bin_record.violations.is_empty()
+            && node_bin_record.errors.is_empty()
+            && !node_bin_record.lost_lease
+        {
+            return Ok(pass_outcome);
         }
-        let theirs = at(go, "go")?;
-        if judges_timings && theirs.put >= FAULT_TIME.mul_f32(0.75) {
-            // Then ours could not be worse.
-            let took = theirs.put;
-            bail!("a put at Go's took {took:?}: its majority did not work");
+        let etcd_record = run_with(etcd, "go")?;
+        if checks_timings && etcd_record.max_put_latency >= FAULT_DURATION.mul_f32(0.75) {
+            // node-bin could not be worse than this, so the comparison would be meaningless.
+            let elapsed = etcd_record.max_put_latency;
+            bail!("a put at Go's took {elapsed:?}: its majority did not work");
         }
         let title = format!("{row}, try {attempt}");
-        println!("\n{}", verdict::table(&title, &own, &theirs));
-        worse = match judges_timings {
-            true => verdict::worse(&own, &theirs),
-            false => verdict::losses(&own, &theirs),
+        println!(
+            "\n{}",
+            verdict::table(&title, &node_bin_record, &etcd_record)
+        );
+        regressions = match checks_timings {
+            true => verdict::regressions(&node_bin_record, &etcd_record),
+            false => verdict::non_timing_regressions(&node_bin_record, &etcd_record),
         };
-        if worse.is_empty() {
-            return Ok(passed);
+        if regressions.is_empty() {
+            return Ok(pass_outcome);
         }
-        if !own.wrong.is_empty() {
+        if !node_bin_record.violations.is_empty() {
             break;
         }
     }
-    Ok(Ending::Failed(worse.join("; ")))
+    Ok(Outcome::Failed(regressions.join("; ")))
 }
 
-/// Takes a new cluster of one server through the fault of a row.
-fn run(row: Row, program: &Path, logs: &Path) -> Result<ClientRecord> {
-    let mut cluster = FaultyCluster::start(program, row.fault, row.role, logs)?;
+/// Starts a new cluster from one server binary and subjects it to the row's fault.
+fn run(row: Row, binary: &Path, log_dir: &Path) -> Result<ClientRecord> {
+    let mut cluster = FaultyCluster::start(binary, row.fault, row.role, log_dir)?;
     if row.fault == Fault::Stall {
         return stalls::run(cluster);
     }
     let mut observers = Observers::start(&cluster.endpoints(), row.load)?;
-    cluster.make_fault()?;
-    observers.fault_is_made();
-    sleep(FAULT_TIME / 2);
-    let ended = cluster.restart_if_ended()?;
-    sleep(FAULT_TIME / 2);
+    cluster.inject_fault()?;
+    observers.on_fault_injected();
+    sleep(FAULT_DURATION / 2);
+    let exited = cluster.restart_if_exited()?;
+    sleep(FAULT_DURATION / 2);
     observers.stop_probes();
     cluster.heal()?;
     let recovery = cluster.recover();
-    let mut seen = observers.finish(recovery.is_ok())?;
-    seen.ended = ended;
+    let mut record = observers.finish(recovery.is_ok())?;
+    record.exited = exited;
     match recovery {
-        Ok(took) => seen.recovery = took,
-        Err(why) => seen.wrong.push(format!("{why:#}")),
+        Ok(elapsed) => record.recovery_time = elapsed,
+        Err(error) => record.violations.push(format!("{error:#}")),
     }
-    Ok(seen)
+    Ok(record)
 }
 
 impl fmt::Display for Row {
-    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         let name = format!("{:?} {:?} {:?}", self.fault, self.role, self.load);
-        out.write_str(&name.to_lowercase())
+        f.write_str(&name.to_lowercase())
     }
 }
 
@@ -269,11 +288,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_selects_rows() {
-        let count = |text, is_short| select(text, is_short).map(|rows| rows.len());
+    fn rows_are_filtered_by_name() {
+        let count = |filter, is_short| select_rows(filter, is_short).map(|rows| rows.len());
         assert_eq!(count("", false).unwrap(), 25);
         assert_eq!(count("hang leader", false).unwrap(), 2);
-        assert_eq!(count("", true).unwrap(), SHORT.len());
+        assert_eq!(count("", true).unwrap(), SHORT_ROWS.len());
         assert!(count("flood", false).is_err());
     }
 }

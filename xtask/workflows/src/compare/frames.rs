@@ -24,20 +24,20 @@ use self::{
     server::{Route, Server},
 };
 use crate::{
-    go_etcd::{GoEtcd, MEASURED},
+    go_etcd::{BENCHMARK_RELEASE, GoEtcd},
     workspace,
 };
 
-pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
+pub fn compare(server: &Path, etcd: &GoEtcd) -> Result<()> {
     let mut verdict = Verdict::default();
     for protocol in [Protocol::Grpc, Protocol::Http1] {
-        verdict.compare(server, go, protocol, &catalog::scenarios(protocol))?;
+        verdict.compare(server, etcd, protocol, &catalog::scenarios(protocol))?;
     }
-    if let Some(newer) = workspace::or_skip(GoEtcd::obtain(MEASURED))? {
+    if let Some(newer) = workspace::or_skip(GoEtcd::obtain(BENCHMARK_RELEASE))? {
         verdict.compare(server, &newer, Protocol::Grpc, &catalog::added_in_3_7())?;
     }
-    for (at, known) in known::ALL.iter().enumerate() {
-        if verdict.used.contains(&at) {
+    for (index, known) in known::ALL.iter().enumerate() {
+        if verdict.observed_differences.contains(&index) {
             println!("known: {}", known.reason);
         } else {
             println!("no longer differs: {}", known.reason);
@@ -55,26 +55,26 @@ pub fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
 #[derive(Default)]
 struct Verdict {
     failures: usize,
-    /// The positions of the known differences that have been seen.
-    used: BTreeSet<usize>,
+    /// Indexes of the known differences that have been observed.
+    observed_differences: BTreeSet<usize>,
 }
 
 impl Verdict {
     fn compare(
         &mut self,
         server: &Path,
-        go: &GoEtcd,
+        etcd: &GoEtcd,
         protocol: Protocol,
         scenarios: &[Scenario],
     ) -> Result<()> {
         let count = scenarios.len();
         println!(
             "== {count} {protocol} scenarios against etcd {}",
-            go.version
+            etcd.version
         );
         let mut runs = vec![
-            (&*go.etcd, Route::Plain),
-            (&*go.etcd, Route::Tls),
+            (&*etcd.etcd, Route::Plain),
+            (&*etcd.etcd, Route::Tls),
             (server, Route::Plain),
             (server, Route::Tls),
         ];
@@ -82,23 +82,25 @@ impl Verdict {
             runs.push((server, Route::Proxy));
         }
         let transcripts = record(&runs, protocol, scenarios)?;
-        for (at, scenario) in scenarios.iter().enumerate() {
-            let plain = transcripts[0][at].as_ref().context("etcd skipped it")?;
-            let secure = transcripts[1][at].as_ref().context("etcd skipped it")?;
-            if scenario.succeeds && !plain.is_success() {
+        for (index, scenario) in scenarios.iter().enumerate() {
+            let plain = transcripts[0][index].as_ref().context("etcd skipped it")?;
+            let tls = transcripts[1][index].as_ref().context("etcd skipped it")?;
+            if scenario.expects_success && !plain.is_success() {
                 println!(
                     "{protocol}: {}: etcd does not succeed\n{plain}",
                     scenario.name
                 );
                 self.failures += 1;
             }
-            for ((_, route), own) in runs.iter().zip(&transcripts).skip(2) {
-                let Some(own) = &own[at] else { continue };
+            for ((_, route), actual) in runs.iter().zip(&transcripts).skip(2) {
+                let Some(actual) = &actual[index] else {
+                    continue;
+                };
                 let label = format!("{protocol} {route}: {}", scenario.name);
-                let is_accepted = self.accepts(&label, plain, own)
-                    || *route == Route::Tls && self.accepts(&label, secure, own);
+                let is_accepted = self.accepts(&label, plain, actual)
+                    || *route == Route::Tls && self.accepts(&label, tls, actual);
                 if !is_accepted {
-                    println!("{label}\n  etcd:\n{plain}  node-bin:\n{own}");
+                    println!("{label}\n  etcd:\n{plain}  node-bin:\n{actual}");
                     self.failures += 1;
                 }
             }
@@ -108,12 +110,13 @@ impl Verdict {
 
     fn accepts(&mut self, label: &str, expected: &Transcript, actual: &Transcript) -> bool {
         let explanation = known::explain(label, expected, actual);
-        self.used.extend(explanation.iter().flatten());
+        self.observed_differences
+            .extend(explanation.iter().flatten());
         explanation.is_some()
     }
 }
 
-/// Plays the scenarios against a new server for each run. The runs are concurrent, because they mostly wait.
+/// Runs the scenarios against a new server for each run. The runs are concurrent, because they mostly wait.
 fn record(
     runs: &[(&Path, Route)],
     protocol: Protocol,
@@ -121,21 +124,21 @@ fn record(
 ) -> Result<Vec<Vec<Option<Transcript>>>> {
     let runtime = Handle::current();
     thread::scope(|scope| {
-        let threads = runs.iter().map(|&(program, route)| {
+        let threads = runs.iter().map(|&(binary, route)| {
             let runtime = &runtime;
             scope.spawn(move || {
                 let _entered = runtime.enter();
-                let played = Server::run(program, route, |server| {
-                    let play = |scenario| server.play(protocol, scenario);
-                    scenarios.iter().map(play).collect()
+                let result = Server::run(binary, route, |server| {
+                    let run_scenario = |scenario| server.run_scenario(protocol, scenario);
+                    scenarios.iter().map(run_scenario).collect()
                 });
-                played.with_context(|| format!("{} {route}", program.display()))
+                result.with_context(|| format!("{} {route}", binary.display()))
             })
         });
         let threads: Vec<_> = threads.collect();
         let joined = threads.into_iter().map(|thread| thread.join());
         joined
-            .map(|played| played.map_err(|_| anyhow!("a run panicked"))?)
+            .map(|result| result.map_err(|_| anyhow!("a run panicked"))?)
             .collect()
     })
 }

@@ -1,9 +1,9 @@
-//! Random keys from a small set, so that calls often meet the same key.
+//! Random keys from a small set, so that requests often hit the same key.
 
 use bytes::Bytes;
 use rand::{Rng, rngs::SmallRng, seq::IndexedRandom};
 
-/// Keys and ends of ranges. The first two are special: no key, and "to the last key".
+/// Keys and range ends. The first two are special: the empty key, and "up to the last key".
 const KEYS: [&[u8]; 11] = [
     b"",
     b"\0",
@@ -17,18 +17,14 @@ const KEYS: [&[u8]; 11] = [
     b"\xff",
     b"\xff\xff",
 ];
-/// A key; nine in ten are not special.
-pub fn key(random: &mut SmallRng) -> Bytes {
-    let from = if random.random_ratio(1, 10) { 0 } else { 2 };
-    Bytes::from_static(KEYS[from..].choose(random).copied().unwrap_or_default())
+/// A random key. One time in ten, the special keys are candidates too.
+pub fn key(rng: &mut SmallRng) -> Bytes {
+    let first_index = if rng.random_ratio(1, 10) { 0 } else { 2 };
+    Bytes::from_static(KEYS[first_index..].choose(rng).copied().unwrap_or_default())
 }
 
-/// The end of a range; half of the time there is none.
-pub fn range_end(random: &mut SmallRng) -> Bytes {
-    let end = if random.random() {
-        KEYS.choose(random)
-    } else {
-        None
-    };
+/// A random range end, which is empty about half of the time.
+pub fn range_end(rng: &mut SmallRng) -> Bytes {
+    let end = if rng.random() { KEYS.choose(rng) } else { None };
     Bytes::from_static(end.copied().unwrap_or_default())
 }

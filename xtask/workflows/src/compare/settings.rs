@@ -1,10 +1,13 @@
-//! `cargo xtask compare settings`: starts Go's server and ours with the same command lines, environments and files.
+//! `cargo xtask compare settings`: starts etcd and node-bin with the same command lines, environments and configuration
+//! files.
 //!
-//! Both must start or both refuse, and the settings in the log line `starting an etcd server` must be equal. Each start
-//! has a folder, ports on loopback and a data directory of its own, and ends as soon as its outcome is known. Differences
-//! that are meant are listed in `known`. `misplaced` compares whom they let in.
+//! Either both must start or both must reject the configuration, and the settings in the log line `starting an etcd
+//! server` must be equal. Each run has its own working directory, loopback ports and data directory, and is stopped as
+//! soon as its outcome is known. Intentional differences are listed in `known`. `misplaced` compares which clients the
+//! servers accept.
 //!
-//! `deployments` runs real command lines and the manual with their real paths, and compares what took effect.
+//! `deployments` runs real-world command lines and the manual's examples with their real paths, and compares their
+//! effects.
 
 mod cases;
 mod deployments;
@@ -24,77 +27,84 @@ use anyhow::{Result, bail};
 
 use self::{
     cases::Case,
-    known::Known,
-    start::{StartResult, Started},
+    known::KnownDifference,
+    start::{StartOutcome, StartResult},
 };
 use crate::{cluster::free_ports, go_etcd::GoEtcd, sandbox};
 
-/// Cases that run at the same time.
-const AT_ONCE: usize = 4;
-/// Number of cases between two lines of progress.
-const PROGRESS: usize = 50;
+/// Number of cases that run concurrently.
+const CONCURRENCY: usize = 4;
+/// Number of cases between progress messages.
+const PROGRESS_INTERVAL: usize = 50;
 
-/// Runs the cases whose names contain `part`, and lists every difference.
-pub fn compare(ours: &Path, go: &GoEtcd, part: &str) -> Result<()> {
+/// Runs the cases whose names contain `filter`, and lists every difference.
+pub fn compare(node_bin: &Path, etcd: &GoEtcd, filter: &str) -> Result<()> {
     if sandbox::is_inside() {
-        return deployments::run_trial(&go.etcd);
+        return deployments::run_trial(&etcd.etcd);
     }
-    deployments::compare(ours, part)?;
-    misplaced::compare(ours, &go.etcd, part)?;
+    deployments::compare(node_bin, filter)?;
+    misplaced::compare(node_bin, &etcd.etcd, filter)?;
     let mut cases = cases::all();
-    cases.retain(|case| case.name.contains(part));
+    cases.retain(|case| case.name.contains(filter));
     println!(
         "== {} configurations for Go {} and ours",
         cases.len(),
-        go.version
+        etcd.version
     );
-    let folder = crate::tempdir()?;
+    let temp_dir = crate::tempdir()?;
     let next = AtomicUsize::new(1);
-    let begun = Instant::now();
-    let outcomes = in_parallel(&cases, AT_ONCE, |case| {
+    let started = Instant::now();
+    let outcomes = in_parallel(&cases, CONCURRENCY, |case| {
         let number = next.fetch_add(1, Ordering::Relaxed);
-        let dir = folder.path().join(number.to_string());
-        let outcome = run(case, &dir, &go.etcd, ours);
+        let dir = temp_dir.path().join(number.to_string());
+        let outcome = run(case, &dir, &etcd.etcd, node_bin);
         if let Err(difference) = &outcome {
             println!("{difference:#}\n");
         }
-        if number.is_multiple_of(PROGRESS) {
-            println!("{number} of {}, {:?}", cases.len(), begun.elapsed());
+        if number.is_multiple_of(PROGRESS_INTERVAL) {
+            println!("{number} of {}, {:?}", cases.len(), started.elapsed());
         }
-        // A failure does no harm: the parent directory is deleted at the end.
+        // Failure is harmless: the parent directory is deleted at the end.
         let _ = fs::remove_dir_all(&dir);
         outcome
     });
-    let different = outcomes.iter().filter(|outcome| outcome.is_err()).count();
-    if different > 0 {
-        bail!("{different} configurations have another effect");
+    let mismatch_count = outcomes.iter().filter(|outcome| outcome.is_err()).count();
+    if mismatch_count > 0 {
+        bail!("{mismatch_count} configurations have another effect");
     }
-    let used: Vec<_> = outcomes.into_iter().flatten().flatten().collect();
-    let gone = known::ALL.iter().find(|known| !used.contains(known));
-    match gone.filter(|_| part.is_empty()) {
+    let observed: Vec<_> = outcomes.into_iter().flatten().flatten().collect();
+    let obsolete = known::ALL.iter().find(|known| !observed.contains(known));
+    match obsolete.filter(|_| filter.is_empty()) {
         Some(known) => bail!("this difference is gone: {known}"),
         None => {
             let count = cases.len();
-            let took = begun.elapsed();
-            println!("{count} configurations have the same effect, after {took:?}");
+            let elapsed = started.elapsed();
+            println!("{count} configurations have the same effect, after {elapsed:?}");
             Ok(())
         }
     }
 }
 
-/// Starts both servers, one after the other, on the same ports. Returns the known differences, or describes a new one.
-fn run(case: &Case, dir: &Path, go: &Path, ours: &Path) -> Result<Vec<&'static Known>> {
+/// Starts both servers, one after the other, on the same ports. Returns the known differences, or an error that
+/// describes a new one.
+fn run(
+    case: &Case,
+    dir: &Path,
+    etcd: &Path,
+    node_bin: &Path,
+) -> Result<Vec<&'static KnownDifference>> {
     let ports = free_ports(3)?;
-    let begin = |program: &Path, name: &str| start::start(case, program, &dir.join(name), &ports);
-    let theirs = begin(go, "go")?;
-    let own = begin(ours, "ours")?;
+    let start_server =
+        |binary: &Path, name: &str| start::start(case, binary, &dir.join(name), &ports);
+    let etcd_run = start_server(etcd, "go")?;
+    let node_bin_run = start_server(node_bin, "ours")?;
     let mut known = Vec::new();
-    for (what, theirs, own) in differences(&theirs, &own) {
-        match known::find(&case.name, &what) {
+    for (field, etcd_value, node_bin_value) in differences(&etcd_run, &node_bin_run) {
+        match known::find(&case.name, &field) {
             Some(difference) => known.push(difference),
             None => {
                 bail!(
-                    "{}\n  {what} at Go's: {theirs}\n  {what} at ours: {own}",
+                    "{}\n  {field} at Go's: {etcd_value}\n  {field} at ours: {node_bin_value}",
                     case.name
                 );
             }
@@ -103,27 +113,37 @@ fn run(case: &Case, dir: &Path, go: &Path, ours: &Path) -> Result<Vec<&'static K
     Ok(known)
 }
 
-/// What differs, and its two values. Servers that refuse to start may do so before or after they log their settings.
-fn differences(theirs: &Started, own: &Started) -> Vec<(String, String, String)> {
-    if theirs.verdict != own.verdict {
-        return vec![("verdict".into(), theirs.to_string(), own.to_string())];
+/// Each field that differs, with its two values. A server that rejects its configuration may do so before or after
+/// logging its settings.
+fn differences(
+    etcd_run: &StartOutcome,
+    node_bin_run: &StartOutcome,
+) -> Vec<(String, String, String)> {
+    if etcd_run.verdict != node_bin_run.verdict {
+        return vec![(
+            "verdict".into(),
+            etcd_run.to_string(),
+            node_bin_run.to_string(),
+        )];
     }
-    if theirs.verdict == StartResult::Refuses {
+    if etcd_run.verdict == StartResult::Refuses {
         return Vec::new();
     }
-    let fields = theirs.settings.iter().map(|(name, value)| {
+    let fields = etcd_run.settings.iter().map(|(name, value)| {
         let value = value.to_string();
-        let own = own.settings.get(name);
+        let node_bin_value = node_bin_run.settings.get(name);
         (
             name.clone(),
             value,
-            own.map_or("absent".into(), ToString::to_string),
+            node_bin_value.map_or("absent".into(), ToString::to_string),
         )
     });
-    fields.filter(|(_, theirs, own)| theirs != own).collect()
+    fields
+        .filter(|(_, etcd_value, node_bin_value)| etcd_value != node_bin_value)
+        .collect()
 }
 
-/// Applies `work` to all items on this many threads. The results are in the order of the items.
+/// Applies `work` to all items on `threads` threads. The results are in the order of the items.
 fn in_parallel<T: Sync, R: Send>(
     items: &[T],
     threads: usize,
@@ -144,7 +164,11 @@ fn in_parallel<T: Sync, R: Send>(
     thread::scope(|scope| {
         let workers: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
         for worker in workers {
-            results.extend(worker.join().unwrap_or_else(|it| panic::resume_unwind(it)));
+            results.extend(
+                worker
+                    .join()
+                    .unwrap_or_else(|payload| panic::resume_unwind(payload)),
+            );
         }
     });
     results.sort_by_key(|(index, _)| *index);

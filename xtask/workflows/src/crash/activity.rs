@@ -1,4 +1,5 @@
-//! All clients of a run: writers, watchers, leases, locks. At the end they are checked against the members.
+//! All the clients of a run: writers, watchers, leases and locks. At the end, their results are checked against the
+//! members.
 
 use std::time::Duration;
 
@@ -7,17 +8,17 @@ use futures_util::future::try_join_all;
 
 use super::{
     leases::Leases,
-    lock_history::{self, LockAnswers},
+    lock_history::{self, LockResponses},
     locks::Locks,
-    upkeep::Upkeep,
+    maintenance::Maintenance,
     watchers::Watchers,
 };
 use crate::{
     client::{block_on, clients},
     cluster::Cluster,
-    history::{self, Repeated},
+    history::{self, RepeatedKey},
     load::{Load, Report},
-    steps::{equal_hashes, settled},
+    steps::{check_equal_hashes, wait_for_same_revision},
 };
 
 /// The running clients.
@@ -26,40 +27,40 @@ pub struct Activity {
     watchers: Watchers,
     leases: Leases,
     locks: Locks,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     /// Revisions from before the clients started.
-    early: Vec<i64>,
+    initial_revisions: Vec<i64>,
 }
 
-/// The record of a run, for the checks.
-pub struct Ended {
+/// The results of a run, ready to be verified.
+pub struct ActivityResults {
     /// The writes.
     pub report: Report,
     watchers: Watchers,
     leases: Leases,
-    locked: LockAnswers,
-    early: Vec<i64>,
+    lock_responses: LockResponses,
+    initial_revisions: Vec<i64>,
 }
 
 impl Activity {
-    /// Starts the clients on the current runtime. The tuple has the number of writers and their pause between two
-    /// operations. The endpoints may have tokens.
+    /// Starts the clients on the current runtime. The tuple holds the number of writers and the delay between their
+    /// operations. The endpoints may include tokens.
     pub async fn start(
         cluster: &Cluster,
         endpoints: &[String],
-        (writers, pause): (usize, Duration),
+        (writers, delay): (usize, Duration),
         seed: u64,
     ) -> Result<Activity> {
-        let early = Upkeep::prepare(&endpoints[0]).await?;
-        let saved = cluster.members[0].data_dir.with_file_name("saved.db");
-        let newest = early.last().copied().unwrap_or_default();
+        let initial_revisions = Maintenance::prepare(&endpoints[0]).await?;
+        let snapshot_path = cluster.members[0].data_dir.with_file_name("saved.db");
+        let latest_revision = initial_revisions.last().copied().unwrap_or_default();
         Ok(Activity {
-            load: Load::start(endpoints, writers, pause, seed)?,
-            watchers: Watchers::start(endpoints, newest).await?,
+            load: Load::start(endpoints, writers, delay, seed)?,
+            watchers: Watchers::start(endpoints, latest_revision).await?,
             leases: Leases::start(endpoints).await?,
             locks: Locks::start(endpoints)?,
-            upkeep: Upkeep::start(endpoints, &saved)?,
-            early,
+            maintenance: Maintenance::start(endpoints, &snapshot_path)?,
+            initial_revisions,
         })
     }
 
@@ -68,57 +69,58 @@ impl Activity {
         self.load.acknowledged()
     }
 
-    /// Stops the clients that write. Watchers run until they have seen the last revision. Leases are renewed until
-    /// then.
-    pub async fn finish(self) -> Result<Ended> {
+    /// Stops the clients that write. Watchers keep running until they have received the last revision, and leases are
+    /// renewed until then.
+    pub async fn finish(self) -> Result<ActivityResults> {
         let report = self.load.finish().await?;
-        let locked = self.locks.finish().await?;
-        self.upkeep.finish().await?;
+        let lock_responses = self.locks.finish().await?;
+        self.maintenance.finish().await?;
         println!(
             "{} operations acknowledged, {} attempts without an answer, slowest {:.2} s",
             report.acknowledged_at.len(),
             report.attempts.len() - report.acknowledged_at.len(),
             report.slowest.as_secs_f64(),
         );
-        Ok(Ended {
+        Ok(ActivityResults {
             report,
             watchers: self.watchers,
             leases: self.leases,
-            locked,
-            early: self.early,
+            lock_responses,
+            initial_revisions: self.initial_revisions,
         })
     }
 }
 
-impl Ended {
-    /// Compares all members with the answers that clients got. `records` were put by other clients. All members must
-    /// have the same history, and the same keys and hashes at three revisions. Returns the answers about locks.
-    pub fn compare(self, endpoints: &[String], records: &[Repeated]) -> Result<LockAnswers> {
+impl ActivityResults {
+    /// Verifies all members against the responses that the clients received. `records` were written by other clients.
+    /// All members must have the same history, and the same keys and hashes at three revisions. Returns the lock
+    /// responses.
+    pub fn verify(self, endpoints: &[String], records: &[RepeatedKey]) -> Result<LockResponses> {
         let clients = clients(endpoints)?;
-        let first = self.early.last().map_or(2, |last| last + 1);
-        let last = settled(&clients)?;
+        let first_revision = self.initial_revisions.last().map_or(2, |last| last + 1);
+        let last_revision = wait_for_same_revision(&clients)?;
         let histories = clients
             .iter()
-            .map(|client| history::read(client, first, last));
+            .map(|client| history::read_events(client, first_revision, last_revision));
         let histories = block_on(try_join_all(histories))?;
         let events = &histories[0];
-        if let Some(at) = histories.iter().position(|other| other != events) {
-            bail!("member {at} has another history than the first");
+        if let Some(index) = histories.iter().position(|other| other != events) {
+            bail!("member {index} has another history than the first");
         }
-        let mut others = lock_history::verify(events, &self.locked)?;
-        others.extend(&self.early);
-        let found = history::verify(events, &self.report.attempts, records, &others)?;
-        println!("all members have the same history up to revision {last}: {found:?}");
-        for at in [last / 3, 2 * last / 3, last] {
-            equal_hashes(&clients, at)?;
-            let at = at.max(first);
-            let same = clients
-                .iter()
-                .map(|client| history::same_state(client, events, first, at));
-            block_on(try_join_all(same))?;
+        let mut other_revisions = lock_history::verify(events, &self.lock_responses)?;
+        other_revisions.extend(&self.initial_revisions);
+        let summary = history::verify(events, &self.report.attempts, records, &other_revisions)?;
+        println!("all members have the same history up to revision {last_revision}: {summary:?}");
+        for revision in [last_revision / 3, 2 * last_revision / 3, last_revision] {
+            check_equal_hashes(&clients, revision)?;
+            let revision = revision.max(first_revision);
+            let state_checks = clients.iter().map(|client| {
+                history::check_state_matches_history(client, events, first_revision, revision)
+            });
+            block_on(try_join_all(state_checks))?;
         }
-        block_on(self.watchers.finish(last))?;
+        block_on(self.watchers.finish(last_revision))?;
         self.leases.finish()?;
-        Ok(self.locked)
+        Ok(self.lock_responses)
     }
 }

@@ -1,7 +1,7 @@
-//! Checks in the history of the store that a lock had one holder at a time.
+//! Uses the store's history to verify that a lock had only one holder at a time.
 //!
-//! The holder is the client with the oldest key below the lock's name, so the history shows the holder at each
-//! revision. It must match the answers that clients got, and every number they wrote.
+//! The holder is the client with the oldest key under the lock's prefix, so the history shows the holder at each
+//! revision. It must match the responses that clients received, and every counter value that they wrote.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kvstore::pb::mvccpb::Event;
 
-use crate::watching::is_delete;
+use crate::watch_stream::is_delete;
 
 pub const LOCK: &str = "locks/counter";
-/// Smallest number of holders in a run.
+/// Minimum number of lock holders in a run.
 const HOLDERS_MIN: usize = 50;
 pub const COUNTER: &str = "counter";
 
@@ -24,15 +24,15 @@ pub struct Count {
 }
 
 impl Count {
-    /// The value that is stored.
-    pub fn written(&self) -> Bytes {
+    /// Encodes the value for storage.
+    pub fn encode(&self) -> Bytes {
         [self.number.to_string().as_bytes(), b" ", &self.key]
             .concat()
             .into()
     }
 
-    /// Reads a stored value.
-    pub fn read(value: &[u8]) -> Option<Count> {
+    /// Decodes a stored value.
+    pub fn decode(value: &[u8]) -> Option<Count> {
         let (number, key) = std::str::from_utf8(value).ok()?.split_once(' ')?;
         Some(Count {
             number: number.parse().ok()?,
@@ -41,30 +41,30 @@ impl Count {
     }
 }
 
-/// The answers that clients got.
+/// The responses that the lock's clients received.
 #[derive(Clone, Debug, Default)]
-pub struct LockAnswers {
+pub struct LockResponses {
     /// Revision and key of each acquired lock.
-    pub locked: Vec<(i64, Bytes)>,
-    /// Revision and value of each acknowledged number.
-    pub counted: Vec<(i64, Count)>,
-    /// Number of locks that ended with their abandoned lease.
-    pub outlived: usize,
-    /// Number of locks that `node-client` took.
-    pub by_product: usize,
+    pub acquisitions: Vec<(i64, Bytes)>,
+    /// Revision and value of each acknowledged increment.
+    pub increments: Vec<(i64, Count)>,
+    /// Number of locks that were released by the expiry of an abandoned lease.
+    pub expired: usize,
+    /// Number of locks that `node-client` acquired.
+    pub node_client_acquisitions: usize,
 }
 
-impl LockAnswers {
-    /// Prints the number of holders. Too few are an error, because they prove nothing.
+impl LockResponses {
+    /// Prints the number of holders. Fails if there were too few to prove anything.
     pub fn check(&self) -> Result<()> {
-        let locked = self.locked.len();
-        let counted = self.counted.len();
-        let outlived = self.outlived;
+        let acquisitions = self.acquisitions.len();
+        let increments = self.increments.len();
+        let expired = self.expired;
         println!(
-            "a lock had {locked} holders in turn, who counted to {counted}; {outlived} abandoned their lease, {} used node-client",
-            self.by_product
+            "a lock had {acquisitions} holders in turn, who counted to {increments}; {expired} abandoned their lease, {} used node-client",
+            self.node_client_acquisitions
         );
-        if locked < HOLDERS_MIN || outlived == 0 || self.by_product == 0 {
+        if acquisitions < HOLDERS_MIN || expired == 0 || self.node_client_acquisitions == 0 {
             bail!("less than {HOLDERS_MIN} holders, no abandoned lease, or none with node-client");
         }
         Ok(())
@@ -74,45 +74,45 @@ impl LockAnswers {
 /// The state of lock and counter during the replay of the history.
 #[derive(Debug, Default)]
 struct History {
-    /// Keys below the lock's name by the revision that created them.
-    waiting: BTreeMap<i64, Bytes>,
-    /// The holders, by the revision at which they got the lock.
+    /// The keys under the lock's prefix, by create revision.
+    waiters: BTreeMap<i64, Bytes>,
+    /// The holders, by the revision at which they acquired the lock.
     holders: BTreeMap<i64, Option<Bytes>>,
-    counted: BTreeMap<i64, Count>,
+    increments: BTreeMap<i64, Count>,
     /// All revisions of the lock and the counter.
     revisions: Vec<i64>,
 }
 
-/// Compares the history with the answers that clients got. Returns the revisions of the lock and the counter.
-pub fn verify(events: &[Event], answers: &LockAnswers) -> Result<Vec<i64>> {
+/// Verifies the history against the responses that clients received. Returns the revisions of the lock and the counter.
+pub fn verify(events: &[Event], responses: &LockResponses) -> Result<Vec<i64>> {
     let mut history = History::default();
     events.iter().try_for_each(|event| history.add(event))?;
-    history.agrees(answers)?;
+    history.check_responses(responses)?;
     Ok(history.revisions)
 }
 
 impl History {
-    /// Records an event. It is an error if a number is out of order or not written by the holder.
+    /// Records an event. Fails if a counter value is out of order or was not written by the holder.
     fn add(&mut self, event: &Event) -> Result<()> {
         let kv = event.kv.clone().unwrap_or_default();
         let revision = kv.mod_revision;
         if kv.key == COUNTER {
-            let count = Count::read(&kv.value).context("the counter has no number")?;
-            let last = self.counted.values().next_back();
+            let count = Count::decode(&kv.value).context("the counter has no number")?;
+            let last = self.increments.values().next_back();
             let next = last.map_or(1, |last| last.number + 1);
             ensure!(
                 count.number == next,
                 "revision {revision} has {count:?} instead of {next}"
             );
-            self.is_holder(revision, &count.key)?;
-            self.counted.insert(revision, count);
+            self.check_holder(revision, &count.key)?;
+            self.increments.insert(revision, count);
         } else if kv.key.starts_with(LOCK.as_bytes()) {
             if is_delete(event) {
-                self.waiting.retain(|_, key| *key != kv.key);
+                self.waiters.retain(|_, key| *key != kv.key);
             } else {
-                self.waiting.insert(kv.create_revision, kv.key);
+                self.waiters.insert(kv.create_revision, kv.key);
             }
-            let holder = self.waiting.values().next().cloned();
+            let holder = self.waiters.values().next().cloned();
             self.holders.insert(revision, holder);
         } else {
             return Ok(());
@@ -121,7 +121,7 @@ impl History {
         Ok(())
     }
 
-    fn is_holder(&self, revision: i64, key: &Bytes) -> Result<()> {
+    fn check_holder(&self, revision: i64, key: &Bytes) -> Result<()> {
         let holder = self.holders.range(..=revision).next_back();
         match holder.and_then(|(_, holder)| holder.as_ref()) {
             Some(holder) if holder == key => Ok(()),
@@ -131,12 +131,12 @@ impl History {
         }
     }
 
-    fn agrees(&self, answers: &LockAnswers) -> Result<()> {
-        for (revision, key) in &answers.locked {
-            self.is_holder(*revision, key)?;
+    fn check_responses(&self, responses: &LockResponses) -> Result<()> {
+        for (revision, key) in &responses.acquisitions {
+            self.check_holder(*revision, key)?;
         }
-        for (revision, count) in &answers.counted {
-            if self.counted.get(revision) != Some(count) {
+        for (revision, count) in &responses.increments {
+            if self.increments.get(revision) != Some(count) {
                 bail!("{count:?} is not at revision {revision}");
             }
         }
@@ -172,67 +172,71 @@ mod tests {
         }
     }
 
-    fn queue(revision: i64, id: &str) -> Event {
+    fn enqueue(revision: i64, id: &str) -> Event {
         event(revision, lock_key(id), Some(Bytes::new()))
     }
 
-    fn leave(revision: i64, id: &str) -> Event {
+    fn release(revision: i64, id: &str) -> Event {
         event(revision, lock_key(id), None)
     }
 
-    fn count(revision: i64, number: u64, id: &str) -> Event {
+    fn increment(revision: i64, number: u64, id: &str) -> Event {
         let key = lock_key(id);
-        let value = Count { number, key }.written();
+        let value = Count { number, key }.encode();
         event(revision, COUNTER.into(), Some(value))
     }
 
-    fn history(events: &[Event]) -> Result<History> {
+    fn replay(events: &[Event]) -> Result<History> {
         let mut history = History::default();
         events.iter().try_for_each(|event| history.add(event))?;
         Ok(history)
     }
 
     #[test]
-    fn only_the_holder_counts_and_one_by_one() {
-        let begin = [queue(2, "a"), queue(3, "b"), count(5, 1, "a")];
-        let after = |events: &[Event]| history(&[&begin, events].concat()).map(drop);
-        after(&[leave(6, "a"), count(7, 2, "b")]).unwrap();
-        for (wrong, why) in [
-            (vec![count(6, 2, "b")], "its holder is"),
-            (vec![leave(6, "a"), count(7, 2, "a")], "its holder is"),
-            (vec![count(6, 1, "a")], "instead of 2"),
-            (vec![count(6, 3, "a")], "instead of 2"),
+    fn only_the_holder_may_increment_and_only_by_one() {
+        let initial_events = [enqueue(2, "a"), enqueue(3, "b"), increment(5, 1, "a")];
+        let replay_with = |events: &[Event]| replay(&[&initial_events, events].concat()).map(drop);
+        replay_with(&[release(6, "a"), increment(7, 2, "b")]).unwrap();
+        for (invalid_events, expected_error) in [
+            (vec![increment(6, 2, "b")], "its holder is"),
+            (vec![release(6, "a"), increment(7, 2, "a")], "its holder is"),
+            (vec![increment(6, 1, "a")], "instead of 2"),
+            (vec![increment(6, 3, "a")], "instead of 2"),
         ] {
-            let error = format!("{:#}", after(&wrong).unwrap_err());
-            assert!(error.contains(why), "{error}");
+            let error = format!("{:#}", replay_with(&invalid_events).unwrap_err());
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 
     #[test]
-    fn what_clients_were_told_is_in_the_history() {
-        let history = history(&[
-            queue(2, "a"),
-            queue(4, "b"),
-            count(5, 1, "a"),
-            leave(8, "a"),
+    fn client_responses_must_match_the_history() {
+        let history = replay(&[
+            enqueue(2, "a"),
+            enqueue(4, "b"),
+            increment(5, 1, "a"),
+            release(8, "a"),
         ]);
         let history = history.unwrap();
         assert_eq!(history.revisions, [2, 4, 5, 8]);
-        let locked = |revision, id| LockAnswers {
-            locked: vec![(revision, lock_key(id))],
+        let acquired_at = |revision, id| LockResponses {
+            acquisitions: vec![(revision, lock_key(id))],
             ..Default::default()
         };
-        for (answers, agrees) in [
-            (locked(3, "a"), true),
-            (locked(9, "b"), true),
-            (locked(7, "b"), false),
-            (locked(8, "a"), false),
-            (locked(1, "a"), false),
+        for (responses, is_consistent) in [
+            (acquired_at(3, "a"), true),
+            (acquired_at(9, "b"), true),
+            (acquired_at(7, "b"), false),
+            (acquired_at(8, "a"), false),
+            (acquired_at(1, "a"), false),
         ] {
-            assert_eq!(history.agrees(&answers).is_ok(), agrees, "{answers:?}");
+            assert_eq!(
+                history.check_responses(&responses).is_ok(),
+                is_consistent,
+                "{responses:?}"
+            );
         }
-        let counted = |revision, number| LockAnswers {
-            counted: vec![(
+        let incremented_at = |revision, number| LockResponses {
+            increments: vec![(
                 revision,
                 Count {
                     number,
@@ -241,7 +245,10 @@ mod tests {
             )],
             ..Default::default()
         };
-        assert!(history.agrees(&counted(5, 1)).is_ok());
-        assert!(history.agrees(&counted(5, 2)).is_err() && history.agrees(&counted(6, 1)).is_err());
+        assert!(history.check_responses(&incremented_at(5, 1)).is_ok());
+        assert!(
+            history.check_responses(&incremented_at(5, 2)).is_err()
+                && history.check_responses(&incremented_at(6, 1)).is_err()
+        );
     }
 }

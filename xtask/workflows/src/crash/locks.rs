@@ -1,12 +1,12 @@
 //! Clients that compete for one lock while members are killed. The holder increments a counter.
 //!
-//! A client reads the counter and writes the next number on the condition that its lock key still exists, as etcd's
-//! documentation recommends. If two clients had the lock at a time, a number would be missing or written twice. Some
-//! clients stop renewing their lease and continue to count, until the lock ends with the lease. `lock_history` checks
-//! the result.
+//! A client reads the counter and writes the next number on condition that its lock key still exists, as etcd's
+//! documentation recommends. If two clients held the lock at once, a number would be missing or written twice. Some
+//! clients stop renewing their lease and keep incrementing until the lease expires and releases the lock.
+//! `lock_history` checks the result.
 //!
-//! Every call of `Lock` has its own lease, so a deleted lock key never reappears. Other clients take the same lock with
-//! `node-client`.
+//! Every `Lock` request has its own lease, so a deleted lock key never reappears. Other clients acquire the same lock
+//! through `node-client`.
 
 use std::time::Duration;
 
@@ -22,175 +22,186 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    leases::{anywhere, grant, renew},
-    lock_history::{COUNTER, Count, LOCK, LockAnswers},
+    leases::{grant, renew, with_failover},
+    lock_history::{COUNTER, Count, LOCK, LockResponses},
 };
 use crate::{
-    client::{CallError, Client, clients, of_product},
+    client::{Client, RpcError, clients, product_client},
     workers::Workers,
 };
 
 /// Number of clients.
 const CLIENTS: i64 = 5;
-/// Number of those beside them that use `node-client`.
-const PRODUCT_CLIENTS: usize = 2;
-/// First id of a lease, far from the other leases of the run.
-const FIRST_LEASE: i64 = 1 << 32;
+/// Number of additional clients that use `node-client`.
+const NODE_CLIENTS: usize = 2;
+/// The first lease id, far from those of the run's other leases.
+const FIRST_LEASE_ID: i64 = 1 << 32;
 /// Number of lease ids for each client.
-const LEASES: i64 = 1 << 20;
-/// Time to live of a lease, in seconds. It is short, so that some leases expire while members are down.
-const LEASE_S: i64 = 3;
-/// Pause between two renewals.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
+const LEASE_IDS_PER_CLIENT: i64 = 1 << 20;
+/// Lease TTL, in seconds. It is short, so that some leases expire while members are down.
+const LEASE_TTL_SECS: i64 = 3;
+/// Interval between lease renewals.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of increments before a client releases the lock.
-const COUNTS: usize = 5;
-/// Pause after each increment, and between two locks of a client.
-const PAUSE: Duration = Duration::from_millis(20);
+const INCREMENTS_PER_LOCK: usize = 5;
+/// Delay after each increment, and between a client's lock acquisitions.
+const OPERATION_DELAY: Duration = Duration::from_millis(20);
 /// One in this many locks is abandoned instead of released.
-const ABANDONED: i64 = 16;
-/// Longest time for the clients to end. An abandoned lease that a new leader has extended takes longest.
-const FINISH_DEADLINE: Duration = Duration::from_secs(30);
+const ABANDON_ONE_IN: i64 = 16;
+/// How long to wait for the clients to finish. The slowest case is an abandoned lease that a new leader has extended.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Running clients.
-pub struct Locks(Workers<LockAnswers>);
+pub struct Locks(Workers<LockResponses>);
 
 impl Locks {
     /// Starts the clients on the current runtime.
     pub fn start(endpoints: &[String]) -> Result<Locks> {
         let mut workers = Workers::default();
         for id in 0..CLIENTS {
-            workers.spawn(compete(clients(endpoints)?, id, workers.stop()).map(Ok));
+            workers.spawn(compete(clients(endpoints)?, id, workers.stop_token()).map(Ok));
         }
-        for first in 0..PRODUCT_CLIENTS {
-            let client = of_product(endpoints, first)?;
+        for first_member in 0..NODE_CLIENTS {
+            let client = product_client(endpoints, first_member)?;
             let members = clients(endpoints)?;
-            workers.spawn(compete_by_product(client, members, workers.stop()).map(Ok));
+            workers.spawn(compete_with_node_client(client, members, workers.stop_token()).map(Ok));
         }
         Ok(Locks(workers))
     }
 
-    /// Stops the clients and returns the answers they got. No client leaves a key or a lease behind.
-    pub async fn finish(self) -> Result<LockAnswers> {
-        let ended = self.0.finish_within(FINISH_DEADLINE, "clients of the lock");
-        let mut answers = LockAnswers::default();
-        for one in ended.await? {
-            answers.locked.extend(one.locked);
-            answers.counted.extend(one.counted);
-            answers.outlived += one.outlived;
-            answers.by_product += one.by_product;
+    /// Stops the clients and returns the responses that they received. No client leaves a key or a lease behind.
+    pub async fn finish(self) -> Result<LockResponses> {
+        let results = self.0.finish_within(FINISH_TIMEOUT, "clients of the lock");
+        let mut responses = LockResponses::default();
+        for client_responses in results.await? {
+            responses.acquisitions.extend(client_responses.acquisitions);
+            responses.increments.extend(client_responses.increments);
+            responses.expired += client_responses.expired;
+            responses.node_client_acquisitions += client_responses.node_client_acquisitions;
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
-/// Takes the lock repeatedly, each time at the next member.
-async fn compete(clients: Vec<Client>, id: i64, stop: CancellationToken) -> LockAnswers {
-    let mut answers = LockAnswers::default();
-    for turn in 0.. {
+/// Acquires the lock repeatedly, each time through the next member.
+async fn compete(clients: Vec<Client>, id: i64, stop: CancellationToken) -> LockResponses {
+    let mut responses = LockResponses::default();
+    for round in 0.. {
         if stop.is_cancelled() {
             break;
         }
-        let first = (id + turn) as usize;
-        let lease = FIRST_LEASE + id * LEASES + turn;
-        anywhere(&clients, first, |client| grant(client, lease, LEASE_S)).await;
-        let client = &clients[first % clients.len()];
-        let held = tokio::select! {
-            held = hold(client, lease, &mut answers) => held.ok().flatten(),
-            () = keep(&clients, first, lease) => None,
+        let first_member = (id + round) as usize;
+        let lease = FIRST_LEASE_ID + id * LEASE_IDS_PER_CLIENT + round;
+        with_failover(&clients, first_member, |client| {
+            grant(client, lease, LEASE_TTL_SECS)
+        })
+        .await;
+        let client = &clients[first_member % clients.len()];
+        let held_key = tokio::select! {
+            held_key = lock_and_increment(client, lease, &mut responses) => held_key.ok().flatten(),
+            () = keep_alive(&clients, first_member, lease) => None,
         };
-        if let Some(key) = held
-            && turn % ABANDONED == ABANDONED - 1
+        if let Some(key) = held_key
+            && round % ABANDON_ONE_IN == ABANDON_ONE_IN - 1
         {
-            // The lease is abandoned: the client counts until the lock key is deleted.
-            let ended = loop {
-                match count(client, &key, &mut answers).await {
-                    Ok(true) => sleep(PAUSE).await,
-                    ended => break ended,
+            // Abandon the lease, and keep incrementing until the lock key is deleted.
+            let result = loop {
+                match increment(client, &key, &mut responses).await {
+                    Ok(true) => sleep(OPERATION_DELAY).await,
+                    result => break result,
                 }
             };
-            answers.outlived += usize::from(ended.is_ok());
+            responses.expired += usize::from(result.is_ok());
         }
         // The lock key is deleted with the lease. A write that is still pending then fails.
-        anywhere(&clients, first, |client| client.revoke(lease)).await;
-        sleep(PAUSE).await;
+        with_failover(&clients, first_member, |client| client.revoke(lease)).await;
+        sleep(OPERATION_DELAY).await;
     }
-    answers
+    responses
 }
 
-/// Takes the lock repeatedly with `node-client`, and counts once under each.
-async fn compete_by_product(
+/// Acquires the lock repeatedly with `node-client`, and increments the counter once each time.
+async fn compete_with_node_client(
     client: node_client::Client,
     members: Vec<Client>,
     stop: CancellationToken,
-) -> LockAnswers {
-    let mut answers = LockAnswers::default();
+) -> LockResponses {
+    let mut responses = LockResponses::default();
     while !stop.is_cancelled() {
-        sleep(PAUSE).await;
-        let Ok(contender) = client.contend(LOCK, "", LEASE_S).await else {
+        sleep(OPERATION_DELAY).await;
+        let Ok(contender) = client.contend(LOCK, "", LEASE_TTL_SECS).await else {
             continue;
         };
-        let own = contender.key().clone();
-        if let Ok(revision) = contender.turn().await {
-            answers.locked.push((revision, own.key.clone()));
-            answers.by_product += 1;
-            let member = &members[answers.by_product % members.len()];
-            // The history shows whether it was written.
-            let _ = count(member, &own.key, &mut answers).await;
+        let lock_key = contender.key().clone();
+        if let Ok(revision) = contender.acquire().await {
+            responses
+                .acquisitions
+                .push((revision, lock_key.key.clone()));
+            responses.node_client_acquisitions += 1;
+            let member = &members[responses.node_client_acquisitions % members.len()];
+            // The history shows whether the increment was written.
+            let _ = increment(member, &lock_key.key, &mut responses).await;
         }
         if contender.leave().await.is_err() {
-            anywhere(&members, 0, |member| member.revoke(own.lease)).await;
+            with_failover(&members, 0, |member| member.revoke(lock_key.lease)).await;
         }
     }
-    answers
+    responses
 }
 
 /// Renews a lease until it expires.
-async fn keep(clients: &[Client], first: usize, lease: i64) {
-    while anywhere(clients, first, |client| renew(client, lease)).await != 0 {
-        sleep(RENEWAL_PAUSE).await;
+async fn keep_alive(clients: &[Client], first_member: usize, lease: i64) {
+    while with_failover(clients, first_member, |client| renew(client, lease)).await != 0 {
+        sleep(RENEWAL_INTERVAL).await;
     }
 }
 
-/// Waits for the lock and counts. Returns the lock key if it still exists.
-async fn hold(
+/// Acquires the lock and increments the counter several times. Returns the lock key if it still exists.
+async fn lock_and_increment(
     client: &Client,
     lease: i64,
-    answers: &mut LockAnswers,
-) -> Result<Option<Bytes>, CallError> {
-    let locked = client
+    responses: &mut LockResponses,
+) -> Result<Option<Bytes>, RpcError> {
+    let response = client
         .call(LockRequest {
             name: LOCK.into(),
             lease,
         })
         .await?;
-    let revision = locked.header.unwrap_or_default().revision;
-    answers.locked.push((revision, locked.key.clone()));
-    for _ in 0..COUNTS {
-        if !count(client, &locked.key, answers).await? {
+    let revision = response.header.unwrap_or_default().revision;
+    responses
+        .acquisitions
+        .push((revision, response.key.clone()));
+    for _ in 0..INCREMENTS_PER_LOCK {
+        if !increment(client, &response.key, responses).await? {
             return Ok(None);
         }
-        sleep(PAUSE).await;
+        sleep(OPERATION_DELAY).await;
     }
-    Ok(Some(locked.key))
+    Ok(Some(response.key))
 }
 
-/// Writes the next number if the lock key exists, and returns whether it does.
-async fn count(client: &Client, key: &Bytes, answers: &mut LockAnswers) -> Result<bool, CallError> {
+/// Writes the next number if the lock key still exists. Returns whether it does.
+async fn increment(
+    client: &Client,
+    key: &Bytes,
+    responses: &mut LockResponses,
+) -> Result<bool, RpcError> {
     let last = client.get(COUNTER).await?;
-    // A value without a number fails the check of the history.
+    // A value without a number will fail the history check.
     let last = last
-        .and_then(|value| Count::read(&value))
+        .and_then(|value| Count::decode(&value))
         .map_or(0, |last| last.number);
     let count = Count {
         number: last + 1,
         key: key.clone(),
     };
     let exists = request::compare(key, CompareResult::NotEqual, TargetUnion::CreateRevision(0));
-    let request = request::txn_if(exists, put(COUNTER, count.written()));
-    let done = client.call(request).await?;
-    if done.succeeded {
-        let revision = done.header.unwrap_or_default().revision;
-        answers.counted.push((revision, count));
+    let request = request::txn_if(exists, put(COUNTER, count.encode()));
+    let response = client.call(request).await?;
+    if response.succeeded {
+        let revision = response.header.unwrap_or_default().revision;
+        responses.increments.push((revision, count));
     }
-    Ok(done.succeeded)
+    Ok(response.succeeded)
 }

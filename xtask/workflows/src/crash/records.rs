@@ -15,31 +15,31 @@ use anyhow::{Context, Result, bail};
 
 use crate::{
     client::{Client, block_on},
-    history::Repeated,
+    history::RepeatedKey,
     workspace,
 };
 
 /// Number of generated records if the system has no package database.
 const GENERATED_RECORDS: usize = 300;
-/// Pause before a failed put is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Delay before a failed put is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The records of dpkg's status database by package, or generated ones.
-pub fn records() -> Vec<Repeated> {
+pub fn records() -> Vec<RepeatedKey> {
     let status = workspace::read(Path::new("/var/lib/dpkg/status"));
-    let found = parse(&status.unwrap_or_default());
-    if !found.is_empty() {
-        return found;
+    let installed = parse(&status.unwrap_or_default());
+    if !installed.is_empty() {
+        return installed;
     }
-    let generated = (0..GENERATED_RECORDS).map(|at| {
-        let record = format!("Package: package-{at}\n{}", "Depends: a\n".repeat(at));
-        Repeated::new(format!("dpkg/package-{at}"), record)
+    let generated = (0..GENERATED_RECORDS).map(|index| {
+        let record = format!("Package: package-{index}\n{}", "Depends: a\n".repeat(index));
+        RepeatedKey::new(format!("dpkg/package-{index}"), record)
     });
     generated.collect()
 }
 
-/// One record for each package and architecture. If a package is listed twice, the last one counts.
-fn parse(status: &str) -> Vec<Repeated> {
+/// One record per package and architecture. If a package is listed twice, the last entry wins.
+fn parse(status: &str) -> Vec<RepeatedKey> {
     let records = status.split("\n\n").filter_map(|record| {
         let field = |name: &str| record.lines().find_map(|line| line.strip_prefix(name));
         let architecture = field("Architecture: ").unwrap_or("none");
@@ -49,22 +49,22 @@ fn parse(status: &str) -> Vec<Repeated> {
     let records: BTreeMap<String, String> = records.collect();
     records
         .into_iter()
-        .map(|(key, value)| Repeated::new(key, value))
+        .map(|(key, value)| RepeatedKey::new(key, value))
         .collect()
 }
 
-/// Puts every record, with etcdctl if there is one, and repeats each put until it is acknowledged. It is an error if
-/// this takes longer than `deadline`.
+/// Puts every record, using etcdctl if available, and retries each put until it is acknowledged. Fails if `deadline`
+/// passes first.
 pub fn put_all(
-    mut records: Vec<Repeated>,
+    mut records: Vec<RepeatedKey>,
     endpoints: &[String],
     etcdctl: Option<&Path>,
     deadline: Instant,
-) -> Result<Vec<Repeated>> {
+) -> Result<Vec<RepeatedKey>> {
     for record in &mut records {
         loop {
-            let endpoint = &endpoints[record.tries % endpoints.len()];
-            record.tries += 1;
+            let endpoint = &endpoints[record.attempts % endpoints.len()];
+            record.attempts += 1;
             match put(record, endpoint, etcdctl) {
                 Ok(revision) => {
                     record.acknowledged.push(revision);
@@ -73,7 +73,7 @@ pub fn put_all(
                 Err(error) if Instant::now() > deadline => {
                     bail!("{} cannot be put in time: {error:#}", record.key);
                 }
-                Err(_) => thread::sleep(RETRY_PAUSE),
+                Err(_) => thread::sleep(RETRY_DELAY),
             }
         }
     }
@@ -82,23 +82,23 @@ pub fn put_all(
 }
 
 /// Puts one record and returns the acknowledged revision.
-fn put(record: &Repeated, endpoint: &str, etcdctl: Option<&Path>) -> Result<i64> {
-    let Some(program) = etcdctl else {
+fn put(record: &RepeatedKey, endpoint: &str, etcdctl: Option<&Path>) -> Result<i64> {
+    let Some(binary) = etcdctl else {
         return block_on(Client::lazy(endpoint)?.put(&record.key, &record.value));
     };
     let flags = "--dial-timeout=2s --command-timeout=5s --write-out=json put --";
-    let mut etcdctl = Command::new(program);
+    let mut etcdctl = Command::new(binary);
     etcdctl
         .arg(format!("--endpoints={endpoint}"))
         .args(flags.split(' '));
-    let printed = workspace::output_of(etcdctl.args([&record.key, &record.value]))?;
-    revision_of(&printed).with_context(|| format!("etcdctl printed no revision: {printed}"))
+    let output = workspace::output_of(etcdctl.args([&record.key, &record.value]))?;
+    parse_revision(&output).with_context(|| format!("etcdctl printed no revision: {output}"))
 }
 
 /// The revision in the JSON output of etcdctl.
-fn revision_of(printed: &str) -> Option<i64> {
-    let answer: serde_json::Value = serde_json::from_str(printed).ok()?;
-    answer["header"]["revision"].as_i64()
+fn parse_revision(output: &str) -> Option<i64> {
+    let response: serde_json::Value = serde_json::from_str(output).ok()?;
+    response["header"]["revision"].as_i64()
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_found_by_package_and_architecture() {
+    fn records_are_keyed_by_package_and_architecture() {
         let status = "Package: a\nArchitecture: amd64\nVersion: 1\n\n\
                       Package: b\nVersion: 2\n\nNot a record\n";
         let records = parse(status);
@@ -119,9 +119,9 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_is_read_from_etcdctls_answer() {
-        let printed = r#"{"header":{"cluster_id":1,"member_id":2,"revision":7,"raft_term":3}}"#;
-        assert_eq!(revision_of(printed), Some(7));
-        assert_eq!(revision_of("OK"), None);
+    fn the_revision_is_parsed_from_etcdctl_output() {
+        let output = r#"{"header":{"cluster_id":1,"member_id":2,"revision":7,"raft_term":3}}"#;
+        assert_eq!(parse_revision(output), Some(7));
+        assert_eq!(parse_revision("OK"), None);
     }
 }

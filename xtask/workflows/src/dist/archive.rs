@@ -1,4 +1,5 @@
-//! Files and archives whose bytes depend only on their content: no clock, user or order of a disk is in them.
+//! Reproducible files and archives: their bytes depend only on their content, not on the clock, the user or the
+//! directory order.
 
 use std::{env, fs, os::unix::fs::PermissionsExt, path::Path};
 
@@ -6,59 +7,59 @@ use anyhow::{Context, Result};
 
 use crate::workspace;
 
-/// Writes archives whose files all have the same time.
+/// Writes archives whose files all have the same modification time.
 pub struct Archiver {
-    /// Seconds since 1970.
-    time: String,
+    /// Seconds since the Unix epoch.
+    timestamp: String,
 }
 
 impl Archiver {
     /// Uses the time in `SOURCE_DATE_EPOCH`, or that of the commit.
     pub fn new() -> Result<Archiver> {
-        let time = match env::var("SOURCE_DATE_EPOCH") {
-            Ok(time) => time,
+        let timestamp = match env::var("SOURCE_DATE_EPOCH") {
+            Ok(timestamp) => timestamp,
             Err(_) => workspace::output_of(&mut workspace::command("git log -1 --format=%ct"))?,
         };
-        let time = time.trim().into();
-        Ok(Archiver { time })
+        let timestamp = timestamp.trim().into();
+        Ok(Archiver { timestamp })
     }
 
-    /// The time as text, such as `2026-01-31T12:00:00Z`.
+    /// The timestamp in RFC 3339 format, such as `2026-01-31T12:00:00Z`.
     pub fn date(&self) -> Result<String> {
-        let date = format!("date --utc --date=@{} +%FT%TZ", self.time);
+        let date = format!("date --utc --date=@{} +%FT%TZ", self.timestamp);
         Ok(workspace::output_of(&mut workspace::command(&date))?
             .trim()
             .into())
     }
 
-    /// Packs files and folders of `dir`. Everything in the archive belongs to root.
+    /// Archives the named files and directories in `dir`. Everything in the archive is owned by root.
     pub fn tar(&self, dir: &Path, names: &[&str], archive: &Path) -> Result<()> {
         let options = "--create --sort=name --format=gnu --owner=0 --group=0 --numeric-owner";
-        let mut tar = workspace::command(&format!("tar {options} --mtime=@{}", self.time));
+        let mut tar = workspace::command(&format!("tar {options} --mtime=@{}", self.timestamp));
         tar.arg("--file").arg(archive).arg("--directory").arg(dir);
         workspace::run(tar.args(names))
     }
 
-    /// Packs a folder that has the control files in `DEBIAN`.
+    /// Builds a Debian package from a directory that has the control files in `DEBIAN`.
     pub fn deb(&self, dir: &Path, package: &Path) -> Result<()> {
         let mut deb = workspace::command("dpkg-deb --root-owner-group -Zxz --build");
-        deb.env("SOURCE_DATE_EPOCH", &self.time);
+        deb.env("SOURCE_DATE_EPOCH", &self.timestamp);
         workspace::output_of(deb.args([dir, package])).map(drop)
     }
 }
 
-/// Compresses a file, which gets the ending `.gz`.
+/// Compresses a file in place, adding the extension `.gz`.
 pub fn gzip(file: &Path) -> Result<()> {
     workspace::run(workspace::command("gzip -9 --no-name --force").arg(file))
 }
 
-/// The SHA-256 of a file in hexadecimal digits.
+/// The hex-encoded SHA-256 of a file.
 pub fn checksum(file: &Path) -> Result<String> {
-    let printed = workspace::output_of(workspace::program("sha256sum").arg(file))?;
-    Ok(printed.split(' ').next().unwrap_or_default().into())
+    let output = workspace::output_of(workspace::new_command("sha256sum").arg(file))?;
+    Ok(output.split(' ').next().unwrap_or_default().into())
 }
 
-/// The checksums of all files in a folder, as `sha256sum --check` reads them.
+/// The checksums of all files in a directory, in the format that `sha256sum --check` reads.
 pub fn checksums(dir: &Path) -> Result<String> {
     let mut find = workspace::command("find -type f -exec sha256sum {} +");
     let sums = workspace::output_of(find.current_dir(dir))?;
@@ -67,15 +68,15 @@ pub fn checksums(dir: &Path) -> Result<String> {
     Ok(lines.iter().map(|line| format!("{line}\n")).collect())
 }
 
-/// Writes a file of a package with this mode, and the folders above it.
-pub fn place(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<()> {
-    let cannot = || format!("cannot write {}", path.display());
-    fs::create_dir_all(path.parent().unwrap_or(path)).with_context(cannot)?;
-    fs::write(path, bytes).with_context(cannot)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(cannot)
+/// Writes a package file with the given mode, and creates its parent directories.
+pub fn write_file(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<()> {
+    let error_context = || format!("cannot write {}", path.display());
+    fs::create_dir_all(path.parent().unwrap_or(path)).with_context(error_context)?;
+    fs::write(path, bytes).with_context(error_context)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).with_context(error_context)
 }
 
-// They need the options of GNU tar and date.
+// These tests need the options of GNU tar and GNU date.
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
@@ -84,12 +85,12 @@ mod tests {
     #[ignore = "needs GNU tar"]
     fn archives_differ_only_if_their_files_do() {
         let archiver = Archiver {
-            time: "86400".into(),
+            timestamp: "86400".into(),
         };
         let pack = |names: [&str; 2], mode| {
             let dir = tempfile::tempdir().unwrap();
             for name in names {
-                place(&dir.path().join("package").join(name), name, mode).unwrap();
+                write_file(&dir.path().join("package").join(name), name, mode).unwrap();
             }
             let archive = dir.path().join("package.tar");
             archiver.tar(dir.path(), &["package"], &archive).unwrap();

@@ -1,4 +1,4 @@
-//! The programs in the packages: static, without debug information, and the same bytes wherever they are built.
+//! Builds the packaged binaries: statically linked, without debug information, and reproducible on any machine.
 
 use std::{
     env,
@@ -6,69 +6,69 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use xtask::contents::{self, Part};
+use xtask::sbom::{self, Component};
 
 use super::VERSION;
 use crate::workspace;
 
-/// Options of the C compiler. Without them, mimalloc contains the time of its build.
+/// C compiler flags. Without them, mimalloc embeds its build time.
 const CFLAGS_WITHOUT_TIMESTAMPS: &str =
     r#"-Wno-builtin-macro-redefined -D__DATE__="" -D__TIME__="""#;
 
-/// A kind of processor.
+/// A CPU architecture.
 pub struct Architecture {
     /// Its name in Rust and in the kernel.
     pub name: &'static str,
     /// Its name in Debian, in Go and in container images.
-    pub package: &'static str,
+    pub debian_name: &'static str,
 }
 
-/// The processors that there are packages for.
+/// The architectures that packages are built for.
 pub const ARCHITECTURES: [Architecture; 2] = [
     Architecture {
         name: "x86_64",
-        package: "amd64",
+        debian_name: "amd64",
     },
     Architecture {
         name: "aarch64",
-        package: "arm64",
+        debian_name: "arm64",
     },
 ];
 
 impl Architecture {
-    /// Whether this machine has it.
-    pub fn is_own(&self) -> bool {
+    /// Whether this is the host's architecture.
+    pub fn is_host(&self) -> bool {
         self.name == env::consts::ARCH
     }
 
-    /// The name of the folder in its tarball.
-    pub fn release(&self) -> String {
-        format!("node-bin-{VERSION}-linux-{}", self.package)
+    /// The name of the top-level directory in its tarball.
+    pub fn release_name(&self) -> String {
+        format!("node-bin-{VERSION}-linux-{}", self.debian_name)
     }
 
     /// The file name of its tarball.
-    pub fn tarball(&self) -> String {
-        format!("{}.tar.gz", self.release())
+    pub fn tarball_name(&self) -> String {
+        format!("{}.tar.gz", self.release_name())
     }
 
     /// The file name of its container image.
-    pub fn image(&self) -> String {
-        format!("{}.oci.tar", self.release())
+    pub fn image_name(&self) -> String {
+        format!("{}.oci.tar", self.release_name())
     }
 
     /// The file name of its Debian package.
-    pub fn debian_package(&self) -> String {
-        format!("etcd-server_{VERSION}_{}.deb", self.package)
+    pub fn debian_package_name(&self) -> String {
+        format!("etcd-server_{VERSION}_{}.deb", self.debian_name)
     }
 
-    /// The target of rustc. With musl the program needs no library of the system.
+    /// The rustc target. With musl, the binary needs no system libraries.
     fn target(&self) -> String {
         format!("{}-unknown-linux-musl", self.name)
     }
 
-    /// Compiles a file that replaces slow functions of the C libraries, and returns the object file.
+    /// Compiles a C file that replaces slow functions of the C libraries, and returns the object file.
     fn compile(&self, name: &str) -> Result<PathBuf> {
-        let object = workspace::folder("dist")?.join(format!("{name}-{}.o", self.name));
+        let object = workspace::target_subdir("dist")?.join(format!("{name}-{}.o", self.name));
         let target = format!("-target {}-linux-musl", self.name);
         let options = format!("-O3 -ffreestanding -c node-bin/dist/{name}.c -o");
         let compile = format!("cargo-zigbuild zig cc -- {target} {options}");
@@ -79,18 +79,18 @@ impl Architecture {
     /// Builds the server of the workspace in `sources`. With `SERVER_PROFILE=dev` it is not optimised.
     pub fn build(&self, sources: &Path, commit: &str, profile: Option<&Path>) -> Result<PathBuf> {
         let home = env::var_os("HOME").unwrap_or_default();
-        let crates =
+        let cargo_home =
             env::var_os("CARGO_HOME").map_or(Path::new(&home).join(".cargo"), PathBuf::from);
-        // Messages of panics contain paths of sources.
+        // Panic messages contain source paths.
         let mut flags = vec![
-            format!("--remap-path-prefix={}=", crates.display()),
+            format!("--remap-path-prefix={}=", cargo_home.display()),
             format!("--remap-path-prefix={}=", sources.display()),
             format!("-Clink-arg={}", self.compile("compare")?.display()),
             format!("-Clink-arg={}", self.compile("unwind")?.display()),
             "-Clink-arg=-Wl,--wrap=_Unwind_FindEnclosingFunction".into(),
-            // The system then loads the program at a random address.
+            // Lets the system load the binary at a random address (ASLR).
             "-Clink-arg=-pie".into(),
-            // This linker would remove the names of functions, too, which profiles and backtraces show.
+            // This linker would also strip the function names that profiles and backtraces show.
             "-Cstrip=none".into(),
         ];
         if let Some(profile) = profile {
@@ -111,19 +111,18 @@ impl Architecture {
             // Otherwise zig would take the C parts of the first build from its cache.
             cargo.env("ZIG_GLOBAL_CACHE_DIR", sources.join("target/zig"));
         }
-        let program = workspace::executable(&mut cargo, "node-bin")?;
-        let libraries =
-            workspace::output_of(&mut workspace::command("rustc --print target-libdir"))?;
-        let objcopy = Path::new(libraries.trim()).with_file_name("bin/rust-objcopy");
-        let stripped = program.with_extension("stripped");
-        let mut strip = workspace::program(objcopy);
-        workspace::run(strip.arg("--strip-debug").args([&program, &stripped]))?;
+        let binary = workspace::executable(&mut cargo, "node-bin")?;
+        let lib_dir = workspace::output_of(&mut workspace::command("rustc --print target-libdir"))?;
+        let objcopy = Path::new(lib_dir.trim()).with_file_name("bin/rust-objcopy");
+        let stripped = binary.with_extension("stripped");
+        let mut strip = workspace::new_command(objcopy);
+        workspace::run(strip.arg("--strip-debug").args([&binary, &stripped]))?;
         Ok(stripped)
     }
 
-    /// Writes the licences and the list of all that its program contains, and of `more`, into a folder.
-    pub fn describe(&self, dir: &Path, more: Option<Part>) -> Result<()> {
-        let zig = self.zig_libraries()?;
+    /// Writes the licences and the list of everything that the binary contains, plus `extra`, to `dir`.
+    pub fn write_licences(&self, dir: &Path, extra: Option<Component>) -> Result<()> {
+        let zig = self.zig_lib_dir()?;
         let libraries = [
             ("musl", "MIT", "libc/musl/COPYRIGHT"),
             (
@@ -133,26 +132,28 @@ impl Architecture {
             ),
             ("zig-compiler-rt", "MIT", "../LICENSE"),
         ];
-        let part = |(name, licence, file)| Part::library(name, licence, zig.join::<&str>(file));
-        let parts = libraries.map(part).into_iter().chain(more);
-        contents::write(dir, Some(&self.target()), parts.collect())
+        let part =
+            |(name, licence, file)| Component::library(name, licence, zig.join::<&str>(file));
+        let parts = libraries.map(part).into_iter().chain(extra);
+        sbom::write(dir, Some(&self.target()), parts.collect())
     }
 
-    /// The folder with the sources of the libraries that zig links. The wrapper shows it only in the path for headers.
-    fn zig_libraries(&self) -> Result<PathBuf> {
-        let ask = format!(
+    /// The directory with the sources of the libraries that zig links. The wrapper reveals it only in the header search
+    /// path.
+    fn zig_lib_dir(&self) -> Result<PathBuf> {
+        let query = format!(
             "cargo-zigbuild zig cc -- -target {}-linux-musl -E -v -x c /dev/null",
             self.name
         );
-        let printed = workspace::command(&ask).output()?.stderr;
-        let printed = String::from_utf8_lossy(&printed);
-        let mut folders = printed
+        let stderr = workspace::command(&query).output()?.stderr;
+        let stderr = String::from_utf8_lossy(&stderr);
+        let mut lib_dirs = stderr
             .lines()
             .filter_map(|line| line.strip_suffix("/libc/include/generic-musl"));
-        let folder = folders
+        let lib_dir = lib_dirs
             .next_back()
-            .with_context(|| format!("`{ask}` names no headers of musl"))?;
-        Ok(workspace::root().join(folder.trim()))
+            .with_context(|| format!("`{query}` names no headers of musl"))?;
+        Ok(workspace::root().join(lib_dir.trim()))
     }
 }
 
@@ -164,13 +165,13 @@ pub fn commit() -> Result<String> {
         .into())
 }
 
-/// Checks that the compiler has the libraries of all targets.
+/// Checks that the standard library is installed for all targets.
 pub fn check_targets() -> Result<()> {
     let mut missing = String::new();
     for target in ARCHITECTURES.iter().map(Architecture::target) {
-        let libraries = format!("rustc --print target-libdir --target {target}");
-        let libraries = workspace::output_of(&mut workspace::command(&libraries))?;
-        if !Path::new(libraries.trim()).is_dir() {
+        let lib_dir_command = format!("rustc --print target-libdir --target {target}");
+        let lib_dir = workspace::output_of(&mut workspace::command(&lib_dir_command))?;
+        if !Path::new(lib_dir.trim()).is_dir() {
             missing += &format!(" {target}");
         }
     }

@@ -1,4 +1,5 @@
-//! The tarball and the Debian package. Both hold the same files: one for `/usr/local`, the other for `/usr`.
+//! The tarball and the Debian package. Both contain the same files: the tarball for `/usr/local`, and the package for
+//! `/usr`.
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -6,82 +7,98 @@ use anyhow::{Context, Result};
 
 use super::{
     VERSION,
-    archive::{self, Archiver, place},
+    archive::{self, Archiver, write_file},
     build::Architecture,
 };
 use crate::workspace;
 
-/// The names that the program answers to, besides its own.
-pub const NAMES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
-/// The shells with completions, and where they look for those of a program.
+/// The other names under which the binary can be invoked.
+pub const ALIASES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
+/// The shells that have completions, with the path prefix and the extension of their completion files.
 const SHELLS: [(&str, &str, &str); 3] = [
     ("bash", "share/bash-completion/completions/", ""),
     ("zsh", "share/zsh/site-functions/_", ""),
     ("fish", "share/fish/vendor_completions.d/", ".fish"),
 ];
-/// The package files in the workspace.
-const FILES: &str = "node-bin/dist";
+/// The directory of the packaging files in the workspace.
+const DIST_DIR: &str = "node-bin/dist";
 
-/// A program for one kind of processor, and the same program for this machine, which prints the manual pages.
-pub struct Programs<'a> {
-    pub packed: &'a Path,
-    pub runnable: &'a Path,
+/// The binary for the target architecture, and the same binary built for the host, which generates the man pages.
+pub struct Packager<'a> {
+    pub target_binary: &'a Path,
+    pub host_binary: &'a Path,
     pub architecture: &'a Architecture,
 }
 
-impl Programs<'_> {
-    /// Packs a folder `name`, whose content belongs in `/usr/local`. `dir` is an empty folder for its files.
-    pub fn tarball(&self, archiver: &Archiver, name: &str, dir: &Path, out: &Path) -> Result<()> {
-        let files = dir.join(name);
-        self.fill(&files)?;
-        let sums = archive::checksums(&files)?;
-        place(&files.join("share/doc/node-bin/SHA256SUMS"), sums, 0o644)?;
+impl Packager<'_> {
+    /// Builds a tarball with a directory `name`, whose content belongs in `/usr/local`. `dir` is an empty staging
+    /// directory.
+    pub fn build_tarball(
+        &self,
+        archiver: &Archiver,
+        name: &str,
+        dir: &Path,
+        out: &Path,
+    ) -> Result<()> {
+        let root = dir.join(name);
+        self.stage_files(&root)?;
+        let checksums = archive::checksums(&root)?;
+        write_file(
+            &root.join("share/doc/node-bin/SHA256SUMS"),
+            checksums,
+            0o644,
+        )?;
         let archive = out.join(format!("{name}.tar"));
         archiver.tar(dir, &[name], &archive)?;
         archive::gzip(&archive)
     }
 
-    /// Makes a Debian package. `dir` is an empty folder for its files.
-    pub fn debian(&self, archiver: &Archiver, dir: &Path, out: &Path) -> Result<()> {
-        let shared = dir.join("usr/share");
-        self.fill(&dir.join("usr"))?;
-        // Debian's zsh looks there.
-        let zsh = shared.join("zsh");
+    /// Builds a Debian package. `dir` is an empty staging directory.
+    pub fn build_deb(&self, archiver: &Archiver, dir: &Path, out: &Path) -> Result<()> {
+        let share_dir = dir.join("usr/share");
+        self.stage_files(&dir.join("usr"))?;
+        // Debian's zsh looks for completions in `vendor-completions`.
+        let zsh = share_dir.join("zsh");
         fs::rename(zsh.join("site-functions"), zsh.join("vendor-completions"))
             .with_context(|| format!("cannot rename a folder of {}", zsh.display()))?;
-        copy("LICENSE", &shared.join("doc/etcd-server/copyright"), 0o644)?;
+        copy(
+            "LICENSE",
+            &share_dir.join("doc/etcd-server/copyright"),
+            0o644,
+        )?;
         let drop_in = "usr/lib/systemd/system/etcd.service.d/debian.conf";
         copy(
-            &format!("{FILES}/debian/debian.conf"),
+            &format!("{DIST_DIR}/debian/debian.conf"),
             &dir.join(drop_in),
             0o644,
         )?;
         for script in ["preinst", "postinst", "prerm", "postrm"] {
             let to = dir.join("DEBIAN").join(script);
-            copy(&format!("{FILES}/debian/{script}"), &to, 0o755)?;
+            copy(&format!("{DIST_DIR}/debian/{script}"), &to, 0o755)?;
         }
-        place(
+        write_file(
             &dir.join("DEBIAN/control"),
-            control(self.architecture.package),
+            control_file(self.architecture.debian_name),
             0o644,
         )?;
         archiver.deb(dir, out)
     }
 
-    /// Fills a folder with what a machine needs: programs, manual pages, completions, alerts, unit and licences.
-    fn fill(&self, dir: &Path) -> Result<()> {
-        install(self.packed, &dir.join("bin"))?;
-        for name in NAMES {
-            let print = |words: &str| {
-                let mut program = workspace::program(self.runnable);
-                let text = workspace::output_of(program.arg(name).args(words.split(' ')))?;
-                anyhow::Ok(renamed(name, text))
+    /// Populates a directory with everything to install: binaries, man pages, completions, alerts, the systemd unit and
+    /// licences.
+    fn stage_files(&self, dir: &Path) -> Result<()> {
+        install(self.target_binary, &dir.join("bin"))?;
+        for name in ALIASES {
+            let generate = |args: &str| {
+                let mut command = workspace::new_command(self.host_binary);
+                let text = workspace::output_of(command.arg(name).args(args.split(' ')))?;
+                anyhow::Ok(rename_to_etcd(name, text))
             };
             let page = dir.join(format!("share/man/man1/{name}.1"));
-            place(&page, print("man")?, 0o644)?;
-            for (shell, folder, ending) in SHELLS {
-                let file = dir.join(format!("{folder}{name}{ending}"));
-                place(&file, print(&format!("completion {shell}"))?, 0o644)?;
+            write_file(&page, generate("man")?, 0o644)?;
+            for (shell, prefix, extension) in SHELLS {
+                let file = dir.join(format!("{prefix}{name}{extension}"));
+                write_file(&file, generate(&format!("completion {shell}"))?, 0o644)?;
             }
         }
         for name in [
@@ -91,31 +108,34 @@ impl Programs<'_> {
             "dashboard.json",
         ] {
             let to = dir.join("share/node-bin/monitoring").join(name);
-            copy(&format!("{FILES}/monitoring/{name}"), &to, 0o644)?;
+            copy(&format!("{DIST_DIR}/monitoring/{name}"), &to, 0o644)?;
         }
         let unit = dir.join("lib/systemd/system/etcd.service");
-        copy(&format!("{FILES}/node-bin.service"), &unit, 0o644)?;
+        copy(&format!("{DIST_DIR}/node-bin.service"), &unit, 0o644)?;
         self.architecture
-            .describe(&dir.join("share/doc/node-bin"), None)
+            .write_licences(&dir.join("share/doc/node-bin"), None)
     }
 }
 
 /// Renames the server to `etcd` in its manual page or completions. The tools already print their installed names, and
 /// mention `node-bin` only to tell it apart from etcd.
-fn renamed(program: &str, text: String) -> String {
-    if program != "etcd" {
+fn rename_to_etcd(tool: &str, text: String) -> String {
+    if tool != "etcd" {
         return text;
     }
     let version = format!("node-bin-{VERSION}");
-    let kept = "\0";
-    let text = text.replace(&version, kept).replace("node-bin", "etcd");
-    text.replace("node\\-bin", "etcd").replace(kept, &version)
+    let placeholder = "\0";
+    let text = text
+        .replace(&version, placeholder)
+        .replace("node-bin", "etcd");
+    text.replace("node\\-bin", "etcd")
+        .replace(placeholder, &version)
 }
 
-/// The description of the Debian package. It has the name of Debian's, so dpkg sees an upgrade: settings and data stay,
-/// and no purge of a replaced package can delete them later.
-fn control(architecture: &str) -> String {
-    // Debian's versions are higher; the number before the colon counts more.
+/// The Debian package's control file. The package has the same name as Debian's, so dpkg treats it as an upgrade:
+/// settings and data are retained, and purging a replaced package cannot delete them later.
+fn control_file(architecture: &str) -> String {
+    // Debian's version numbers are higher, but the epoch before the colon takes precedence.
     let version = format!("1:{VERSION}");
     format!(
         "Package: etcd-server\n\
@@ -133,22 +153,22 @@ fn control(architecture: &str) -> String {
     )
 }
 
-/// Puts the program and its other names into a folder.
-pub fn install(program: &Path, dir: &Path) -> Result<()> {
-    let cannot = || format!("cannot copy {}", program.display());
-    place(
+/// Installs the binary and the symlinks for its aliases in a directory.
+pub fn install(binary: &Path, dir: &Path) -> Result<()> {
+    let error_context = || format!("cannot copy {}", binary.display());
+    write_file(
         &dir.join("node-bin"),
-        fs::read(program).with_context(cannot)?,
+        fs::read(binary).with_context(error_context)?,
         0o755,
     )?;
-    NAMES
+    ALIASES
         .iter()
-        .try_for_each(|name| symlink("node-bin", dir.join(name)).with_context(cannot))
+        .try_for_each(|name| symlink("node-bin", dir.join(name)).with_context(error_context))
 }
 
 /// Copies a file of the workspace.
 fn copy(name: &str, to: &Path, mode: u32) -> Result<()> {
-    place(to, workspace::read(&workspace::root().join(name))?, mode)
+    write_file(to, workspace::read(&workspace::root().join(name))?, mode)
 }
 
 #[cfg(test)]
@@ -156,14 +176,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_does_not_start_empty_beside_the_data_of_the_other_package() {
-        let unit = workspace::root().join(FILES).join("node-bin.service");
-        // As systemd reads it.
+    fn the_unit_does_not_start_empty_if_the_other_packages_data_dir_exists() {
+        let unit = workspace::root().join(DIST_DIR).join("node-bin.service");
+        // Join continuation lines, as systemd does.
         let unit = workspace::read(&unit).unwrap().replace("\\\n", " ");
-        let is_check = |line| str::strip_prefix(line, "ExecStartPre=/bin/sh -c '");
-        let check = unit.lines().find_map(is_check).unwrap();
+        let strip_check_prefix = |line| str::strip_prefix(line, "ExecStartPre=/bin/sh -c '");
+        let check = unit.lines().find_map(strip_check_prefix).unwrap();
         let check = check.trim_end_matches('\'').replace("$$", "$");
-        for (present, wanted, arguments, starts) in [
+        for (existing_dirs, configured_dir, arguments, should_start) in [
             (&[][..], "", "", true),
             (&[""], "", "", true),
             (&["/default"], "/default", "", true),
@@ -175,29 +195,34 @@ mod tests {
         ] {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path().to_str().unwrap();
-            for data in present {
+            for data in existing_dirs {
                 fs::create_dir_all(format!("{dir}{data}/member")).unwrap();
             }
             let mut shell = workspace::command("sh -c");
             shell.arg(check.replace("/var/lib/etcd", dir));
-            shell.env("ETCD_DATA_DIR", format!("{dir}{wanted}"));
-            let ended = shell.env("DAEMON_ARGS", arguments).output().unwrap();
-            let advises = String::from_utf8_lossy(&ended.stderr).contains("set ETCD_DATA_DIR=");
-            let found = (ended.status.success(), advises);
-            assert_eq!(found, (starts, !starts), "{present:?} {wanted}");
+            shell.env("ETCD_DATA_DIR", format!("{dir}{configured_dir}"));
+            let output = shell.env("DAEMON_ARGS", arguments).output().unwrap();
+            let prints_hint =
+                String::from_utf8_lossy(&output.stderr).contains("set ETCD_DATA_DIR=");
+            let actual = (output.status.success(), prints_hint);
+            assert_eq!(
+                actual,
+                (should_start, !should_start),
+                "{existing_dirs:?} {configured_dir}"
+            );
         }
     }
 
     #[test]
-    fn pages_of_the_server_have_the_name_etcd() {
+    fn server_man_pages_use_the_name_etcd() {
         let page = format!(".TH node-bin 1 node-bin-{VERSION}\n\\fBnode\\-bin\\fR man");
         let expected = format!(".TH etcd 1 node-bin-{VERSION}\n\\fBetcd\\fR man");
-        assert_eq!(renamed("etcd", page), expected);
+        assert_eq!(rename_to_etcd("etcd", page), expected);
     }
 
     #[test]
-    fn pages_of_the_tools_still_mention_node_bin() {
+    fn tool_man_pages_still_mention_node_bin() {
         let help = "requires node\\-bin or etcd 3.7";
-        assert_eq!(renamed("etcdctl", help.into()), help);
+        assert_eq!(rename_to_etcd("etcdctl", help.into()), help);
     }
 }

@@ -1,4 +1,4 @@
-//! Tries the packages as their users do: unpacked, in a container, and installed on Debian.
+//! Tests the packages the way users run them: unpacked, in a container, and installed on Debian.
 
 mod container;
 mod debian;
@@ -8,26 +8,27 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::{Program, build::ARCHITECTURES};
+use super::{Tool, build::ARCHITECTURES};
 
-/// The programs that the trials need.
-pub const PROGRAMS: [Program; 4] = [
+/// The tools that these tests need.
+pub const REQUIRED_TOOLS: [Tool; 4] = [
     ("qemu-aarch64", "apt install qemu-user"),
     ("runc", "apt install runc"),
     ("debootstrap", "apt install debootstrap"),
     ("systemd-nspawn", "apt install systemd-container"),
 ];
 
-/// Tries all packages in a folder. An emulator can run the program for the other processor, but no system with it.
+/// Tests all packages in a directory. For the other architecture, an emulator can run the binary, but not a full
+/// system.
 pub fn run(packages: &Path) -> Result<()> {
     for architecture in &ARCHITECTURES {
-        println!("trying {}", architecture.tarball());
-        unpacked::run(&packages.join(architecture.tarball()), architecture)?;
-        if architecture.is_own() {
-            println!("trying {}", architecture.image());
-            container::run(&packages.join(architecture.image()))?;
-            println!("trying {}", architecture.debian_package());
-            debian::run(&packages.join(architecture.debian_package()))?;
+        println!("trying {}", architecture.tarball_name());
+        unpacked::run(&packages.join(architecture.tarball_name()), architecture)?;
+        if architecture.is_host() {
+            println!("trying {}", architecture.image_name());
+            container::run(&packages.join(architecture.image_name()))?;
+            println!("trying {}", architecture.debian_package_name());
+            debian::run(&packages.join(architecture.debian_package_name()))?;
         }
     }
     Ok(())

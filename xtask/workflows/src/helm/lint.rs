@@ -16,7 +16,7 @@ const ALL_FEATURES: &str = include_str!("all-features.yaml");
 const DEFAULT_KINDS: &str =
     "ConfigMap NetworkPolicy PodDisruptionBudget Service Service StatefulSet";
 /// Valid values, and the kinds of objects that they add.
-const VALID: [(&str, &str); 6] = [
+const VALID_VALUES: [(&str, &str); 6] = [
     ("{}", ""),
     ("replicas: 0", ""),
     // `helm upgrade --reuse-values` leaves out the values that the previous chart did not have.
@@ -40,7 +40,7 @@ const VALID: [(&str, &str); 6] = [
     ),
 ];
 /// Invalid values, and what the error must mention.
-const INVALID: [(&str, &str); 17] = [
+const INVALID_VALUES: [(&str, &str); 17] = [
     ("replicas: -1", "replicas"),
     ("clusterId: production", "clusterId"),
     ("autoCompaction: {retention: 1d}", "retention"),
@@ -76,7 +76,7 @@ const INVALID: [(&str, &str); 17] = [
 ];
 /// Values, and text that they must render, with each run of white space reduced to one space.
 #[rustfmt::skip]
-const RENDERED: [(&str, &str); 14] = [
+const EXPECTED_RENDERINGS: [(&str, &str); 14] = [
     ("replicas: 0", "replicas: 0"),
     ("autoCompaction: {retention: 2000000, mode: revision}", "mode=revision - --auto-compaction-retention=2000000 "),
     ("extraArgs: [--auto-compaction-retention=2h]", ":2380 - --auto-compaction-retention=2h env:"),
@@ -93,7 +93,7 @@ const RENDERED: [(&str, &str); 14] = [
     (ALL_FEATURES, "[__meta_kubernetes_pod_name] targetLabel: instance"),
 ];
 /// Template text that would bring in a script, or make `helm template` differ from `helm install`.
-const FORBIDDEN: [&str; 5] = [
+const FORBIDDEN_TEXT: [&str; 5] = [
     "helm.sh/hook",
     "lookup ",
     "initContainers:",
@@ -104,16 +104,16 @@ const FORBIDDEN: [&str; 5] = [
 pub fn run() -> Result<()> {
     let source = chart::source();
     check_sources(&source)?;
-    for (values, added_kinds) in VALID {
+    for (values, added_kinds) in VALID_VALUES {
         helm("lint --strict", &source, values)?;
         check_objects(&source, values, added_kinds)
             .with_context(|| format!("with the values {values}"))?;
     }
     println!(
         "{} sets of valid values pass `helm lint` and render the expected objects.",
-        VALID.len()
+        VALID_VALUES.len()
     );
-    for (values, expected) in INVALID {
+    for (values, expected) in INVALID_VALUES {
         let Err(error) = helm("template", &source, values) else {
             bail!("the chart accepts `{values}`; reject it in values.schema.json or _validate.tpl");
         };
@@ -123,7 +123,10 @@ pub fn run() -> Result<()> {
             "the error for `{values}` does not mention {expected}: {message}"
         );
     }
-    println!("{} sets of invalid values are rejected.", INVALID.len());
+    println!(
+        "{} sets of invalid values are rejected.",
+        INVALID_VALUES.len()
+    );
     check_settings(&source)?;
     check_subchart(&source)?;
     let rendered = helm("template", &source, ALL_FEATURES)?;
@@ -143,7 +146,7 @@ fn check_sources(source: &Path) -> Result<()> {
     for entry in source.join("templates").read_dir()? {
         let path = entry?.path();
         let template = workspace::read(&path)?;
-        if let Some(text) = FORBIDDEN.iter().find(|text| template.contains(**text)) {
+        if let Some(text) = FORBIDDEN_TEXT.iter().find(|text| template.contains(**text)) {
             bail!(
                 "remove `{text}` from {}: the chart must work without scripts, from `helm template` alone",
                 path.display()
@@ -154,8 +157,8 @@ fn check_sources(source: &Path) -> Result<()> {
 }
 
 fn check_objects(source: &Path, values: &str, added_kinds: &str) -> Result<()> {
-    let three = helm("template --set=replicas=3", source, values)?;
-    let mut kinds: Vec<&str> = three
+    let three_replicas = helm("template --set=replicas=3", source, values)?;
+    let mut kinds: Vec<&str> = three_replicas
         .lines()
         .filter_map(|line| line.strip_prefix("kind: "))
         .collect();
@@ -170,20 +173,20 @@ fn check_objects(source: &Path, values: &str, added_kinds: &str) -> Result<()> {
         "the chart renders {kinds:?} instead of {expected:?}"
     );
 
-    let four = helm("template --set=replicas=4 --is-upgrade", source, values)?;
-    let four = four.replace("replicas: 4", "replicas: 3");
-    let unchanged = four
+    let four_replicas = helm("template --set=replicas=4 --is-upgrade", source, values)?;
+    let four_replicas = four_replicas.replace("replicas: 4", "replicas: 3");
+    let unchanged = four_replicas
         .lines()
         .filter(|line| !line.trim_start().starts_with("release-name-etcd-3="));
     ensure!(
-        four != three && unchanged.eq(three.lines()),
+        four_replicas != three_replicas && unchanged.eq(three_replicas.lines()),
         "scaling must change only the members file and the replica count; compare `helm template` for 3 and 4 replicas"
     );
     Ok(())
 }
 
 fn check_settings(source: &Path) -> Result<()> {
-    for (values, expected) in RENDERED {
+    for (values, expected) in EXPECTED_RENDERINGS {
         let rendered = helm("template", source, values)?;
         let lines = rendered
             .lines()
@@ -272,9 +275,9 @@ fn check_package(rendered: &str) -> Result<()> {
     Ok(())
 }
 
-fn helm(words: &str, chart: &Path, values: &str) -> Result<String> {
-    let mut helm = workspace::command(&format!("helm {words} --values=- --kubeconfig=/dev/null"));
+fn helm(args: &str, chart: &Path, values: &str) -> Result<String> {
+    let mut helm = workspace::command(&format!("helm {args} --values=- --kubeconfig=/dev/null"));
     helm.arg(chart);
     namespace::run(helm, values)
-        .with_context(|| format!("`helm {words}` failed with the values {values}"))
+        .with_context(|| format!("`helm {args}` failed with the values {values}"))
 }

@@ -31,7 +31,7 @@ pub struct Namespace {
     pub name: String,
     kubeconfig: PathBuf,
     context: String,
-    created: Instant,
+    created_at: Instant,
 }
 
 impl Namespace {
@@ -43,18 +43,18 @@ impl Namespace {
             "`{file}` is not a file; with kind, `kind get kubeconfig` prints what --kubeconfig needs"
         );
         // Without a context, kubectl would fall back to localhost, or to the cluster that it is running in.
-        let mut current = workspace::program("kubectl");
-        current
+        let mut current_context_command = workspace::new_command("kubectl");
+        current_context_command
             .args(["config", "current-context", "--kubeconfig"])
             .arg(kubeconfig);
-        let context = run(current, "").with_context(|| {
+        let context = run(current_context_command, "").with_context(|| {
             format!("select a context with `kubectl --kubeconfig {file} config use-context NAME`")
         })?;
         let namespace = Namespace {
             name: format!("xtask-helm-{:08x}", rand::random::<u32>()),
             kubeconfig: kubeconfig.into(),
             context: context.trim().into(),
-            created: Instant::now(),
+            created_at: Instant::now(),
         };
         let Namespace { name, context, .. } = &namespace;
         let manifest = json!({
@@ -80,17 +80,17 @@ impl Namespace {
     }
 
     /// Runs `kubectl` with these space-separated arguments, and returns its output.
-    pub fn kubectl(&self, words: &str) -> Result<String> {
-        run(self.kubectl_command(words), "").with_context(|| format!("kubectl {words}"))
+    pub fn kubectl(&self, args: &str) -> Result<String> {
+        run(self.kubectl_command(args), "").with_context(|| format!("kubectl {args}"))
     }
 
     /// Returns an object, or a list of objects.
-    pub fn get(&self, words: &str) -> Result<Value> {
-        workspace::parsed(&self.kubectl(&format!("get {words} --output=json"))?)
+    pub fn get(&self, args: &str) -> Result<Value> {
+        workspace::parse_json(&self.kubectl(&format!("get {args} --output=json"))?)
     }
 
     pub fn kubernetes_minor_version(&self) -> Result<u32> {
-        let version = workspace::parsed(&self.kubectl("get --raw=/version")?)?;
+        let version = workspace::parse_json(&self.kubectl("get --raw=/version")?)?;
         // Managed clusters report versions such as "33+".
         let minor = version["minor"]
             .as_str()
@@ -102,21 +102,21 @@ impl Namespace {
     }
 
     pub fn create_object(&self, manifest: &Value) -> Result<()> {
-        let created = run(
+        let result = run(
             self.kubectl_command("create --filename=-"),
             &manifest.to_string(),
         );
-        created
+        result
             .map(drop)
             .with_context(|| format!("cannot create a {}", manifest["kind"]))
     }
 
-    pub fn kubectl_command(&self, words: &str) -> Command {
-        self.command("kubectl", "--context", words)
+    pub fn kubectl_command(&self, args: &str) -> Command {
+        self.command("kubectl", "--context", args)
     }
 
-    pub fn helm_command(&self, words: &str) -> Command {
-        let mut helm = self.command("helm", "--kube-context", words);
+    pub fn helm_command(&self, args: &str) -> Command {
+        let mut helm = self.command("helm", "--kube-context", args);
         // Variables such as HELM_KUBEAPISERVER take precedence over the kubeconfig.
         for (name, _) in env::vars_os() {
             if name.to_string_lossy().starts_with("HELM_KUBE") {
@@ -126,17 +126,17 @@ impl Namespace {
         helm
     }
 
-    fn command(&self, program: &str, context_flag: &str, words: &str) -> Command {
-        let mut command = workspace::program(program);
+    fn command(&self, tool: &str, context_flag: &str, args: &str) -> Command {
+        let mut command = workspace::new_command(tool);
         command.arg("--kubeconfig").arg(&self.kubeconfig);
         command.args([context_flag, &self.context, "--namespace", &self.name]);
-        command.args(words.split_whitespace());
+        command.args(args.split_whitespace());
         command
     }
 
     /// Prints a line of progress for a step or a release.
     pub fn report(&self, subject: &str, message: impl Display) {
-        let seconds = self.created.elapsed().as_secs();
+        let seconds = self.created_at.elapsed().as_secs();
         println!(
             "{:2}:{:02} {subject}: {message}",
             seconds / 60,
@@ -147,7 +147,7 @@ impl Namespace {
     /// Repeats a check until it succeeds or the wait times out, and reports why it is still waiting.
     pub fn wait<T>(&self, subject: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
         let started = Instant::now();
-        let mut reported = started;
+        let mut last_report = started;
         loop {
             let reason = match check() {
                 Ok(value) => return Ok(value),
@@ -157,9 +157,9 @@ impl Namespace {
                 started.elapsed() < WAIT_TIMEOUT,
                 "timed out after {WAIT_TIMEOUT:?}: {reason:#}"
             );
-            if reported.elapsed() >= PROGRESS_INTERVAL {
+            if last_report.elapsed() >= PROGRESS_INTERVAL {
                 self.report(subject, format!("waiting: {reason:#}"));
-                reported = Instant::now();
+                last_report = Instant::now();
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -172,8 +172,8 @@ pub fn run(command: Command, input: &str) -> Result<String> {
     stdin.write_all(input.as_bytes())?;
     stdin.rewind()?;
     let mut command = tokio::process::Command::from(command);
-    let running = command.stdin(stdin).kill_on_drop(true).output();
-    let output = block_on(tokio::time::timeout(COMMAND_TIMEOUT, running))
+    let output_future = command.stdin(stdin).kill_on_drop(true).output();
+    let output = block_on(tokio::time::timeout(COMMAND_TIMEOUT, output_future))
         .with_context(|| format!("the command did not finish within {COMMAND_TIMEOUT:?}"))??;
     let [stdout, stderr] =
         [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));

@@ -23,7 +23,8 @@ impl Pod {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let container = &pod["status"]["containerStatuses"][0];
         let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-        let ready = conditions.find(|one| one["type"] == "Ready" && one["status"] == "True");
+        let ready = conditions
+            .find(|condition| condition["type"] == "Ready" && condition["status"] == "True");
         let ready_since = if !pod["metadata"]["deletionTimestamp"].is_null() {
             Err("is terminating".into())
         } else if let Some(ready) = ready {
@@ -59,14 +60,14 @@ pub fn list(namespace: &Namespace, selector: &str) -> Result<Vec<Pod>> {
 
 /// Returns the state, warning events and logs of the pods whose names start with `prefix`.
 pub fn diagnostics(namespace: &Namespace, prefix: &str) -> String {
-    let section = |words: &str, filter: &str| match namespace.kubectl(words) {
+    let section = |args: &str, filter: &str| match namespace.kubectl(args) {
         Ok(output) => {
             let lines: Vec<&str> = output
                 .lines()
                 .filter(|line| line.contains(filter))
                 .collect();
             let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];
-            format!("--- kubectl {words}\n{}\n", tail.join("\n"))
+            format!("--- kubectl {args}\n{}\n", tail.join("\n"))
         }
         Err(error) => format!("--- {error:#}\n"),
     };

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 
 use super::{credentials::Credentials, namespace::Namespace, pods::Pod};
-use crate::{background::Background, client::Client};
+use crate::{background::BackgroundProcess, client::Client};
 
 const PORT: u16 = 23790;
 /// Timeout for one request. It exceeds the pause that an upgrade may cause, so a retry cannot hide a stalled write.
@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection to a Service. Dropping it stops the port forwarding.
 pub struct Proxy {
     pub client: Client,
-    _forwarding: Background,
+    _forwarding: BackgroundProcess,
 }
 
 impl Proxy {
@@ -36,9 +36,9 @@ impl Proxy {
             ready.map_err(|reason| anyhow!("{pod} {reason}"))
         })?;
         let forward = format!("port-forward {pod} --address=127.0.0.1 :{PORT}");
-        let mut forwarding = Background::start(&mut namespace.kubectl_command(&forward))?;
+        let mut forwarding = BackgroundProcess::start(&mut namespace.kubectl_command(&forward))?;
         let line = forwarding
-            .line()
+            .read_line()
             .context("check that the cluster allows `kubectl port-forward`")?;
         let address = line.split(' ').find(|word| word.starts_with("127.0.0.1:"));
         let address =

@@ -1,4 +1,4 @@
-//! One release of the chart: installing and changing it, and asking its members about their state.
+//! One release of the chart: installing and changing it, and querying the state of its members.
 
 use std::{
     collections::BTreeMap,
@@ -74,20 +74,20 @@ impl<'a> Release<'a> {
 
     /// Installs or upgrades the release, without waiting for its pods.
     pub fn apply(&self) -> Result<()> {
-        let words = format!(
+        let args = format!(
             "upgrade --install --values=- --set=replicas={} {}",
             self.replicas, self.name
         );
-        let mut helm = self.namespace.helm_command(&words);
+        let mut helm = self.namespace.helm_command(&args);
         helm.arg(&self.artifacts.chart);
-        namespace::run(helm, &self.values.to_string()).with_context(|| format!("helm {words}"))?;
+        namespace::run(helm, &self.values.to_string()).with_context(|| format!("helm {args}"))?;
         Ok(())
     }
 
     pub fn uninstall(&self) -> Result<()> {
-        let words = format!("uninstall {}", self.name);
-        namespace::run(self.namespace.helm_command(&words), "")
-            .with_context(|| format!("helm {words}"))?;
+        let args = format!("uninstall {}", self.name);
+        namespace::run(self.namespace.helm_command(&args), "")
+            .with_context(|| format!("helm {args}"))?;
         self.namespace
             .kubectl(&format!("delete pod {}-proxy --wait=false", self.name))
             .map(drop)
@@ -134,11 +134,11 @@ impl<'a> Release<'a> {
 
     /// Fails unless all pods use the current template, and have been ready for `minReadySeconds`.
     pub fn check_rolled_out(&self) -> Result<()> {
-        let set = self.namespace.get(&format!("statefulset {}", self.name))?;
-        let status = &set["status"];
+        let stateful_set = self.namespace.get(&format!("statefulset {}", self.name))?;
+        let status = &stateful_set["status"];
         let [updated, available] = ["updatedReplicas", "availableReplicas"]
             .map(|field| status[field].as_u64().unwrap_or_default() as usize);
-        let is_current = status["observedGeneration"] == set["metadata"]["generation"];
+        let is_current = status["observedGeneration"] == stateful_set["metadata"]["generation"];
         ensure!(
             is_current && updated == self.replicas && available == self.replicas,
             "of {} pods, {updated} are updated and {available} are available",
@@ -148,17 +148,17 @@ impl<'a> Release<'a> {
     }
 
     /// Runs `etcdctl` in a pod, against that pod's member.
-    pub fn etcdctl(&self, pod: &str, words: &str) -> Result<String> {
-        let exec = format!("exec {pod} -- etcdctl --command-timeout=20s {words}");
+    pub fn etcdctl(&self, pod: &str, args: &str) -> Result<String> {
+        let exec = format!("exec {pod} -- etcdctl --command-timeout=20s {args}");
         let mut command = self.namespace.kubectl_command(&exec);
         if let Some(credentials) = &self.credentials {
             command.arg(format!("--user=root:{}", credentials.password));
         }
-        namespace::run(command, "").with_context(|| format!("`etcdctl {words}` in {pod}"))
+        namespace::run(command, "").with_context(|| format!("`etcdctl {args}` in {pod}"))
     }
 
     pub fn membership(&self, pod: &str) -> Result<Membership> {
-        let list = workspace::parsed(&self.etcdctl(pod, "member list -w json")?)?;
+        let list = workspace::parse_json(&self.etcdctl(pod, "member list -w json")?)?;
         Membership::parse(&list)
             .with_context(|| format!("unexpected member list from {pod}: {list}"))
     }
@@ -167,7 +167,7 @@ impl<'a> Release<'a> {
     pub fn leader(&self) -> Result<String> {
         let pod = &self.pod_names()[0];
         let mut names = self.membership(pod)?.names;
-        let status = workspace::parsed(&self.etcdctl(pod, "endpoint status -w json")?)?;
+        let status = workspace::parse_json(&self.etcdctl(pod, "endpoint status -w json")?)?;
         let id = status[0]["Status"]["leader"].as_u64();
         id.and_then(|id| names.remove(&id))
             .with_context(|| format!("{pod} has no leader"))
@@ -175,15 +175,15 @@ impl<'a> Release<'a> {
 
     /// Deletes pods with the shortest grace period, and waits until they are gone. The StatefulSet recreates them.
     pub fn delete_pods(&self, pods: &[String]) -> Result<()> {
-        let mut old = self.pods()?;
-        old.retain(|pod| pods.contains(&pod.name));
+        let mut old_pods = self.pods()?;
+        old_pods.retain(|pod| pods.contains(&pod.name));
         // kubectl's own wait can hang if a pod with the same name appears immediately.
         let delete = format!("delete pod --now --wait=false {}", pods.join(" "));
         self.namespace.kubectl(&delete)?;
         self.wait(|| {
             for pod in self.pods()? {
                 ensure!(
-                    old.iter().all(|old| old.uid != pod.uid),
+                    old_pods.iter().all(|old_pod| old_pod.uid != pod.uid),
                     "{} is still terminating",
                     pod.name
                 );
@@ -253,7 +253,7 @@ impl Image {
 }
 
 impl Display for Image {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}:{}", self.repository, self.tag)
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.repository, self.tag)
     }
 }

@@ -73,9 +73,9 @@ pub fn upgrade(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
         "the upgrade changed a member's ID"
     );
     ensure!(
-        after.pause <= UPGRADE_PAUSE_MAX,
+        after.longest_pause <= UPGRADE_PAUSE_MAX,
         "writes paused for {:.1?}, but at most {UPGRADE_PAUSE_MAX:?} is allowed; see \"Upgrade\" in node-bin/docs/helm.md",
-        after.pause
+        after.longest_pause
     );
     release.uninstall()
 }
@@ -157,13 +157,13 @@ pub fn restore(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
 
     let saved = source_workload.verify(&source)?;
     drop(source_workload);
-    let first = &release.pod_names()[0];
-    release.report(format!("saving a snapshot onto the volume of {first}"));
-    let save = format!(
-        "exec {first} -- etcdctl --endpoints=http://{}:2379 snapshot save {SNAPSHOT_PATH}",
+    let first_pod = &release.pod_names()[0];
+    release.report(format!("saving a snapshot onto the volume of {first_pod}"));
+    let save_command = format!(
+        "exec {first_pod} -- etcdctl --endpoints=http://{}:2379 snapshot save {SNAPSHOT_PATH}",
         source.name
     );
-    namespace.kubectl(&save)?;
+    namespace.kubectl(&save_command)?;
     workload.restored_keys = saved.keys;
     let restored = workload.verify(&release)?;
     ensure!(
@@ -173,14 +173,14 @@ pub fn restore(namespace: &Namespace, artifacts: &Artifacts) -> Result<()> {
     check_password_required(&workload)?;
 
     // The first pod is the one that could mistake an empty volume for a new cluster.
-    lose_volume(&release, &mut workload, first)?;
+    lose_volume(&release, &mut workload, first_pod)?;
 
     forbid_bootstrap(&mut release)?;
     workload.verify(&release)?;
     drop(workload);
     release.report("deleting every volume; the pods must wait, even with a snapshot");
     release.delete_volumes(&release.pod_names())?;
-    release.wait(|| namespace.kubectl(&save))?;
+    release.wait(|| namespace.kubectl(&save_command))?;
     check_pods_wait(&release)?;
     source.uninstall()?;
     release.uninstall()

@@ -18,17 +18,17 @@ pub struct Workload {
     pub restored_keys: Vec<String>,
     /// The cluster ID at the first check.
     cluster_id: Option<u64>,
-    /// When the last check ended.
-    verified: Option<Instant>,
+    /// When the last check finished.
+    last_verified_at: Option<Instant>,
 }
 
 /// The state of a release that has passed [`Workload::verify`].
-pub struct Verified {
+pub struct VerifiedState {
     pub membership: Membership,
     /// The keys that every member has.
     pub keys: Vec<String>,
     /// The longest pause in the writes since the previous check.
-    pub pause: Duration,
+    pub longest_pause: Duration,
 }
 
 impl Workload {
@@ -47,13 +47,13 @@ impl Workload {
             proxy,
             restored_keys: Vec::new(),
             cluster_id: None,
-            verified: None,
+            last_verified_at: None,
         })
     }
 
     /// Waits until the release has converged and accepts writes. Then checks every member's cluster ID and data.
-    pub fn verify(&mut self, release: &Release) -> Result<Verified> {
-        let membership = release.wait(|| converged(release))?;
+    pub fn verify(&mut self, release: &Release) -> Result<VerifiedState> {
+        let membership = release.wait(|| check_converged(release))?;
         let now = Instant::now();
         let id = membership.cluster_id;
         let original = *self.cluster_id.get_or_insert(id);
@@ -64,10 +64,10 @@ impl Workload {
 
         let mut keys = release.wait(|| self.writer.keys_if_writing_since(now))?;
         keys.extend_from_slice(&self.restored_keys);
-        let read = format!("get --prefix {PREFIX} --print-value-only");
+        let read_command = format!("get --prefix {PREFIX} --print-value-only");
         for pod in release.pod_names() {
             // The read is linearizable, so the first one that succeeds must be complete.
-            let values = release.wait(|| release.etcdctl(&pod, &read))?;
+            let values = release.wait(|| release.etcdctl(&pod, &read_command))?;
             writer::check_none_lost(&keys, &values).context(pod)?;
         }
 
@@ -76,25 +76,25 @@ impl Workload {
             release.replicas,
             keys.len()
         );
-        let mut pause = Duration::ZERO;
-        if let Some(previous) = self.verified.replace(Instant::now()) {
-            pause = self.writer.longest_pause_since(previous);
+        let mut longest_pause = Duration::ZERO;
+        if let Some(previous) = self.last_verified_at.replace(Instant::now()) {
+            longest_pause = self.writer.longest_pause_since(previous);
             summary += &format!(
-                "; converged in {:.0?}, longest pause {pause:.1?}",
+                "; converged in {:.0?}, longest pause {longest_pause:.1?}",
                 now - previous
             );
         }
         release.report(summary);
-        Ok(Verified {
+        Ok(VerifiedState {
             membership,
             keys,
-            pause,
+            longest_pause,
         })
     }
 }
 
 /// Fails unless all pods are ready, and agree that they are the cluster's only members and all voters.
-fn converged(release: &Release) -> Result<Membership> {
+fn check_converged(release: &Release) -> Result<Membership> {
     release.check_ready()?;
     let pods = release.pod_names();
     let membership = release.membership(&pods[0])?;

@@ -96,7 +96,7 @@ async fn put(
         (None, None) => client.clone(),
         (None, Some(password)) => {
             let login = client.call(request::authenticate("root", password)).await?;
-            client.by(Some(str::from_utf8(&login.token)?))
+            client.with_auth_token(Some(str::from_utf8(&login.token)?))
         }
     };
     client.put(key, key).await?;
@@ -131,17 +131,22 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_counts_at_either_end_of_the_period() {
+    fn longest_pause_includes_gaps_at_both_ends_of_the_period() {
         let origin = Instant::now();
-        let at = |seconds| origin + Duration::from_secs(seconds);
+        let instant_at = |seconds| origin + Duration::from_secs(seconds);
         let journal = Journal {
             acknowledged: [0, 10, 12]
-                .map(|seconds| (String::new(), at(seconds)))
+                .map(|seconds| (String::new(), instant_at(seconds)))
                 .into(),
             ..Journal::default()
         };
         for (start, end, pause) in [(9, 13, 2), (5, 13, 5), (9, 20, 8), (15, 18, 3)] {
-            assert_eq!(journal.longest_pause(at(start), at(end)).as_secs(), pause);
+            assert_eq!(
+                journal
+                    .longest_pause(instant_at(start), instant_at(end))
+                    .as_secs(),
+                pause
+            );
         }
     }
 }

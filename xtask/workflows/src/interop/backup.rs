@@ -1,8 +1,8 @@
-//! Backups exchanged with Go: both tools save from both servers, and both check, restore and defragment the files. Both
-//! servers start on the results.
+//! Backup compatibility with etcd: both sets of tools save snapshots from both servers, and both inspect, restore and
+//! defragment the files. Both servers start from the results.
 //!
-//! The output of the tools must be the same byte for byte. A started member must have the hash of the saved one. Our
-//! `undelete` must work on both servers, and with their files.
+//! The tools' output must be identical byte for byte. A restored member must have the same hash as the saved one.
+//! node-bin's `undelete` must work against both servers and with their snapshot files.
 
 use std::{fs, path::Path};
 
@@ -14,84 +14,86 @@ use crate::{
     client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
-    steps::{self, first_hash, put_many, settled},
+    steps::{self, first_member_hash, put_many, wait_for_same_revision},
     workspace,
 };
 
 /// Output formats of both tools.
 const FORMATS: [&str; 4] = ["simple", "table", "json", "fields"];
-/// Flags for a restore that raises the revision.
-const RAISED: [&str; 2] = ["--bump-revision=1000000000", "--mark-compacted"];
+/// Flags for a restore that bumps the revision.
+const BUMP_REVISION_FLAGS: [&str; 2] = ["--bump-revision=1000000000", "--mark-compacted"];
 
-/// A server, its tool for saving, and its tool for files. Our server is all three.
-struct Kind<'a> {
+/// A server binary with its `etcdctl` and `etcdutl`. node-bin is all three in one binary.
+struct Toolset<'a> {
     name: &'a str,
     server: &'a Path,
-    saving: &'a Path,
-    files: &'a Path,
+    etcdctl: &'a Path,
+    etcdutl: &'a Path,
 }
 
-impl Kind<'_> {
-    fn save(&self, endpoint: &str, to: &Path) -> Result<()> {
+impl Toolset<'_> {
+    fn save(&self, endpoint: &str, path: &Path) -> Result<()> {
         let endpoint = format!("--endpoints={endpoint}");
-        let mut tool = workspace::program(self.saving);
-        workspace::output_of(tool.args(["snapshot", "save", &endpoint]).arg(to)).map(drop)
+        let mut tool = workspace::new_command(self.etcdctl);
+        workspace::output_of(tool.args(["snapshot", "save", &endpoint]).arg(path)).map(drop)
     }
 
-    /// Runs the tool for files and returns its output.
-    fn tell(&self, words: &[&str], file: &Path) -> Result<String> {
-        workspace::output_of(workspace::program(self.files).args(words).arg(file))
+    /// Runs `etcdutl` on a file and returns its output.
+    fn run_etcdutl(&self, args: &[&str], file: &Path) -> Result<String> {
+        workspace::output_of(workspace::new_command(self.etcdutl).args(args).arg(file))
     }
 }
 
-pub(super) fn backup(server: &Path, go: &GoEtcd) -> Result<()> {
-    let etcdutl = go.etcdutl()?;
-    let kinds = [
-        Kind {
+pub(super) fn backup(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    let etcdutl = etcd.etcdutl()?;
+    let toolsets = [
+        Toolset {
             name: "ours",
             server,
-            saving: server,
-            files: server,
+            etcdctl: server,
+            etcdutl: server,
         },
-        Kind {
+        Toolset {
             name: "Go's",
-            server: &go.etcd,
-            saving: &go.etcdctl,
-            files: &etcdutl,
+            server: &etcd.etcd,
+            etcdctl: &etcd.etcdctl,
+            etcdutl: &etcdutl,
         },
     ];
     let dir = crate::tempdir()?;
-    for source in &kinds {
+    for source in &toolsets {
         Cluster::new(&[source.server], &[])?
-            .run(|cluster| exchanged(&kinds, source, &dir.path().join("backup.db"), cluster))
+            .run(|cluster| {
+                check_backup_exchange(&toolsets, source, &dir.path().join("backup.db"), cluster)
+            })
             .with_context(|| format!("backups of a member of {}", source.name))?;
     }
     Ok(())
 }
 
 /// Saves a member's database to `file` with each tool, then checks, restores and starts it.
-fn exchanged(
-    kinds: &[Kind<'_>; 2],
-    source: &Kind<'_>,
+fn check_backup_exchange(
+    toolsets: &[Toolset<'_>; 2],
+    source: &Toolset<'_>,
     file: &Path,
     cluster: &mut Cluster,
 ) -> Result<()> {
     let endpoint = cluster.members[0].client_url.clone();
-    fill(&endpoint)?;
-    for saver in kinds {
+    populate(&endpoint)?;
+    for saver in toolsets {
         saver.save(&endpoint, file)?;
-        told_alike(kinds, file).with_context(|| format!("saved by {}", saver.name))?;
+        check_same_output(toolsets, file).with_context(|| format!("saved by {}", saver.name))?;
     }
     println!(
         "both tools print the same about snapshots of {}",
         source.name
     );
     // The lease comes last, because `etcdutl hashkv` panics on a database with a lease.
-    let saved = attach_lease(&endpoint)?;
-    for saver in kinds {
+    let saved_hash = attach_lease(&endpoint)?;
+    for saver in toolsets {
         saver.save(&endpoint, file)?;
-        for restorer in kinds {
-            restored(kinds, restorer, file, saved).with_context(|| {
+        for restorer in toolsets {
+            check_restore(toolsets, restorer, file, saved_hash).with_context(|| {
                 let saver = saver.name;
                 let restorer = restorer.name;
                 format!("saved by {saver}, restored by {restorer}")
@@ -103,41 +105,42 @@ fn exchanged(
         source.name
     );
     // The hash must not change.
-    for kind in kinds {
+    for toolset in toolsets {
         cluster.members[0].terminate()?;
-        kind.tell(&["defrag", "--data-dir"], &cluster.members[0].data_dir)?;
+        toolset.run_etcdutl(&["defrag", "--data-dir"], &cluster.members[0].data_dir)?;
         cluster.start_all()?;
-        expect(
-            first_hash(cluster)?,
-            saved,
-            &format!("defragmented by {}", kind.name),
+        expect_hash(
+            first_member_hash(cluster)?,
+            saved_hash,
+            &format!("defragmented by {}", toolset.name),
         )?;
     }
     println!("both tools defragment a database of {}", source.name);
-    undeleted(kinds[0].saving, &endpoint, file)?;
+    check_undelete(toolsets[0].etcdctl, &endpoint, file)?;
     println!("undelete works on a member of {}", source.name);
     Ok(())
 }
 
-/// Deletes all keys twice. Our `undelete` brings them back with the command that it prints, and then from the file.
-fn undeleted(ours: &Path, endpoint: &str, file: &Path) -> Result<()> {
+/// Deletes all keys twice. node-bin's `undelete` restores them, first with the command that it prints and then from the
+/// snapshot file.
+fn check_undelete(node_bin: &Path, endpoint: &str, file: &Path) -> Result<()> {
     let client = Client::lazy(endpoint)?;
     let contents = || {
         let records = block_on(client.call(request::all_keys()))?.kvs.into_iter();
         anyhow::Ok(Vec::from_iter(
-            records.map(|it| (it.key, it.value, it.lease)),
+            records.map(|kv| (kv.key, kv.value, kv.lease)),
         ))
     };
     let undelete = || {
         block_on(client.call(request::delete("\0", "\0")))?;
-        let mut tool = workspace::program(ours);
+        let mut tool = workspace::new_command(node_bin);
         tool.args(["etcdctl", "undelete", "--prefix=", "--endpoints", endpoint]);
         anyhow::Ok(tool)
     };
     let before = contents()?;
-    let found = workspace::output_of(&mut undelete()?)?;
-    let command = found.lines().rfind(|line| line.ends_with("--yes"));
-    let command = command.with_context(|| format!("no command in {found}"))?;
+    let output = workspace::output_of(&mut undelete()?)?;
+    let command = output.lines().rfind(|line| line.ends_with("--yes"));
+    let command = command.with_context(|| format!("no command in {output}"))?;
     workspace::output_of(workspace::command("sh -c").arg(command))?;
     ensure!(contents()? == before, "other keys came from the history");
     workspace::output_of(undelete()?.args(["--yes", "--from"]).arg(file))?;
@@ -146,13 +149,13 @@ fn undeleted(ours: &Path, endpoint: &str, file: &Path) -> Result<()> {
 }
 
 /// Writes a history with deleted, compacted and long values.
-fn fill(endpoint: &str) -> Result<()> {
+fn populate(endpoint: &str) -> Result<()> {
     put_many(endpoint, "backup", PUTS)?;
     block_on(async {
         let client = Client::lazy(endpoint)?;
         client.put("long", [b'x'; 300_000]).await?;
-        let deleted = request::delete("backup/1", "backup/2");
-        client.call(deleted).await?;
+        let delete = request::delete("backup/1", "backup/2");
+        client.call(delete).await?;
         let revision = PUTS as i64 / 2;
         client.call(request::physical_compaction(revision)).await?;
         anyhow::Ok(())
@@ -168,26 +171,26 @@ fn attach_lease(endpoint: &str) -> Result<HashKv> {
     block_on(client.hash_kv(0))
 }
 
-/// Checks that both tools print the same about a file, in every format.
-fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Result<()> {
+/// Checks that both tools print the same output for a file, in every format.
+fn check_same_output(toolsets: &[Toolset<'_>; 2], file: &Path) -> Result<()> {
     let revision = format!("--rev={PUTS}");
     for format in FORMATS {
-        let out = format!("--write-out={format}");
-        for words in [
-            &["snapshot", "status", &out][..],
-            &["hashkv", &out],
-            &["hashkv", &revision, &out],
+        let format_flag = format!("--write-out={format}");
+        for args in [
+            &["snapshot", "status", &format_flag][..],
+            &["hashkv", &format_flag],
+            &["hashkv", &revision, &format_flag],
         ] {
-            let tell = |kind: &Kind<'_>| {
-                // Go's `hashkv` writes to the file, and its checksum is then wrong.
+            let run_on_copy = |toolset: &Toolset<'_>| {
+                // etcd's `hashkv` writes to the file, which invalidates its checksum.
                 let copy = file.with_extension("copy");
                 fs::copy(file, &copy).context("cannot copy it")?;
-                kind.tell(words, &copy)
+                toolset.run_etcdutl(args, &copy)
             };
-            let ours = tell(&kinds[0])?;
-            let theirs = tell(&kinds[1])?;
-            if ours != theirs {
-                bail!("{words:?} prints\n{ours}and Go's\n{theirs}");
+            let node_bin_output = run_on_copy(&toolsets[0])?;
+            let etcd_output = run_on_copy(&toolsets[1])?;
+            if node_bin_output != etcd_output {
+                bail!("{args:?} prints\n{node_bin_output}and Go's\n{etcd_output}");
             }
         }
     }
@@ -195,47 +198,58 @@ fn told_alike(kinds: &[Kind<'_>; 2], file: &Path) -> Result<()> {
 }
 
 /// Starts a restored member with each server, and then with the other one.
-fn restored(kinds: &[Kind<'_>; 2], restorer: &Kind<'_>, file: &Path, saved: HashKv) -> Result<()> {
-    let mut raised = Vec::new();
-    for (first, second) in [(&kinds[0], &kinds[1]), (&kinds[1], &kinds[0])] {
-        let found = restore(first, second, restorer, file, &[])?;
-        expect(found, saved, &format!("started by {}", first.name))?;
-        raised.push(restore(first, second, restorer, file, &RAISED)?);
+fn check_restore(
+    toolsets: &[Toolset<'_>; 2],
+    restorer: &Toolset<'_>,
+    file: &Path,
+    saved_hash: HashKv,
+) -> Result<()> {
+    let mut bumped_hashes = Vec::new();
+    for (first, second) in [(&toolsets[0], &toolsets[1]), (&toolsets[1], &toolsets[0])] {
+        let hash = restore(first, second, restorer, file, &[])?;
+        expect_hash(hash, saved_hash, &format!("started by {}", first.name))?;
+        bumped_hashes.push(restore(
+            first,
+            second,
+            restorer,
+            file,
+            &BUMP_REVISION_FLAGS,
+        )?);
     }
-    expect(raised[0], raised[1], "with a raised revision")
+    expect_hash(bumped_hashes[0], bumped_hashes[1], "with a raised revision")
 }
 
-/// Restores a file, starts a server on it, and returns the hash of the keyspace. Another server must find what this one
-/// writes.
+/// Restores a file, starts `server` on it, and returns the hash of the keyspace. The `other` server must then be able
+/// to read what `server` wrote.
 fn restore(
-    server: &Kind<'_>,
-    other: &Kind<'_>,
-    restorer: &Kind<'_>,
+    server: &Toolset<'_>,
+    other: &Toolset<'_>,
+    restorer: &Toolset<'_>,
     file: &Path,
     flags: &[&str],
 ) -> Result<HashKv> {
-    steps::restore(server.server, restorer.files, file, flags)?.run(|cluster| {
-        let restored = first_hash(cluster)?;
+    steps::restore(server.server, restorer.etcdutl, file, flags)?.run(|cluster| {
+        let restored_hash = first_member_hash(cluster)?;
         let client = Client::lazy(&cluster.members[0].client_url)?;
         block_on(client.put("after", "the restore"))?;
-        settled(std::slice::from_ref(&client))?;
-        let left = first_hash(cluster)?;
+        wait_for_same_revision(std::slice::from_ref(&client))?;
+        let hash_before_swap = first_member_hash(cluster)?;
         cluster.members[0].terminate()?;
-        cluster.members[0].program = other.server.into();
+        cluster.members[0].binary = other.server.into();
         cluster.start_all()?;
-        expect(
-            first_hash(cluster)?,
-            left,
+        expect_hash(
+            first_member_hash(cluster)?,
+            hash_before_swap,
             &format!("continued by {}", other.name),
         )?;
-        Ok(restored)
+        Ok(restored_hash)
     })
 }
 
-fn expect(found: HashKv, expected: HashKv, what: &str) -> Result<()> {
+fn expect_hash(actual: HashKv, expected: HashKv, context: &str) -> Result<()> {
     ensure!(
-        found == expected,
-        "{what} it has {found:?}, expected {expected:?}"
+        actual == expected,
+        "{context} it has {actual:?}, expected {expected:?}"
     );
     Ok(())
 }

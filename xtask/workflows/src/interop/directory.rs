@@ -1,5 +1,5 @@
-//! One data directory, used in turn by Go's server and ours. Each must find the keys, history, members, users, leases
-//! and alarms of the other.
+//! etcd and node-bin take turns running on one data directory. Each must read the keys, history, members, users, leases
+//! and alarms that the other wrote.
 
 use std::{path::Path, time::Duration};
 
@@ -23,14 +23,14 @@ use crate::{
     workspace,
 };
 
-/// Number of changes of the server.
-const TURNS: usize = 4;
-/// Number of puts in a turn.
+/// Number of times the server is swapped.
+const ROUNDS: usize = 4;
+/// Number of puts per round.
 const PUTS: usize = 300;
 /// Time to live of leases, longer than the scenario.
-const LEASE_S: i64 = 600;
-/// Longest time until a restarted member lets users log in.
-const LOG_IN_DEADLINE: Duration = Duration::from_secs(30);
+const LEASE_TTL_S: i64 = 600;
+/// Timeout for a restarted member to accept logins.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The data of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,64 +43,72 @@ pub(super) struct Contents {
     pub alarms: usize,
 }
 
-/// Starts Go's server and ours in turn on one directory, and compares the data after each change.
-pub(super) fn alternate(server: &Path, go: &GoEtcd) -> Result<()> {
-    Cluster::new(&[&go.etcd], &["--snapshot-count=100"])?.run(|cluster| {
+/// Alternates between etcd and node-bin on one directory, and compares the data after each swap.
+pub(super) fn alternate(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    Cluster::new(&[&etcd.etcd], &["--snapshot-count=100"])?.run(|cluster| {
         let url = cluster.members[0].client_url.clone();
         block_on(async {
             set_up_users(&url).await?;
             // This learner never starts.
             let learner = request::add_learner("http://127.0.0.1:1");
-            logged_in(&url, "root")?.call(learner).await?;
+            authenticated_client(&url, "root")?.call(learner).await?;
             anyhow::Ok(())
         })?;
-        let mut left = block_on(work(&url, 1))?;
-        for turn in 1..=TURNS {
+        let mut expected = block_on(run_workload(&url, 1))?;
+        for round in 1..=ROUNDS {
             let member = &mut cluster.members[0];
-            // The pattern repeats after four turns, so that each server is killed in one and stopped in another.
-            if turn % 4 < 2 {
+            // The pattern repeats every four rounds, so each server is both killed and stopped gracefully.
+            if round % 4 < 2 {
                 member.kill();
             } else {
                 member.terminate()?;
             }
-            replace(member, if turn % 2 == 1 { server } else { &go.etcd }, go);
+            replace_binary(
+                member,
+                if round % 2 == 1 { server } else { &etcd.etcd },
+                etcd,
+            );
             // Do not wait for health: the alarm makes the member unhealthy. A login shows that it serves.
             cluster.start(0)?;
-            let found = block_on(contents(&url))?;
-            if found != left {
-                bail!("turn {turn}: found {found:?}, expected {left:?}");
+            let actual = block_on(read_contents(&url))?;
+            if actual != expected {
+                bail!("turn {round}: found {actual:?}, expected {expected:?}");
             }
-            left = block_on(work(&url, 1 + turn as i64))?;
+            expected = block_on(run_workload(&url, 1 + round as i64))?;
         }
         println!(
-            "{TURNS} changes of the server; the last left revision {}",
-            left.revision
+            "{ROUNDS} changes of the server; the last left revision {}",
+            expected.revision
         );
         Ok(())
     })
 }
 
 /// Flags for frequent snapshots and a short log.
-pub(super) fn snapshot_flags(go: &GoEtcd) -> [&'static str; 2] {
-    let short_log = match go.release {
+pub(super) fn snapshot_flags(etcd: &GoEtcd) -> [&'static str; 2] {
+    let short_log = match etcd.release {
         "3.5.35" => "--experimental-snapshot-catchup-entries=500",
         _ => "--snapshot-catchup-entries=500",
     };
     ["--snapshot-count=1000", short_log]
 }
 
-/// Makes `program` the server of a stopped member. Our server announces Go's version, so that Go's server can replace
-/// it again. For 3.7 it needs no flag.
-pub(super) fn replace(member: &mut Member, program: &Path, go: &GoEtcd) {
-    const ANNOUNCED: &str = "--announced-server-version=";
-    member.program = program.to_path_buf();
-    member.extra.retain(|flag| !flag.starts_with(ANNOUNCED));
-    if program != go.etcd && !go.version.starts_with("3.7") {
-        member.extra.push(format!("{ANNOUNCED}{}", go.version));
+/// Sets the server binary of a stopped member. node-bin announces etcd's version, so that etcd can replace it again.
+/// For 3.7 it needs no flag.
+pub(super) fn replace_binary(member: &mut Member, binary: &Path, etcd: &GoEtcd) {
+    const ANNOUNCED_VERSION_FLAG: &str = "--announced-server-version=";
+    member.binary = binary.to_path_buf();
+    member
+        .extra_flags
+        .retain(|flag| !flag.starts_with(ANNOUNCED_VERSION_FLAG));
+    if binary != etcd.etcd && !etcd.version.starts_with("3.7") {
+        member
+            .extra_flags
+            .push(format!("{ANNOUNCED_VERSION_FLAG}{}", etcd.version));
     }
 }
 
-/// With a shared key every member accepts the tokens of the others, also after a restart.
+/// Gives all members the same JWT key, so that each accepts the others' tokens, even after a restart.
 pub(super) fn share_token_key(cluster: &mut Cluster) -> Result<()> {
     let key = cluster.members[0].data_dir.with_file_name("token.key");
     workspace::write(&key, &cluster.token)?;
@@ -109,32 +117,43 @@ pub(super) fn share_token_key(cluster: &mut Cluster) -> Result<()> {
         key.display()
     );
     for member in &mut cluster.members {
-        member.extra.push(flag.clone());
+        member.extra_flags.push(flag.clone());
     }
     Ok(())
 }
 
-/// Changes data of every kind, and raises an alarm at the end. `lease` is the id of a new lease.
-pub(super) async fn work(url: &str, lease: i64) -> Result<Contents> {
-    let client = logged_in(url, "root")?;
-    client.call(alarm(AlarmAction::Deactivate)).await?;
-    client.call(request::grant_lease(lease, LEASE_S)).await?;
-    for at in 0..PUTS {
-        let key = put(format!("key/{}", at % 50), format!("value {lease} {at}"));
-        let lease = if at % 10 == 0 { lease } else { 0 };
-        client.call(PutRequest { lease, ..key }).await?;
+/// Modifies every kind of data, and finally raises an alarm. `lease` is the ID of a new lease.
+pub(super) async fn run_workload(url: &str, lease: i64) -> Result<Contents> {
+    let client = authenticated_client(url, "root")?;
+    client
+        .call(nospace_alarm_request(AlarmAction::Deactivate))
+        .await?;
+    client
+        .call(request::grant_lease(lease, LEASE_TTL_S))
+        .await?;
+    for i in 0..PUTS {
+        let put_request = put(format!("key/{}", i % 50), format!("value {lease} {i}"));
+        let lease = if i % 10 == 0 { lease } else { 0 };
+        client
+            .call(PutRequest {
+                lease,
+                ..put_request
+            })
+            .await?;
     }
     let delete = request::delete("key/1", "key/2");
     client.call(delete).await?;
     let revision = client.revision().await? - 100;
     client.call(request::physical_compaction(revision)).await?;
-    client.call(alarm(AlarmAction::Activate)).await?;
-    contents(url).await
+    client
+        .call(nospace_alarm_request(AlarmAction::Activate))
+        .await?;
+    read_contents(url).await
 }
 
 /// Reads the data of a member.
-pub(super) async fn contents(url: &str) -> Result<Contents> {
-    let client = logged_in(url, "root")?;
+pub(super) async fn read_contents(url: &str) -> Result<Contents> {
+    let client = authenticated_client(url, "root")?;
     let mut users = client.call(AuthUserListRequest {}).await?.users;
     users.sort();
     let leases = client.call(LeaseLeasesRequest {}).await?.leases;
@@ -149,12 +168,16 @@ pub(super) async fn contents(url: &str) -> Result<Contents> {
             .members,
         users,
         leases,
-        alarms: client.call(alarm(AlarmAction::Get)).await?.alarms.len(),
+        alarms: client
+            .call(nospace_alarm_request(AlarmAction::Get))
+            .await?
+            .alarms
+            .len(),
     })
 }
 
-/// A request about the alarm that [`work`] raises.
-pub(super) fn alarm(action: AlarmAction) -> AlarmRequest {
+/// A request for the alarm that [`run_workload`] raises.
+pub(super) fn nospace_alarm_request(action: AlarmAction) -> AlarmRequest {
     request::alarm(action, 0, AlarmType::Nospace)
 }
 
@@ -163,7 +186,7 @@ pub(super) fn alarm(action: AlarmAction) -> AlarmRequest {
 pub(super) async fn set_up_users(url: &str) -> Result<()> {
     let client = Client::lazy(url)?;
     for name in ["root", "ann"] {
-        client.call(user(name)).await?;
+        client.call(add_user_request(name)).await?;
         client
             .call(AuthRoleAddRequest { name: name.into() })
             .await?;
@@ -183,8 +206,8 @@ pub(super) async fn set_up_users(url: &str) -> Result<()> {
     Ok(())
 }
 
-/// A new user whose password is its name.
-pub(super) fn user(name: &'static str) -> AuthUserAddRequest {
+/// A request to add a user whose password is its name.
+pub(super) fn add_user_request(name: &'static str) -> AuthUserAddRequest {
     request::add_user(name, name)
 }
 
@@ -192,13 +215,13 @@ pub(super) fn user(name: &'static str) -> AuthUserAddRequest {
 pub(super) fn log_in(url: &str, name: &'static str) -> Result<String> {
     let client = Client::lazy(url)?;
     let request = request::authenticate(name, name);
-    let answer = eventually(LOG_IN_DEADLINE, || {
+    let response = eventually(LOGIN_TIMEOUT, || {
         Ok(block_on(client.call(request.clone()))?)
     })?;
-    Ok(String::from_utf8(answer.token.into())?)
+    Ok(String::from_utf8(response.token.into())?)
 }
 
-/// A client of a user whose password is its name.
-pub(super) fn logged_in(url: &str, name: &'static str) -> Result<Client> {
-    Ok(Client::lazy(url)?.by(Some(&log_in(url, name)?)))
+/// Returns a client that is authenticated as a user whose password is its name.
+pub(super) fn authenticated_client(url: &str, name: &'static str) -> Result<Client> {
+    Ok(Client::lazy(url)?.with_auth_token(Some(&log_in(url, name)?)))
 }

@@ -16,14 +16,14 @@ use self::servers::{NameServers, Server, resolv_conf};
 use super::{FLAGS, mixed_cluster};
 use crate::{
     go_etcd::{self, GoEtcd},
-    steps::{put_many, same_everywhere},
+    steps::{check_members_consistent, put_many},
     workspace,
 };
 
 /// Set only inside the namespaces, to the paths of the two lookup tools.
-const TOOLS: [&str; 2] = ["INTEROP_DNS_BUILTIN", "INTEROP_DNS_GO"];
+const TOOL_ENV_VARS: [&str; 2] = ["INTEROP_DNS_BUILTIN", "INTEROP_DNS_GO"];
 /// Sets up the namespaces and reruns the workflow in them. The addresses and routes exercise each rule of RFC 6724.
-const START: &str = r#"
+const SETUP_SCRIPT: &str = r#"
     ip link set lo up
     ip link add v0 type veth peer name v1
     for link in v0 v1; do ip link set $link addrgenmode none; ip link set $link up; done
@@ -38,11 +38,11 @@ const START: &str = r#"
 const PUTS: usize = 100;
 
 /// Resolvers read fixed paths and always use port 53, so the scenario reruns itself in network and mount namespaces.
-pub fn dns(server: &Path, go: &GoEtcd) -> Result<()> {
-    if let [Some(builtin), Some(oracle)] = TOOLS.map(env::var_os) {
+pub fn dns(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    if let [Some(builtin), Some(oracle)] = TOOL_ENV_VARS.map(env::var_os) {
         let servers = NameServers::start()?;
         differential::compare(builtin.as_ref(), oracle.as_ref(), &servers)?;
-        return form_cluster(server, go, &servers);
+        return form_cluster(server, etcd, &servers);
     }
     let tools = [build_lookup_tool()?, go_etcd::build_peer("resolver")?];
     let dir = crate::tempdir()?;
@@ -53,17 +53,17 @@ pub fn dns(server: &Path, go: &GoEtcd) -> Result<()> {
     )?;
     write("hosts", "192.0.2.9 localhost\n")?;
     write("nsswitch.conf", "hosts: dns files\n")?;
-    let program = env::current_exe().context("cannot run again")?;
-    let mut isolated = workspace::command("unshare --net --mount --map-root-user sh -ec");
-    isolated.arg(START).arg(dir.path()).arg(program);
-    workspace::run(isolated.envs(TOOLS.into_iter().zip(tools)))
+    let xtask_binary = env::current_exe().context("cannot run again")?;
+    let mut unshare = workspace::command("unshare --net --mount --map-root-user sh -ec");
+    unshare.arg(SETUP_SCRIPT).arg(dir.path()).arg(xtask_binary);
+    workspace::run(unshare.envs(TOOL_ENV_VARS.into_iter().zip(tools)))
 }
 
 fn build_lookup_tool() -> Result<PathBuf> {
-    let built = workspace::target().join("debug/examples/resolve");
-    // The tool is taken as it is only if the server is, too.
-    if workspace::uses_test_builds() && env::var_os("XTASK_BUILT").is_some() && built.is_file() {
-        return Ok(built);
+    let prebuilt = workspace::target().join("debug/examples/resolve");
+    // Use the prebuilt tool only if the server is prebuilt too.
+    if workspace::uses_test_builds() && env::var_os("XTASK_BUILT").is_some() && prebuilt.is_file() {
+        return Ok(prebuilt);
     }
     let build = "build --package transport-http-net --features dns --example resolve";
     workspace::executable(&mut workspace::cargo(build), "resolve")
@@ -71,10 +71,10 @@ fn build_lookup_tool() -> Result<PathBuf> {
 
 /// Two node-bin members and an etcd member form a cluster only if all read the same records and compute the same IDs.
 /// The hosts file is stale, the first name server is down, and the third must never be asked.
-fn form_cluster(server: &Path, go: &GoEtcd, servers: &NameServers) -> Result<()> {
-    let mut cluster = mixed_cluster(server, go, FLAGS)?;
+fn form_cluster(server: &Path, etcd: &GoEtcd, servers: &NameServers) -> Result<()> {
+    let mut cluster = mixed_cluster(server, etcd, FLAGS)?;
     for member in &mut cluster.members {
-        // The host is that of the records.
+        // Use the same host name as the SRV records.
         member.peer_url = member.peer_url.replace("127.0.0.1", "localhost");
     }
     let ports = cluster.members.iter().filter_map(|member| {
@@ -82,10 +82,10 @@ fn form_cluster(server: &Path, go: &GoEtcd, servers: &NameServers) -> Result<()>
         port.parse().ok()
     });
     servers.publish_members(ports.collect());
-    cluster.discovery = vec!["--discovery-srv=cluster.test".into()];
+    cluster.discovery_flags = vec!["--discovery-srv=cluster.test".into()];
     cluster.run(|cluster| {
         put_many(&cluster.members[0].client_url, "found", PUTS)?;
-        same_everywhere(cluster)
+        check_members_consistent(cluster)
     })?;
     let mut leaked = servers.take_queries();
     leaked.retain(|query| query.server == Server::Public);

@@ -1,6 +1,7 @@
-//! Leases in a cluster of two members of ours and one of Go, with Go's `etcdctl` at every member.
+//! Leases in a cluster of two node-bin members and one etcd member, using etcd's `etcdctl` against every member.
 //!
-//! A member of ours leads first, then Go's, so each leader answers renewals of both kinds of followers.
+//! A node-bin member leads first, then the etcd member, so each leader serves keep-alives forwarded by the other
+//! implementation.
 
 use std::{
     path::Path,
@@ -9,26 +10,26 @@ use std::{
 
 use anyhow::{Result, bail, ensure};
 
-use super::{FLAGS, GO, mixed_cluster};
+use super::{ETCD_INDEX, FLAGS, mixed_cluster};
 use crate::{
     cluster::Cluster,
-    etcdctl::{Etcdctl, id_in},
+    etcdctl::{Etcdctl, parse_id},
     go_etcd::GoEtcd,
     process::eventually,
-    steps::{move_leader, same_everywhere},
+    steps::{check_members_consistent, move_leader},
 };
 
 /// Time to live of the leases that must not expire, in seconds.
-const LONG: u64 = 500;
+const LONG_TTL: u64 = 500;
 /// Time to live of the leases that expire, in seconds.
-const SHORT: u64 = 5;
-/// Longest delay of an expiry. etcd checks every 500 ms, and the machine may be busy.
-const LATE_MAX: Duration = Duration::from_secs(3);
+const SHORT_TTL: u64 = 5;
+/// Maximum delay of an expiry. etcd checks every 500 ms, and the machine may be busy.
+const MAX_EXPIRY_DELAY: Duration = Duration::from_secs(3);
 /// Time between two renewals.
-const RENEWAL_PAUSE: Duration = Duration::from_millis(100);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn lease(server: &Path, go: &GoEtcd) -> Result<()> {
-    mixed_cluster(server, go, FLAGS)?.run(|cluster| scenario(cluster, &go.etcdctl))
+pub(super) fn lease(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    mixed_cluster(server, etcd, FLAGS)?.run(|cluster| scenario(cluster, &etcd.etcdctl))
 }
 
 fn scenario(cluster: &mut Cluster, etcdctl: &Path) -> Result<()> {
@@ -36,86 +37,87 @@ fn scenario(cluster: &mut Cluster, etcdctl: &Path) -> Result<()> {
     let mut members: Vec<Etcdctl> = endpoints
         .map(|endpoint| Etcdctl::new(etcdctl, vec![endpoint]))
         .collect();
-    let survivor = grant(&mut members[GO], LONG, "survivor")?;
-    for (leader, name) in [(0, "a member of ours"), (GO, "Go's")] {
+    let survivor = grant(&mut members[ETCD_INDEX], LONG_TTL, "survivor")?;
+    for (leader, name) in [(0, "a member of ours"), (ETCD_INDEX, "Go's")] {
         move_leader(cluster, leader)?;
         for member in &mut members {
-            keeps(member, &survivor, "survivor")?;
+            check_keep_alive(member, &survivor, "survivor")?;
         }
-        every_call(&mut members)?;
-        ended_and_kept(&mut members)?;
+        check_lease_rpcs(&mut members)?;
+        check_only_unrenewed_lease_expires(&mut members)?;
         println!(
             "led by {name}: leases are granted, renewed, listed, revoked and expired at each member"
         );
     }
     // A new leader gives every lease its full time to live again.
-    grant(&mut members[0], SHORT, "short")?;
+    grant(&mut members[0], SHORT_TTL, "short")?;
     move_leader(cluster, 1)?;
-    until_gone(&mut members, "short")?;
+    wait_until_deleted(&mut members, "short")?;
     println!("a lease granted under a Go leader expires under ours");
-    same_everywhere(cluster)
+    check_members_consistent(cluster)
 }
 
 /// Each member grants a lease and a lock. The others renew, list and revoke the lease.
-fn every_call(members: &mut [Etcdctl]) -> Result<()> {
-    for at in 0..members.len() {
-        members[at].expect("lock a-lock echo held", "held")?;
-        let lease = grant(&mut members[at], LONG, "attached")?;
+fn check_lease_rpcs(members: &mut [Etcdctl]) -> Result<()> {
+    for index in 0..members.len() {
+        members[index].expect("lock a-lock echo held", "held")?;
+        let lease = grant(&mut members[index], LONG_TTL, "attached")?;
         for other in &mut *members {
-            keeps(other, &lease, "attached")?;
-            if !other.call("lease list", "")?.contains(&lease) {
+            check_keep_alive(other, &lease, "attached")?;
+            if !other.execute("lease list", "")?.contains(&lease) {
                 bail!("{lease} is not listed");
             }
         }
-        let other = (at + 1) % members.len();
+        let other = (index + 1) % members.len();
         members[other].expect(&format!("lease revoke {lease}"), "lease <id> revoked")?;
-        let member = &mut members[at];
+        let member = &mut members[index];
         member.expect(
             &format!("lease timetolive {lease}"),
             "lease <id> already expired",
         )?;
         member.expect("get attached", "")?;
-        member.refused(&format!("lease keep-alive --once {lease}"), "not found")?;
+        member.expect_error(&format!("lease keep-alive --once {lease}"), "not found")?;
     }
     Ok(())
 }
 
-/// Grants two equal leases and renews one of them, at all members in turn. Only the other one may expire.
-fn ended_and_kept(members: &mut [Etcdctl]) -> Result<()> {
-    let begun = Instant::now();
-    grant(&mut members[0], SHORT, "ended")?;
+/// Grants two leases with the same TTL and renews one of them through each member in turn. Only the other one may
+/// expire.
+fn check_only_unrenewed_lease_expires(members: &mut [Etcdctl]) -> Result<()> {
+    let started = Instant::now();
+    grant(&mut members[0], SHORT_TTL, "ended")?;
     let renew = format!(
         "lease keep-alive --once {}",
-        grant(&mut members[0], SHORT, "kept")?
+        grant(&mut members[0], SHORT_TTL, "kept")?
     );
-    for at in (0..members.len()).cycle() {
-        members[at].call(&renew, "")?;
-        if begun.elapsed() > Duration::from_secs(SHORT) + LATE_MAX {
+    for index in (0..members.len()).cycle() {
+        members[index].execute(&renew, "")?;
+        if started.elapsed() > Duration::from_secs(SHORT_TTL) + MAX_EXPIRY_DELAY {
             break;
         }
-        std::thread::sleep(RENEWAL_PAUSE);
+        std::thread::sleep(RENEWAL_INTERVAL);
     }
-    let mut unkept = begun;
+    let mut last_renewal = started;
     for member in &mut *members {
         // On a busy machine, checking every member takes longer than the TTL.
-        unkept = Instant::now();
-        member.call(&renew, "")?;
+        last_renewal = Instant::now();
+        member.execute(&renew, "")?;
         member.expect("get ended", "")?;
         member.expect("get kept", "kept value")?;
     }
-    until_gone(members, "kept")?;
+    wait_until_deleted(members, "kept")?;
     ensure!(
-        unkept.elapsed() > Duration::from_secs(SHORT - 1),
+        last_renewal.elapsed() > Duration::from_secs(SHORT_TTL - 1),
         "the lease ended {:?} after its last renewal",
-        unkept.elapsed()
+        last_renewal.elapsed()
     );
     Ok(())
 }
 
-/// Waits until the key is gone at every member.
-fn until_gone(members: &mut [Etcdctl], key: &str) -> Result<()> {
+/// Waits until the key has been deleted on every member.
+fn wait_until_deleted(members: &mut [Etcdctl], key: &str) -> Result<()> {
     let get = format!("get {key}");
-    eventually(Duration::from_secs(SHORT) + LATE_MAX, || {
+    eventually(Duration::from_secs(SHORT_TTL) + MAX_EXPIRY_DELAY, || {
         members
             .iter_mut()
             .try_for_each(|member| member.expect(&get, ""))
@@ -124,21 +126,21 @@ fn until_gone(members: &mut [Etcdctl], key: &str) -> Result<()> {
 
 /// Grants a lease, puts a key with it, and returns the id.
 fn grant(member: &mut Etcdctl, seconds: u64, key: &str) -> Result<String> {
-    let lease = id_in(&member.call(&format!("lease grant {seconds}"), "")?)?;
+    let lease = parse_id(&member.execute(&format!("lease grant {seconds}"), "")?)?;
     member.expect(&format!("put --lease={lease} {key} value"), "OK")?;
     Ok(lease)
 }
 
-/// Renews a long lease with this key, and reads its time to live.
-fn keeps(member: &mut Etcdctl, lease: &str, key: &str) -> Result<()> {
-    let renewed = format!("lease <id> keepalived with TTL({LONG})");
-    member.expect(&format!("lease keep-alive --once {lease}"), &renewed)?;
-    let printed = member.call(&format!("lease timetolive --keys {lease}"), "")?;
-    let is_whole = (1..=5).any(|passed| {
-        let remaining = LONG - passed;
-        let time = format!("granted with TTL({LONG}s), remaining({remaining}s)");
-        printed.trim() == format!("lease {lease} {time}, attached keys([{key}])")
+/// Renews a `LONG_TTL` lease, then checks its remaining TTL and that `key` is attached to it.
+fn check_keep_alive(member: &mut Etcdctl, lease: &str, key: &str) -> Result<()> {
+    let expected = format!("lease <id> keepalived with TTL({LONG_TTL})");
+    member.expect(&format!("lease keep-alive --once {lease}"), &expected)?;
+    let output = member.execute(&format!("lease timetolive --keys {lease}"), "")?;
+    let has_full_ttl = (1..=5).any(|elapsed| {
+        let remaining = LONG_TTL - elapsed;
+        let ttl_text = format!("granted with TTL({LONG_TTL}s), remaining({remaining}s)");
+        output.trim() == format!("lease {lease} {ttl_text}, attached keys([{key}])")
     });
-    ensure!(is_whole, "{lease} was just renewed, but: {printed}");
+    ensure!(has_full_ttl, "{lease} was just renewed, but: {output}");
     Ok(())
 }

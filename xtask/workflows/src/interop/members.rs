@@ -1,77 +1,85 @@
-//! Mixed clusters, with and without TLS, and logs exchanged between servers.
+//! Mixed clusters with and without TLS, and starting each server on the other's WAL.
 
 use std::{path::Path, thread::sleep, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 
-use super::{FLAGS, GO, mixed_cluster};
+use super::{ETCD_INDEX, FLAGS, mixed_cluster};
 use crate::{
     certificates::{Authority, Certificates},
     client::{Client, HashKv, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
     process::eventually,
-    steps::{move_leader, put_many, rejoin, same_everywhere, settled},
+    steps::{check_members_consistent, move_leader, put_many, rejoin, wait_for_same_revision},
     workspace,
 };
 
-/// Number of puts at each member.
+/// Number of puts through each member.
 pub const PUTS: usize = 1000;
-/// Number of puts after which a member without data needs a snapshot. A leader keeps 5000 entries of its log.
-pub const FILLING_PUTS: usize = 7000;
-/// The member whose certificate changes.
-const ROTATED: usize = 0;
-/// The leader meanwhile. The cluster must work while the other member is refused.
-const STEADY: usize = 1;
+/// Number of puts after which an empty member needs a snapshot. A leader retains 5000 log entries.
+pub const PUTS_TO_FORCE_SNAPSHOT: usize = 7000;
+/// Index of the member whose certificate is rotated.
+const ROTATED_INDEX: usize = 0;
+/// Index of the leader during the rotation. The cluster must keep working while the rotated member is rejected.
+const LEADER_INDEX: usize = 1;
 /// Number of outgoing streams to two members.
 const STREAMS: f64 = 4.0;
-/// Longest time until a member notices changed files. It checks them at most once a second.
-const UNSEEN_MAX: Duration = Duration::from_secs(1);
-/// Longest time for the members to reconnect.
-const RECONNECT_DEADLINE: Duration = Duration::from_secs(30);
+/// Maximum time until a member notices changed TLS files. It checks them at most once a second.
+const MAX_RELOAD_DELAY: Duration = Duration::from_secs(1);
+/// Timeout for the members to reconnect.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Puts at each member, leadership to Go and back, snapshots both ways, catching up from the WAL, equal hashes.
-pub fn mixed(server: &Path, go: &GoEtcd) -> Result<()> {
-    let mut cluster = mixed_cluster(server, go, FLAGS)?;
-    if go.version == "3.5.4" {
-        // Without this flag the cluster version would rise to 3.6 while the Go member is removed. A member of 3.5 could
-        // then not join again.
-        for member in &mut cluster.members[..GO] {
-            member.extra.push("--announced-server-version=3.5.4".into());
+/// Checks puts through each member, leadership transfer to etcd and back, snapshots in both directions, catching up
+/// from the WAL, and equal hashes.
+pub fn mixed(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    let mut cluster = mixed_cluster(server, etcd, FLAGS)?;
+    if etcd.version == "3.5.4" {
+        // Without this flag the cluster version would rise to 3.6 while the etcd member is removed, and a 3.5 member
+        // could not rejoin.
+        for member in &mut cluster.members[..ETCD_INDEX] {
+            member
+                .extra_flags
+                .push("--announced-server-version=3.5.4".into());
         }
     }
     cluster.run(|cluster| {
-        leaders(cluster)?;
-        snapshots(cluster)?;
-        caught_up_from_wal(cluster)
+        check_writes_under_each_leader(cluster)?;
+        check_snapshots_both_ways(cluster)?;
+        check_catch_up_from_wal(cluster)
     })
 }
 
-/// The same over TLS with client certificates. It also replaces the files of a running member, by a certificate that the
-/// others accept and by one that they refuse.
-pub fn secured(server: &Path, go: &GoEtcd) -> Result<()> {
+/// Like [`mixed`], but over TLS with client certificates. Also rotates the certificate of a running member, both to one
+/// that its peers accept and to one that they reject.
+pub fn mixed_with_tls(server: &Path, etcd: &GoEtcd) -> Result<()> {
     let dir = crate::tempdir()?;
-    let authority = |name| {
+    let new_authority = |name| {
         let path = dir.path().join(name);
         workspace::create_dir(&path)?;
         Authority::new(&path)
     };
-    let stranger = authority("stranger")?;
-    let authority = authority("ours")?;
-    let mut cluster = mixed_cluster(server, go, FLAGS)?;
+    let untrusted_authority = new_authority("stranger")?;
+    let authority = new_authority("ours")?;
+    let mut cluster = mixed_cluster(server, etcd, FLAGS)?;
     let mut files = Vec::new();
     for member in &mut cluster.members {
-        let own = authority.issue(&member.name)?;
-        own.give_to(member);
-        files.push(own);
+        let certificates = authority.issue(&member.name)?;
+        certificates.enable_peer_tls(member);
+        files.push(certificates);
     }
     cluster.run(|cluster| {
-        leaders(cluster)?;
-        move_leader(cluster, STEADY)?;
-        restarted(cluster, ROTATED)?;
+        check_writes_under_each_leader(cluster)?;
+        move_leader(cluster, LEADER_INDEX)?;
+        restart_and_write(cluster, ROTATED_INDEX)?;
         println!("a member of ours was restarted");
-        rotated(cluster, &files[ROTATED], &authority, &stranger)?;
-        snapshots(cluster)
+        check_certificate_rotation(
+            cluster,
+            &files[ROTATED_INDEX],
+            &authority,
+            &untrusted_authority,
+        )?;
+        check_snapshots_both_ways(cluster)
     })
 }
 
@@ -79,69 +87,82 @@ fn put(cluster: &Cluster, via: usize, prefix: &str, count: usize) -> Result<()> 
     put_many(&cluster.members[via].client_url, prefix, count)
 }
 
-/// Puts at each member and with each kind of leader.
-pub fn leaders(cluster: &mut Cluster) -> Result<()> {
-    for at in 0..cluster.members.len() {
-        put(cluster, at, &format!("via{at}"), PUTS)?;
+/// Writes through each member, and under both a node-bin leader and an etcd leader.
+pub fn check_writes_under_each_leader(cluster: &mut Cluster) -> Result<()> {
+    for index in 0..cluster.members.len() {
+        put(cluster, index, &format!("via{index}"), PUTS)?;
     }
     println!("{PUTS} puts at each member");
-    same_everywhere(cluster)?;
-    move_leader(cluster, GO)?;
+    check_members_consistent(cluster)?;
+    move_leader(cluster, ETCD_INDEX)?;
     put(cluster, 0, "led-by-go", PUTS)?;
     move_leader(cluster, 0)?;
     println!("leadership moved to Go and back");
     Ok(())
 }
 
-/// A member without data receives a snapshot from a leader of the other kind, both ways.
-pub fn snapshots(cluster: &mut Cluster) -> Result<()> {
-    for (leader, member, what) in [
-        (1, GO, "a Go member without data received our snapshot"),
+/// An empty member receives a snapshot from a leader of the other implementation, in both directions.
+pub fn check_snapshots_both_ways(cluster: &mut Cluster) -> Result<()> {
+    for (leader, member, description) in [
         (
-            GO,
+            1,
+            ETCD_INDEX,
+            "a Go member without data received our snapshot",
+        ),
+        (
+            ETCD_INDEX,
             0,
             "a member of ours without data received Go's snapshot",
         ),
     ] {
         move_leader(cluster, leader)?;
-        put(cluster, leader, &format!("filling{leader}"), FILLING_PUTS)?;
-        caught_up_by_snapshot(cluster, member, leader)?;
-        println!("{what}");
+        put(
+            cluster,
+            leader,
+            &format!("filling{leader}"),
+            PUTS_TO_FORCE_SNAPSHOT,
+        )?;
+        check_catch_up_by_snapshot(cluster, member, leader)?;
+        println!("{description}");
     }
     put(cluster, 0, "afterwards", PUTS)?;
-    same_everywhere(cluster)
+    check_members_consistent(cluster)
 }
 
 /// An etcd member that has missed more entries than the leader keeps in memory gets them from the leader's WAL.
-fn caught_up_from_wal(cluster: &mut Cluster) -> Result<()> {
+fn check_catch_up_from_wal(cluster: &mut Cluster) -> Result<()> {
     move_leader(cluster, 0)?;
-    cluster.members[GO].kill();
-    put(cluster, 0, "missed", FILLING_PUTS)?;
+    cluster.members[ETCD_INDEX].kill();
+    put(cluster, 0, "missed", PUTS_TO_FORCE_SNAPSHOT)?;
     let entries_read =
         |cluster: &Cluster| cluster.members[0].metric("raft_node_wal_entries_read_total");
     let before = entries_read(cluster);
-    cluster.start(GO)?;
+    cluster.start(ETCD_INDEX)?;
     cluster.wait_healthy()?;
     ensure!(
         entries_read(cluster) > before,
         "the leader sent no entries from its WAL"
     );
     println!("an etcd member caught up from the leader's WAL");
-    same_everywhere(cluster)
+    check_members_consistent(cluster)
 }
 
 /// Deletes the data of `member`, adds it again, and checks that `leader` sent it a snapshot.
-pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize) -> Result<()> {
-    let sent = |cluster: &Cluster| {
-        let sent = cluster.members[leader].metric("etcd_network_snapshot_send_success");
-        sent.unwrap_or_default()
+pub fn check_catch_up_by_snapshot(
+    cluster: &mut Cluster,
+    member: usize,
+    leader: usize,
+) -> Result<()> {
+    let snapshots_sent = |cluster: &Cluster| {
+        let count = cluster.members[leader].metric("etcd_network_snapshot_send_success");
+        count.unwrap_or_default()
     };
-    let before = sent(cluster);
+    let before = snapshots_sent(cluster);
     cluster.members[member].kill();
     rejoin(cluster, member, false)?;
-    // Without writes this could wait for ever. Go counts applied entries but not those in a snapshot. After a snapshot
-    // of more than 5000 entries it refuses its own requests ("too many requests"), even the one that publishes the
-    // member, until the next entry arrives.
+    // Without writes this could wait forever. etcd counts applied entries, but not those in a snapshot. After a
+    // snapshot of more than 5000 entries it rejects its own requests ("too many requests"), even the one that publishes
+    // the member, until the next entry arrives.
     let client = Client::lazy(&cluster.members[leader].client_url)?;
     let writes = tokio::spawn(async move {
         loop {
@@ -151,120 +172,130 @@ pub fn caught_up_by_snapshot(cluster: &mut Cluster, member: usize, leader: usize
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    let healthy = cluster.wait_healthy();
+    let health_result = cluster.wait_healthy();
     writes.abort();
     if let Ok(error) = block_on(writes) {
         bail!("a write while {member} joins failed: {error:#}");
     }
-    healthy?;
-    same_everywhere(cluster)?;
+    health_result?;
+    check_members_consistent(cluster)?;
     ensure!(
-        sent(cluster) > before,
+        snapshots_sent(cluster) > before,
         "member {leader} sent no snapshot to {member}"
     );
     Ok(())
 }
 
-/// Stops a member, starts it again, and puts keys at it.
-fn restarted(cluster: &mut Cluster, at: usize) -> Result<()> {
-    cluster.members[at].terminate()?;
-    cluster.start(at)?;
+/// Restarts a member, and writes keys through it.
+fn restart_and_write(cluster: &mut Cluster, index: usize) -> Result<()> {
+    cluster.members[index].terminate()?;
+    cluster.start(index)?;
     cluster.wait_healthy()?;
-    put(cluster, at, &format!("restarted{at}"), PUTS)?;
-    same_everywhere(cluster)
+    put(cluster, index, &format!("restarted{index}"), PUTS)?;
+    check_members_consistent(cluster)
 }
 
-/// Replaces the certificate of a running member by a valid one, by one that the others refuse, and by a valid one
-/// again. Open connections keep the old certificate, so the Go member is restarted each time to force new handshakes.
-fn rotated(
+/// Rotates the certificate of a running member to a valid one, to one that its peers reject, and back to a valid one.
+/// Open connections keep the old certificate, so the etcd member is restarted to force new handshakes.
+fn check_certificate_rotation(
     cluster: &mut Cluster,
     files: &Certificates,
     authority: &Authority,
-    stranger: &Authority,
+    untrusted_authority: &Authority,
 ) -> Result<()> {
-    let pid = cluster.members[ROTATED].process()?.child.id();
-    let reloads_before = reloads(cluster)?;
-    let refusals_before = refusals(cluster);
+    let pid = cluster.members[ROTATED_INDEX].process()?.child.id();
+    let reloads_before = reload_count(cluster)?;
+    let rejections_before = rejected_handshakes(cluster);
     authority.renew(files)?;
-    sleep(UNSEEN_MAX);
-    restarted(cluster, GO)?;
-    until(cluster, "all streams with a new certificate", |cluster| {
-        streams(cluster) == STREAMS
+    sleep(MAX_RELOAD_DELAY);
+    restart_and_write(cluster, ETCD_INDEX)?;
+    wait_until(cluster, "all streams with a new certificate", |cluster| {
+        attached_streams(cluster) == STREAMS
     })?;
-    if reloads_before + 1 != reloads(cluster)? || refusals_before != refusals(cluster) {
+    if reloads_before + 1 != reload_count(cluster)?
+        || rejections_before != rejected_handshakes(cluster)
+    {
         bail!("the new certificate was not loaded exactly once, or was refused");
     }
     println!("the certificate of a running member was replaced: loaded once, none refused");
 
-    stranger.renew(files)?;
-    sleep(UNSEEN_MAX);
-    restarted(cluster, GO)?;
-    until(
+    untrusted_authority.renew(files)?;
+    sleep(MAX_RELOAD_DELAY);
+    restart_and_write(cluster, ETCD_INDEX)?;
+    wait_until(
         cluster,
         "a certificate of another authority to be refused",
-        |cluster| refusals(cluster) > refusals_before && streams(cluster) < STREAMS,
+        |cluster| {
+            rejected_handshakes(cluster) > rejections_before && attached_streams(cluster) < STREAMS
+        },
     )?;
     println!(
         "with a certificate of another authority the Go member refuses it, and the cluster continues"
     );
     authority.renew(files)?;
-    until(cluster, "all streams with a valid certificate", |cluster| {
-        streams(cluster) == STREAMS
+    wait_until(cluster, "all streams with a valid certificate", |cluster| {
+        attached_streams(cluster) == STREAMS
     })?;
-    if pid != cluster.members[ROTATED].process()?.child.id() {
+    if pid != cluster.members[ROTATED_INDEX].process()?.child.id() {
         bail!("the member restarted");
     }
     println!("with a valid certificate it reconnects, in the same process");
-    put(cluster, ROTATED, "rotated", PUTS)?;
-    same_everywhere(cluster)
+    put(cluster, ROTATED_INDEX, "rotated", PUTS)?;
+    check_members_consistent(cluster)
 }
 
-fn until(cluster: &Cluster, what: &str, holds: impl Fn(&Cluster) -> bool) -> Result<()> {
+fn wait_until(
+    cluster: &Cluster,
+    description: &str,
+    condition: impl Fn(&Cluster) -> bool,
+) -> Result<()> {
     let check = || {
-        ensure!(holds(cluster), "no {what}");
+        ensure!(condition(cluster), "no {description}");
         Ok(())
     };
-    eventually(RECONNECT_DEADLINE, check)
+    eventually(RECONNECT_TIMEOUT, check)
 }
 
-fn streams(cluster: &Cluster) -> f64 {
-    cluster.members[ROTATED]
+fn attached_streams(cluster: &Cluster) -> f64 {
+    cluster.members[ROTATED_INDEX]
         .metric("rafthttp_stream_attached")
         .unwrap_or_default()
 }
 
-/// Number of handshakes in which another member refused its certificate.
-fn refusals(cluster: &Cluster) -> f64 {
-    let refused = "rafthttp_handshake_failures_total{cause=\"refused\"}";
-    cluster.members[ROTATED].metric(refused).unwrap_or_default()
+/// Number of handshakes in which a peer rejected the rotated member's certificate.
+fn rejected_handshakes(cluster: &Cluster) -> f64 {
+    let series = "rafthttp_handshake_failures_total{cause=\"refused\"}";
+    cluster.members[ROTATED_INDEX]
+        .metric(series)
+        .unwrap_or_default()
 }
 
-/// Number of reloads, from its log.
-fn reloads(cluster: &Cluster) -> Result<usize> {
-    let log = workspace::read(&cluster.members[ROTATED].log)?;
+/// Number of TLS reloads in the rotated member's log.
+fn reload_count(cluster: &Cluster) -> Result<usize> {
+    let log = workspace::read(&cluster.members[ROTATED_INDEX].log)?;
     Ok(log.matches("reloaded changed TLS files").count())
 }
 
-/// Starts Go's server on a copy of our log, and ours on a copy of Go's. Keys and hashes must be equal.
-pub fn exchanged_logs(server: &Path, go: &GoEtcd) -> Result<()> {
-    // The log has the cluster version. No server starts in a cluster that is newer than itself.
-    let announced = format!("--announced-server-version={}", go.version);
-    starts_on_log(
-        (server, &[&announced]),
-        (&go.etcd, &["--force-new-cluster"]),
+/// Starts etcd on a copy of node-bin's WAL, and node-bin on a copy of etcd's. Keys and hashes must be equal.
+pub fn exchange_wals(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    // The WAL records the cluster version, and no server starts in a cluster that is newer than itself.
+    let version_flag = format!("--announced-server-version={}", etcd.version);
+    check_starts_on_wal(
+        (server, &[&version_flag]),
+        (&etcd.etcd, &["--force-new-cluster"]),
     )?;
     println!("Go's server starts on our log");
-    starts_on_log((&go.etcd, &[]), (server, &[&announced]))?;
+    check_starts_on_wal((&etcd.etcd, &[]), (server, &[&version_flag]))?;
     println!("our member starts on Go's log");
     Ok(())
 }
 
-/// Fills a member of `from` (a program and its flags), stops it, and starts `onto` on a copy of its log alone.
-fn starts_on_log(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Result<()> {
+/// Writes to a member running `from` (a binary and its flags), stops it, and starts `onto` on a copy of only its WAL.
+fn check_starts_on_wal(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Result<()> {
     Cluster::new(&[from.0], from.1)?.run(|source| {
         put(source, 0, "disk", PUTS)?;
-        let expected = state(source)?;
-        // SIGTERM, not SIGKILL: Go drops entries that the log does not mark as committed, and it writes the commit
+        let expected = revision_and_hash(source)?;
+        // SIGTERM, not SIGKILL: etcd drops entries that the WAL does not mark as committed, and it writes the commit
         // index late.
         source.members[0].terminate()?;
         let target = Cluster::new(&[onto.0], onto.1)?;
@@ -272,20 +303,20 @@ fn starts_on_log(from: (&Path, &[&str]), onto: (&Path, &[&str])) -> Result<()> {
             [&*source, &target].map(|cluster| cluster.members[0].data_dir.join("member"));
         workspace::create_dir(&to)?;
         workspace::run(workspace::command("cp -R").arg(from.join("wal")).arg(to))?;
-        let found = target.run(|target| state(target))?;
+        let actual = target.run(|target| revision_and_hash(target))?;
         ensure!(
-            found == expected,
-            "the copy has {found:?}, the original {expected:?}"
+            actual == expected,
+            "the copy has {actual:?}, the original {expected:?}"
         );
         Ok(())
     })
 }
 
 /// Revision and hash of the only member.
-fn state(cluster: &Cluster) -> Result<(i64, HashKv)> {
+fn revision_and_hash(cluster: &Cluster) -> Result<(i64, HashKv)> {
     let client = Client::lazy(&cluster.members[0].client_url)?;
     Ok((
-        settled(std::slice::from_ref(&client))?,
+        wait_for_same_revision(std::slice::from_ref(&client))?,
         block_on(client.hash_kv(0))?,
     ))
 }

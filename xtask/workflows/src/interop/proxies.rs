@@ -4,25 +4,25 @@ use std::{fmt::Write, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{GO, members::leaders, mixed_cluster};
+use super::{ETCD_INDEX, members::check_writes_under_each_leader, mixed_cluster};
 use crate::{
     cluster::{Cluster, free_ports},
     go_etcd::GoEtcd,
     process::{Process, eventually},
-    steps::{move_leader, put_many, same_everywhere},
+    steps::{check_members_consistent, move_leader, put_many},
     workspace,
 };
 
 const FLAGS: &[&str] = &["--snapshot-count=50", "--snapshot-catchup-entries=10"];
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The address of the proxy for each member, and the member's own.
+/// For each member, the proxy's address and the member's real address.
 type Routes = [(String, String)];
-/// Writes the settings to a folder, with keep-alive or without.
+/// Writes the proxy's configuration to a directory, with or without keep-alive, and returns the command that starts it.
 type Proxy = fn(&Path, &Routes, bool) -> Result<Command>;
 
-/// Both kinds of members lead, and send snapshots to both kinds.
-pub fn proxies(server: &Path, go: &GoEtcd) -> Result<()> {
+/// Both node-bin and etcd lead, and send snapshots through the proxy.
+pub fn proxies(server: &Path, etcd: &GoEtcd) -> Result<()> {
     for (name, proxy) in [("nginx", nginx as Proxy), ("haproxy", haproxy)] {
         if !workspace::is_installed(name) {
             workspace::skip(format!(
@@ -30,17 +30,17 @@ pub fn proxies(server: &Path, go: &GoEtcd) -> Result<()> {
             ))?;
             continue;
         }
-        for keeps_alive in [true, false] {
+        for keep_alive in [true, false] {
             let title = format!(
                 "{name} {} keep-alive",
-                if keeps_alive { "with" } else { "without" }
+                if keep_alive { "with" } else { "without" }
             );
             println!("-- {title}");
-            let mut cluster = mixed_cluster(server, go, FLAGS)?;
+            let mut cluster = mixed_cluster(server, etcd, FLAGS)?;
             let dir = crate::tempdir()?;
             let routes = advertise_proxy(&mut cluster)?;
-            let _proxy = Process::start(&mut proxy(dir.path(), &routes, keeps_alive)?)?;
-            cluster.run(leaders_and_snapshots).context(title)?;
+            let _proxy = Process::start(&mut proxy(dir.path(), &routes, keep_alive)?)?;
+            cluster.run(check_leaders_and_snapshots).context(title)?;
         }
     }
     Ok(())
@@ -50,17 +50,19 @@ fn advertise_proxy(cluster: &mut Cluster) -> Result<Vec<(String, String)>> {
     let ports = free_ports(cluster.members.len())?;
     let mut routes = Vec::new();
     for (member, port) in cluster.members.iter_mut().zip(ports) {
-        let front = format!("127.0.0.1:{port}");
-        let own = std::mem::replace(&mut member.peer_url, format!("http://{front}"));
-        member.extra.push(format!("--listen-peer-urls={own}"));
-        routes.push((front, own.replace("http://", "")));
+        let proxy_address = format!("127.0.0.1:{port}");
+        let listen_url = std::mem::replace(&mut member.peer_url, format!("http://{proxy_address}"));
+        member
+            .extra_flags
+            .push(format!("--listen-peer-urls={listen_url}"));
+        routes.push((proxy_address, listen_url.replace("http://", "")));
     }
     Ok(routes)
 }
 
-fn leaders_and_snapshots(cluster: &mut Cluster) -> Result<()> {
-    leaders(cluster)?;
-    for (leader, follower) in [(0, 1), (0, GO), (GO, 1)] {
+fn check_leaders_and_snapshots(cluster: &mut Cluster) -> Result<()> {
+    check_writes_under_each_leader(cluster)?;
+    for (leader, follower) in [(0, 1), (0, ETCD_INDEX), (ETCD_INDEX, 1)] {
         move_leader(cluster, leader)?;
         cluster.members[follower].terminate()?;
         for round in 0..4 {
@@ -80,48 +82,51 @@ fn leaders_and_snapshots(cluster: &mut Cluster) -> Result<()> {
             ensure!(received >= Some(1.0), "member {follower} got no snapshot");
             Ok(())
         })?;
-        same_everywhere(cluster)?;
+        check_members_consistent(cluster)?;
     }
     Ok(())
 }
 
-fn nginx(dir: &Path, routes: &Routes, keeps_alive: bool) -> Result<Command> {
+fn nginx(dir: &Path, routes: &Routes, keep_alive: bool) -> Result<Command> {
     let mut http = String::from("access_log off; client_max_body_size 0; proxy_buffering off;");
-    for folder in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
-        write!(http, "{folder}_temp_path {folder};")?;
+    for temp_dir in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
+        write!(http, "{temp_dir}_temp_path {temp_dir};")?;
     }
-    http += match keeps_alive {
+    http += match keep_alive {
         true => "proxy_http_version 1.1; proxy_set_header Connection '';",
         false => "keepalive_timeout 0;",
     };
-    for (at, (front, member)) in routes.iter().enumerate() {
+    for (index, (proxy_address, member)) in routes.iter().enumerate() {
         write!(
             http,
-            "upstream m{at} {{ server {member}; keepalive 4; }}
-            server {{ listen {front}; location / {{ proxy_pass http://m{at}; }} }}"
+            "upstream m{index} {{ server {member}; keepalive 4; }}
+            server {{ listen {proxy_address}; location / {{ proxy_pass http://m{index}; }} }}"
         )?;
     }
-    let text = format!("daemon off; master_process off; pid pid; events {{}} http {{ {http} }}");
-    workspace::write(&dir.join("nginx.conf"), text)?;
+    let config = format!("daemon off; master_process off; pid pid; events {{}} http {{ {http} }}");
+    workspace::write(&dir.join("nginx.conf"), config)?;
     let mut command = workspace::command("nginx -e nginx.log -c nginx.conf -p");
     command.arg(dir);
     Ok(command)
 }
 
-fn haproxy(dir: &Path, routes: &Routes, keeps_alive: bool) -> Result<Command> {
-    let option = if keeps_alive {
+fn haproxy(dir: &Path, routes: &Routes, keep_alive: bool) -> Result<Command> {
+    let option = if keep_alive {
         "http-keep-alive"
     } else {
         "httpclose"
     };
-    let mut text = format!(
+    let mut config = format!(
         "global\n maxconn 200\ndefaults\n mode http\n option http-no-delay\n option {option}
         timeout connect 5s\n timeout client 50s\n timeout server 50s\n"
     );
-    for (at, (front, member)) in routes.iter().enumerate() {
-        writeln!(text, "listen m{at}\n bind {front}\n server member {member}")?;
+    for (index, (proxy_address, member)) in routes.iter().enumerate() {
+        writeln!(
+            config,
+            "listen m{index}\n bind {proxy_address}\n server member {member}"
+        )?;
     }
-    workspace::write(&dir.join("haproxy.cfg"), text)?;
+    workspace::write(&dir.join("haproxy.cfg"), config)?;
     let mut command = workspace::command("haproxy -db -f haproxy.cfg");
     command.current_dir(dir);
     Ok(command)

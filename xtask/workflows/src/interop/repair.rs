@@ -1,5 +1,5 @@
-//! Our `etcdutl repair` on damaged directories of Go's server. Go's tool restores each output, and Go's server must then
-//! have the hash that the old member had at that revision.
+//! Runs node-bin's `etcdutl repair` on corrupt etcd data directories. etcd's tool restores each repaired file, and etcd
+//! must then have the hash that the original member had at that revision.
 
 mod lost_writes;
 
@@ -18,67 +18,80 @@ pub(super) use self::lost_writes::lost_writes;
 use crate::{
     client::{Client, HashKv, block_on},
     cluster::Cluster,
-    go_etcd::{COMPARED, GoEtcd},
-    steps::{first_hash, put_many, restore},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
+    steps::{first_member_hash, put_many, restore},
     workspace,
 };
 
-const PAGE: u64 = 4096;
+const PAGE_SIZE: u64 = 4096;
 
-/// The name of a damage, whether it leaves the database unchecked and loses the last writes, and what it does to `member`.
-type Damage = (&'static str, bool, fn(&Path) -> io::Result<()>);
+/// A corruption: its name, whether it leaves the database unverified and loses the last writes, and the function that
+/// applies it to the `member` directory.
+type Corruption = (&'static str, bool, fn(&Path) -> io::Result<()>);
 
-const DAMAGES: [Damage; 7] = [
+const CORRUPTIONS: [Corruption; 7] = [
     ("none", false, |_| Ok(())),
-    ("first meta", false, |m| zero(&m.join("snap/db"), 0)),
-    ("second meta", false, |m| zero(&m.join("snap/db"), 1)),
-    ("cut database", false, |m| cut(&m.join("snap/db"), 9)),
-    ("no database", false, |m| fs::remove_file(m.join("snap/db"))),
-    ("hole in the log", false, |m| zero(&segment(m), 2)),
-    ("cut log", true, |m| cut(&segment(m), 3)),
+    ("first meta", false, |dir| {
+        zero_page(&dir.join("snap/db"), 0)
+    }),
+    ("second meta", false, |dir| {
+        zero_page(&dir.join("snap/db"), 1)
+    }),
+    ("cut database", false, |dir| {
+        truncate(&dir.join("snap/db"), 9)
+    }),
+    ("no database", false, |dir| {
+        fs::remove_file(dir.join("snap/db"))
+    }),
+    ("hole in the log", false, |dir| {
+        zero_page(&first_wal_segment(dir), 2)
+    }),
+    ("cut log", true, |dir| truncate(&first_wal_segment(dir), 3)),
 ];
 
-fn segment(member: &Path) -> PathBuf {
-    member.join(format!("wal/{0:016x}-{0:016x}.wal", 0))
+fn first_wal_segment(member_dir: &Path) -> PathBuf {
+    member_dir.join(format!("wal/{0:016x}-{0:016x}.wal", 0))
 }
 
-fn zero(file: &Path, page: u64) -> io::Result<()> {
+fn zero_page(file: &Path, page: u64) -> io::Result<()> {
     let file = fs::OpenOptions::new().write(true).open(file)?;
-    file.write_all_at(&[0; PAGE as usize], page * PAGE)
+    file.write_all_at(&[0; PAGE_SIZE as usize], page * PAGE_SIZE)
 }
 
-fn cut(file: &Path, pages: u64) -> io::Result<()> {
+fn truncate(file: &Path, pages: u64) -> io::Result<()> {
     let file = fs::OpenOptions::new().write(true).open(file)?;
-    file.set_len(pages * PAGE + 100)
+    file.set_len(pages * PAGE_SIZE + 100)
 }
 
-pub(super) fn repair(server: &Path, go: &GoEtcd) -> Result<()> {
-    // `etcdctl` of 3.5 still restores.
-    let restorer = match go.version.starts_with("3.5") {
-        true => go.etcdctl.clone(),
-        false => GoEtcd::obtain(COMPARED)?.etcdutl()?,
+pub(super) fn repair(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    // In 3.5, `etcdctl` can still restore snapshots.
+    let restorer = match etcd.version.starts_with("3.5") {
+        true => etcd.etcdctl.clone(),
+        false => GoEtcd::obtain(REFERENCE_RELEASE)?.etcdutl()?,
     };
-    Cluster::new(&[&go.etcd], &["--snapshot-count=200"])?.run(|cluster| {
-        let hashes = fill(&cluster.members[0].client_url)?;
+    Cluster::new(&[&etcd.etcd], &["--snapshot-count=200"])?.run(|cluster| {
+        let hashes = populate(&cluster.members[0].client_url)?;
         cluster.members[0].kill();
-        for (name, may_lose, damage) in DAMAGES {
+        for (name, may_lose_writes, corrupt) in CORRUPTIONS {
             let dir = crate::tempdir()?;
             let copy = dir.path().join("data");
-            let saved = dir.path().join("saved.db");
+            let snapshot_path = dir.path().join("saved.db");
             let source = &cluster.members[0].data_dir;
             workspace::run(workspace::command("cp -r").arg(source).arg(&copy))?;
-            damage(&copy.join("member")).with_context(|| name.to_owned())?;
-            let mut tool = workspace::program(server);
+            corrupt(&copy.join("member")).with_context(|| name.to_owned())?;
+            let mut tool = workspace::new_command(server);
             tool.args(["etcdutl", "repair", "--data-dir"]).arg(&copy);
-            tool.args(may_lose.then_some("--salvage"));
-            let report = workspace::output_of(tool.arg("--output").arg(&saved))?;
-            let restored = restore(&go.etcd, &restorer, &saved, &[])?;
-            let found = restored.run(|cluster| first_hash(cluster))?;
-            let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == found))
-                .with_context(|| format!("{name}: the member never had {found:?}\n{report}"))?;
+            tool.args(may_lose_writes.then_some("--salvage"));
+            let report = workspace::output_of(tool.arg("--output").arg(&snapshot_path))?;
+            let restored = restore(&etcd.etcd, &restorer, &snapshot_path, &[])?;
+            let restored_hash = restored.run(|cluster| first_member_hash(cluster))?;
+            let (revision, _) = (hashes.iter().find(|(_, hash)| **hash == restored_hash))
+                .with_context(|| {
+                    format!("{name}: the member never had {restored_hash:?}\n{report}")
+                })?;
             let is_complete = hashes.keys().last() == Some(revision);
-            let is_whole = report.contains(&format!("intact up to revision {revision},"));
-            if is_whole == may_lose || !(is_complete || may_lose) {
+            let is_intact = report.contains(&format!("intact up to revision {revision},"));
+            if is_intact == may_lose_writes || !(is_complete || may_lose_writes) {
                 bail!("{name}: restored revision {revision}\n{report}");
             }
             println!("{name}: Go's server has the data of revision {revision}");
@@ -88,7 +101,7 @@ pub(super) fn repair(server: &Path, go: &GoEtcd) -> Result<()> {
 }
 
 /// Writes a history. Returns the hashes of its last revisions, which the database may not have yet.
-fn fill(endpoint: &str) -> Result<BTreeMap<i64, HashKv>> {
+fn populate(endpoint: &str) -> Result<BTreeMap<i64, HashKv>> {
     put_many(endpoint, "repair", 500)?;
     block_on(async {
         let client = Client::lazy(endpoint)?;

@@ -5,17 +5,17 @@ use std::{path::Path, process::Command};
 use anyhow::{Result, bail};
 
 use super::{
-    FLAGS, GO,
-    members::{leaders, snapshots},
+    ETCD_INDEX, FLAGS,
+    members::{check_snapshots_both_ways, check_writes_under_each_leader},
     mixed_cluster,
 };
 use crate::{etcdctl::Etcdctl, go_etcd::GoEtcd, workspace};
 
-/// Members find each other by sockets in their working directory. Go's client and `curl` use a socket elsewhere, of a
-/// member of ours and of Go's.
-pub fn sockets(server: &Path, go: &GoEtcd) -> Result<()> {
+/// Members reach each other through sockets in their working directory. etcd's `etcdctl` and `curl` connect through
+/// sockets in another directory, to a node-bin member and to the etcd member.
+pub fn sockets(server: &Path, etcd: &GoEtcd) -> Result<()> {
     let dir = crate::tempdir()?;
-    let mut cluster = mixed_cluster(server, go, FLAGS)?;
+    let mut cluster = mixed_cluster(server, etcd, FLAGS)?;
     let socket = |name: &str| dir.path().join(name).display().to_string();
     for member in &mut cluster.members {
         member.peer_url = member
@@ -24,20 +24,20 @@ pub fn sockets(server: &Path, go: &GoEtcd) -> Result<()> {
         let url = &member.client_url;
         let socket = socket(&member.name);
         let listen = format!("--listen-client-urls={url},unix://{socket}");
-        member.extra.push(listen);
+        member.extra_flags.push(listen);
     }
     cluster.run(|cluster| {
-        leaders(cluster)?;
-        snapshots(cluster)?;
-        for at in [0, GO] {
-            let socket = socket(&cluster.members[at].name);
-            let mut etcdctl = Etcdctl::new(&go.etcdctl, vec![format!("unix://{socket}")]);
+        check_writes_under_each_leader(cluster)?;
+        check_snapshots_both_ways(cluster)?;
+        for index in [0, ETCD_INDEX] {
+            let socket = socket(&cluster.members[index].name);
+            let mut etcdctl = Etcdctl::new(&etcd.etcdctl, vec![format!("unix://{socket}")]);
             etcdctl.expect("put through a-socket", "OK")?;
             etcdctl.expect("get through", "through\na-socket")?;
-            let listed = etcdctl.call("member list", "")?;
+            let member_list = etcdctl.execute("member list", "")?;
             for member in &cluster.members {
-                if !listed.contains(&member.peer_url) {
-                    bail!("{} is missing in {listed}", member.peer_url);
+                if !member_list.contains(&member.peer_url) {
+                    bail!("{} is missing in {member_list}", member.peer_url);
                 }
             }
             let mut curl = Command::new("curl");

@@ -1,10 +1,10 @@
-//! All members of a cluster are replaced one by one, to ours and back, under load and with auth on.
+//! Replaces all members of a cluster one by one, from etcd to node-bin and back, under load and with auth enabled.
 
 use std::{path::Path, thread::sleep, time::Duration};
 
 use anyhow::Result;
 
-use super::directory::{log_in, replace, set_up_users, share_token_key, snapshot_flags};
+use super::directory::{log_in, replace_binary, set_up_users, share_token_key, snapshot_flags};
 use crate::{
     client::{block_on, with_token},
     cluster::Cluster,
@@ -14,53 +14,62 @@ use crate::{
 
 /// Number of concurrent clients.
 const WORKERS: usize = 16;
-/// Pause of a client between two operations.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Delay between a client's operations.
+const CLIENT_DELAY: Duration = Duration::from_millis(20);
 /// Time between two replacements.
-pub(super) const BETWEEN: Duration = Duration::from_secs(3);
+pub(super) const REPLACEMENT_INTERVAL: Duration = Duration::from_secs(3);
 pub(super) const MEMBERS: usize = 3;
 
-pub(super) fn replace_members(server: &Path, go: &GoEtcd) -> Result<()> {
-    let mut cluster = Cluster::new(&[go.etcd.as_path(); MEMBERS], &snapshot_flags(go))?;
+pub(super) fn replace_members(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    let mut cluster = Cluster::new(&[etcd.etcd.as_path(); MEMBERS], &snapshot_flags(etcd))?;
     share_token_key(&mut cluster)?;
-    cluster.run(|cluster| under_load(cluster, |cluster| replace_all(cluster, server, go)))
+    cluster.run(|cluster| under_load(cluster, |cluster| replace_all(cluster, server, etcd)))
 }
 
-/// Turns auth on and changes the cluster while clients write, watch, lock and renew leases as root. At the end all
-/// members must have what the clients were told.
+/// Enables auth and changes the cluster while clients write, watch, lock and renew leases as root. At the end, the data
+/// on all members must match the responses that the clients received.
 pub(super) fn under_load(
     cluster: &mut Cluster,
     change: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
-    let plain = cluster.endpoints();
-    block_on(set_up_users(&plain[0]))?;
-    let root = log_in(&plain[0], "root")?;
-    let endpoints: Vec<String> = plain.iter().map(|url| with_token(url, &root)).collect();
-    let clients = block_on(Activity::start(cluster, &endpoints, (WORKERS, PAUSE), 1))?;
-    let changed = change(cluster);
-    sleep(BETWEEN);
-    let ended = block_on(clients.finish())?;
-    changed?;
-    ended.compare(&endpoints, &[]).map(drop)
+    let urls = cluster.endpoints();
+    block_on(set_up_users(&urls[0]))?;
+    let root_token = log_in(&urls[0], "root")?;
+    let endpoints: Vec<String> = urls
+        .iter()
+        .map(|url| with_token(url, &root_token))
+        .collect();
+    let clients = block_on(Activity::start(
+        cluster,
+        &endpoints,
+        (WORKERS, CLIENT_DELAY),
+        1,
+    ))?;
+    let change_result = change(cluster);
+    sleep(REPLACEMENT_INTERVAL);
+    let outcome = block_on(clients.finish())?;
+    change_result?;
+    outcome.verify(&endpoints, &[]).map(drop)
 }
 
-/// Replaces all members by ours, then by Go's again. Every second one is killed instead of stopped.
-fn replace_all(cluster: &mut Cluster, server: &Path, go: &GoEtcd) -> Result<()> {
-    for (program, whose) in [(server, "ours"), (&go.etcd, "Go's")] {
-        for at in 0..MEMBERS {
-            sleep(BETWEEN);
-            let member = &mut cluster.members[at];
+/// Replaces all members with node-bin, then with etcd again. Every other member is killed instead of stopped
+/// gracefully.
+fn replace_all(cluster: &mut Cluster, server: &Path, etcd: &GoEtcd) -> Result<()> {
+    for (binary, server_name) in [(server, "ours"), (&etcd.etcd, "Go's")] {
+        for index in 0..MEMBERS {
+            sleep(REPLACEMENT_INTERVAL);
+            let member = &mut cluster.members[index];
             // With an odd number of members, each is killed once and stopped once.
-            if (at % 2 == 0) == (program == server) {
+            if (index % 2 == 0) == (binary == server) {
                 member.terminate()?;
             } else {
                 member.kill();
             }
-            replace(member, program, go);
-            cluster.start(at)?;
+            replace_binary(member, binary, etcd);
+            cluster.start(index)?;
             cluster.wait_healthy()?;
         }
-        println!("all members are {whose}");
+        println!("all members are {server_name}");
     }
     Ok(())
 }

@@ -1,13 +1,14 @@
-//! `cargo xtask interop transport`: our transport with Go's `rafthttp`, and with real servers.
+//! `cargo xtask interop transport`: tests node-bin's transport against etcd's `rafthttp` package, and against real
+//! servers.
 //!
-//! Go's package runs in a small program (`xtask/peers/rafthttp`). So every kind of message can be sent in both
-//! directions over every channel. Then real servers of each release form a cluster with a member that is only our
-//! transport. Every wait has a deadline.
+//! The package runs in a small Go binary (`xtask/peers/rafthttp`), so every message type can be sent in both directions
+//! over every channel. Then a real server of each release forms a cluster with a member that consists only of
+//! node-bin's transport. Every wait has a timeout.
 
-pub mod go_peer;
+pub mod etcd_peer;
 mod json;
-mod kinds;
-mod ours;
+mod local;
+mod sample_messages;
 mod scripted;
 
 use std::{path::Path, time::Duration};
@@ -21,8 +22,8 @@ use transport_core::{
 use transport_http::{OutgoingSnapshot, SnapshotSource, SnapshotStatus};
 
 use self::{
-    go_peer::GoPeer,
-    ours::{Ours, Settings, received_database},
+    etcd_peer::EtcdPeer,
+    local::{LocalTransport, Settings, received_database},
 };
 use crate::{
     certificates::Certificates,
@@ -31,148 +32,156 @@ use crate::{
     workspace,
 };
 
-/// Longest time for any wait.
+/// Timeout for every wait.
 const DEADLINE: Duration = Duration::from_secs(20);
 /// The ids of the two members. They use all 64 bits.
-const OURS: MemberId = MemberId(0x5772_99c1_7ddd_c6e8);
-const GO: MemberId = MemberId(0xb66b_2921_ec55_2136);
-const CLUSTER: ClusterId = ClusterId(0x0e28_7c36_e4a5_3caa);
+const LOCAL_ID: MemberId = MemberId(0x5772_99c1_7ddd_c6e8);
+const ETCD_ID: MemberId = MemberId(0xb66b_2921_ec55_2136);
+const CLUSTER_ID: ClusterId = ClusterId(0x0e28_7c36_e4a5_3caa);
 /// Size of the databases in snapshots: several chunks, the last one not full.
 const DATABASE_BYTES: u64 = (3 << 20) + 7;
-/// How the two members know each other. A remote gets messages by the pipeline only, and opens no stream.
+/// How the two members are registered with each other. A remote receives messages only through the pipeline, and opens
+/// no stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Acquaintance {
+enum Topology {
     /// Both are peers, with streams in both directions.
     Peers,
-    /// Go's transport is a remote of ours. Ours refuses its streams.
+    /// etcd's transport is a remote of the local one, which rejects its streams.
     GoIsRemote,
-    /// Our transport is a remote of Go's. Go's refuses our streams.
+    /// The local transport is a remote of etcd's, which rejects its streams.
     OursIsRemote,
 }
 
-/// Our transport and Go's `rafthttp` exchange every kind of message, in each acquaintance, without TLS and with it.
-pub(super) fn exchanges(_: &Path, _: &GoEtcd) -> Result<()> {
-    let program = go_etcd::build_peer("rafthttp")?;
-    for secure in [false, true] {
-        for acquaintance in [
-            Acquaintance::Peers,
-            Acquaintance::GoIsRemote,
-            Acquaintance::OursIsRemote,
+/// node-bin's transport and etcd's `rafthttp` exchange every message type, in each topology, with and without TLS.
+pub(super) fn exchange_messages(_: &Path, _: &GoEtcd) -> Result<()> {
+    let peer_binary = go_etcd::build_peer("rafthttp")?;
+    for use_tls in [false, true] {
+        for topology in [
+            Topology::Peers,
+            Topology::GoIsRemote,
+            Topology::OursIsRemote,
         ] {
-            let what = format!("{acquaintance:?}, {}", over(secure));
-            in_a_folder(|dir| block_on(exchange(&program, acquaintance, secure, dir)))
-                .with_context(|| what.to_owned())?;
-            println!("{what}: every kind of message");
+            let description = format!("{topology:?}, {}", connection_type(use_tls));
+            with_temp_dir(|dir| block_on(exchange(&peer_binary, topology, use_tls, dir)))
+                .with_context(|| description.to_owned())?;
+            println!("{description}: every kind of message");
         }
     }
     Ok(())
 }
 
-/// Our transport is a member beside a server, without TLS and with it.
-pub(super) fn members_of_two(_: &Path, go: &GoEtcd) -> Result<()> {
-    for secure in [false, true] {
-        in_a_folder(|dir| scripted::member_of_two(go, secure, dir)).context(over(secure))?;
+/// node-bin's transport forms a two-member cluster with an etcd server, with and without TLS.
+pub(super) fn two_member_clusters(_: &Path, etcd: &GoEtcd) -> Result<()> {
+    for use_tls in [false, true] {
+        with_temp_dir(|dir| scripted::two_member_cluster(etcd, use_tls, dir))
+            .context(connection_type(use_tls))?;
     }
     Ok(())
 }
 
 /// The name of a connection type.
-fn over(secure: bool) -> &'static str {
-    if secure { "TLS" } else { "plain TCP" }
+fn connection_type(use_tls: bool) -> &'static str {
+    if use_tls { "TLS" } else { "plain TCP" }
 }
 
-/// Runs a scenario with a folder, which is kept if the scenario fails.
-fn in_a_folder(scenario: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+/// Runs a scenario in a temporary directory, which is retained if the scenario fails.
+fn with_temp_dir(scenario: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     let dir = tempfile::Builder::new()
         .prefix("transport-")
-        .tempdir_in(workspace::folder("clusters")?)
+        .tempdir_in(workspace::target_subdir("clusters")?)
         .context("cannot create a folder")?;
     scenario(dir.path()).map_err(|error| anyhow!("{error:#}\nlogs are in {}", dir.keep().display()))
 }
 
-/// Sends every kind of message in both directions, and snapshots from each peer.
-async fn exchange(
-    program: &Path,
-    acquaintance: Acquaintance,
-    secure: bool,
-    dir: &Path,
-) -> Result<()> {
-    let our_dir = dir.join("ours");
-    let go_dir = dir.join("go");
-    for dir in [&our_dir, &go_dir] {
+/// Sends every message type in both directions, and snapshots from each peer.
+async fn exchange(peer_binary: &Path, topology: Topology, use_tls: bool, dir: &Path) -> Result<()> {
+    let local_dir = dir.join("ours");
+    let peer_dir = dir.join("go");
+    for dir in [&local_dir, &peer_dir] {
         workspace::create_dir(dir)?;
     }
-    let certificates = secure.then(|| Certificates::new(dir)).transpose()?;
-    let mut ours = Ours::start(&Settings {
-        id: OURS,
-        cluster: CLUSTER,
+    let certificates = use_tls.then(|| Certificates::new(dir)).transpose()?;
+    let mut local = LocalTransport::start(&Settings {
+        id: LOCAL_ID,
+        cluster: CLUSTER_ID,
         version: "3.6.0",
         listen: "127.0.0.1:0",
-        dir: &our_dir,
+        dir: &local_dir,
         tls: certificates.as_ref().map(Certificates::settings),
     })
     .await?;
-    let mut go = GoPeer::start(program, GO, CLUSTER, &go_dir, certificates.as_ref())?;
-    introduce(&mut ours, &mut go, acquaintance).await?;
+    let mut peer = EtcdPeer::start(
+        peer_binary,
+        ETCD_ID,
+        CLUSTER_ID,
+        &peer_dir,
+        certificates.as_ref(),
+    )?;
+    connect_peers(&mut local, &mut peer, topology).await?;
 
-    let sent = kinds::all(OURS.0, GO.0);
-    ours.transport.send(sent.clone());
-    let received = go.messages(sent.len()).context("messages to Go")?;
-    same("from ours to Go", &sent, &received, acquaintance)?;
-    // A snapshot message without a database always goes by the pipeline.
-    go.posts(match acquaintance {
-        Acquaintance::Peers => 1,
+    let sent = sample_messages::all(LOCAL_ID.0, ETCD_ID.0);
+    local.transport.send(sent.clone());
+    let received = peer.recv_messages(sent.len()).context("messages to Go")?;
+    check_same_messages("from ours to Go", &sent, &received, topology)?;
+    // A snapshot message without a database always goes through the pipeline.
+    peer.expect_posts(match topology {
+        Topology::Peers => 1,
         _ => sent.len(),
     })?;
 
-    let sent = kinds::all(GO.0, OURS.0);
-    go.send(&sent)?;
-    let received = ours
-        .messages(sent.len())
+    let sent = sample_messages::all(ETCD_ID.0, LOCAL_ID.0);
+    peer.send(&sent)?;
+    let received = local
+        .recv_messages(sent.len())
         .await
         .context("messages to ours")?;
-    same("from Go to ours", &sent, &received, acquaintance)?;
+    check_same_messages("from Go to ours", &sent, &received, topology)?;
 
-    if acquaintance != Acquaintance::GoIsRemote {
-        snapshot_to_go(&mut ours, &mut go, &go_dir).await?;
+    if topology != Topology::GoIsRemote {
+        check_snapshot_to_etcd(&mut local, &mut peer, &peer_dir).await?;
     }
-    if acquaintance != Acquaintance::OursIsRemote {
-        snapshot_to_ours(&mut ours, &mut go, &our_dir).await?;
+    if topology != Topology::OursIsRemote {
+        check_snapshot_from_etcd(&mut local, &mut peer, &local_dir).await?;
     }
-    go.stop()?;
-    ours.stop().await
+    peer.stop()?;
+    local.stop().await
 }
 
 /// Adds each member to the other's transport, and waits until all expected streams are attached.
-async fn introduce(ours: &mut Ours, go: &mut GoPeer, acquaintance: Acquaintance) -> Result<()> {
-    let go_urls = [go.url.clone()];
-    let url = ours.url.clone();
-    if acquaintance == Acquaintance::GoIsRemote {
-        ours.transport.add_remote(GO, &go_urls)
+async fn connect_peers(
+    local: &mut LocalTransport,
+    peer: &mut EtcdPeer,
+    topology: Topology,
+) -> Result<()> {
+    let peer_urls = [peer.url.clone()];
+    let url = local.url.clone();
+    if topology == Topology::GoIsRemote {
+        local.transport.add_remote(ETCD_ID, &peer_urls)
     } else {
-        ours.transport.add_peer(GO, &go_urls)
+        local.transport.add_peer(ETCD_ID, &peer_urls)
     }?;
-    if acquaintance == Acquaintance::OursIsRemote {
-        go.add("add_remote", OURS, &url)?;
-        go.answered("/raft/stream/", 404)
+    if topology == Topology::OursIsRemote {
+        peer.add("add_remote", LOCAL_ID, &url)?;
+        peer.wait_for_response("/raft/stream/", 404)
     } else {
-        go.add("add_peer", OURS, &url)?;
-        if acquaintance == Acquaintance::GoIsRemote {
+        peer.add("add_peer", LOCAL_ID, &url)?;
+        if topology == Topology::GoIsRemote {
             return Ok(());
         }
-        go.answered("/raft/stream/msgapp/", 200)?;
-        go.answered("/raft/stream/message/", 200)?;
-        ours.until("rafthttp_stream_attached", "", |attached| attached == 2.0)
+        peer.wait_for_response("/raft/stream/msgapp/", 200)?;
+        peer.wait_for_response("/raft/stream/message/", 200)?;
+        local
+            .wait_for_metric("rafthttp_stream_attached", "", |attached| attached == 2.0)
             .await
     }
 }
 
 /// Checks that all messages arrived unchanged, and that appends on a stream arrived in order.
-fn same(
+fn check_same_messages(
     direction: &str,
     sent: &[Message],
     received: &[Message],
-    acquaintance: Acquaintance,
+    topology: Topology,
 ) -> Result<()> {
     let sorted = |messages: &[Message]| {
         let mut texts: Vec<String> = messages.iter().map(|m| format!("{m:?}")).collect();
@@ -192,81 +201,89 @@ fn same(
             .map(|message| message.index)
             .collect()
     };
-    if acquaintance == Acquaintance::Peers && appends(sent) != appends(received) {
+    if topology == Topology::Peers && appends(sent) != appends(received) {
         bail!("{direction}: appends arrived in another order");
     }
     Ok(())
 }
 
-async fn snapshot_to_go(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Result<()> {
-    let message = kinds::snapshot(OURS.0, GO.0, 101);
+async fn check_snapshot_to_etcd(
+    local: &mut LocalTransport,
+    peer: &mut EtcdPeer,
+    dir: &Path,
+) -> Result<()> {
+    let message = sample_messages::snapshot(LOCAL_ID.0, ETCD_ID.0, 101);
     let (done, accepted) = oneshot::channel();
-    ours.transport.send_snapshot(OutgoingSnapshot {
+    local.transport.send_snapshot(OutgoingSnapshot {
         message: message.clone(),
-        source: Box::new(Pattern { at: 0 }),
+        source: Box::new(PatternSource { offset: 0 }),
         done: Some(done),
     });
-    if go.messages(1)? != [message] {
+    if peer.recv_messages(1)? != [message] {
         bail!("Go received a different snapshot message");
     }
     let accepted = tokio::time::timeout(DEADLINE, accepted).await;
     if accepted != Ok(Ok(true)) {
         bail!("our snapshot to Go ended with {accepted:?}");
     }
-    // The first report is for the message without a database, which went by the pipeline.
+    // The first report is for the message without a database, which went through the pipeline.
     for _ in 0..2 {
-        if ours.report().await? != (GO, SnapshotStatus::Finish) {
+        if local.recv_report().await? != (ETCD_ID, SnapshotStatus::Finish) {
             bail!("a snapshot to Go was reported as failed");
         }
     }
-    is_pattern(&received_database(dir, 101)?)
+    check_pattern(&received_database(dir, 101)?)
 }
 
-async fn snapshot_to_ours(ours: &mut Ours, go: &mut GoPeer, dir: &Path) -> Result<()> {
-    let message = kinds::snapshot(GO.0, OURS.0, 102);
-    go.send_snapshot(&message, DATABASE_BYTES)?;
-    if ours.message().await? != message {
+async fn check_snapshot_from_etcd(
+    local: &mut LocalTransport,
+    peer: &mut EtcdPeer,
+    dir: &Path,
+) -> Result<()> {
+    let message = sample_messages::snapshot(ETCD_ID.0, LOCAL_ID.0, 102);
+    peer.send_snapshot(&message, DATABASE_BYTES)?;
+    if local.recv_message().await? != message {
         bail!("we received a different snapshot message");
     }
     for _ in 0..2 {
-        let report = go.event("snapshot", |_| true)?;
+        let report = peer.wait_for_event("snapshot", |_| true)?;
         if report["ok"] != true {
             bail!("Go's snapshot to us ended with {report}");
         }
     }
-    is_pattern(&received_database(dir, 102)?)
+    check_pattern(&received_database(dir, 102)?)
 }
 
 /// The database that both sides expect: byte i is i modulo 251.
-struct Pattern {
-    at: u64,
+struct PatternSource {
+    offset: u64,
 }
 
-fn pattern_at(at: u64) -> u8 {
-    (at % 251) as u8
+fn pattern_byte(offset: u64) -> u8 {
+    (offset % 251) as u8
 }
 
-impl SnapshotSource for Pattern {
+impl SnapshotSource for PatternSource {
     fn len(&self) -> u64 {
         DATABASE_BYTES
     }
 
     fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-        let left = usize::try_from(DATABASE_BYTES - self.at).unwrap_or(usize::MAX);
-        let count = buf.len().min(left);
+        let remaining = usize::try_from(DATABASE_BYTES - self.offset).unwrap_or(usize::MAX);
+        let count = buf.len().min(remaining);
         for byte in &mut buf[..count] {
-            *byte = pattern_at(self.at);
-            self.at += 1;
+            *byte = pattern_byte(self.offset);
+            self.offset += 1;
         }
         Ok(count)
     }
 }
 
-fn is_pattern(database: &[u8]) -> Result<()> {
-    let whole = database.len() as u64 == DATABASE_BYTES;
-    let equal = |(at, byte): (usize, &u8)| *byte == pattern_at(at as u64);
+fn check_pattern(database: &[u8]) -> Result<()> {
+    let is_complete = database.len() as u64 == DATABASE_BYTES;
+    let matches_pattern = |(offset, byte): (usize, &u8)| *byte == pattern_byte(offset as u64);
     ensure!(
-        whole && database.iter().enumerate().all(equal),
+        is_complete && database.iter().enumerate().all(matches_pattern),
         "a different database of {} bytes arrived",
         database.len()
     );

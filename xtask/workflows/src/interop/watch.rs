@@ -1,8 +1,8 @@
-//! Compares watches at Go's server and at ours.
+//! A differential test of watches on etcd and node-bin.
 //!
-//! Each case is a list of steps for both servers. The responses to each watcher must be the same, with revisions
-//! relative to the start of the case. Two things are ignored, because etcd does not guarantee them: how events are
-//! grouped in responses, and the header of a response with events.
+//! Each case is a list of steps that runs against both servers. Each watcher must receive the same responses, with
+//! revisions relative to the start of the case. Two things are ignored, because etcd does not guarantee them: how
+//! events are grouped into responses, and the header of a response with events.
 
 mod cases;
 mod mixed;
@@ -22,18 +22,18 @@ use crate::{
     client::{Client, block_on},
     cluster::Cluster,
     go_etcd::GoEtcd,
-    watching::{Watching, is_delete},
+    watch_stream::{WatchStream, is_delete},
 };
 
 /// Time to wait for unexpected responses after the last expected one.
-const SILENCE: Duration = Duration::from_millis(300);
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 /// Flag for frequent progress notifications, so that cases need not wait long.
-const PROGRESS: &str = "--watch-progress-notify-interval=200ms";
+const PROGRESS_NOTIFY_FLAG: &str = "--watch-progress-notify-interval=200ms";
 
 /// Runs all cases.
-pub(super) fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
-    let all_of = |program: &Path| {
-        Cluster::new(&[program], &[PROGRESS])?.run(|cluster| {
+pub(super) fn compare(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    let run_all_cases = |binary: &Path| {
+        Cluster::new(&[binary], &[PROGRESS_NOTIFY_FLAG])?.run(|cluster| {
             let url = &cluster.members[0].client_url;
             let responses = CASES
                 .iter()
@@ -41,35 +41,37 @@ pub(super) fn compare(server: &Path, go: &GoEtcd) -> Result<()> {
             responses.collect::<Result<Vec<_>>>()
         })
     };
-    let theirs = all_of(&go.etcd)?;
-    let own = all_of(server)?;
-    let mut differing = 0;
-    for ((case, theirs), own) in CASES.iter().zip(theirs).zip(own) {
-        if own == theirs {
+    let etcd_responses = run_all_cases(&etcd.etcd)?;
+    let node_bin_responses = run_all_cases(server)?;
+    let mut mismatches = 0;
+    for ((case, etcd_responses), node_bin_responses) in
+        CASES.iter().zip(etcd_responses).zip(node_bin_responses)
+    {
+        if node_bin_responses == etcd_responses {
             println!("{}: the same", case.name);
         } else {
             println!(
-                "{}: DIFFERENT\n  Go:   {theirs:?}\n  ours: {own:?}",
+                "{}: DIFFERENT\n  Go:   {etcd_responses:?}\n  ours: {node_bin_responses:?}",
                 case.name
             );
-            differing += 1;
+            mismatches += 1;
         }
     }
-    match differing {
+    match mismatches {
         0 => Ok(()),
-        _ => bail!("{differing} cases are answered differently"),
+        _ => bail!("{mismatches} cases are answered differently"),
     }
 }
 
 /// The responses to each watcher, by its id.
 type Responses = BTreeMap<i64, Vec<String>>;
 
-/// Runs a case at one server.
+/// Runs a case against one server.
 async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
     let client = Client::lazy(endpoint)?;
     // Each case starts with a new revision, so compactions of earlier cases do not matter.
     let base = client.put("case", case.name).await?;
-    let mut stream = Watching::open(&client);
+    let mut stream = WatchStream::open(&client);
     let mut responses = Responses::new();
     for step in (case.steps)() {
         match step {
@@ -87,10 +89,10 @@ async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
                 stream.create(request).await?;
             }
             Step::Cancel(id) => stream.cancel(id).await?,
-            Step::AskProgress => stream.ask_progress().await?,
+            Step::RequestProgress => stream.request_progress().await?,
             Step::Await(mut count) => {
                 while count > 0 {
-                    let received = note(&mut responses, &stream.next().await?, base);
+                    let received = record_response(&mut responses, &stream.next().await?, base);
                     count = count
                         .checked_sub(received)
                         .context("more responses than expected")?;
@@ -98,17 +100,17 @@ async fn run(endpoint: &str, case: &Case) -> Result<Responses> {
             }
         }
     }
-    while let Some(surplus) = stream.next_within(SILENCE).await? {
-        note(&mut responses, &surplus, base);
+    while let Some(extra_response) = stream.next_within(QUIET_PERIOD).await? {
+        record_response(&mut responses, &extra_response, base);
     }
     Ok(responses)
 }
 
 /// Records a response. Returns the number of its events, or 1 for a response without events.
-fn note(responses: &mut Responses, response: &WatchResponse, base: i64) -> usize {
+fn record_response(responses: &mut Responses, response: &WatchResponse, base: i64) -> usize {
     let watcher = responses.entry(response.watch_id).or_default();
     let header = response.header.unwrap_or_default();
-    let known = header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0;
+    let has_full_header = header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0;
     if response.events.is_empty() {
         let revision = match header.revision {
             0 => "none".to_string(),
@@ -119,23 +121,28 @@ fn note(responses: &mut Responses, response: &WatchResponse, base: i64) -> usize
             revision => revision - base,
         };
         watcher.push(format!(
-            "revision {revision}, known {known}, created {}, canceled {}, compacted {compacted}, reason {:?}",
+            "revision {revision}, known {has_full_header}, created {}, canceled {}, compacted {compacted}, reason {:?}",
             response.created, response.canceled, response.cancel_reason
         ));
         return 1;
     }
-    watcher.extend(response.events.iter().map(|event| show(event, base)));
+    watcher.extend(
+        response
+            .events
+            .iter()
+            .map(|event| format_event(event, base)),
+    );
     response.events.len()
 }
 
-fn show(event: &Event, base: i64) -> String {
+fn format_event(event: &Event, base: i64) -> String {
     let kind = if is_delete(event) { "delete" } else { "put" };
     let kv = event.kv.clone().unwrap_or_default();
-    let previous = event.prev_kv.as_ref().map(|kv| record(kv, base));
-    format!("{kind} {}, before: {previous:?}", record(&kv, base))
+    let previous = event.prev_kv.as_ref().map(|kv| format_kv(kv, base));
+    format!("{kind} {}, before: {previous:?}", format_kv(&kv, base))
 }
 
-fn record(kv: &KeyValue, base: i64) -> String {
+fn format_kv(kv: &KeyValue, base: i64) -> String {
     let relative = |revision: i64| if revision == 0 { 0 } else { revision - base };
     format!(
         "{:?}={:?} ({} bytes) create {} mod {} version {} lease {}",

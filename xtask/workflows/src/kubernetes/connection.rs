@@ -1,4 +1,4 @@
-//! One HTTP/2 connection to the API server, as its clients have.
+//! A single HTTP/2 connection to the API server, like those of real Kubernetes clients.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ use transport_http::{
 
 use super::TOKEN;
 
-/// Longest time of a request.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// Timeout for each request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Clones share the connection.
 #[derive(Clone)]
@@ -29,7 +29,7 @@ pub struct Connection {
 }
 
 /// The context of each error.
-const PEER: &str = "the API server";
+const ERROR_CONTEXT: &str = "the API server";
 
 impl Connection {
     pub(super) async fn open(url: &str) -> Result<Connection> {
@@ -38,13 +38,16 @@ impl Connection {
             protocols: vec!["h2".into()],
             ..TlsSettings::default()
         };
-        let tls = Tls::load(settings, &SharedRecorder::default()).context(PEER)?;
+        let tls = Tls::load(settings, &SharedRecorder::default()).context(ERROR_CONTEXT)?;
         let connector = TlsConnector::new(tls);
-        let parsed = PeerUrl::parse(url).context(PEER)?;
-        let io = connector.connect(&parsed, DEADLINE).await.context(PEER)?;
-        let opened = http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await;
-        let (sender, connection) = opened.context(PEER)?;
-        // It ends with the last sender.
+        let peer_url = PeerUrl::parse(url).context(ERROR_CONTEXT)?;
+        let io = connector
+            .connect(&peer_url, REQUEST_TIMEOUT)
+            .await
+            .context(ERROR_CONTEXT)?;
+        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await;
+        let (sender, connection) = handshake.context(ERROR_CONTEXT)?;
+        // The connection task exits when the last sender is dropped.
         tokio::spawn(connection);
         let url = url.into();
         Ok(Connection { sender, url })
@@ -52,43 +55,52 @@ impl Connection {
 
     /// Sends an object, and returns the one that was stored.
     pub async fn send(&self, method: Method, path: &str, object: &Value) -> Result<Value> {
-        let text = self.whole(method, path, object.to_string()).await?;
+        let text = self.fetch_body(method, path, object.to_string()).await?;
         let stored: Value = serde_json::from_str(&text).unwrap_or_default();
         match stored["metadata"]["resourceVersion"].is_string() {
             true => Ok(stored),
-            false => bail!("{PEER}: {text}"),
+            false => bail!("{ERROR_CONTEXT}: {text}"),
         }
     }
 
     /// The response to a GET.
-    pub async fn text(&self, path: &str) -> Result<String> {
-        self.whole(Method::GET, path, String::new()).await
+    pub async fn get(&self, path: &str) -> Result<String> {
+        self.fetch_body(Method::GET, path, String::new()).await
     }
 
-    /// Deletes an object, or begins to.
+    /// Deletes an object, or starts its deletion.
     pub async fn delete(&self, path: &str) -> Result<()> {
-        self.whole(Method::DELETE, path, String::new())
+        self.fetch_body(Method::DELETE, path, String::new())
             .await
             .map(drop)
     }
 
-    /// Reads the events of a collection until they end.
+    /// Watches a collection, and reads events until the stream closes.
     pub async fn watch(&self, path: &str) -> Result<()> {
         let path = format!("{path}?watch=true");
         let mut events = self.request(Method::GET, &path, String::new()).await?;
-        while events.frame().await.transpose().context(PEER)?.is_some() {}
+        while events
+            .frame()
+            .await
+            .transpose()
+            .context(ERROR_CONTEXT)?
+            .is_some()
+        {}
         Ok(())
     }
 
-    async fn whole(&self, method: Method, path: &str, body: String) -> Result<String> {
+    async fn fetch_body(&self, method: Method, path: &str, body: String) -> Result<String> {
         let read = async {
             self.request(method, path, body)
                 .await?
                 .collect()
                 .await
-                .context(PEER)
+                .context(ERROR_CONTEXT)
         };
-        let bytes = timeout(DEADLINE, read).await.context(PEER)??.to_bytes();
+        let bytes = timeout(REQUEST_TIMEOUT, read)
+            .await
+            .context(ERROR_CONTEXT)??
+            .to_bytes();
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -102,8 +114,8 @@ impl Connection {
         let response = self
             .sender
             .clone()
-            .send_request(request.context(PEER)?)
+            .send_request(request.context(ERROR_CONTEXT)?)
             .await;
-        Ok(response.context(PEER)?.into_body())
+        Ok(response.context(ERROR_CONTEXT)?.into_body())
     }
 }

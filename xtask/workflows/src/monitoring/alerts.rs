@@ -1,5 +1,5 @@
-//! `monitoring alerts`: each of our alerts and of etcd's fires when it is provoked, and ends afterwards. Each panel of the
-//! dashboard has data.
+//! `monitoring alerts`: checks that each node-bin and etcd alert fires when triggered and resolves afterwards, and that
+//! each dashboard panel has data.
 
 use std::{collections::BTreeSet, fs, path::Path, thread::sleep, time::Duration};
 
@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
 use super::{
-    prometheus::{FILES, Installation, Prometheus},
+    prometheus::{Installation, MONITORING_DIR, Prometheus},
     puts, run_cases,
 };
 use crate::{
@@ -20,32 +20,32 @@ use crate::{
     workspace,
 };
 
-/// Longest time until alerts fire, and until they end. A smoothed round trip time takes a minute to fall.
+/// Timeout for alerts to fire, and to resolve. A smoothed round-trip time takes a minute to fall.
 const DEADLINE: Duration = Duration::from_secs(150);
-const STEP: Duration = Duration::from_millis(300);
-/// The member that gets a fault; it is no leader. The load goes to the first one, which leads.
-const LAST: usize = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Index of the follower that gets the fault. The load goes to the first member, which is the leader.
+const FAULTY_INDEX: usize = 2;
 const MEGABYTE: usize = 1_000_000;
 
-/// A new cluster with these flags, what is done to it, and the alerts that this provokes.
-type Case = (&'static str, fn(&mut Stage) -> Result<()>, &'static str);
+/// The flags of a new cluster, the function that injects a fault, and the alerts that it must trigger.
+type Case = (&'static str, fn(&mut Fixture) -> Result<()>, &'static str);
 
 #[rustfmt::skip]
 const CASES: [(&str, Case); 16] = [
     ("light: paused follower", ("", paused_follower, "etcdMemberCommunicationSlow")),
     ("light: restarts", ("--metrics-prefix=key", restarts, "EtcdReconnecting EtcdNoBackup")),
-    ("light: no majority", ("--metrics=extensive", no_majority,
+    ("light: no majority", ("--metrics=extensive", no_quorum,
         "etcdMembersDown etcdInsufficientMembers etcdNoLeader etcdHighNumberOfFailedGRPCRequests \
          etcdHighNumberOfFailedProposals etcdGRPCRequestsSlow")),
     ("light: slow disk", ("", slow_disk, "EtcdOneDiskSlow etcdHighFsyncDurations etcdHighCommitDurations")),
     ("light: elections", ("", elections, "etcdHighNumberOfLeaderChanges")),
     ("light: starved leader", ("", starved_leader, "EtcdHeartbeatsLate EtcdFilesRunOut")),
-    ("light: wrong ways", ("", wrong_ways, "EtcdOneWayLink EtcdCertificates EtcdCertificateEnds")),
+    ("light: wrong ways", ("", misconfigured_member, "EtcdOneWayLink EtcdCertificates EtcdCertificateEnds")),
     ("light: quota", ("--quota-backend-bytes=16000000 --auto-defrag=false", quota, "etcdDatabaseQuotaLowSpace etcdExcessiveDatabaseGrowth")),
     ("light: wiped member", ("--self-heal", wiped_member, "EtcdHealingWaits EtcdMemberHealed")),
     ("light: absent member", ("", absent_member, "EtcdMembersFileDiffers")),
     ("light: full prefix", ("--quota-prefix=full/=1", full_prefix, "EtcdPrefixFull")),
-    ("light: backup away", ("", backup_away, "EtcdBackupBehind")),
+    ("light: backup away", ("", missing_backup_dir, "EtcdBackupBehind")),
     ("load: hanging disk", ("", hanging_disk, "EtcdMemberUnwell EtcdFollowerBehind")),
     ("load: slow database", ("", slow_database, "EtcdStoreBehind")),
     ("load: full queue", ("--election-timeout=10000 --raft-read-timeout=300s --raft-write-timeout=300s --max-request-bytes=60000000", full_queue, "EtcdMessagesDropped")),
@@ -53,93 +53,99 @@ const CASES: [(&str, Case); 16] = [
 ];
 
 /// A cluster with its Prometheus.
-struct Stage<'a> {
+struct Fixture<'a> {
     cluster: &'a mut Cluster,
     installation: &'a Installation,
     prometheus: Prometheus,
     alerts: BTreeSet<String>,
     /// The client URL of the first member.
-    first: String,
+    first_url: String,
 }
 
-pub fn prove(server: &Path, text: &str) -> Result<()> {
-    let Some(installation) =
-        workspace::or_skip(Fault::Slow.check().and_then(|()| Installation::obtain()))?
+pub fn run(server: &Path, filter: &str) -> Result<()> {
+    let Some(installation) = workspace::or_skip(
+        Fault::Slow
+            .check_supported()
+            .and_then(|()| Installation::obtain()),
+    )?
     else {
         return Ok(());
     };
     installation.check_rules()?;
     let names = |alerts: &str| alerts.split(' ').map(String::from).collect::<BTreeSet<_>>();
-    let provoked: BTreeSet<_> = CASES
+    let triggered: BTreeSet<_> = CASES
         .iter()
         .flat_map(|(_, (.., alerts))| names(alerts))
         .collect();
-    if let Some(alert) = installation.alerts()?.difference(&provoked).next() {
+    if let Some(alert) = installation.alerts()?.difference(&triggered).next() {
         bail!("no case provokes {alert}");
     }
     let cases = CASES.map(|(name, case)| (name.to_string(), case));
-    run_cases(&cases, (text, 4), |&(flags, provoke, alerts)| {
+    run_cases(&cases, (filter, 4), |&(flags, trigger, alerts)| {
         let flags: Vec<_> = flags.split_whitespace().collect();
         Cluster::new(&[server; 3], &flags)?.run(|cluster| {
             move_leader(cluster, 0)?;
-            let mut stage = Stage {
+            let mut fixture = Fixture {
                 prometheus: installation.start(cluster)?,
-                first: cluster.members[0].client_url.clone(),
+                first_url: cluster.members[0].client_url.clone(),
                 installation: &installation,
                 alerts: names(alerts),
                 cluster,
             };
-            stage.until_quiet()?;
-            provoke(&mut stage)?;
-            stage.until_quiet()?;
+            fixture.wait_until_resolved()?;
+            trigger(&mut fixture)?;
+            fixture.wait_until_resolved()?;
             Ok(format!("fired and ended: {alerts}"))
         })
     })
 }
 
-impl Stage<'_> {
+impl Fixture<'_> {
     /// Repeats a step until each alert of the case has fired.
-    fn until_fired(&mut self, mut step: impl FnMut(&mut Cluster) -> Result<()>) -> Result<()> {
-        let mut silent = self.alerts.clone();
+    fn repeat_until_fired(
+        &mut self,
+        mut step: impl FnMut(&mut Cluster) -> Result<()>,
+    ) -> Result<()> {
+        let mut not_yet_fired = self.alerts.clone();
         eventually(DEADLINE, || {
             step(self.cluster)?;
-            sleep(STEP);
-            silent = &silent - &self.prometheus.firing()?;
-            ensure!(silent.is_empty(), "{silent:?} do not fire");
+            sleep(POLL_INTERVAL);
+            not_yet_fired = &not_yet_fired - &self.prometheus.firing()?;
+            ensure!(not_yet_fired.is_empty(), "{not_yet_fired:?} do not fire");
             Ok(())
         })
     }
 
-    fn until_quiet(&self) -> Result<()> {
+    fn wait_until_resolved(&self) -> Result<()> {
         eventually(DEADLINE, || {
-            sleep(STEP);
+            sleep(POLL_INTERVAL);
             let firing = &self.prometheus.firing()? & &self.alerts;
             ensure!(firing.is_empty(), "{firing:?} do not end");
             Ok(())
         })
     }
 
-    /// Runs a command of our `etcdctl` at all members, or at the first.
-    fn etcdctl(&self, words: &str) -> Result<()> {
-        let mut etcdctl = workspace::program(&self.cluster.members[0].program);
+    /// Runs a command of node-bin's `etcdctl` against all members, or against the first.
+    fn etcdctl(&self, args: &str) -> Result<()> {
+        let mut etcdctl = workspace::new_command(&self.cluster.members[0].binary);
         etcdctl.args([
             "etcdctl",
             "--command-timeout=100s",
             "--endpoints",
-            &self.first,
+            &self.first_url,
         ]);
         etcdctl.current_dir(self.cluster.members[0].log.with_file_name(""));
-        workspace::output_of(etcdctl.args(words.split(' '))).map(drop)
+        workspace::output_of(etcdctl.args(args.split(' '))).map(drop)
     }
 
     fn compact(&self) -> Result<()> {
-        let revision = block_on(Client::lazy(&self.first)?.revision())?;
+        let revision = block_on(Client::lazy(&self.first_url)?.revision())?;
         self.etcdctl(&format!("compact --physical {revision}"))
     }
 
-    /// Delays the syncs of the last member until the result is dropped: all, or those of one file.
-    fn delay(&self, delay: &str, file: Option<&str>) -> Result<Process> {
-        let member = &self.cluster.members[LAST];
+    /// Delays the last member's fsyncs, either all of them or those of one file, until the result is dropped.
+    fn slow_down_syncs(&self, delay: &str, file: Option<&str>) -> Result<Process> {
+        let member = &self.cluster.members[FAULTY_INDEX];
         let file = file.map(|file| member.data_dir.join(file));
         delay_syncs(
             member.process()?.child.id(),
@@ -150,28 +156,32 @@ impl Stage<'_> {
     }
 }
 
-fn pause(cluster: &Cluster, at: usize, millis: u64) -> Result<()> {
-    let process = cluster.members[at].process()?;
+fn pause(cluster: &Cluster, index: usize, millis: u64) -> Result<()> {
+    let process = cluster.members[index].process()?;
     process.signal("STOP")?;
     sleep(Duration::from_millis(millis));
     process.signal("CONT")
 }
 
-fn restart(cluster: &mut Cluster, at: usize) -> Result<()> {
-    cluster.members[at].kill();
+fn restart(cluster: &mut Cluster, index: usize) -> Result<()> {
+    cluster.members[index].kill();
     cluster.start_all()
 }
 
-fn paused_follower(stage: &mut Stage) -> Result<()> {
-    stage.until_fired(|cluster| pause(cluster, LAST, 2500))
+fn paused_follower(fixture: &mut Fixture) -> Result<()> {
+    fixture.repeat_until_fired(|cluster| pause(cluster, FAULTY_INDEX, 2500))
 }
 
-/// Also checks what needs a cluster that has had load and a failed dial.
-fn restarts(stage: &mut Stage) -> Result<()> {
-    let _load = puts::light(&stage.first)?;
-    stage.until_fired(|cluster| restart(cluster, LAST))?;
-    stage.installation.check_text(&stage.first)?;
-    let dashboard = workspace::read(&workspace::root().join(FILES).join("dashboard.json"))?;
+/// Also runs the checks that need a cluster that has had load and a failed dial.
+fn restarts(fixture: &mut Fixture) -> Result<()> {
+    let _load = puts::start_light(&fixture.first_url)?;
+    fixture.repeat_until_fired(|cluster| restart(cluster, FAULTY_INDEX))?;
+    fixture.installation.check_metrics(&fixture.first_url)?;
+    let dashboard = workspace::read(
+        &workspace::root()
+            .join(MONITORING_DIR)
+            .join("dashboard.json"),
+    )?;
     let dashboard: Value = serde_json::from_str(&dashboard).context("dashboard.json")?;
     let panels = dashboard["panels"]
         .as_array()
@@ -184,7 +194,7 @@ fn restarts(stage: &mut Stage) -> Result<()> {
             .replace("$job", "etcd")
             .replace("$__rate_interval", "30s");
         eventually(DEADLINE, || {
-            let has_data = stage
+            let has_data = fixture
                 .prometheus
                 .query(&query)?
                 .iter()
@@ -194,200 +204,208 @@ fn restarts(stage: &mut Stage) -> Result<()> {
         })?;
     }
     println!("promtool accepts our metrics, and each panel has data");
-    // The window of a backup is as short here as that of the lost streams.
+    // In this test, the backup alert's window is as short as that of the lost-streams alert.
     eventually(DEADLINE, || {
-        stage.etcdctl("snapshot save backup.db")?;
-        sleep(10 * STEP);
-        let firing = &stage.prometheus.firing()? & &stage.alerts;
+        fixture.etcdctl("snapshot save backup.db")?;
+        sleep(10 * POLL_INTERVAL);
+        let firing = &fixture.prometheus.firing()? & &fixture.alerts;
         ensure!(firing.is_empty(), "{firing:?} do not end");
         Ok(())
     })
 }
 
-fn no_majority(stage: &mut Stage) -> Result<()> {
-    let load = puts::start(&stage.first, 150, 100, 1000)?;
-    stage.cluster.members[1..]
+fn no_quorum(fixture: &mut Fixture) -> Result<()> {
+    let load = puts::start(&fixture.first_url, 150, 100, 1000)?;
+    fixture.cluster.members[1..]
         .iter_mut()
         .for_each(|member| member.kill());
-    stage.until_fired(|_| Ok(()))?;
+    fixture.repeat_until_fired(|_| Ok(()))?;
     drop(load);
-    stage.cluster.start_all()
+    fixture.cluster.start_all()
 }
 
-fn slow_disk(stage: &mut Stage) -> Result<()> {
-    let _held = (puts::light(&stage.first)?, stage.delay("1200ms", None)?);
-    stage.until_fired(|_| Ok(()))
+fn slow_disk(fixture: &mut Fixture) -> Result<()> {
+    let _guards = (
+        puts::start_light(&fixture.first_url)?,
+        fixture.slow_down_syncs("1200ms", None)?,
+    );
+    fixture.repeat_until_fired(|_| Ok(()))
 }
 
-fn elections(stage: &mut Stage) -> Result<()> {
-    stage.until_fired(|cluster| {
+fn elections(fixture: &mut Fixture) -> Result<()> {
+    fixture.repeat_until_fired(|cluster| {
         let next = (cluster.leader()? + 1) % cluster.members.len();
         move_leader(cluster, next)
     })
 }
 
-fn starved_leader(stage: &mut Stage) -> Result<()> {
-    let member = &stage.cluster.members[LAST];
+fn starved_leader(fixture: &mut Fixture) -> Result<()> {
+    let member = &fixture.cluster.members[FAULTY_INDEX];
     let id = member.process()?.child.id();
-    let [open, most] = ["process_open_fds", "process_max_fds"].map(|name| member.metric(name));
-    let (open, most) = open
-        .zip(most)
+    let [open_fds, max_fds] =
+        ["process_open_fds", "process_max_fds"].map(|name| member.metric(name));
+    let (open_fds, max_fds) = open_fds
+        .zip(max_fds)
         .context("the member does not show its files")?;
-    let limit = |files: f64| {
+    let set_fd_limit = |files: f64| {
         workspace::run(&mut workspace::command(&format!(
             "prlimit --pid {id} --nofile={files}:"
         )))
     };
-    limit(open + 4.0)?;
-    stage.until_fired(|cluster| {
+    set_fd_limit(open_fds + 4.0)?;
+    fixture.repeat_until_fired(|cluster| {
         let leader = cluster.leader()?;
         pause(cluster, leader, 400)
     })?;
-    limit(most)
+    set_fd_limit(max_fds)
 }
 
-/// One member listens at another port than its peers dial, and its certificate ends soon. A client has one of another
-/// authority.
-fn wrong_ways(stage: &mut Stage) -> Result<()> {
-    let authority = Authority::new(&workspace::folder("monitoring/own")?)?;
-    let own = authority.issue("member")?;
-    authority.age(&own, 2)?;
-    let other = Certificates::new(&workspace::folder("monitoring/other")?)?;
+/// One member listens on a different port than its peers dial, and its certificate expires soon. A client presents a
+/// certificate from another CA.
+fn misconfigured_member(fixture: &mut Fixture) -> Result<()> {
+    let authority = Authority::new(&workspace::target_subdir("monitoring/own")?)?;
+    let certificates = authority.issue("member")?;
+    authority.renew_expiring_in(&certificates, 2)?;
+    let untrusted = Certificates::new(&workspace::target_subdir("monitoring/other")?)?;
     let ports = free_ports(2)?;
-    let member = &mut stage.cluster.members[LAST];
-    let secure = member
+    let member = &mut fixture.cluster.members[FAULTY_INDEX];
+    let secure_url = member
         .secure_url
         .insert(format!("https://127.0.0.1:{}", ports[0]))
         .clone();
     member
-        .extra
-        .extend(own.as_flags(["cert-file", "key-file", "trusted-ca-file"]));
+        .extra_flags
+        .extend(certificates.as_flags(["cert-file", "key-file", "trusted-ca-file"]));
     member
-        .extra
+        .extra_flags
         .push(format!("--listen-peer-urls=http://127.0.0.1:{}", ports[1]));
-    restart(stage.cluster, LAST)?;
-    stage.until_fired(|_| {
+    restart(fixture.cluster, FAULTY_INDEX)?;
+    fixture.repeat_until_fired(|_| {
         let mut curl = workspace::command("curl --silent --max-time 5 --cacert");
-        curl.arg(&own.authority)
+        curl.arg(&certificates.authority)
             .arg("--cert")
-            .arg(&other.certificate)
+            .arg(&untrusted.certificate)
             .arg("--key")
-            .arg(&other.key);
-        match workspace::output_of(curl.arg(format!("{secure}/version"))) {
+            .arg(&untrusted.key);
+        match workspace::output_of(curl.arg(format!("{secure_url}/version"))) {
             Ok(_) => bail!("the member accepts a foreign certificate"),
             Err(_) => Ok(()),
         }
     })?;
-    authority.renew(&own)?;
-    stage.cluster.members[LAST].extra.pop();
-    restart(stage.cluster, LAST)
+    authority.renew(&certificates)?;
+    fixture.cluster.members[FAULTY_INDEX].extra_flags.pop();
+    restart(fixture.cluster, FAULTY_INDEX)
 }
 
-fn quota(stage: &mut Stage) -> Result<()> {
-    let load = puts::start(&stage.first, 1, MEGABYTE / 5, 100)?;
-    stage.until_fired(|_| Ok(()))?;
+fn quota(fixture: &mut Fixture) -> Result<()> {
+    let load = puts::start(&fixture.first_url, 1, MEGABYTE / 5, 100)?;
+    fixture.repeat_until_fired(|_| Ok(()))?;
     drop(load);
-    stage.compact()?;
-    stage.etcdctl("defrag --cluster")
+    fixture.compact()?;
+    fixture.etcdctl("defrag --cluster")
 }
 
-/// It is a learner for 10 s, which is long here.
-fn wiped_member(stage: &mut Stage) -> Result<()> {
-    stage.cluster.members[LAST].kill();
-    stage.cluster.wipe(LAST)?;
-    stage.cluster.start(LAST)?;
-    stage.until_fired(|_| Ok(()))
+/// The wiped member is a learner for 10 s, which counts as long with this test's shortened alert times.
+fn wiped_member(fixture: &mut Fixture) -> Result<()> {
+    fixture.cluster.members[FAULTY_INDEX].kill();
+    fixture.cluster.wipe(FAULTY_INDEX)?;
+    fixture.cluster.start(FAULTY_INDEX)?;
+    fixture.repeat_until_fired(|_| Ok(()))
 }
 
 /// Restarts one member with a members file that also lists a member that does not exist.
-fn absent_member(stage: &mut Stage) -> Result<()> {
-    let members = &stage.cluster.members;
+fn absent_member(fixture: &mut Fixture) -> Result<()> {
+    let members = &fixture.cluster.members;
     let entries = members
         .iter()
         .map(|member| format!("{}={}", member.name, member.peer_url));
     let list = entries.collect::<Vec<_>>().join(",");
-    let file = members[LAST].log.with_file_name("members");
+    let file = members[FAULTY_INDEX].log.with_file_name("members");
     let port = free_ports(1)?[0];
     workspace::write(&file, format!("{list},absent=http://127.0.0.1:{port}"))?;
-    stage.cluster.discovery = vec![format!("--members-file={}", file.display())];
-    restart(stage.cluster, LAST)?;
-    stage.until_fired(|_| Ok(()))?;
+    fixture.cluster.discovery_flags = vec![format!("--members-file={}", file.display())];
+    restart(fixture.cluster, FAULTY_INDEX)?;
+    fixture.repeat_until_fired(|_| Ok(()))?;
     workspace::write(&file, list)
 }
 
-fn full_prefix(stage: &mut Stage) -> Result<()> {
-    let client = Client::lazy(&stage.first)?;
+fn full_prefix(fixture: &mut Fixture) -> Result<()> {
+    let client = Client::lazy(&fixture.first_url)?;
     block_on(client.put("full/first", ""))?;
-    stage.until_fired(|_| match block_on(client.put("full/second", "")) {
+    fixture.repeat_until_fired(|_| match block_on(client.put("full/second", "")) {
         Ok(_) => bail!("the prefix has no limit"),
         Err(_) => Ok(()),
     })
 }
 
-fn backup_away(stage: &mut Stage) -> Result<()> {
-    let member = &mut stage.cluster.members[LAST];
-    let [folder, away] = ["backup", "away"].map(|name| member.log.with_file_name(name));
-    let failed = || format!("cannot change {}", folder.display());
-    fs::create_dir(&folder).with_context(failed)?;
-    member.extra.extend([
-        format!("--backup-url=file://{}", folder.display()),
+fn missing_backup_dir(fixture: &mut Fixture) -> Result<()> {
+    let member = &mut fixture.cluster.members[FAULTY_INDEX];
+    let [backup_dir, moved_dir] = ["backup", "away"].map(|name| member.log.with_file_name(name));
+    let error_context = || format!("cannot change {}", backup_dir.display());
+    fs::create_dir(&backup_dir).with_context(error_context)?;
+    member.extra_flags.extend([
+        format!("--backup-url=file://{}", backup_dir.display()),
         "--backup-recipient=none".into(),
-        // The next history would wait ten minutes for its base.
+        // Otherwise the next history would wait ten minutes for its base.
         "--unsafe-upkeep-speed=30".into(),
     ]);
-    restart(stage.cluster, LAST)?;
-    let _load = puts::light(&stage.first)?;
-    let covered = "node_bin_backup_covered_timestamp_seconds > 0";
+    restart(fixture.cluster, FAULTY_INDEX)?;
+    let _load = puts::start_light(&fixture.first_url)?;
+    let covered_query = "node_bin_backup_covered_timestamp_seconds > 0";
     eventually(DEADLINE, || {
-        stage
+        fixture
             .prometheus
-            .query(covered)?
+            .query(covered_query)?
             .pop()
             .context("nothing is covered")
     })?;
-    stage.until_quiet()?;
-    fs::rename(&folder, &away).with_context(failed)?;
-    stage.until_fired(|_| Ok(()))?;
-    fs::rename(&away, &folder).with_context(failed)
+    fixture.wait_until_resolved()?;
+    fs::rename(&backup_dir, &moved_dir).with_context(error_context)?;
+    fixture.repeat_until_fired(|_| Ok(()))?;
+    fs::rename(&moved_dir, &backup_dir).with_context(error_context)
 }
 
-fn hanging_disk(stage: &mut Stage) -> Result<()> {
-    let _held = (
-        stage.delay("3600s", None)?,
-        puts::start(&stage.first, 50, 10, 50)?,
+fn hanging_disk(fixture: &mut Fixture) -> Result<()> {
+    let _guards = (
+        fixture.slow_down_syncs("3600s", None)?,
+        puts::start(&fixture.first_url, 50, 10, 50)?,
     );
-    stage.until_fired(|_| Ok(()))
+    fixture.repeat_until_fired(|_| Ok(()))
 }
 
-fn slow_database(stage: &mut Stage) -> Result<()> {
-    let _held = (
-        stage.delay("4s", Some("member/snap/db"))?,
-        puts::start(&stage.first, 2, MEGABYTE, 50)?,
+fn slow_database(fixture: &mut Fixture) -> Result<()> {
+    let _guards = (
+        fixture.slow_down_syncs("4s", Some("member/snap/db"))?,
+        puts::start(&fixture.first_url, 2, MEGABYTE, 50)?,
     );
-    stage.until_fired(|_| Ok(()))
+    fixture.repeat_until_fired(|_| Ok(()))
 }
 
 /// The long timeouts keep the streams to a member that reads nothing. Flow control allows 32 MiB in flight and one more
 /// append, so only a huge entry overflows the queue of 64 MiB. On busy cores such an entry delays heartbeats for seconds,
 /// and an election would reset the window.
-fn full_queue(stage: &mut Stage) -> Result<()> {
-    let client = Client::with_timeout(&stage.first, DEADLINE)?;
+fn full_queue(fixture: &mut Fixture) -> Result<()> {
+    let client = Client::with_timeout(&fixture.first_url, DEADLINE)?;
     let put = |megabytes| block_on(client.put("large", vec![b'v'; megabytes * MEGABYTE]));
     // The window grows by what is acknowledged.
     put(32)?;
-    block_on(Client::lazy(&stage.cluster.members[LAST].client_url)?.get("absent"))?;
-    stage.cluster.members[LAST].process()?.signal("STOP")?;
-    // The first blocks the stream, and the second stays in the queue.
+    block_on(Client::lazy(&fixture.cluster.members[FAULTY_INDEX].client_url)?.get("absent"))?;
+    fixture.cluster.members[FAULTY_INDEX]
+        .process()?
+        .signal("STOP")?;
+    // The first put blocks the stream, and the second stays in the queue.
     for megabytes in [15, 15, 55] {
         put(megabytes)?;
     }
-    stage.until_fired(|_| Ok(()))?;
-    stage.cluster.members[LAST].process()?.signal("CONT")
+    fixture.repeat_until_fired(|_| Ok(()))?;
+    fixture.cluster.members[FAULTY_INDEX]
+        .process()?
+        .signal("CONT")
 }
 
-/// The alert wants more than 100 MiB in use, and more than that free.
-fn free_space(stage: &mut Stage) -> Result<()> {
-    let client = Client::lazy(&stage.first)?;
+/// The alert requires more than 100 MiB in use, and even more free space.
+fn free_space(fixture: &mut Fixture) -> Result<()> {
+    let client = Client::lazy(&fixture.first_url)?;
     let value = vec![b'v'; MEGABYTE];
     // The keys that stay are written last, so that the file cannot just shrink.
     for number in (0..130).map(|_| 0).chain(0..110) {
@@ -395,7 +413,7 @@ fn free_space(stage: &mut Stage) -> Result<()> {
             block_on(client.put(format!("large/{number}"), &value))
         })?;
     }
-    stage.compact()?;
-    stage.until_fired(|_| Ok(()))?;
-    stage.etcdctl("defrag --cluster")
+    fixture.compact()?;
+    fixture.repeat_until_fired(|_| Ok(()))?;
+    fixture.etcdctl("defrag --cluster")
 }

@@ -1,4 +1,4 @@
-//! Chromium with the program in `xtask/peers/browser/`, and the linter and type checker of the page's scripts.
+//! Drives Chromium with the script in `xtask/peers/browser/`, and lints and type-checks the page's scripts.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::workspace;
 
-/// A folder with that program, its packages, and a copy of the page.
+/// A directory with that script, its packages, and a copy of the page.
 pub struct Browser {
     dir: PathBuf,
     chromium: String,
@@ -31,7 +31,7 @@ pub fn lint() -> Result<()> {
 }
 
 fn install() -> Result<PathBuf> {
-    let dir = workspace::folder("monitoring/browser")?;
+    let dir = workspace::target_subdir("monitoring/browser")?;
     workspace::run(workspace::command("rm -rf").arg(dir.join("page")))?;
     workspace::run(
         workspace::command("cp -R xtask/peers/browser/. node-bin/console/page").arg(&dir),
@@ -44,9 +44,9 @@ fn install() -> Result<PathBuf> {
 
 impl Browser {
     pub fn obtain() -> Result<Browser> {
-        let found =
-            workspace::output_of(workspace::program("sh").args(["-c", "command -v chromium"]));
-        let chromium = found
+        let output =
+            workspace::output_of(workspace::new_command("sh").args(["-c", "command -v chromium"]));
+        let chromium = output
             .ok()
             .context("this needs Chromium: apt install chromium")?;
         Ok(Browser {
@@ -55,34 +55,43 @@ impl Browser {
         })
     }
 
-    /// Tests the console of a member, and writes pictures of the scene. `list` is pasted for the names, unless it is empty.
+    /// Tests a member's console, and saves screenshots of the scene. Unless it is empty, `member_list` is pasted to
+    /// supply the member names.
     pub fn check(
         &self,
         scene: &str,
         member_url: &str,
-        list: &str,
+        member_list: &str,
         expected: &[[&str; 2]],
     ) -> Result<()> {
-        let pictures = workspace::folder("monitoring/pictures")?.join(scene);
+        let screenshot_prefix = workspace::target_subdir("monitoring/pictures")?.join(scene);
         workspace::run(
-            self.node("check", member_url, &pictures, expected)
-                .env("MEMBER_LIST", list),
+            self.node_command("check", member_url, &screenshot_prefix, expected)
+                .env("MEMBER_LIST", member_list),
         )?;
         println!(
             "{scene}: as expected, accessible, and usable by keyboard; see {}-*.png",
-            pictures.display()
+            screenshot_prefix.display()
         );
         Ok(())
     }
 
-    /// Writes a picture of the console of a member.
-    pub fn picture(&self, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Result<()> {
-        workspace::run(&mut self.node("picture", member_url, file, expected))
+    /// Saves a screenshot of a member's console.
+    pub fn screenshot(&self, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Result<()> {
+        workspace::run(&mut self.node_command("picture", member_url, file, expected))
     }
 
-    /// A verb of `main.js`. Each waits until an element of each selector has its text.
-    fn node(&self, verb: &str, member_url: &str, file: &Path, expected: &[[&str; 2]]) -> Command {
-        let mut node = workspace::command(&format!("node main.js {verb} {member_url}/console"));
+    /// Builds a `main.js` command. Each subcommand waits until, for each expected selector, an element has the expected
+    /// text.
+    fn node_command(
+        &self,
+        subcommand: &str,
+        member_url: &str,
+        file: &Path,
+        expected: &[[&str; 2]],
+    ) -> Command {
+        let mut node =
+            workspace::command(&format!("node main.js {subcommand} {member_url}/console"));
         node.arg(file).args(expected.concat());
         node.current_dir(&self.dir).env("CHROMIUM", &self.chromium);
         node

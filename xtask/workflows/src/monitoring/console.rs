@@ -1,4 +1,5 @@
-//! `monitoring console`, `screenshot` and `idle`: the page in a real browser, and its cost while nobody looks.
+//! `monitoring console`, `screenshot` and `idle`: tests the console in a real browser, and measures its cost while it
+//! is unused.
 
 mod layouts;
 mod reads;
@@ -10,78 +11,85 @@ use xtask::traffic::Traffic;
 
 use super::browser::Browser;
 use crate::{
-    bench::{cpu_seconds, own_bytes},
+    bench::{anonymous_bytes, cpu_seconds},
     cluster::{Cluster, Member, free_ports},
     compare::{Fault, delay_syncs},
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
     relay::{Cut, Relays},
     steps::move_leader,
     workspace,
 };
 
 const SCREENSHOT: &str = "node-bin/docs/console.png";
-/// How long the cluster of the screenshot is well, and how long one disk is slow then. Together they fill its plots.
-const STORY: [Duration; 2] = [Duration::from_secs(220), Duration::from_secs(70)];
+/// How long the screenshot's cluster is healthy, and how long one disk is slow afterwards. Together they fill the
+/// plots.
+const SCREENSHOT_PHASES: [Duration; 2] = [Duration::from_secs(220), Duration::from_secs(70)];
 /// How long idle members settle, and how long they are measured.
-const IDLE: [Duration; 2] = [Duration::from_secs(35), Duration::from_secs(120)];
-/// What the console may add to an idle member: a share of a core, and bytes.
-const IDLE_COST: [f64; 2] = [0.003, 1e6];
+const IDLE_PHASES: [Duration; 2] = [Duration::from_secs(35), Duration::from_secs(120)];
+/// Maximum overhead of the console on an idle member: a fraction of a core, and bytes of memory.
+const MAX_IDLE_OVERHEAD: [f64; 2] = [0.003, 1e6];
 
-/// Looks at clusters of several sizes and with several faults, and compares plots and panels with a known load.
-pub fn prove(server: &Path) -> Result<()> {
-    reads::prove(server)?;
+/// Checks the console on clusters of several sizes and with several faults, and compares plots and panels with a known
+/// load.
+pub fn run(server: &Path) -> Result<()> {
+    reads::run(server)?;
     let Some(browser) = workspace::or_skip(Browser::obtain())? else {
         return Ok(());
     };
-    [layouts::alone, layouts::slow_links, layouts::kubeadm, mixed]
-        .iter()
-        .try_for_each(|scenes| scenes(server, &browser))
+    [
+        layouts::single_member,
+        layouts::slow_links,
+        layouts::kubeadm,
+        mixed,
+    ]
+    .iter()
+    .try_for_each(|scenario| scenario(server, &browser))
 }
 
-/// Takes two of our members and one of Go's through a cut link, a hostile name and a stop.
+/// Takes two node-bin members and an etcd member through a cut link, a hostile member name and a stopped member.
 fn mixed(server: &Path, browser: &Browser) -> Result<()> {
-    let Some(go) = workspace::or_skip(GoEtcd::obtain(COMPARED))? else {
+    let Some(etcd) = workspace::or_skip(GoEtcd::obtain(REFERENCE_RELEASE))? else {
         return Ok(());
     };
-    let mut cluster = Cluster::new(&[server, server, &go.etcd], &[])?;
+    let mut cluster = Cluster::new(&[server, server, &etcd.etcd], &[])?;
     let mut relays = Relays::default();
     let ports = free_ports(2 * cluster.members.len())?;
-    let (listening, dialled) = ports.split_at(cluster.members.len());
-    for (member, (port, through)) in cluster
+    let (listen_ports, relay_ports) = ports.split_at(cluster.members.len());
+    for (member, (port, relay_port)) in cluster
         .members
         .iter_mut()
-        .zip(listening.iter().zip(dialled))
+        .zip(listen_ports.iter().zip(relay_ports))
     {
-        relays.add(*through, *port)?;
-        member.peer_url = format!("http://127.0.0.1:{through}");
+        relays.add(*relay_port, *port)?;
+        member.peer_url = format!("http://127.0.0.1:{relay_port}");
         member
-            .extra
+            .extra_flags
             .push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
     }
     cluster.run(|cluster| {
         move_leader(cluster, 0)?;
         let urls = cluster.endpoints();
         let _traffic = Traffic::start(&urls[..1]);
-        let check = |scene: &str, at: usize, expected: &[[&str; 2]]| {
-            browser.check(scene, &urls[at], "", expected)
+        let check = |scene: &str, index: usize, expected: &[[&str; 2]]| {
+            browser.check(scene, &urls[index], "", expected)
         };
-        let of_go = format!("etcd {COMPARED}");
+        let etcd_label = format!("etcd {REFERENCE_RELEASE}");
         let links = [".matrix tr:last-child .cell.fine", "B/s"];
         check(
             "well",
             0,
             &[
-                [".members", &of_go],
+                [".members", &etcd_label],
                 [".members", "leader"],
                 links,
                 [".axis.y", "ms"],
             ],
         )?;
 
-        let well = [0, 2].map(|at| Ok(cluster.members[at].process()?.child.id()));
+        let healthy_pids = [0, 2].map(|index| Ok(cluster.members[index].process()?.child.id()));
         relays.cut(Cut {
-            ports: vec![listening[0], listening[2]],
-            processes: well.into_iter().collect::<Result<_>>()?,
+            ports: vec![listen_ports[0], listen_ports[2]],
+            processes: healthy_pids.into_iter().collect::<Result<_>>()?,
         });
         let cut = [
             ["#findings", "n1 is cut off"],
@@ -101,7 +109,7 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
             "--name=<img src=x onerror=alert(1)>\u{202e}{}",
             "w".repeat(100_000)
         );
-        cluster.members[1].extra.push(name);
+        cluster.members[1].extra_flags.push(name);
         cluster.start_all()?;
         check(
             "hostile",
@@ -121,27 +129,32 @@ fn mixed(server: &Path, browser: &Browser) -> Result<()> {
     })
 }
 
-/// Makes the picture of the README.
+/// Takes the screenshot for the README.
 pub fn screenshot(server: &Path) -> Result<()> {
-    let browser = Fault::Slow.check().and_then(|()| Browser::obtain())?;
+    let browser = Fault::Slow
+        .check_supported()
+        .and_then(|()| Browser::obtain())?;
     Cluster::new(&[server; 3], &[])?.run(|cluster| {
         move_leader(cluster, 0)?;
-        println!("running a cluster for {:?}", STORY[0] + STORY[1]);
+        println!(
+            "running a cluster for {:?}",
+            SCREENSHOT_PHASES[0] + SCREENSHOT_PHASES[1]
+        );
         let _traffic = Traffic::start(&cluster.endpoints());
-        sleep(STORY[0] / 2);
+        sleep(SCREENSHOT_PHASES[0] / 2);
         move_leader(cluster, 1)?;
-        sleep(STORY[0] / 2);
-        let slow = &cluster.members[2];
+        sleep(SCREENSHOT_PHASES[0] / 2);
+        let slow_member = &cluster.members[2];
         let _tracer = delay_syncs(
-            slow.process()?.child.id(),
+            slow_member.process()?.child.id(),
             "18ms",
             None,
-            &slow.log.with_extension("syncs"),
+            &slow_member.log.with_extension("syncs"),
         )?;
-        sleep(STORY[1]);
+        sleep(SCREENSHOT_PHASES[1]);
         let url = &cluster.members[0].client_url;
         let file = workspace::root().join(SCREENSHOT);
-        browser.picture(url, &file, &[["#findings", "n2 has a slow disk"]])
+        browser.screenshot(url, &file, &[["#findings", "n2 has a slow disk"]])
     })
 }
 
@@ -152,24 +165,25 @@ pub fn idle(server: &Path) -> Result<()> {
         let sum: Result<f64> = cluster.members.iter().map(usage).sum();
         sum.map(|sum| sum / cluster.members.len() as f64)
     };
-    cluster("--enable-console=true")?.run(|with| {
-        cluster("--enable-console=false")?.run(|without| {
-            let more = |usage| anyhow::Ok(mean(with, usage)? - mean(without, usage)?);
-            sleep(IDLE[0]);
-            let begun = more(cpu_seconds)?;
-            sleep(IDLE[1]);
-            let cores = (more(cpu_seconds)? - begun) / IDLE[1].as_secs_f64();
-            let bytes = more(own_bytes)?;
+    cluster("--enable-console=true")?.run(|with_console| {
+        cluster("--enable-console=false")?.run(|without_console| {
+            let overhead =
+                |usage| anyhow::Ok(mean(with_console, usage)? - mean(without_console, usage)?);
+            sleep(IDLE_PHASES[0]);
+            let cpu_before = overhead(cpu_seconds)?;
+            sleep(IDLE_PHASES[1]);
+            let cores = (overhead(cpu_seconds)? - cpu_before) / IDLE_PHASES[1].as_secs_f64();
+            let bytes = overhead(anonymous_bytes)?;
             println!(
                 "the console adds {:.2} % of a core and {:.2} MB to an idle member",
                 cores * 100.0,
                 bytes / 1e6
             );
             ensure!(
-                cores <= IDLE_COST[0] && bytes <= IDLE_COST[1],
+                cores <= MAX_IDLE_OVERHEAD[0] && bytes <= MAX_IDLE_OVERHEAD[1],
                 "the limits are {} % and {} MB",
-                IDLE_COST[0] * 100.0,
-                IDLE_COST[1] / 1e6
+                MAX_IDLE_OVERHEAD[0] * 100.0,
+                MAX_IDLE_OVERHEAD[1] / 1e6
             );
             Ok(())
         })

@@ -1,5 +1,6 @@
-//! `monitoring layouts`: in each [layout](crate::layouts), one fault after the other. An operator does what `doctor` says.
-//! Then `doctor` must find nothing, and every member must have every acknowledged write.
+//! `monitoring layouts`: injects one fault after another in each [layout](crate::layouts). A simulated operator follows
+//! the advice of `doctor`. Afterwards `doctor` must report nothing, and every member must have every acknowledged
+//! write.
 
 use std::{path::Path, process::Stdio, time::Duration};
 
@@ -13,7 +14,7 @@ use testkit::request;
 use super::run_cases;
 use crate::{
     client::block_on,
-    go_etcd::{COMPARED, GoEtcd},
+    go_etcd::{GoEtcd, REFERENCE_RELEASE},
     http_client,
     layouts::{Deployment, Layout, Setup},
     process::eventually,
@@ -23,39 +24,40 @@ use crate::{
 /// The follower that gets the faults.
 const FAULTY: usize = 0;
 const LEADER: usize = 1;
-/// Longest time until `doctor` shows a change. A restart must be a minute ago before another one may follow.
+/// Timeout for `doctor` to show a change. A minute must pass after a restart before another one is allowed.
 const DEADLINE: Duration = Duration::from_secs(120);
-/// Their findings depend on the load of this machine, or on earlier faults.
-const SKIPPED: &str = "--skip=disk-log,disk-store,network,one-slow,apply,late,drops,elections";
+/// Skips the checks whose findings depend on this machine's load, or on earlier faults.
+const SKIP_FLAG: &str = "--skip=disk-log,disk-store,network,one-slow,apply,late,drops,elections";
 
 type Fault = fn(&mut Operator<'_, '_>) -> Result<()>;
 
 const FAULTS: [(&str, Fault); 10] = [
     ("no fault", healthy),
-    ("a member ends", ended),
+    ("a member ends", member_exited),
     ("a member is cut off", cut_off),
-    ("a member never starts", unstarted),
+    ("a member never starts", unstarted_member),
     ("a peer port is closed", firewall),
-    ("an alarm is false", corrupt),
+    ("an alarm is false", false_corrupt_alarm),
     ("the quota is used up", quota),
-    ("a peer certificate ends", certificate),
-    ("the followers are apart", apart),
-    ("the majority is lost", no_majority),
+    ("a peer certificate ends", expiring_certificate),
+    ("the followers are apart", followers_partitioned),
+    ("the majority is lost", quorum_lost),
 ];
 
-pub fn prove(server: &Path, text: &str, seed: Option<u64>) -> Result<()> {
-    let setups = Setup::select(text, seed)?;
-    let Some(go) = workspace::or_skip(sandbox::check().and_then(|()| GoEtcd::obtain(COMPARED)))?
+pub fn run(server: &Path, filter: &str, seed: Option<u64>) -> Result<()> {
+    let setups = Setup::select(filter, seed)?;
+    let Some(etcd) =
+        workspace::or_skip(sandbox::check().and_then(|()| GoEtcd::obtain(REFERENCE_RELEASE)))?
     else {
         return Ok(());
     };
     if !sandbox::is_inside() {
-        let mut again = sandbox::command()?;
-        again
-            .args(["monitoring", "layouts", text, "--server"])
+        let mut rerun = sandbox::command()?;
+        rerun
+            .args(["monitoring", "layouts", filter, "--server"])
             .arg(server);
         return sandbox::run(
-            again.args(
+            rerun.args(
                 seed.iter()
                     .flat_map(|seed| ["--sample".into(), seed.to_string()]),
             ),
@@ -68,17 +70,17 @@ pub fn prove(server: &Path, text: &str, seed: Option<u64>) -> Result<()> {
         .collect();
     run_cases(&cases, ("", 6), |setup| {
         let flags = ["--quota-backend-bytes=16000000"];
-        setup.run([server, &go.etcd], (&flags, LEADER), |deployment| {
+        setup.run([server, &etcd.etcd], (&flags, LEADER), |deployment| {
             deployment.add_users()?;
             let mut operator = Operator {
                 deployment,
                 tool: server,
-                written: Vec::new(),
+                written_keys: Vec::new(),
             };
             for (name, fault) in FAULTS {
                 println!("{:<22} {name}", setup.to_string());
                 operator
-                    .meet(name, fault)
+                    .handle_fault(name, fault)
                     .with_context(|| name.to_owned())?;
             }
             Ok("the advice has helped each time".into())
@@ -90,115 +92,118 @@ struct Operator<'a, 'd> {
     deployment: &'a mut Deployment<'d>,
     tool: &'a Path,
     /// The keys that were acknowledged.
-    written: Vec<&'static str>,
+    written_keys: Vec<&'static str>,
 }
 
-/// The steps of a finding.
+/// The steps that a finding recommends.
 struct Advice(String);
 
 impl Advice {
-    /// A finding of one of these checks, about this member if there is one. No other member may be blamed.
+    /// Finds a finding from one of these checks, about the named member if a name is given. No other member may be
+    /// blamed.
     fn find(report: &Value, ids: &[&str], name: Option<&str>) -> Option<Advice> {
         let mut findings = report["findings"].as_array()?.iter();
-        let fits = |finding: &Value| name.is_none() || finding["member"].as_str() == name;
-        let blames_other = |finding: &Value| !finding["member"].is_null() && !fits(finding);
+        let is_about_member =
+            |finding: &Value| name.is_none() || finding["member"].as_str() == name;
+        let blames_other =
+            |finding: &Value| !finding["member"].is_null() && !is_about_member(finding);
         if findings.clone().any(blames_other) {
             return None;
         }
-        let finding = findings.find(|any| fits(any) && ids.iter().any(|id| any["id"] == *id))?;
+        let finding = findings.find(|finding| {
+            is_about_member(finding) && ids.iter().any(|id| finding["id"] == *id)
+        })?;
         let steps = finding["do"].as_array()?.iter().filter_map(Value::as_str);
         Some(Advice(Vec::from_iter(steps).join(" ")))
     }
 
-    /// Fails unless it has these words. The caller then does what they say.
-    fn says(&self, words: &str) -> Result<()> {
-        let has = self.0.contains(words).then_some(());
-        has.with_context(|| format!("the advice lacks `{words}`: {}", self.0))
+    /// Fails unless the advice contains `phrase`. The caller then follows that advice.
+    fn expect_contains(&self, phrase: &str) -> Result<()> {
+        let matched = self.0.contains(phrase).then_some(());
+        matched.with_context(|| format!("the advice lacks `{phrase}`: {}", self.0))
     }
 
-    /// The arguments of the command of `etcdctl` that begins with these words.
-    fn command(&self, words: &str) -> Result<&str> {
+    /// The arguments of the recommended `etcdctl` command that starts with `prefix`.
+    fn command(&self, prefix: &str) -> Result<&str> {
         let mut commands = self
             .0
             .split('`')
             .filter_map(|part| part.strip_prefix("etcdctl "));
-        let command = commands.find(|command| command.starts_with(words));
-        command.with_context(|| format!("the advice lacks `etcdctl {words}`: {}", self.0))
+        let command = commands.find(|command| command.starts_with(prefix));
+        command.with_context(|| format!("the advice lacks `etcdctl {prefix}`: {}", self.0))
     }
 }
 
 impl Operator<'_, '_> {
-    fn meet(&mut self, name: &'static str, fault: Fault) -> Result<()> {
-        eventually(DEADLINE, || self.lead())?;
+    fn handle_fault(&mut self, name: &'static str, fault: Fault) -> Result<()> {
+        eventually(DEADLINE, || self.restore_leader())?;
         eventually(DEADLINE, || {
             block_on(self.deployment.client(LEADER)?.put(name, ""))
         })?;
-        self.written.push(name);
+        self.written_keys.push(name);
         fault(self)?;
         self.deployment.cluster.wait_healthy()?;
-        self.until("--sample=1s", |report| {
+        self.poll_doctor("--sample=1s", |report| {
             (report["findings"] == Value::Array(Vec::new())).then_some(())
         })?;
-        for at in 0..self.deployment.cluster.members.len() {
-            if !self.deployment.cluster.members[at].is_running() {
+        for index in 0..self.deployment.cluster.members.len() {
+            if !self.deployment.cluster.members[index].is_running() {
                 continue;
             }
-            let client = self.deployment.client(at)?;
-            for key in &self.written {
+            let client = self.deployment.client(index)?;
+            for key in &self.written_keys {
                 let value = eventually(DEADLINE, || Ok(block_on(client.get(key))?))?;
-                value.with_context(|| format!("member {at} has lost the key `{key}`"))?;
+                value.with_context(|| format!("member {index} has lost the key `{key}`"))?;
             }
         }
         Ok(())
     }
 
-    fn lead(&mut self) -> Result<()> {
+    fn restore_leader(&mut self) -> Result<()> {
         let leader = self.deployment.cluster.leader()?;
         if leader != LEADER {
             let request = MoveLeaderRequest {
-                target_id: self.id(LEADER)?,
+                target_id: self.member_id(LEADER)?,
             };
             block_on(self.deployment.client(leader)?.call(request))?;
         }
         Ok(())
     }
 
-    fn id(&self, at: usize) -> Result<u64> {
-        let status = block_on(self.deployment.client(at)?.call(StatusRequest {}))?;
+    fn member_id(&self, index: usize) -> Result<u64> {
+        let status = block_on(self.deployment.client(index)?.call(StatusRequest {}))?;
         Ok(status.header.unwrap_or_default().member_id)
     }
 
-    fn name(&self, at: usize) -> String {
-        self.deployment.cluster.members[at].name.clone()
+    fn member_name(&self, index: usize) -> String {
+        self.deployment.cluster.members[index].name.clone()
     }
 
-    fn is(&self, layout: Layout) -> bool {
+    fn has_layout(&self, layout: Layout) -> bool {
         self.deployment.layout == layout
     }
 
-    /// Runs `etcdctl` on the machine of a member, again if it fails.
-    fn etcdctl(&self, at: usize, words: &str) -> Result<()> {
-        let mut etcdctl = workspace::program(self.tool);
+    /// Runs `etcdctl` as if on a member's machine, and retries if it fails.
+    fn etcdctl(&self, index: usize, args: &str) -> Result<()> {
+        let mut etcdctl = workspace::new_command(self.tool);
         etcdctl.args([
             "etcdctl",
             "--command-timeout=30s",
             "--endpoints",
-            self.deployment.url_at(at),
+            self.deployment.local_url(index),
         ]);
-        etcdctl
-            .args(&self.deployment.options)
-            .args(words.split(' '));
+        etcdctl.args(&self.deployment.options).args(args.split(' '));
         etcdctl.current_dir(
-            self.deployment.cluster.members[at]
+            self.deployment.cluster.members[index]
                 .data_dir
                 .with_file_name(""),
         );
         eventually(DEADLINE, || workspace::output_of(&mut etcdctl).map(drop))
     }
 
-    /// The JSON of `doctor`. Under K3s it gets the metrics URLs, unless the options name some.
+    /// Runs `doctor` and returns its JSON report. Under K3s it passes the metrics URLs, unless the options name some.
     fn doctor(&self, options: &str) -> Result<Value> {
-        let mut doctor = workspace::program(self.tool);
+        let mut doctor = workspace::new_command(self.tool);
         doctor.args([
             "etcdctl",
             "doctor",
@@ -211,8 +216,8 @@ impl Operator<'_, '_> {
             .args(&self.deployment.options)
             .args(options.split(' '));
         doctor.arg("--command-timeout=5s");
-        doctor.args((!options.contains("--restart")).then_some(SKIPPED));
-        if self.is(Layout::K3s) && !options.contains("--metrics-urls") {
+        doctor.args((!options.contains("--restart")).then_some(SKIP_FLAG));
+        if self.has_layout(Layout::K3s) && !options.contains("--metrics-urls") {
             let members = self.deployment.cluster.members.iter();
             let urls: Vec<_> = members
                 .filter_map(|member| member.http_url.clone())
@@ -226,66 +231,71 @@ impl Operator<'_, '_> {
             .with_context(|| format!("doctor prints {output:?}"))
     }
 
-    /// Repeats `doctor` until `found` takes something from its JSON.
-    fn until<T>(&self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Result<T> {
+    /// Repeats `doctor` until `extract` returns a value from its report.
+    fn poll_doctor<T>(&self, options: &str, extract: impl Fn(&Value) -> Option<T>) -> Result<T> {
         eventually(DEADLINE, || {
             let report = self.doctor(options)?;
-            found(&report).with_context(|| format!("doctor {options} says {report}"))
+            extract(&report).with_context(|| format!("doctor {options} says {report}"))
         })
     }
 
-    /// As [`until`](Self::until), while [`LEADER`] leads. On a busy machine, a new partition can cause an election.
-    fn until_led<T>(&mut self, options: &str, found: impl Fn(&Value) -> Option<T>) -> Result<T> {
+    /// Like [`poll_doctor`](Self::poll_doctor), but keeps [`LEADER`] the leader. On a busy machine, a new partition can
+    /// cause an election.
+    fn poll_doctor_with_leader<T>(
+        &mut self,
+        options: &str,
+        extract: impl Fn(&Value) -> Option<T>,
+    ) -> Result<T> {
         eventually(DEADLINE, || {
-            self.lead()?;
+            self.restore_leader()?;
             let report = self.doctor(options)?;
-            found(&report).with_context(|| format!("doctor {options} says {report}"))
+            extract(&report).with_context(|| format!("doctor {options} says {report}"))
         })
     }
 
     /// Waits for [a finding](Advice::find).
-    fn advice(&self, ids: &[&str], about: Option<usize>) -> Result<Advice> {
-        let name = about.map(|at| self.name(at));
-        let found = |report: &Value| Advice::find(report, ids, name.as_deref());
-        self.until("--sample=4s", found)
+    fn wait_for_advice(&self, ids: &[&str], member_index: Option<usize>) -> Result<Advice> {
+        let name = member_index.map(|index| self.member_name(index));
+        let extract = |report: &Value| Advice::find(report, ids, name.as_deref());
+        self.poll_doctor("--sample=4s", extract)
     }
 
-    /// The positions of all members but this one.
-    fn others(&self, but: usize) -> Vec<usize> {
+    /// The indexes of all members except `excluded`.
+    fn other_members(&self, excluded: usize) -> Vec<usize> {
         (0..self.deployment.cluster.members.len())
-            .filter(|at| *at != but)
+            .filter(|index| *index != excluded)
             .collect()
     }
 }
 
 fn healthy(operator: &mut Operator<'_, '_>) -> Result<()> {
-    let says = |verdict: &'static str| {
+    let has_verdict = |verdict: &'static str| {
         move |report: &Value| {
             (report["verdict"] == verdict && report["findings"][0].is_null()).then_some(())
         }
     };
-    operator.until(
+    operator.poll_doctor(
         "--sample=1s",
-        says(if operator.is(Layout::Forwarded) {
+        has_verdict(if operator.has_layout(Layout::Forwarded) {
             "unknown"
         } else {
             "fine"
         }),
     )?;
-    if operator.is(Layout::K3s) {
-        operator.until("--sample=1s --metrics-urls=", says("unknown"))?;
+    if operator.has_layout(Layout::K3s) {
+        operator.poll_doctor("--sample=1s --metrics-urls=", has_verdict("unknown"))?;
     }
     let members = operator.deployment.cluster.members.iter();
-    for member in members.filter(|member| member.program == operator.tool) {
-        let url = member.page("console/data");
+    for member in members.filter(|member| member.binary == operator.tool) {
+        let url = member.endpoint_url("console/data");
         eventually(DEADLINE, || {
             let data: Value = serde_json::from_str(&http_client::get(&url)?).unwrap_or_default();
             let findings = &data["report"]["findings"];
-            let is_wrong =
-                |finding: &Value| !SKIPPED.contains(finding["id"].as_str().unwrap_or("?"));
-            let all = findings.as_array();
+            let is_unexpected =
+                |finding: &Value| !SKIP_FLAG.contains(finding["id"].as_str().unwrap_or("?"));
+            let finding_list = findings.as_array();
             ensure!(
-                all.is_some_and(|all| !all.iter().any(is_wrong)),
+                finding_list.is_some_and(|finding_list| !finding_list.iter().any(is_unexpected)),
                 "the console of {} finds {findings}",
                 member.name
             );
@@ -295,25 +305,29 @@ fn healthy(operator: &mut Operator<'_, '_>) -> Result<()> {
     Ok(())
 }
 
-fn ended(operator: &mut Operator<'_, '_>) -> Result<()> {
+fn member_exited(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.deployment.cluster.members[FAULTY].kill();
     operator
-        .advice(&["reach"], Some(FAULTY))?
-        .says("its process is running")?;
+        .wait_for_advice(&["reach"], Some(FAULTY))?
+        .expect_contains("its process is running")?;
     operator.deployment.cluster.start(FAULTY)
 }
 
 fn cut_off(operator: &mut Operator<'_, '_>) -> Result<()> {
-    operator.deployment.partition(&[operator.others(FAULTY)])?;
-    // A forwarded port must reach the leader: Go's followers keep a silent link for minutes.
-    let name = operator.name(FAULTY);
-    let found = |report: &Value| Advice::find(report, &["cut-off", "reach"], Some(&name));
-    operator.until_led("--sample=4s", found)?.says("network")?;
+    operator
+        .deployment
+        .partition(&[operator.other_members(FAULTY)])?;
+    // A forwarded port must reach the leader: etcd followers keep a silent link open for minutes.
+    let name = operator.member_name(FAULTY);
+    let extract = |report: &Value| Advice::find(report, &["cut-off", "reach"], Some(&name));
+    operator
+        .poll_doctor_with_leader("--sample=4s", extract)?
+        .expect_contains("network")?;
     operator.deployment.heal();
     Ok(())
 }
 
-fn unstarted(operator: &mut Operator<'_, '_>) -> Result<()> {
+fn unstarted_member(operator: &mut Operator<'_, '_>) -> Result<()> {
     let add = format!(
         "member add typo --peer-urls=http://127.0.0.1:{}",
         xtask::ports::free_port()?
@@ -322,7 +336,7 @@ fn unstarted(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.etcdctl(
         LEADER,
         operator
-            .advice(&["unstarted"], None)?
+            .wait_for_advice(&["unstarted"], None)?
             .command("member remove")?,
     )
 }
@@ -331,62 +345,71 @@ fn quota(operator: &mut Operator<'_, '_>) -> Result<()> {
     let client = operator.deployment.client(LEADER)?;
     let value = vec![b'v'; 500_000];
     eventually(DEADLINE, || match block_on(client.put("large", &value)) {
-        Err(why) if format!("{why:#}").contains("space exceeded") => Ok(()),
-        Err(why) => bail!("a put fails for another reason: {why:#}"),
+        Err(error) if format!("{error:#}").contains("space exceeded") => Ok(()),
+        Err(error) => bail!("a put fails for another reason: {error:#}"),
         Ok(_) => bail!("a put succeeds"),
     })?;
-    let advice = operator.advice(&["space-alarm"], None)?;
+    let advice = operator.wait_for_advice(&["space-alarm"], None)?;
     let revision = block_on(client.revision())?.to_string();
     operator.etcdctl(
         LEADER,
         &advice.command("compact")?.replace("REVISION", &revision),
     )?;
-    let by_themselves = advice.says("clear the alarm automatically").is_ok();
-    if by_themselves {
+    let clears_automatically = advice
+        .expect_contains("clear the alarm automatically")
+        .is_ok();
+    if clears_automatically {
         operator.deployment.cluster.wait_healthy()?;
     }
-    // Also those of ours: without an alarm of their own, they would take minutes.
-    for at in operator.others(LEADER).into_iter().chain([LEADER]) {
-        operator.etcdctl(at, advice.command("defrag")?)?;
+    // Defragment the node-bin members too: without an alarm of their own, they would take minutes to do so.
+    for index in operator.other_members(LEADER).into_iter().chain([LEADER]) {
+        operator.etcdctl(index, advice.command("defrag")?)?;
     }
-    if by_themselves {
+    if clears_automatically {
         return Ok(());
     }
     operator.etcdctl(LEADER, advice.command("alarm disarm")?)?;
     eventually(DEADLINE, || block_on(client.put("large", "")).map(drop))
 }
 
-fn certificate(operator: &mut Operator<'_, '_>) -> Result<()> {
-    let Some((authority, of_peers)) = &operator.deployment.authority else {
+fn expiring_certificate(operator: &mut Operator<'_, '_>) -> Result<()> {
+    let Some((authority, peer_certificates)) = &operator.deployment.authority else {
         return Ok(());
     };
-    authority.age(&of_peers[FAULTY], 2)?;
+    authority.renew_expiring_in(&peer_certificates[FAULTY], 2)?;
     operator
-        .advice(&["certificate"], Some(FAULTY))?
-        .says("`--peer-cert-file`")?;
-    authority.renew(&of_peers[FAULTY])
+        .wait_for_advice(&["certificate"], Some(FAULTY))?
+        .expect_contains("`--peer-cert-file`")?;
+    authority.renew(&peer_certificates[FAULTY])
 }
 
-fn apart(operator: &mut Operator<'_, '_>) -> Result<()> {
-    let seconds = if operator.is(Layout::Names) { 11 } else { 5 };
-    let restart = format!("--sample={seconds}s --restart={}", operator.name(LEADER));
-    let answers =
-        |answer: &'static str| move |said: &Value| (said["answer"] == answer).then_some(());
-    if operator.is(Layout::Forwarded) {
-        return operator.until(&restart, answers("unknown"));
+fn followers_partitioned(operator: &mut Operator<'_, '_>) -> Result<()> {
+    let seconds = if operator.has_layout(Layout::Names) {
+        11
+    } else {
+        5
+    };
+    let restart = format!(
+        "--sample={seconds}s --restart={}",
+        operator.member_name(LEADER)
+    );
+    let has_answer =
+        |expected: &'static str| move |report: &Value| (report["answer"] == expected).then_some(());
+    if operator.has_layout(Layout::Forwarded) {
+        return operator.poll_doctor(&restart, has_answer("unknown"));
     }
-    operator.until(&restart, answers("yes"))?;
+    operator.poll_doctor(&restart, has_answer("yes"))?;
     let pairs: Vec<_> = operator
-        .others(LEADER)
+        .other_members(LEADER)
         .into_iter()
-        .map(|at| vec![LEADER, at])
+        .map(|index| vec![LEADER, index])
         .collect();
     operator.deployment.partition(&pairs)?;
-    operator.until_led(&restart, |said| {
-        (said["answer"] != "yes" && said["why"].to_string().contains("between")).then_some(())
+    operator.poll_doctor_with_leader(&restart, |report| {
+        (report["answer"] != "yes" && report["why"].to_string().contains("between")).then_some(())
     })?;
     operator.deployment.heal();
-    operator.until(&restart, answers("yes"))?;
+    operator.poll_doctor(&restart, has_answer("yes"))?;
     operator.deployment.cluster.members[LEADER].kill();
     eventually(DEADLINE, || {
         block_on(
@@ -399,17 +422,17 @@ fn apart(operator: &mut Operator<'_, '_>) -> Result<()> {
     operator.deployment.cluster.start(LEADER)
 }
 
-fn corrupt(operator: &mut Operator<'_, '_>) -> Result<()> {
+fn false_corrupt_alarm(operator: &mut Operator<'_, '_>) -> Result<()> {
     let alarm = request::alarm(
         AlarmAction::Activate,
-        operator.id(FAULTY)?,
+        operator.member_id(FAULTY)?,
         AlarmType::Corrupt,
     );
     block_on(operator.deployment.client(LEADER)?.call(alarm))?;
     operator
-        .advice(&["corrupt"], Some(FAULTY))?
-        .says("only a member that `doctor --hash` names")?;
-    operator.until("--sample=1s --hash", |report| {
+        .wait_for_advice(&["corrupt"], Some(FAULTY))?
+        .expect_contains("only a member that `doctor --hash` names")?;
+    operator.poll_doctor("--sample=1s --hash", |report| {
         let findings = report["findings"].as_array()?;
         (findings.len() == 1 && !findings[0].to_string().contains("member remove")).then_some(())
     })?;
@@ -418,14 +441,14 @@ fn corrupt(operator: &mut Operator<'_, '_>) -> Result<()> {
 
 /// Packets to a follower's peer port are lost, but it still gets entries over the connections that it has dialled.
 fn firewall(operator: &mut Operator<'_, '_>) -> Result<()> {
-    // One of ours goes on by its pipeline, so the leader alone shows nothing.
-    if operator.is(Layout::Forwarded) {
+    // A node-bin member keeps working through its pipeline, so the leader alone shows nothing.
+    if operator.has_layout(Layout::Forwarded) {
         return Ok(());
     }
     operator.deployment.close_peer_port(FAULTY)?;
-    operator.until("--sample=4s", |report| {
+    operator.poll_doctor("--sample=4s", |report| {
         let mut findings = report["findings"].as_array()?.iter();
-        let name = operator.name(FAULTY);
+        let name = operator.member_name(FAULTY);
         findings
             .any(|finding| finding["member"] == *name)
             .then_some(())
@@ -435,25 +458,25 @@ fn firewall(operator: &mut Operator<'_, '_>) -> Result<()> {
 }
 
 /// The survivor remains the only member.
-fn no_majority(operator: &mut Operator<'_, '_>) -> Result<()> {
-    for at in operator.others(LEADER) {
-        operator.deployment.cluster.members[at].kill();
+fn quorum_lost(operator: &mut Operator<'_, '_>) -> Result<()> {
+    for index in operator.other_members(LEADER) {
+        operator.deployment.cluster.members[index].kill();
     }
     // A login needs a leader, so there is no list of members, and no backup.
-    if operator.is(Layout::Users) {
+    if operator.has_layout(Layout::Users) {
         operator
-            .advice(&["leader"], None)?
-            .says("`--force-new-cluster`")?;
+            .wait_for_advice(&["leader"], None)?
+            .expect_contains("`--force-new-cluster`")?;
     } else {
-        let advice = operator.advice(&["quorum"], None)?;
+        let advice = operator.wait_for_advice(&["quorum"], None)?;
         operator.etcdctl(LEADER, advice.command("snapshot save")?)?;
-        advice.says(&format!(
+        advice.expect_contains(&format!(
             "start {} once with `--force-new-cluster`",
-            operator.name(LEADER)
+            operator.member_name(LEADER)
         ))?;
     }
     let survivor = &mut operator.deployment.cluster.members[LEADER];
     survivor.terminate()?;
-    survivor.extra.push("--force-new-cluster".into());
+    survivor.extra_flags.push("--force-new-cluster".into());
     operator.deployment.cluster.start(LEADER)
 }

@@ -1,4 +1,4 @@
-//! Prometheus and `promtool` from Debian's package, with our rules and those of etcd's mixin.
+//! Prometheus and `promtool` from Debian's package, with node-bin's rules and those of etcd's mixin.
 
 use std::{
     collections::BTreeSet,
@@ -18,12 +18,13 @@ use crate::{
     workspace,
 };
 
-/// The alerts, their tests and the dashboard.
-pub const FILES: &str = "node-bin/dist/monitoring";
+/// The directory with the alerts, their tests and the dashboard.
+pub const MONITORING_DIR: &str = "node-bin/dist/monitoring";
 /// The Go module whose release of etcd has the mixin.
 const MIXIN_MODULE: &str = "etcd-3.7.3";
-/// Times in the rules, and what a run with a scrape every second uses for them. The limits stay.
-const SHORTER: [(&str, &str); 13] = [
+/// Durations in the rules, and their shorter replacements for a run that scrapes every second. The other thresholds are
+/// unchanged.
+const SHORTENED_DURATIONS: [(&str, &str); 13] = [
     ("[5m]", "[10s]"),
     ("[10m]", "[20s]"),
     ("[15m]", "[15s]"),
@@ -38,22 +39,22 @@ const SHORTER: [(&str, &str); 13] = [
     ("offset 1m", "offset 2s"),
     ("[120s]", "[4s]"),
 ];
-/// The same for the times after `for`.
-const WAITS: [&str; 7] = ["1m", "3m", "5m", "10m", "15m", "20m", "1h"];
-const START_DEADLINE: Duration = Duration::from_secs(60);
+/// The `for` durations, which are shortened too.
+const FOR_DURATIONS: [&str; 7] = ["1m", "3m", "5m", "10m", "15m", "20m", "1h"];
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The programs and the files of rules.
+/// The Prometheus binaries and the rule files.
 pub struct Installation {
-    programs: PathBuf,
+    bin_dir: PathBuf,
     rules: [PathBuf; 2],
 }
 
 impl Installation {
-    /// Gets the programs, and writes the rules.
+    /// Fetches the binaries, and writes the rule files.
     pub fn obtain() -> Result<Installation> {
-        let dir = workspace::folder("monitoring")?;
-        let programs = debian::prometheus()?;
-        let module = workspace::output_of(&mut go_etcd::go(
+        let dir = workspace::target_subdir("monitoring")?;
+        let bin_dir = debian::prometheus()?;
+        let module = workspace::output_of(&mut go_etcd::go_command(
             MIXIN_MODULE,
             "mod download -json go.etcd.io/etcd/v3",
         )?)?;
@@ -63,37 +64,41 @@ impl Installation {
                 .as_str()
                 .context("Go does not say where etcd's module is")?,
         );
-        let mut jsonnet = workspace::program(programs.join("jsonnet"));
+        let mut jsonnet = workspace::new_command(bin_dir.join("jsonnet"));
         jsonnet.arg("-J").arg(mixin.join("contrib/mixin")).arg("-e");
         jsonnet.arg(
             "((import 'alerts/alerts.libsonnet') + (import 'config.libsonnet')).prometheusAlerts",
         );
-        let ours = workspace::read(&workspace::root().join(FILES).join("alerts.yaml"))?;
+        let node_bin_rules =
+            workspace::read(&workspace::root().join(MONITORING_DIR).join("alerts.yaml"))?;
         // JSON is YAML.
         let rules = [dir.join("ours.yaml"), dir.join("etcd.yaml")];
         for (path, text) in rules
             .iter()
-            .zip([ours, workspace::output_of(&mut jsonnet)?])
+            .zip([node_bin_rules, workspace::output_of(&mut jsonnet)?])
         {
-            let text = SHORTER
+            let text = SHORTENED_DURATIONS
                 .iter()
                 .fold(text, |text, (long, short)| text.replace(long, short));
-            let waits = WAITS
-                .iter()
-                .flat_map(|wait| [format!("for: {wait}"), format!("\"for\": \"{wait}\"")]);
-            let shorten = |text: String, wait: String| {
+            let for_clauses = FOR_DURATIONS.iter().flat_map(|duration| {
+                [
+                    format!("for: {duration}"),
+                    format!("\"for\": \"{duration}\""),
+                ]
+            });
+            let shorten = |text: String, clause: String| {
                 text.replace(
-                    &wait,
-                    if wait.ends_with('"') {
+                    &clause,
+                    if clause.ends_with('"') {
                         "\"for\": \"2s\""
                     } else {
                         "for: 2s"
                     },
                 )
             };
-            workspace::write(path, waits.fold(text, shorten))?;
+            workspace::write(path, for_clauses.fold(text, shorten))?;
         }
-        Ok(Installation { programs, rules })
+        Ok(Installation { bin_dir, rules })
     }
 
     /// The names of all alerts.
@@ -109,51 +114,51 @@ impl Installation {
             .collect())
     }
 
-    /// Lets `promtool` check the rules as they are shipped, and run their tests.
+    /// Checks the shipped rules with `promtool`, and runs their tests.
     pub fn check_rules(&self) -> Result<()> {
-        for words in [
+        for args in [
             ["check", "rules", "alerts.yaml"],
             ["test", "rules", "alerts-test.yaml"],
         ] {
-            let mut promtool = workspace::program(self.programs.join("promtool"));
+            let mut promtool = workspace::new_command(self.bin_dir.join("promtool"));
             workspace::run(
                 promtool
-                    .args(words)
-                    .current_dir(workspace::root().join(FILES)),
+                    .args(args)
+                    .current_dir(workspace::root().join(MONITORING_DIR)),
             )?;
         }
         Ok(())
     }
 
-    /// Lets `promtool` check a member's text. Only etcd's own names may break its rules of style.
-    pub fn check_text(&self, member_url: &str) -> Result<()> {
-        let path = workspace::folder("monitoring")?.join("metrics.txt");
+    /// Checks a member's `/metrics` output with `promtool`. Only etcd's own metric names may violate its style rules.
+    pub fn check_metrics(&self, member_url: &str) -> Result<()> {
+        let path = workspace::target_subdir("monitoring")?.join("metrics.txt");
         workspace::write(&path, http_client::get(&format!("{member_url}/metrics"))?)?;
-        let failed = "cannot run promtool";
-        let mut promtool = workspace::program(self.programs.join("promtool"));
+        let error_context = "cannot run promtool";
+        let mut promtool = workspace::new_command(self.bin_dir.join("promtool"));
         promtool
             .args(["check", "metrics"])
-            .stdin(File::open(path).context(failed)?);
-        let output = promtool.output().context(failed)?;
-        let remarks =
+            .stdin(File::open(path).context(error_context)?);
+        let output = promtool.output().context(error_context)?;
+        let warnings =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let is_ours = |line: &&str| {
+        let is_node_bin_metric = |line: &&str| {
             !line.is_empty()
                 && !["etcd_", "grpc_", "os_", "process_"]
                     .iter()
-                    .any(|begin| line.starts_with(begin))
+                    .any(|prefix| line.starts_with(prefix))
         };
-        let ours: Vec<_> = remarks.lines().filter(is_ours).collect();
+        let node_bin_warnings: Vec<_> = warnings.lines().filter(is_node_bin_metric).collect();
         match output.status.code() {
-            Some(0 | 3) if ours.is_empty() => Ok(()),
+            Some(0 | 3) if node_bin_warnings.is_empty() => Ok(()),
             _ => bail!(
-                "promtool refuses our metrics, with {}: {ours:#?}",
+                "promtool refuses our metrics, with {}: {node_bin_warnings:#?}",
                 output.status
             ),
         }
     }
 
-    /// Starts a Prometheus that scrapes the members every second. Its files are beside theirs.
+    /// Starts a Prometheus that scrapes the members every second. Its files are stored next to the members' logs.
     pub fn start(&self, cluster: &Cluster) -> Result<Prometheus> {
         let dir = cluster.members[0].log.with_file_name("prometheus");
         let targets: Vec<_> = cluster
@@ -169,7 +174,7 @@ impl Installation {
         workspace::write(&dir.with_extension("yaml"), config.to_string())?;
         let log = workspace::create(&dir.with_extension("log"))?;
         let address = format!("127.0.0.1:{}", free_ports(1)?[0]);
-        let mut command = workspace::program(self.programs.join("prometheus"));
+        let mut command = workspace::new_command(self.bin_dir.join("prometheus"));
         command.arg("--config.file").arg(dir.with_extension("yaml"));
         command
             .arg("--storage.tsdb.path")
@@ -179,17 +184,15 @@ impl Installation {
             _process: Process::start(command.stdout(Stdio::null()).stderr(log))?,
             address,
         };
-        eventually(START_DEADLINE, || {
-            match prometheus.query("up == 1")?.len() {
-                count if count == targets.len() => Ok(()),
-                count => bail!("Prometheus scrapes {count} members"),
-            }
+        eventually(START_TIMEOUT, || match prometheus.query("up == 1")?.len() {
+            count if count == targets.len() => Ok(()),
+            count => bail!("Prometheus scrapes {count} members"),
         })?;
         Ok(prometheus)
     }
 }
 
-/// A running Prometheus. Dropping it ends it.
+/// A running Prometheus, which is stopped when dropped.
 pub struct Prometheus {
     _process: Process,
     address: String,
@@ -199,15 +202,15 @@ impl Prometheus {
     /// The series that a query returns now.
     pub fn query(&self, query: &str) -> Result<Vec<Value>> {
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
-        let answer = http_client::get(&format!(
+        let response = http_client::get(&format!(
             "http://{}/api/v1/query?query={encoded}",
             self.address
         ))?;
-        let json: Value = serde_json::from_str(&answer).unwrap_or_default();
+        let json: Value = serde_json::from_str(&response).unwrap_or_default();
         json["data"]["result"]
             .as_array()
             .cloned()
-            .with_context(|| format!("{query}: {answer}"))
+            .with_context(|| format!("{query}: {response}"))
     }
 
     /// The names of the alerts that fire.
@@ -215,7 +218,7 @@ impl Prometheus {
         let series = self.query("ALERTS{alertstate=\"firing\"}")?;
         let names = series
             .iter()
-            .filter_map(|one| one["metric"]["alertname"].as_str());
+            .filter_map(|alert| alert["metric"]["alertname"].as_str());
         Ok(names.map(Into::into).collect())
     }
 }
@@ -224,7 +227,7 @@ impl Prometheus {
 mod tests {
     use super::*;
 
-    const HEAD: &str = "\
+    const HEADER: &str = "\
 # The rules from alerts.yaml, packaged for the Prometheus Operator: `kubectl apply -n monitoring -f prometheus-rule.yaml`.
 # kube-prometheus-stack loads only rules whose `release` label matches the name of its Helm release.
 # Generated by `UPDATE_PAGE=1 cargo xtask test workflows prometheus_rule`.
@@ -238,13 +241,13 @@ spec:
 ";
 
     #[test]
-    fn the_prometheus_rule_has_the_alerts() {
-        let dir = workspace::root().join(FILES);
+    fn the_prometheus_rule_matches_alerts_yaml() {
+        let dir = workspace::root().join(MONITORING_DIR);
         let alerts = workspace::read(&dir.join("alerts.yaml")).unwrap();
         let lines = alerts
             .lines()
             .filter(|line| !line.is_empty() && !line.trim().starts_with('#'));
-        let expected = lines.fold(HEAD.to_owned(), |text, line| text + "  " + line + "\n");
+        let expected = lines.fold(HEADER.to_owned(), |text, line| text + "  " + line + "\n");
         let path = dir.join("prometheus-rule.yaml");
         if std::env::var_os("UPDATE_PAGE").is_some() {
             workspace::write(&path, &expected).unwrap();

@@ -14,27 +14,27 @@ use serde_json::{Value, json};
 use testkit::request;
 
 use crate::{
-    bench::json_of,
+    bench::run_tool_json,
     client::{Client, block_on},
     cluster::Cluster,
-    go_etcd::{GoEtcd, MEASURED},
+    go_etcd::{BENCHMARK_RELEASE, GoEtcd},
     kubernetes::ApiServer,
     process::eventually,
     workspace,
 };
 
 const DEADLINE: Duration = Duration::from_secs(60);
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const REPORTS: &str = "/apis/example.com/v1/namespaces/default/reports";
-const RUNAWAY: &str = "/registry/example.com/reports/";
+const CRD_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const REPORTS_PATH: &str = "/apis/example.com/v1/namespaces/default/reports";
+const RUNAWAY_PREFIX: &str = "/registry/example.com/reports/";
 
 /// The live and history bytes of each key.
 type Sizes = BTreeMap<Bytes, [usize; 2]>;
 
 pub(super) fn du(server: &Path, api_server: &Path, dir: &Path) -> Result<()> {
-    let etcd = workspace::or_skip(GoEtcd::obtain(MEASURED))?.map(|go| go.etcd);
-    for program in [server].into_iter().chain(etcd.as_deref()) {
-        Cluster::new(&[program], &[])?.run(|cluster| {
+    let etcd = workspace::or_skip(GoEtcd::obtain(BENCHMARK_RELEASE))?.map(|release| release.etcd);
+    for binary in [server].into_iter().chain(etcd.as_deref()) {
+        Cluster::new(&[binary], &[])?.run(|cluster| {
             let member = &cluster.members[0];
             let url = &member.client_url;
             let file = member.data_dir.with_extension("db");
@@ -42,40 +42,40 @@ pub(super) fn du(server: &Path, api_server: &Path, dir: &Path) -> Result<()> {
                 format!("--etcd-servers={url}"),
                 "--etcd-compaction-interval=0".into(),
             ];
-            fill(&ApiServer::start(api_server, dir, &flags)?)?;
+            populate(&ApiServer::start(api_server, dir, &flags)?)?;
             let client = Client::lazy(url)?;
             let file = &*file.to_string_lossy();
-            match json_of(
+            match run_tool_json(
                 server,
                 &["etcdctl", "du", "--limit=1000", "--endpoints", url],
             ) {
-                report if program == server => check(&report?, &client)?,
+                report if binary == server => check_report(&report?, &client)?,
                 report => {
                     let error = format!("{:#}", report.err().context("etcd has served du")?);
                     ensure!(error.contains("etcdutl du snapshot.db"), error);
                 }
             }
-            workspace::output_of(workspace::program(server).args([
+            workspace::output_of(workspace::new_command(server).args([
                 "snapshot",
                 "save",
                 file,
                 "--endpoints",
                 url,
             ]))?;
-            check(
-                &json_of(server, &["etcdutl", "du", "--limit=1000", file])?,
+            check_report(
+                &run_tool_json(server, &["etcdutl", "du", "--limit=1000", file])?,
                 &client,
             )
         })?;
         println!(
             "du finds the runaway resource in {}, and agrees with its ranges",
-            program.display()
+            binary.display()
         );
     }
     Ok(())
 }
 
-fn fill(api: &ApiServer) -> Result<()> {
+fn populate(api: &ApiServer) -> Result<()> {
     let api = block_on(api.connect())?;
     let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
     let definition = json!({
@@ -85,16 +85,16 @@ fn fill(api: &ApiServer) -> Result<()> {
             "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
         },
     });
-    block_on(api.send(Method::POST, DEFINITIONS, &definition))?;
-    eventually(DEADLINE, || block_on(api.text(REPORTS)))?;
+    block_on(api.send(Method::POST, CRD_PATH, &definition))?;
+    eventually(DEADLINE, || block_on(api.get(REPORTS_PATH)))?;
     for number in 0..50 {
         let name = format!("scan-{number}");
-        let path = format!("{REPORTS}/{name}");
+        let path = format!("{REPORTS_PATH}/{name}");
         let report = json!({
             "apiVersion": "example.com/v1", "kind": "Report", "metadata": { "name": name }, "text": "x".repeat(10_000),
         });
         let mut stored = eventually(DEADLINE, || {
-            block_on(api.send(Method::POST, REPORTS, &report))
+            block_on(api.send(Method::POST, REPORTS_PATH, &report))
         })?;
         stored["done"] = true.into();
         block_on(api.send(Method::PUT, &path, &stored))?;
@@ -105,10 +105,10 @@ fn fill(api: &ApiServer) -> Result<()> {
     Ok(())
 }
 
-fn check(report: &Value, client: &Client) -> Result<()> {
+fn check_report(report: &Value, client: &Client) -> Result<()> {
     let rows = report["prefixes"].as_array().context("du has no rows")?;
     ensure!(
-        report["prefixes"][0]["prefix"] == RUNAWAY,
+        report["prefixes"][0]["prefix"] == RUNAWAY_PREFIX,
         "the first row is wrong: {report}"
     );
     let sizes = read_sizes(
@@ -117,9 +117,9 @@ fn check(report: &Value, client: &Client) -> Result<()> {
     )?;
     for row in rows.iter().chain([&report["total"]]) {
         let prefix = row["prefix"].as_str().unwrap_or_default().as_bytes();
-        for (at, field) in ["live_bytes", "history_bytes"].into_iter().enumerate() {
-            let below = sizes.iter().filter(|(key, _)| key.starts_with(prefix));
-            let expected: usize = below.map(|(_, sizes)| sizes[at]).sum();
+        for (index, field) in ["live_bytes", "history_bytes"].into_iter().enumerate() {
+            let under_prefix = sizes.iter().filter(|(key, _)| key.starts_with(prefix));
+            let expected: usize = under_prefix.map(|(_, sizes)| sizes[index]).sum();
             ensure!(
                 row[field] == expected,
                 "{field} should be {expected} in {row}"

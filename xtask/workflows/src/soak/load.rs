@@ -1,4 +1,4 @@
-//! Steady writers, a watcher and a lease holder, which fail as soon as the cluster breaks a promise.
+//! Steady writers, a watcher and a lease holder, which fail as soon as the cluster violates a guarantee.
 
 use std::time::{Duration, Instant};
 
@@ -9,79 +9,83 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    client::{block_on, of_product},
+    client::{block_on, product_client},
     workers::Workers,
 };
 
 const WRITERS: usize = 3;
-/// Keys of each writer, bytes of a value, and the pause after a put.
+/// Keys per writer, size of a value, and the delay after a put.
 const KEYS: usize = 50;
 const VALUE_BYTES: usize = 3000;
-const PAUSE: Duration = Duration::from_millis(30);
-/// Longest time for which a put may be refused.
-const REFUSAL_MAX: Duration = Duration::from_secs(30);
+const PUT_DELAY: Duration = Duration::from_millis(30);
+/// Maximum time for which a put may keep being rejected.
+const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 const LEASE_TTL: i64 = 30;
 
-/// The clients. Each returns the most that it has waited for one put.
+/// The clients. Each returns its longest wait for a single put.
 pub(super) struct Load(Workers<Duration>);
 
 impl Load {
     pub(super) fn start(endpoints: &[String]) -> Result<Load> {
         let mut load = Workers::default();
         for writer in 0..WRITERS {
-            load.spawn(write(of_product(endpoints, writer)?, writer, load.stop()));
+            load.spawn(write(
+                product_client(endpoints, writer)?,
+                writer,
+                load.stop_token(),
+            ));
         }
-        load.spawn(watch(of_product(endpoints, 0)?, load.stop()));
-        // Before the first damage, which could break this call off.
-        let lease = block_on(of_product(endpoints, 0)?.lease(LEASE_TTL));
+        load.spawn(watch(product_client(endpoints, 0)?, load.stop_token()));
+        // Grant the lease before the first fault, which could interrupt the request.
+        let lease = block_on(product_client(endpoints, 0)?.lease(LEASE_TTL));
         let lease = lease.context("no lease")?;
-        load.spawn(hold(lease, load.stop()));
+        load.spawn(hold_lease(lease, load.stop_token()));
         Ok(Load(load))
     }
 
-    /// The first failure so far.
+    /// Returns the first failure so far, if any.
     pub(super) fn check(&mut self) -> Result<()> {
         self.0.check()
     }
 
     pub(super) fn finish(self) -> Result<()> {
         let waits = block_on(self.0.finish())?;
-        let longest = waits.into_iter().max().unwrap_or_default();
-        println!("no write, event or lease was lost; the slowest put took {longest:.1?}");
+        let max_latency = waits.into_iter().max().unwrap_or_default();
+        println!("no write, event or lease was lost; the slowest put took {max_latency:.1?}");
         Ok(())
     }
 }
 
-/// Overwrites its keys in turn. Each put returns the record before it, which must not be older than the last acknowledged
-/// one. After the stop, one more round checks the last writes.
+/// Overwrites its keys in turn. Each put returns the previous record, which must not be older than the last
+/// acknowledged one. After the stop signal, one more round checks the last writes.
 async fn write(client: Client, writer: usize, stop: CancellationToken) -> Result<Duration> {
     let mut acknowledged = [0; KEYS];
-    let mut longest = Duration::ZERO;
+    let mut max_latency = Duration::ZERO;
     loop {
         let is_last = stop.is_cancelled();
         for (key, acknowledged) in acknowledged.iter_mut().enumerate() {
             let put = request::put(format!("/soak/{writer}/{key}"), [b'v'; VALUE_BYTES]);
             let request = request::with_prev_kv(put);
-            let begun = Instant::now();
+            let started = Instant::now();
             let response = loop {
                 match client.call(request.clone()).await {
                     Ok(response) => break response,
-                    Err(error) if begun.elapsed() > REFUSAL_MAX => {
-                        bail!("a put is refused for {REFUSAL_MAX:?}: {}", error.cause());
+                    Err(error) if started.elapsed() > PUT_TIMEOUT => {
+                        bail!("a put is refused for {PUT_TIMEOUT:?}: {}", error.cause());
                     }
-                    Err(_) => sleep(PAUSE).await,
+                    Err(_) => sleep(PUT_DELAY).await,
                 }
             };
-            longest = longest.max(begun.elapsed());
+            max_latency = max_latency.max(started.elapsed());
             let before = response.prev_kv.map_or(0, |before| before.mod_revision);
             if before < *acknowledged {
                 bail!("the put of revision {acknowledged} is lost: its key is at {before}");
             }
             *acknowledged = response.header.unwrap_or_default().revision;
-            sleep(PAUSE).await;
+            sleep(PUT_DELAY).await;
         }
         if is_last {
-            return Ok(longest);
+            return Ok(max_latency);
         }
     }
 }
@@ -114,8 +118,8 @@ async fn watch(client: Client, stop: CancellationToken) -> Result<Duration> {
         .context("a watcher got no event")
 }
 
-async fn hold(lease: Lease, stop: CancellationToken) -> Result<Duration> {
-    match stop.run_until_cancelled(lease.ended()).await {
+async fn hold_lease(lease: Lease, stop: CancellationToken) -> Result<Duration> {
+    match stop.run_until_cancelled(lease.expired()).await {
         Some(()) => bail!("a lease that was renewed has ended"),
         None => Ok(Duration::ZERO),
     }

@@ -6,21 +6,21 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{process::Process, workspace};
 
-/// Longest time for Go to end a late test.
-const GRACE: Duration = Duration::from_secs(20);
-/// Most characters of a failed test's reason.
-const REASON_CHARS: usize = 400;
+/// Extra time for Go to abort a test that has timed out.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// Maximum length of a failure reason, in characters.
+const MAX_REASON_CHARS: usize = 400;
 /// Source files that log during a test's cleanup, after the message that explains its failure.
-const LOGGING: [&str; 2] = ["logger.go:", "feature_gate.go:"];
-/// Runs a program in a network of its own, and ends all processes that it leaves behind.
-const ALONE: &str = "unshare --net --pid --fork --kill-child --map-root-user";
-/// Switches the loopback device of that network on, and becomes the program.
-const START: &str = "ip link set lo up && exec \"$@\"";
+const LOGGING_FILES: [&str; 2] = ["logger.go:", "feature_gate.go:"];
+/// Runs a command in its own network namespace, and kills all processes that it leaves behind.
+const UNSHARE: &str = "unshare --net --pid --fork --kill-child --map-root-user";
+/// Brings up the namespace's loopback device, and execs the command.
+const SETUP_SCRIPT: &str = "ip link set lo up && exec \"$@\"";
 /// The test that finds the host's address by looking up the route to a public address.
-const NEEDS_ROUTE: &str = "TestEtcdPeerLocalAddr";
-/// Like [`START`], but adds an address and a default route that stays inside the namespace. It uses the loopback device,
+const TEST_NEEDING_ROUTE: &str = "TestEtcdPeerLocalAddr";
+/// Like [`SETUP_SCRIPT`], but adds an address and a default route that stays inside the namespace. It uses the loopback device,
 /// because not every kernel has dummy interfaces.
-const START_WITH_ROUTE: &str = "ip link set lo up && ip address add 192.0.2.1/32 dev lo \
+const SETUP_SCRIPT_WITH_ROUTE: &str = "ip link set lo up && ip address add 192.0.2.1/32 dev lo \
     && ip route add default dev lo src 192.0.2.1 && exec \"$@\"";
 
 /// Checks that this machine can build and run test binaries. The error names what is missing.
@@ -29,8 +29,8 @@ pub fn check_prerequisites() -> Result<()> {
         workspace::is_installed("go"),
         "Go is not installed, so the tests cannot be built"
     );
-    let mut probe = workspace::command(ALONE);
-    workspace::output_of(probe.args(["sh", "-c", START, "sh", "true"]))
+    let mut probe = workspace::command(UNSHARE);
+    workspace::output_of(probe.args(["sh", "-c", SETUP_SCRIPT, "sh", "true"]))
         .map(drop)
         .context("the tests need `unshare`, `ip`, and root or user namespaces")
 }
@@ -50,7 +50,7 @@ pub struct TestBinary {
 impl TestBinary {
     /// Lists the top-level tests whose names contain `filter`.
     pub fn list(&self, filter: &str) -> Result<Vec<String>> {
-        let mut list = workspace::program(&self.path);
+        let mut list = workspace::new_command(&self.path);
         // An empty pattern would run the tests.
         list.args(["-test.list", &format!("{filter}.*")]);
         let names = workspace::output_of(list.current_dir(&self.dir))?;
@@ -72,44 +72,46 @@ impl TestBinary {
     }
 
     /// Runs the tests that match a pattern, and returns their output, which is also kept in [`Self::log`].
-    pub fn run(&self, name: &str, pattern: &str, deadline: Duration) -> Result<String> {
+    pub fn run(&self, name: &str, pattern: &str, timeout: Duration) -> Result<String> {
         let dir = self.dir.join(name);
         let log = self.log(name);
         // A socket's path must be short, and the target directory may be deep.
-        let data = crate::tempdir()?;
+        let temp_dir = crate::tempdir()?;
         workspace::create_dir(&dir)?;
-        let mut alone = workspace::command(ALONE);
-        let start = if name == NEEDS_ROUTE {
-            START_WITH_ROUTE
+        let mut command = workspace::command(UNSHARE);
+        let setup_script = if name == TEST_NEEDING_ROUTE {
+            SETUP_SCRIPT_WITH_ROUTE
         } else {
-            START
+            SETUP_SCRIPT
         };
-        alone.args(["sh", "-c", start, "sh"]).arg(&self.path);
-        alone.args(["-test.v", "-test.run", pattern]);
-        alone.arg(format!("-test.timeout={}s", deadline.as_secs()));
-        alone
+        command
+            .args(["sh", "-c", setup_script, "sh"])
+            .arg(&self.path);
+        command.args(["-test.v", "-test.run", pattern]);
+        command.arg(format!("-test.timeout={}s", timeout.as_secs()));
+        command
             .args(&self.args)
-            .env("TMPDIR", data.path())
+            .env("TMPDIR", temp_dir.path())
             .envs(self.env.iter().cloned())
             .current_dir(&dir);
-        workspace::log_to(&mut alone, &log)?;
-        let ended = Process::start(&mut alone)?.wait(deadline + GRACE);
-        // What the test leaves in its folder would fill the disk.
+        workspace::log_to(&mut command, &log)?;
+        let exit_result = Process::start(&mut command)?.wait(timeout + GRACE_PERIOD);
+        // The files that a test leaves in its directory would fill the disk.
         let _ = fs::remove_dir_all(&dir);
         let output = workspace::read(&log)?;
-        ended.map(|_| output)
+        exit_result.map(|_| output)
     }
 }
 
-/// What a test that failed or was skipped says about it, in one line.
-pub fn reason(output: &str) -> String {
-    // A message begins with its file and line. So do the lines of a stack, but without a colon.
+/// Extracts the reason why a test failed or was skipped, as one line.
+pub fn failure_reason(output: &str) -> String {
+    // A message starts with its file and line. So do the lines of a stack trace, but without a trailing colon.
     let is_message = |line: &&str| {
         let mut words = line.split_whitespace();
-        words.next().is_some_and(|place| {
-            place.contains(".go:")
-                && place.ends_with(':')
-                && !LOGGING.iter().any(|file| place.starts_with(file))
+        words.next().is_some_and(|location| {
+            location.contains(".go:")
+                && location.ends_with(':')
+                && !LOGGING_FILES.iter().any(|file| location.starts_with(file))
         })
     };
     let mut lines = output.lines();
@@ -121,7 +123,7 @@ pub fn reason(output: &str) -> String {
             .or_else(|| lines.rfind(is_message)),
     };
     let words: Vec<_> = text.unwrap_or(output).split_whitespace().collect();
-    words.join(" ").chars().take(REASON_CHARS).collect()
+    words.join(" ").chars().take(MAX_REASON_CHARS).collect()
 }
 
 #[cfg(test)]
@@ -129,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_of_a_failure_is_one_line() {
+    fn failure_reason_is_extracted_as_one_line() {
         let assertion = "\
 === RUN   TestA
     logger.go:146: 2026-01-01T00:00:00.000Z\tINFO\tstarting server...
@@ -140,10 +142,16 @@ mod tests {
         \tTest:       \tTestA
 --- FAIL: TestA (0.05s)
 ";
-        assert_eq!(reason(assertion), "Received unexpected error: no leader");
+        assert_eq!(
+            failure_reason(assertion),
+            "Received unexpected error: no leader"
+        );
         let fatal = "    a_test.go:9: 1 is not 2\n        /go/b.go:2 +0x4d\n    logger.go:146: closing server...\n--- FAIL: TestA (0.05s)\n";
-        assert_eq!(reason(fatal), "a_test.go:9: 1 is not 2");
-        let late = "panic: test timed out after 4m0s\n\ngoroutine 1:\n\ta_test.go:9 +0x4e5\n";
-        assert_eq!(reason(late), "panic: test timed out after 4m0s");
+        assert_eq!(failure_reason(fatal), "a_test.go:9: 1 is not 2");
+        let timed_out = "panic: test timed out after 4m0s\n\ngoroutine 1:\n\ta_test.go:9 +0x4e5\n";
+        assert_eq!(
+            failure_reason(timed_out),
+            "panic: test timed out after 4m0s"
+        );
     }
 }

@@ -13,11 +13,11 @@ use super::{
     runner::{self, Results, TestResult},
 };
 use crate::{
-    go_etcd::{self, GoEtcd, MEASURED},
+    go_etcd::{self, BENCHMARK_RELEASE, GoEtcd},
     workspace,
 };
 
-/// The Go module in `xtask/peers/`, whose `go.mod` pins the Kubernetes version.
+/// The Go module in `xtask/peers/`, whose `go_command.mod` pins the Kubernetes version.
 const MODULE: &str = "kubernetes";
 /// The tested packages, each with the name of its row in the table.
 const PACKAGES: [(&str, &str); 4] = [
@@ -38,64 +38,65 @@ const PREDECESSORS: [(&str, &str); 1] = [(
 /// The variable that tells the `embed` package which binary to start.
 const SERVER_VARIABLE: &str = "EMBED_SERVER";
 
-/// Runs the tests whose names contain `filter`, against upstream etcd if `with_go` is set.
+/// Runs the tests whose names contain `filter`, against upstream etcd if `use_etcd` is set.
 pub fn kubernetes(
     filter: &str,
     sample: Option<u64>,
-    with_go: bool,
+    use_etcd: bool,
     server: Option<&Path>,
 ) -> Result<()> {
     // An unreachable module proxy is a reason to skip the suite, but a compile error is a failure.
-    let downloaded = workspace::run(&mut go_etcd::go(MODULE, "mod download")?);
-    if workspace::or_skip(downloaded.context("cannot download Kubernetes' tests"))?.is_none() {
+    let download_result = workspace::run(&mut go_etcd::go_command(MODULE, "mod download")?);
+    if workspace::or_skip(download_result.context("cannot download Kubernetes' tests"))?.is_none() {
         return Ok(());
     }
-    let built = if with_go {
+    let server_binary = if use_etcd {
         // Kubernetes uses `RangeStream`, which etcd has had since 3.7.
-        GoEtcd::obtain(MEASURED)?.etcd
+        GoEtcd::obtain(BENCHMARK_RELEASE)?.etcd
     } else {
-        workspace::given_or_built_server(server)?
+        workspace::resolve_server_binary(server)?
     };
-    let dir = workspace::folder("suites/kubernetes")?;
+    let dir = workspace::target_subdir("suites/kubernetes")?;
     // The tests start hundreds of servers, and a concurrent build must not replace the binary between them.
     let server = dir.join("etcd");
-    fs::copy(&built, &server).with_context(|| format!("cannot copy {}", built.display()))?;
+    fs::copy(&server_binary, &server)
+        .with_context(|| format!("cannot copy {}", server_binary.display()))?;
 
     println!("building Kubernetes' tests (about five minutes the first time)");
-    let mut all = Vec::new();
+    let mut package_results = Vec::new();
     for (name, package) in PACKAGES {
         println!("== {package}");
         let binary = build(package, &dir.join(name), &server)?;
         let results = runner::run(&binary, name, filter, sample)?;
-        all.push((name, binary, results));
+        package_results.push((name, binary, results));
     }
 
     println!();
-    let mut unused = Vec::new();
-    for (name, binary, results) in &all {
+    let mut packages_without_starts = Vec::new();
+    for (name, binary, results) in &package_results {
         let starts = starts_per_test(binary, results, &server)?;
         let tests = starts.len();
         let total = starts.iter().sum::<usize>();
         println!(
             "{name}: {tests} passing tests started {} {total} times",
-            built.display()
+            server_binary.display()
         );
         if total == 0 {
-            unused.push(*name);
+            packages_without_starts.push(*name);
         }
     }
-    let rows: Vec<_> = all
+    let rows: Vec<_> = package_results
         .into_iter()
         .map(|(name, _, results)| (name, results))
         .collect();
     runner::conclude(&rows, &dir)?;
     if filter.is_empty() && sample.is_none() {
         ensure!(
-            unused.is_empty(),
+            packages_without_starts.is_empty(),
             "no test in {} started the server; check the `replace` in xtask/peers/{MODULE}/go.mod",
-            unused.join(", ")
+            packages_without_starts.join(", ")
         );
-    } else if unused.len() == PACKAGES.len() {
+    } else if packages_without_starts.len() == PACKAGES.len() {
         workspace::skip("none of the selected tests starts a server".into())?;
     }
     Ok(())
@@ -105,7 +106,7 @@ pub fn kubernetes(
 fn build(package: &str, dir: &Path, server: &Path) -> Result<TestBinary> {
     workspace::create_dir(dir)?;
     let path = dir.join("tests");
-    let mut build = go_etcd::go(MODULE, "test -c -vet=off -o")?;
+    let mut build = go_etcd::go_command(MODULE, "test -c -vet=off -o")?;
     workspace::run(build.arg(&path).arg(package))?;
     Ok(TestBinary {
         path,
@@ -118,13 +119,13 @@ fn build(package: &str, dir: &Path, server: &Path) -> Result<TestBinary> {
 
 /// For each passing test that started `server`, the number of times it did.
 fn starts_per_test(binary: &TestBinary, results: &Results, server: &Path) -> Result<Vec<usize>> {
-    let started = format!("embed: started {}\n", server.display());
+    let start_line = format!("embed: started {}\n", server.display());
     let mut starts = Vec::new();
     for (name, result) in results {
         if matches!(result, TestResult::Passed | TestResult::PassedAtSecondTry) {
             starts.push(
                 workspace::read(&binary.log(name))?
-                    .matches(&started)
+                    .matches(&start_line)
                     .count(),
             );
         }
@@ -144,15 +145,15 @@ mod tests {
             dir: dir.path().into(),
             ..TestBinary::default()
         };
-        let started = "embed: started /a/etcd\n";
+        let start_line = "embed: started /a/etcd\n";
         let mut results = Results::new();
         for (name, result, log) in [
-            ("TestTwice", TestResult::Passed, &*started.repeat(2)),
-            ("TestRetried", TestResult::PassedAtSecondTry, started),
+            ("TestTwice", TestResult::Passed, &*start_line.repeat(2)),
+            ("TestRetried", TestResult::PassedAtSecondTry, start_line),
             ("TestFake", TestResult::Passed, "PASS\n"),
             ("TestOther", TestResult::Passed, "embed: started /a/etcd2\n"),
-            ("TestFailed", TestResult::Failed, started),
-            ("TestStaleLog", TestResult::NotApplicable, started),
+            ("TestFailed", TestResult::Failed, start_line),
+            ("TestStaleLog", TestResult::NotApplicable, start_line),
         ] {
             fs::write(binary.log(name), log).unwrap();
             results.insert(name.into(), result);

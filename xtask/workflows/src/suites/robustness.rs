@@ -1,8 +1,8 @@
-//! The suite `robustness`: clients send requests while a member is ended, delayed, cut off, replaced or downgraded. Then
-//! the test checks that all answers and watches fit one order of the requests.
+//! The `robustness` suite: clients send requests while a member is killed, delayed, partitioned, replaced or
+//! downgraded. The test then checks that all responses and watches are consistent with one order of the requests.
 //!
-//! Each scenario draws its cluster and its fault at random, so the suite runs in rounds. In a part of them, the servers
-//! of the release before take part. All servers are built with failpoints.
+//! Each scenario picks its cluster and its fault at random, so the suite runs in rounds. Some scenarios include servers
+//! of the previous release. All servers are built with failpoints.
 
 use std::{
     collections::BTreeMap,
@@ -15,37 +15,38 @@ use anyhow::{Context, Result, bail};
 use xtask::conclusion::Conclusion;
 
 use super::{
-    binary::reason,
+    binary::failure_reason,
     gofail,
-    release::{FAILED, Release},
+    release::{FAILED_DIR, Release},
     replay,
 };
 use crate::{go_etcd::GoEtcd, workspace};
 
 /// The tests, which run one after the other.
 const TESTS: [&str; 2] = ["TestRobustnessExploratory", "TestRobustnessRegression"];
-/// Longest time for one of them.
-const DEADLINE: Duration = Duration::from_secs(1800);
-const ROUNDS: usize = 1;
-/// What 3.6 logs if the search for an order of the requests took too long.
-const NO_ORDER: &str = "Linearization has timed out";
-/// The error if a member that is cut off does not fall behind. It still receives messages, until 512 of them have no
-/// answer. After 5 s, the answers find another way. On a slow machine, fewer are sent in this time.
-const NOT_BEHIND: &str = "failed triggering failpoint, err: context deadline exceeded";
-/// The failpoints around a WAL write sleep for 1 s, and may still sleep when the test asks for gRPC health. Unlike Go's, our
-/// member then says that it does not serve, and the test ends its traffic early.
-const STILL_ASLEEP: &str = "the test asked for health while the WAL's failpoint still slept";
-/// Errors that show no violation: those above, too few requests, or no order of them that was found in time.
-const UNDECIDED: [&str; 6] = [
-    NOT_BEHIND,
-    STILL_ASLEEP,
+/// Timeout for each test.
+const TEST_TIMEOUT: Duration = Duration::from_secs(1800);
+const DEFAULT_ROUNDS: usize = 1;
+/// What 3.6 logs if the linearizability check took too long.
+const LINEARIZATION_TIMED_OUT: &str = "Linearization has timed out";
+/// The error when a partitioned member does not fall behind. It still receives messages until 512 of them are
+/// unacknowledged. After 5 s, the responses take another path. A slow machine sends fewer messages in that time.
+const MEMBER_NOT_BEHIND: &str = "failed triggering failpoint, err: context deadline exceeded";
+/// The failpoints around a WAL write sleep for 1 s, and may still be sleeping when the test checks gRPC health. Unlike
+/// etcd, node-bin then reports that it is not serving, and the test stops its traffic early.
+const FAILPOINT_STILL_SLEEPING: &str =
+    "the test asked for health while the WAL's failpoint still slept";
+/// Errors that do not indicate a violation: those above, too few requests, or a linearizability check that timed out.
+const UNDECIDED_ERRORS: [&str; 6] = [
+    MEMBER_NOT_BEHIND,
+    FAILPOINT_STILL_SLEEPING,
     "Requiring minimal ",
-    NO_ORDER,
+    LINEARIZATION_TIMED_OUT,
     "linearization: Timeout",
     "linearization: DeadlineExceeded",
 ];
-/// Source files whose messages are no errors.
-const LOGGING: [&str; 5] = [
+/// Source files whose messages are not errors.
+const LOGGING_FILES: [&str; 5] = [
     "logger.go",
     "testing.go",
     "cluster.go",
@@ -57,12 +58,12 @@ const LOGGING: [&str; 5] = [
 enum ScenarioResult {
     Passed,
     Failed,
-    /// No check has failed, but not all of them could be made.
+    /// No check failed, but not all of them could be completed.
     Undecided,
     Skipped,
 }
 
-/// What came of a scenario.
+/// The outcome of a scenario.
 #[derive(Debug, PartialEq)]
 struct Scenario {
     name: String,
@@ -70,87 +71,96 @@ struct Scenario {
     fault: Option<String>,
     verdict: ScenarioResult,
     /// What the test printed about the checks that did not pass.
-    why: String,
-    /// Whether a server of the release before took part.
+    details: String,
+    /// Whether a server of the previous release took part.
     is_mixed: bool,
 }
 
 /// Runs the scenarios whose names contain `filter`, in several rounds.
 pub fn robustness(
-    (release, before): (&'static str, &'static str),
+    (release, previous_release): (&'static str, &'static str),
     filter: Option<String>,
     rounds: Option<usize>,
-    with_go: bool,
+    use_etcd: bool,
 ) -> Result<()> {
     let tests = Release::new(release, &format!("{release}-robustness"))?;
-    let server = match with_go {
-        true => gofail::server(release)?,
+    let server = match use_etcd {
+        true => gofail::build_server(release)?,
         false => build_server()?,
     };
     // A later build must not replace the server between two rounds.
     let copy = tests.dir.join("server");
     fs::copy(server, &copy).context("cannot copy the server")?;
     tests.link("etcd", &copy)?;
-    tests.link("etcd-last-release", &gofail::server(before)?)?;
+    tests.link(
+        "etcd-last-release",
+        &gofail::build_server(previous_release)?,
+    )?;
     tests.link("etcdctl", &GoEtcd::obtain(release)?.etcdctl)?;
     let binary = tests.build("robustness")?;
     // The data of failed scenarios would fill the disk, run after run.
-    let _ = fs::remove_dir_all(tests.dir.join(FAILED));
+    let _ = fs::remove_dir_all(tests.dir.join(FAILED_DIR));
 
-    let mut all = Vec::new();
-    let rounds = rounds.unwrap_or(ROUNDS);
+    let mut results = Vec::new();
+    let rounds = rounds.unwrap_or(DEFAULT_ROUNDS);
     for round in 1..=rounds {
-        let begun = Instant::now();
-        let first = all.len();
+        let started = Instant::now();
+        let round_start = results.len();
         for test in TESTS {
             let pattern = match &filter {
                 Some(filter) if !test.contains(filter) => format!("^{test}$/{filter}"),
                 _ => format!("^{test}$"),
             };
             let log = format!("round-{round}-{test}");
-            match binary.run(&log, &pattern, DEADLINE) {
+            match binary.run(&log, &pattern, TEST_TIMEOUT) {
                 Ok(output) => {
-                    let mut scenarios = scenarios(&output, test);
+                    let mut scenarios = parse_scenarios(&output, test);
                     for scenario in &mut scenarios {
-                        scenario.replay(&tests.dir.join(FAILED), test);
+                        scenario.replay(&tests.dir.join(FAILED_DIR), test);
                     }
-                    all.extend(scenarios);
+                    results.extend(scenarios);
                 }
-                Err(why) => all.push(Scenario::lost(test, format!("{why:#}"))),
+                Err(error) => results.push(Scenario::aborted(test, format!("{error:#}"))),
             }
         }
-        let these = &all[first..];
+        let round_results = &results[round_start..];
         println!(
             "round {round}/{rounds}: {} passed, {} failed, {} undecided, {} skipped after {} s",
-            count(these, ScenarioResult::Passed),
-            count(these, ScenarioResult::Failed),
-            count(these, ScenarioResult::Undecided),
-            count(these, ScenarioResult::Skipped),
-            begun.elapsed().as_secs(),
+            count(round_results, ScenarioResult::Passed),
+            count(round_results, ScenarioResult::Failed),
+            count(round_results, ScenarioResult::Undecided),
+            count(round_results, ScenarioResult::Skipped),
+            started.elapsed().as_secs(),
         );
-        for scenario in these {
-            let Scenario { name, why, .. } = scenario;
+        for scenario in round_results {
+            let Scenario { name, details, .. } = scenario;
             if scenario.verdict != ScenarioResult::Passed {
                 println!(
-                    "    {name} {}: {why}",
+                    "    {name} {}: {details}",
                     scenario.fault.as_deref().unwrap_or_default()
                 );
             }
         }
     }
-    print_table(&all, |scenario| Some(&scenario.name), "scenario");
-    print_table(&all, |scenario| scenario.fault.as_ref(), "fault");
-    let mixed = all.iter().filter(|scenario| scenario.is_mixed).count();
-    println!("\n{mixed} of {} with servers of etcd {before}", all.len());
-    let passed = count(&all, ScenarioResult::Passed);
-    let failed = count(&all, ScenarioResult::Failed);
-    match conclusion(&all) {
-        _ if all.is_empty() => bail!("no scenario has such a name"),
+    print_table(&results, |scenario| Some(&scenario.name), "scenario");
+    print_table(&results, |scenario| scenario.fault.as_ref(), "fault");
+    let mixed = results.iter().filter(|scenario| scenario.is_mixed).count();
+    println!(
+        "\n{mixed} of {} with servers of etcd {previous_release}",
+        results.len()
+    );
+    let passed = count(&results, ScenarioResult::Passed);
+    let failed = count(&results, ScenarioResult::Failed);
+    match conclusion(&results) {
+        _ if results.is_empty() => bail!("no scenario has such a name"),
         Conclusion::Passed => {
-            println!("passed: {passed} of {} scenarios were decided", all.len());
+            println!(
+                "passed: {passed} of {} scenarios were decided",
+                results.len()
+            );
             Ok(())
         }
-        Conclusion::NotTried => workspace::skip("no scenario was decided".into()),
+        Conclusion::Skipped => workspace::skip("no scenario was decided".into()),
         Conclusion::Failed => bail!(
             "{failed} scenarios failed; their output and data are in {}",
             tests.dir.display()
@@ -158,19 +168,19 @@ pub fn robustness(
     }
 }
 
-/// Some scenarios stay undecided in most runs on a small machine. But a run that decides none has shown nothing.
-fn conclusion(all: &[Scenario]) -> Conclusion {
+/// On a small machine, most runs leave some scenarios undecided. But a run that decides none proves nothing.
+fn conclusion(results: &[Scenario]) -> Conclusion {
     match (
-        count(all, ScenarioResult::Failed),
-        count(all, ScenarioResult::Passed),
+        count(results, ScenarioResult::Failed),
+        count(results, ScenarioResult::Passed),
     ) {
-        (0, 0) => Conclusion::NotTried,
+        (0, 0) => Conclusion::Skipped,
         (0, _) => Conclusion::Passed,
         _ => Conclusion::Failed,
     }
 }
 
-/// Builds our server with failpoints. The debug build has all features anyway.
+/// Builds node-bin with failpoints. The debug build has all features anyway.
 fn build_server() -> Result<PathBuf> {
     if workspace::uses_test_builds() {
         return workspace::build_server();
@@ -180,14 +190,16 @@ fn build_server() -> Result<PathBuf> {
 }
 
 fn count(scenarios: &[Scenario], verdict: ScenarioResult) -> usize {
-    let with_it = scenarios.iter().filter(|other| other.verdict == verdict);
-    with_it.count()
+    let matching = scenarios
+        .iter()
+        .filter(|scenario| scenario.verdict == verdict);
+    matching.count()
 }
 
 /// Prints how many scenarios have each verdict, by a part of their description.
-fn print_table(all: &[Scenario], key: impl Fn(&Scenario) -> Option<&String>, title: &str) {
+fn print_table(results: &[Scenario], key: impl Fn(&Scenario) -> Option<&String>, title: &str) {
     let mut rows: BTreeMap<&str, [usize; 4]> = BTreeMap::new();
-    for scenario in all {
+    for scenario in results {
         if let Some(name) = key(scenario) {
             rows.entry(name).or_default()[scenario.verdict as usize] += 1;
         }
@@ -199,26 +211,26 @@ fn print_table(all: &[Scenario], key: impl Fn(&Scenario) -> Option<&String>, tit
 }
 
 impl Scenario {
-    /// A whole test that has ended without a result.
-    fn lost(test: &str, why: String) -> Scenario {
+    /// Represents a whole test that exited without a result.
+    fn aborted(test: &str, details: String) -> Scenario {
         Scenario {
             name: test.into(),
             fault: None,
             verdict: ScenarioResult::Failed,
-            why,
+            details,
             is_mixed: false,
         }
     }
 
-    /// Replays the history of an undecided scenario, which is in a folder below `failed`. A contradiction is a failure.
-    fn replay(&mut self, failed: &Path, test: &str) {
+    /// Replays the history of an undecided scenario, which is saved under `failed_dir`. A contradiction is a failure.
+    fn replay(&mut self, failed_dir: &Path, test: &str) {
         if self.verdict != ScenarioResult::Undecided {
             return;
         }
         let fault = self.fault.iter().map(String::as_str);
         let names: Vec<_> = [test, &self.name].into_iter().chain(fault).collect();
-        let runs = fs::read_dir(failed.join(names.join("/").replace('/', "_")));
-        // The names of its runs are their times.
+        let runs = fs::read_dir(failed_dir.join(names.join("/").replace('/', "_")));
+        // Run directories are named after their timestamps.
         let last = runs
             .ok()
             .into_iter()
@@ -226,83 +238,94 @@ impl Scenario {
             .flatten()
             .map(|run| run.path())
             .max();
-        match last.map(|folder| replay::check(&folder)) {
+        match last.map(|dir| replay::check(&dir)) {
             None => {}
-            Some(Ok(())) => self.why += "; the revisions explain all answers",
-            Some(Err(why)) => {
-                (self.verdict, self.why) = (ScenarioResult::Failed, reason(&format!("{why:#}")))
+            Some(Ok(())) => self.details += "; the revisions explain all answers",
+            Some(Err(error)) => {
+                (self.verdict, self.details) = (
+                    ScenarioResult::Failed,
+                    failure_reason(&format!("{error:#}")),
+                )
             }
         }
     }
 }
 
 /// Reads the results of a test from its output.
-fn scenarios(output: &str, test: &str) -> Vec<Scenario> {
+fn parse_scenarios(output: &str, test: &str) -> Vec<Scenario> {
     let scenario = |line: &str| {
         // The results of the faults have a deeper indentation.
         let (result, rest) = line.strip_prefix("    --- ")?.split_once(": ")?;
         let name = rest.strip_prefix(test)?.strip_prefix('/')?;
         let (name, _) = name.rsplit_once(" (")?;
-        let begin = format!("=== RUN   {test}/{name}");
-        let text = text_of(output, &begin);
+        let run_line = format!("=== RUN   {test}/{name}");
+        let text = scenario_output(output, &run_line);
         let fault = text
             .lines()
-            .find_map(|line| line.strip_prefix(&begin)?.strip_prefix('/'));
-        let why = errors(text);
-        let is_undecided = |error: &String| UNDECIDED.iter().any(|begin| error.starts_with(begin));
+            .find_map(|line| line.strip_prefix(&run_line)?.strip_prefix('/'));
+        let messages = parse_errors(text);
+        let is_undecided = |error: &String| {
+            UNDECIDED_ERRORS
+                .iter()
+                .any(|prefix| error.starts_with(prefix))
+        };
         let verdict = match result {
             "PASS" => ScenarioResult::Passed,
             "SKIP" => ScenarioResult::Skipped,
-            _ if !why.is_empty() && why.iter().all(is_undecided) => ScenarioResult::Undecided,
+            _ if !messages.is_empty() && messages.iter().all(is_undecided) => {
+                ScenarioResult::Undecided
+            }
             _ => ScenarioResult::Failed,
         };
         Some(Scenario {
             name: name.into(),
             fault: fault.map(Into::into),
             verdict,
-            why: match verdict {
+            details: match verdict {
                 ScenarioResult::Passed => String::new(),
-                _ if why.is_empty() => reason(text),
-                _ => why.join("; "),
+                _ if messages.is_empty() => failure_reason(text),
+                _ => messages.join("; "),
             },
             is_mixed: text.contains("/etcd-last-release "),
         })
     };
     let mut scenarios: Vec<_> = output.lines().filter_map(scenario).collect();
-    let has_ended = output.contains(&format!("--- PASS: {test} ("));
+    let has_passed = output.contains(&format!("--- PASS: {test} ("));
     let has_failed = |scenario: &Scenario| {
         matches!(
             scenario.verdict,
             ScenarioResult::Failed | ScenarioResult::Undecided
         )
     };
-    if !has_ended && !scenarios.iter().any(has_failed) {
-        scenarios.push(Scenario::lost(test, reason(output)));
+    if !has_passed && !scenarios.iter().any(has_failed) {
+        scenarios.push(Scenario::aborted(test, failure_reason(output)));
     }
     scenarios
 }
 
-/// The messages about errors in the output of a scenario.
-fn errors(text: &str) -> Vec<String> {
-    if text.contains("minEntriesToGuarantee") && text.contains(NOT_BEHIND) {
-        // The test then ends early, which causes more errors.
-        return vec![NOT_BEHIND.into()];
+/// The error messages in a scenario's output.
+fn parse_errors(text: &str) -> Vec<String> {
+    if text.contains("minEntriesToGuarantee") && text.contains(MEMBER_NOT_BEHIND) {
+        // The test then stops early, which causes more errors.
+        return vec![MEMBER_NOT_BEHIND.into()];
     }
     let mut errors = Vec::new();
-    // An assertion prints its place first.
+    // An assertion prints its location first.
     if text.contains("Error Trace:") || text.contains("\npanic: ") {
-        errors.push(reason(text));
+        errors.push(failure_reason(text));
     }
     errors.extend(text.lines().filter_map(|line| {
-        let (place, message) = line.strip_prefix("    ")?.split_once(": ")?;
-        let (file, number) = place.split_once(".go:")?;
+        let (location, message) = line.strip_prefix("    ")?.split_once(": ")?;
+        let (file, number) = location.split_once(".go:")?;
         let is_message = number.parse::<u32>().is_ok() && !file.contains([' ', '/']);
-        let is_error = is_message && !LOGGING.contains(&&*format!("{file}.go"));
+        let is_error = is_message && !LOGGING_FILES.contains(&&*format!("{file}.go"));
         match message.trim() {
             "" => None,
             _ if !is_error => None,
-            "Failed linearization, skipping further validation" if text.contains(NO_ORDER) => {
-                Some(NO_ORDER.into())
+            "Failed linearization, skipping further validation"
+                if text.contains(LINEARIZATION_TIMED_OUT) =>
+            {
+                Some(LINEARIZATION_TIMED_OUT.into())
             }
             message => Some(message.into()),
         }
@@ -310,18 +333,18 @@ fn errors(text: &str) -> Vec<String> {
     let (before, after) = text.split_once("got NOT_SERVING").unwrap_or_default();
     if before.contains("Save=sleep") && after.contains("this member is well again") {
         let effects = ["got NOT_SERVING", "context canceled", "revision not set"];
-        errors.retain(|error| !effects.iter().any(|end| error.ends_with(end)));
-        errors.push(STILL_ASLEEP.into());
+        errors.retain(|error| !effects.iter().any(|suffix| error.ends_with(suffix)));
+        errors.push(FAILPOINT_STILL_SLEEPING.into());
     }
     errors
 }
 
-/// The output of a scenario: from the line `begin` up to the next scenario.
-fn text_of<'a>(output: &'a str, begin: &str) -> &'a str {
-    let text = output.find(begin).map_or("", |at| &output[at..]);
-    let mut others = text.match_indices("\n=== RUN ");
-    let end = others.find(|(at, _)| !text[at + 1..].starts_with(begin));
-    end.map_or(text, |(at, _)| &text[..at])
+/// The output of a scenario: from `run_line` up to the next scenario.
+fn scenario_output<'a>(output: &'a str, run_line: &str) -> &'a str {
+    let text = output.find(run_line).map_or("", |offset| &output[offset..]);
+    let mut run_lines = text.match_indices("\n=== RUN ");
+    let end = run_lines.find(|(offset, _)| !text[offset + 1..].starts_with(run_line));
+    end.map_or(text, |(offset, _)| &text[..offset])
 }
 
 #[cfg(test)]
@@ -331,7 +354,7 @@ mod tests {
     const TEST: &str = "TestRobustnessExploratory";
 
     #[test]
-    fn each_scenario_has_its_fault_and_its_errors() {
+    fn each_scenario_is_parsed_with_its_fault_and_errors() {
         let output = "\
 === RUN   TestRobustnessExploratory
 === RUN   TestRobustnessExploratory/EtcdHighTraffic/ClusterOfSize1
@@ -355,17 +378,17 @@ mod tests {
         --- FAIL: TestRobustnessExploratory/EtcdHighTraffic/ClusterOfSize3/MemberReplace (5.19s)
 FAIL
 ";
-        let scenario = |name: &str, fault: &str, verdict, why: &str, is_mixed| Scenario {
+        let scenario = |name: &str, fault: &str, verdict, details: &str, is_mixed| Scenario {
             name: name.into(),
             fault: Some(fault.into()),
             verdict,
-            why: why.into(),
+            details: details.into(),
             is_mixed,
         };
         let slow = "Requiring minimal 100 qps, got 64 qps";
         let both = format!("{slow}; Failed linearization, skipping further validation");
         assert_eq!(
-            scenarios(output, TEST),
+            parse_scenarios(output, TEST),
             [
                 scenario(
                     "EtcdHighTraffic/ClusterOfSize1",
@@ -393,50 +416,59 @@ FAIL
     }
 
     #[test]
-    fn what_a_slow_machine_causes_is_no_violation() {
+    fn errors_caused_by_a_slow_machine_are_not_violations() {
         let message = "    validate.go:40: Failed linearization, skipping further validation\n";
         let line =
             "    logger.go:146: 2026-01-01T00:00:00.000Z\tERROR\tLinearization has timed out\n";
         assert_eq!(
-            errors(message),
+            parse_errors(message),
             ["Failed linearization, skipping further validation"]
         );
-        assert_eq!(errors(&format!("{line}{message}")), [NO_ORDER]);
+        assert_eq!(
+            parse_errors(&format!("{line}{message}")),
+            [LINEARIZATION_TIMED_OUT]
+        );
 
-        let fault = format!("    main_test.go:122: {NOT_BEHIND}\n{message}");
-        assert_eq!(errors(&fault).len(), 2);
-        let waits = "    network.go:135: clusterRevision: 9, minEntriesToGuarantee: 200\n";
-        assert_eq!(errors(&format!("{waits}{fault}")), [NOT_BEHIND]);
+        let fault = format!("    main_test.go:122: {MEMBER_NOT_BEHIND}\n{message}");
+        assert_eq!(parse_errors(&fault).len(), 2);
+        let wait_line = "    network.go:135: clusterRevision: 9, minEntriesToGuarantee: 200\n";
+        assert_eq!(
+            parse_errors(&format!("{wait_line}{fault}")),
+            [MEMBER_NOT_BEHIND]
+        );
 
-        let asleep = "raftAfterSave=sleep\n    main_test.go:142: got NOT_SERVING\n";
-        assert_eq!(errors(asleep), ["got NOT_SERVING"]);
-        let awake = format!("{asleep}this member is well again\n");
-        assert_eq!(errors(&awake), [STILL_ASLEEP]);
-        assert_eq!(errors(&format!("{awake}{message}")).len(), 2);
+        let sleeping_output = "raftAfterSave=sleep\n    main_test.go:142: got NOT_SERVING\n";
+        assert_eq!(parse_errors(sleeping_output), ["got NOT_SERVING"]);
+        let recovered_output = format!("{sleeping_output}this member is well again\n");
+        assert_eq!(parse_errors(&recovered_output), [FAILPOINT_STILL_SLEEPING]);
+        assert_eq!(
+            parse_errors(&format!("{recovered_output}{message}")).len(),
+            2
+        );
     }
 
     #[test]
     fn a_run_passes_only_if_it_has_decided_a_scenario() {
         use ScenarioResult::{Failed, Passed, Skipped, Undecided};
         for (verdicts, expected) in [
-            ([Undecided, Skipped], Conclusion::NotTried),
+            ([Undecided, Skipped], Conclusion::Skipped),
             ([Undecided, Passed], Conclusion::Passed),
             ([Failed, Passed], Conclusion::Failed),
         ] {
-            let all = verdicts.map(|verdict| Scenario {
+            let results = verdicts.map(|verdict| Scenario {
                 verdict,
-                ..Scenario::lost(TEST, String::new())
+                ..Scenario::aborted(TEST, String::new())
             });
-            assert_eq!(conclusion(&all), expected);
+            assert_eq!(conclusion(&results), expected);
         }
     }
 
     #[test]
-    fn a_test_that_ends_early_has_failed() {
+    fn a_test_that_exits_early_counts_as_failed() {
         let output = "=== RUN   TestRobustnessExploratory\npanic: test timed out after 30m0s\n";
-        let lost = Scenario::lost(TEST, "panic: test timed out after 30m0s".into());
-        assert_eq!(scenarios(output, TEST), [lost]);
-        let nothing = "--- PASS: TestRobustnessExploratory (0.00s)\nPASS\n";
-        assert_eq!(scenarios(nothing, TEST), []);
+        let aborted = Scenario::aborted(TEST, "panic: test timed out after 30m0s".into());
+        assert_eq!(parse_scenarios(output, TEST), [aborted]);
+        let empty_run = "--- PASS: TestRobustnessExploratory (0.00s)\nPASS\n";
+        assert_eq!(parse_scenarios(empty_run, TEST), []);
     }
 }

@@ -42,17 +42,17 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let keys = || prop_oneof![1..4u32, 1..KEYS / 2];
     prop_oneof![
-        (0..KEYS, keys(), 1..3u32).prop_map(|(first, keys, apart)| Step::Put(first, keys, apart)),
+        (0..KEYS, keys(), 1..3u32).prop_map(|(first, keys, stride)| Step::Put(first, keys, stride)),
         (0..KEYS, keys()).prop_map(|(first, keys)| Step::Delete(first, keys)),
         (0..6i64).prop_map(Step::Compact),
     ]
 }
 
-fn run(index: &Index, step: &Step, main: i64) {
+fn apply_step(index: &Index, step: &Step, main: i64) {
     match *step {
-        Step::Put(first, keys, apart) => {
+        Step::Put(first, keys, stride) => {
             for sub in 0..keys {
-                let key = long_key((first + sub * apart) % KEYS);
+                let key = long_key((first + sub * stride) % KEYS);
                 index.put(&key, Revision::new(main, sub), any_row);
             }
         }
@@ -62,11 +62,11 @@ fn run(index: &Index, step: &Step, main: i64) {
             let interval = KeyInterval::Between(&first, &end);
             index.delete(interval, Revision::new(main, 0), |_, _, _| {});
         }
-        Step::Compact(back) => {
-            assert!(index.raise_floor(main - back));
+        Step::Compact(revisions_back) => {
+            assert!(index.raise_floor(main - revisions_back));
             let mut resume = Some(Box::default());
             while resume.is_some() {
-                resume = index.compact(main - back, resume, 100, &mut Vec::new());
+                resume = index.compact(main - revisions_back, resume, 100, &mut Vec::new());
             }
         }
     }
@@ -80,13 +80,13 @@ proptest! {
         steps in vec((step(), vec((0..KEYS, 0..KEYS, 0..6i64, prop_oneof![Just(0), 0..KEYS / 2]), 3)), 1..25)
     ) {
         let index = Index::new(Tree::default());
-        run(&index, &Step::Put(0, KEYS * 2 / 3, 7), 2);
-        prop_assert!(index.step(2, |tree| tree.shelves.len()).unwrap() > 2);
+        apply_step(&index, &Step::Put(0, KEYS * 2 / 3, 7), 2);
+        prop_assert!(index.with_tree(2, |tree| tree.shelves.len()).unwrap() > 2);
         for ((step, reads), main) in steps.iter().zip(3..) {
-            run(&index, step, main);
-            for &(from, to, back, sub) in reads {
+            apply_step(&index, step, main);
+            for &(from, to, revisions_back, sub) in reads {
                 // With a sub revision, the read is in the middle of a transaction.
-                let end = Revision::new((main - back).max(index.floor()) + 1, sub);
+                let end = Revision::new((main - revisions_back).max(index.floor()) + 1, sub);
                 let from = long_key(from);
                 let to = long_key(to);
                 for interval in [KeyInterval::Between(&from, &to), KeyInterval::From(&from), KeyInterval::One(&to)] {
@@ -103,11 +103,11 @@ proptest! {
 }
 
 #[test]
-fn a_count_visits_only_its_ends_and_the_blocks_that_gained_or_lost_keys() {
+fn a_count_visits_only_boundary_blocks_and_blocks_that_gained_or_lost_keys() {
     let keys = 4 * SHELF_BLOCKS_MAX * BLOCK_KEYS_MAX;
     let index = Index::new(Tree::default());
-    for (main, apart) in [(2, 1), (3, 100)] {
-        for key in (0..keys as u32).step_by(apart) {
+    for (main, stride) in [(2, 1), (3, 100)] {
+        for key in (0..keys as u32).step_by(stride) {
             index.put(&key.to_be_bytes(), Revision::new(main, key), any_row);
         }
     }

@@ -17,8 +17,8 @@ use kvstore::{
 ///
 /// # Errors
 /// Returns `DuplicateKey` if a key would be written twice.
-pub(crate) fn check(outcome: &[RequestOp]) -> Result<(), ApplyError> {
-    Walk::default().list(outcome).map(drop)
+pub(crate) fn check(ops: &[RequestOp]) -> Result<(), ApplyError> {
+    Walk::default().check_list(ops).map(drop)
 }
 
 /// State of the pass over the operations.
@@ -27,7 +27,7 @@ struct Walk<'a> {
     /// Number of puts so far.
     puts: usize,
     /// The sequence number of the last put of each key.
-    last: HashMap<&'a [u8], usize>,
+    last_put: HashMap<&'a [u8], usize>,
     /// The lists and transactions that contain the current operation, outermost first.
     enclosing: Vec<Enclosing<'a>>,
     has_deletions: bool,
@@ -54,7 +54,7 @@ impl<'a> Walk<'a> {
 
     /// Checks a list of operations in the same order as etcd: deletions first, then nested transactions, then puts.
     /// Returns the deleted keys.
-    fn list(&mut self, ops: &'a [RequestOp]) -> Result<KeySet<'a>, ApplyError> {
+    fn check_list(&mut self, ops: &'a [RequestOp]) -> Result<KeySet<'a>, ApplyError> {
         self.enter(true);
         let mut deletions = KeySet::default();
         for op in ops {
@@ -66,20 +66,20 @@ impl<'a> Walk<'a> {
                 }
             }
         }
-        self.delete(deletions);
+        self.add_deletions(deletions);
         for op in ops {
             if let Some(Request::RequestTxn(request)) = &op.request {
                 self.enter(false);
-                let success = self.list(&request.success)?;
-                let failure = self.list(&request.failure)?;
+                let success = self.check_list(&request.success)?;
+                let failure = self.check_list(&request.failure)?;
                 self.enclosing.pop();
-                self.delete(success);
-                self.delete(failure);
+                self.add_deletions(success);
+                self.add_deletions(failure);
             }
         }
         for op in ops {
             if let Some(Request::RequestPut(request)) = &op.request {
-                self.put(&request.key)?;
+                self.check_put(&request.key)?;
             }
         }
         let list = self.enclosing.pop();
@@ -87,18 +87,18 @@ impl<'a> Walk<'a> {
     }
 
     /// Adds deletions to the current list.
-    fn delete(&mut self, deletions: KeySet<'a>) {
+    fn add_deletions(&mut self, deletions: KeySet<'a>) {
         self.has_deletions |= !deletions.is_empty();
         if let Some(list) = self.enclosing.last_mut() {
             list.deletions.add_all(deletions);
         }
     }
 
-    fn put(&mut self, key: &'a [u8]) -> Result<(), ApplyError> {
+    fn check_put(&mut self, key: &'a [u8]) -> Result<(), ApplyError> {
         self.puts += 1;
-        if let Some(last) = self.last.insert(key, self.puts) {
-            let holds_both = |enclosing: &&Enclosing<'_>| enclosing.puts_before < last;
-            let innermost = self.enclosing.iter().rev().find(holds_both);
+        if let Some(last) = self.last_put.insert(key, self.puts) {
+            let contains_both = |enclosing: &&Enclosing<'_>| enclosing.puts_before < last;
+            let innermost = self.enclosing.iter().rev().find(contains_both);
             if innermost.is_none_or(|enclosing| enclosing.is_list) {
                 return Err(ApplyError::DuplicateKey);
             }

@@ -12,17 +12,18 @@ const PARTS_MAX: usize = 1 << 18;
 /// Checks the number of comparisons and operations in an encoded transaction. Malformed input is left for the decoder
 /// to report.
 pub fn encoded_txn(txn: &[u8], ops_max: usize) -> Result<(), ApplyError> {
-    let mut left = PARTS_MAX.max(ops_max.saturating_mul(3));
-    if txn.len() / 2 <= left {
+    let mut remaining = PARTS_MAX.max(ops_max.saturating_mul(3));
+    if txn.len() / 2 <= remaining {
         return Ok(());
     }
     let mut unread = vec![txn];
     while let Some(txn) = unread.pop() {
-        for (number, part) in messages(txn) {
-            left = left.checked_sub(1).ok_or(ApplyError::TooManyOps)?;
+        for (number, part) in length_delimited_fields(txn) {
+            remaining = remaining.checked_sub(1).ok_or(ApplyError::TooManyOps)?;
             // Fields 2 and 3 are the success and failure lists. Field 4 of an operation is a nested transaction.
             if let 2 | 3 = number {
-                let nested = messages(part).filter(|(number, txn)| *number == 4 && !txn.is_empty());
+                let nested = length_delimited_fields(part)
+                    .filter(|(number, txn)| *number == 4 && !txn.is_empty());
                 unread.extend(nested.map(|(_, txn)| txn));
             }
         }
@@ -31,7 +32,7 @@ pub fn encoded_txn(txn: &[u8], ops_max: usize) -> Result<(), ApplyError> {
 }
 
 /// Iterates over a message's length-delimited fields and their numbers, stopping at the first error.
-fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+fn length_delimited_fields(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {
             let (number, kind) = decode_key(&mut rest).ok()?;
@@ -62,10 +63,10 @@ mod tests {
         assert_eq!(encoded_txn(&empty(PARTS_MAX), 128), Ok(()));
         let many = empty(PARTS_MAX + 1);
         assert_eq!(encoded_txn(&many, PARTS_MAX), Ok(()));
-        let behind_a_number = [vec![9 << 3, 1], many.clone()].concat();
+        let after_varint_field = [vec![9 << 3, 1], many.clone()].concat();
         let nested = field(3, field(4, many.clone()));
         let put = field(2, field(2, field(2, many.clone())));
-        for txn in [many, behind_a_number, nested] {
+        for txn in [many, after_varint_field, nested] {
             assert_eq!(encoded_txn(&txn, 128), Err(ApplyError::TooManyOps));
         }
         assert_eq!(encoded_txn(&put, 128), Ok(()));

@@ -7,14 +7,14 @@ use node_admission::in_flight::{InFlight, Kind};
 use super::*;
 
 fn reader(
-    pieces: Vec<&[u8]>,
-    message_max: usize,
+    chunks: Vec<&[u8]>,
+    max_message_bytes: usize,
 ) -> FrameReader<impl Body<Data = Bytes, Error = Infallible> + Unpin + use<>> {
-    let frames: Vec<_> = pieces
+    let frames: Vec<_> = chunks
         .into_iter()
-        .map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece))))
+        .map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk))))
         .collect();
-    FrameReader::new(StreamBody::new(stream::iter(frames)), message_max)
+    FrameReader::new(StreamBody::new(stream::iter(frames)), max_message_bytes)
 }
 
 fn framed(length: u32, message: &[u8]) -> Vec<u8> {
@@ -62,7 +62,7 @@ async fn a_unary_message_is_decoded_from_any_chunks() {
 }
 
 #[tokio::test]
-async fn invalid_requests_get_the_errors_of_grpc_go() {
+async fn errors_for_invalid_requests_match_grpc_go() {
     let cases: [(Vec<u8>, Code, &str); 6] = [
         (
             framed(301, b""),
@@ -106,15 +106,21 @@ async fn invalid_requests_get_the_errors_of_grpc_go() {
 async fn a_message_that_stays_incomplete_times_out() {
     let first = stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from_static(&[0])))]);
     let body = StreamBody::new(stream::StreamExt::chain(first, stream::pending()));
-    assert_eq!(FrameReader::new(body, 300).next().await, Err(late()));
+    assert_eq!(
+        FrameReader::new(body, 300).next().await,
+        Err(timeout_error())
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_unary_requests_time_out_before_their_first_byte() {
-    let silent = || StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
-    assert_eq!(FrameReader::new(silent(), 300).only().await, Err(late()));
-    let mut reader = FrameReader::new(silent(), 300);
-    let next = tokio::time::timeout(100 * FRAME_DEADLINE, reader.next());
+    let silent_body = || StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
+    assert_eq!(
+        FrameReader::new(silent_body(), 300).only().await,
+        Err(timeout_error())
+    );
+    let mut reader = FrameReader::new(silent_body(), 300);
+    let next = tokio::time::timeout(100 * FRAME_TIMEOUT, reader.next());
     assert!(next.await.is_err());
 }
 
@@ -125,15 +131,15 @@ async fn a_large_request_at_a_router_waits_for_memory() {
     head.extensions.insert(account.clone());
     let read = async |length: u32| {
         let body = framed(length, &vec![7; length as usize]);
-        let pieces = body.chunks(1000).map(Bytes::copy_from_slice);
-        let pieces = pieces.map(|piece| Ok::<_, Infallible>(Frame::data(piece)));
-        let body = StreamBody::new(stream::iter(pieces));
+        let chunks = body.chunks(1000).map(Bytes::copy_from_slice);
+        let chunks = chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk)));
+        let body = StreamBody::new(stream::iter(chunks));
         let mut reader = FrameReader::of_request(&head, body, 1 << 20);
         reader.only().await.map(|message| message.len())
     };
-    let all = account.charge(Kind::Request, 1 << 30);
+    let entire_budget = account.charge(Kind::Request, 1 << 30);
     assert_eq!(read(2000).await, Ok(2000));
     assert_eq!(read(100_000).await, Err(ServerError::TooManyRequests));
-    drop(all);
+    drop(entire_budget);
     assert_eq!(read(100_000).await, Ok(100_000));
 }

@@ -79,10 +79,10 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
         )
     }
 
-    fn add_counter(&mut self, key: &K, more: Counter) {
+    fn add_counter(&mut self, key: &K, delta: Counter) {
         if let Some(counter) = self.counters.get_mut(key) {
-            counter.counts += more.counts;
-            counter.credit += more.credit;
+            counter.counts += delta.counts;
+            counter.credit += delta.credit;
             return;
         }
         if self.counters.len() == KEYS_MAX {
@@ -90,7 +90,7 @@ impl<K: Copy + Eq + Hash> Sketch<K> {
             self.counters.extend(survivors.drain(..));
             self.buffer = survivors;
         }
-        self.counters.insert(*key, more);
+        self.counters.insert(*key, delta);
         debug_assert!(self.counters.capacity() <= KEYS_MAX);
     }
 

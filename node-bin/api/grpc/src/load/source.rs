@@ -88,10 +88,10 @@ impl<const N: usize> InlineName<N> {
 impl<const N: usize> PartialEq for InlineName<N> {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        let own = self.bytes.as_chunks::<16>().0;
-        let others = other.bytes.as_chunks::<16>().0;
-        let mut used = (0..N / 16).take_while(|at| at * 16 < usize::from(self.len));
-        self.len == other.len && used.all(|at| own[at] == others[at])
+        let self_chunks = self.bytes.as_chunks::<16>().0;
+        let other_chunks = other.bytes.as_chunks::<16>().0;
+        let mut used_indexes = (0..N / 16).take_while(|i| i * 16 < usize::from(self.len));
+        self.len == other.len && used_indexes.all(|i| self_chunks[i] == other_chunks[i])
     }
 }
 

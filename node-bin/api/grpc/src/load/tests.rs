@@ -28,20 +28,20 @@ fn request(weight: u64) -> Counts {
 fn assert_bounds<K: Copy + Debug + Eq + Hash>(
     sketch: Sketch<K>,
     requests: &[(Source, u64)],
-    key_of: fn(&Source) -> K,
+    key_fn: fn(&Source) -> K,
 ) {
     let mut exact = HashMap::<K, u64>::new();
     for (source, weight) in requests {
-        *exact.entry(key_of(source)).or_default() += weight;
+        *exact.entry(key_fn(source)).or_default() += weight;
     }
-    let (found, error) = sketch.into_heaviest();
-    let mut found: HashMap<K, Counts> = found.collect();
+    let (heaviest, error) = sketch.into_heaviest();
+    let mut heaviest: HashMap<K, Counts> = heaviest.collect();
     assert!(error * 65 <= exact.values().sum());
     for (key, weight) in exact {
-        let counted = found.remove(&key).unwrap_or_default().weight;
+        let counted = heaviest.remove(&key).unwrap_or_default().weight;
         assert!((counted..=counted + error).contains(&weight), "{key:?}");
     }
-    assert!(found.is_empty());
+    assert!(heaviest.is_empty());
 }
 
 proptest! {
@@ -49,23 +49,23 @@ proptest! {
 
     #[test]
     fn counts_are_within_the_reported_error(seed: u64, slots in 1..8_u32, skipped in 0..3_u32) {
-        let mut random = SmallRng::seed_from_u64(seed);
+        let mut rng = SmallRng::seed_from_u64(seed);
         let start = Instant::now();
         let meter = LoadMeter::new(start);
         let mut requests = Vec::new();
         for slot in 0..skipped + slots {
-            meter.rotate(start + SLOT * slot);
+            meter.rotate(start + SLOT_DURATION * slot);
             // 66 equally heavy keys are close to the worst case for a sealed sketch.
-            let [clients, prefixes, weights] = [(); 3].map(|()| [1, 66, 500, 100_000][random.random_range(0..4)]);
-            for _ in 0..random.random_range(0..3000) {
-                let mut pick = |count| if random.random_bool(0.02) { 0 } else { random.random_range(0..count) };
+            let [clients, prefixes, weights] = [(); 3].map(|()| [1, 66, 500, 100_000][rng.random_range(0..4)]);
+            for _ in 0..rng.random_range(0..3000) {
+                let mut pick = |count| if rng.random_bool(0.02) { 0 } else { rng.random_range(0..count) };
                 let source = source(pick(clients), pick(prefixes));
                 let weight = 1 + u64::from(pick(weights));
                 meter.add(&source, request(weight));
                 requests.extend((slot >= skipped).then_some((source, weight)));
             }
         }
-        let summary = meter.summary(start + SLOT * (skipped + slots), SLOT * slots);
+        let summary = meter.summary(start + SLOT_DURATION * (skipped + slots), SLOT_DURATION * slots);
         assert_eq!(summary.total.requests, requests.len() as u64);
         assert_bounds(summary.sources, &requests, |source| *source);
         assert_bounds(summary.clients, &requests, |source| source.client);
@@ -82,9 +82,9 @@ fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
         for n in slot * 1000..(slot + 1) * 1000 {
             meter.add(&source(n, n), request(1));
         }
-        meter.rotate(start + SLOT * slot);
+        meter.rotate(start + SLOT_DURATION * slot);
     }
-    let now = start + SLOT * 100;
+    let now = start + SLOT_DURATION * 100;
     let summary = meter.summary(now, Duration::MAX);
     assert_eq!(now - summary.start, Duration::from_secs(15 * 60));
     assert_eq!(summary.total.requests, 90_000);
@@ -96,13 +96,17 @@ fn a_flood_of_distinct_sources_is_kept_for_15_minutes_in_less_than_8_mb() {
             + size_of_val(&*slot.prefixes.counters)
             + size_of_val(&*slot.directories.counters)
     };
-    let finished: usize = meter.slots.lock().finished.iter().map(slot_bytes).sum();
+    let finished_bytes: usize = meter.slots.lock().finished.iter().map(slot_bytes).sum();
     // The current slot and a report each have four sketches, which consist of a table and a buffer.
-    let entries = size_of::<(Source, Counter)>()
+    let entry_bytes = size_of::<(Source, Counter)>()
         + size_of::<(Ipv6Addr, Counter)>()
         + 2 * size_of::<(Prefix, Counter)>();
-    let tables = (PENDING_MAX * size_of::<(Source, Counter)>() + 4 * KEYS_MAX * entries) * 8 / 7;
-    assert!(finished + tables < 8_000_000, "{finished} + {tables}");
+    let table_bytes =
+        (PENDING_MAX * size_of::<(Source, Counter)>() + 4 * KEYS_MAX * entry_bytes) * 8 / 7;
+    assert!(
+        finished_bytes + table_bytes < 8_000_000,
+        "{finished_bytes} + {table_bytes}"
+    );
 }
 
 #[test]
@@ -121,14 +125,14 @@ fn no_request_is_lost_while_threads_flush_and_slots_rotate() {
             });
         }
     });
-    let (mut prefixes, error) = meter.summary(now, SLOT).prefixes.into_heaviest();
+    let (mut prefixes, error) = meter.summary(now, SLOT_DURATION).prefixes.into_heaviest();
     assert_eq!((prefixes.next().unwrap().1.requests, error), (20_000, 0));
 }
 
 #[test]
 fn counting_does_not_take_the_shared_lock() {
     let meter = LoadMeter::new(Instant::now());
-    let _held = meter.slots.lock();
+    let _guard = meter.slots.lock();
     for n in 0..10_000 {
         meter.add(&source(n % 2, 0), request(1));
     }

@@ -11,20 +11,20 @@ use tower::ServiceExt;
 use super::*;
 
 struct FakeMember {
-    leader: bool,
-    learner: bool,
+    has_leader: bool,
+    is_learner: bool,
     alarms: Vec<AlarmType>,
-    quorum: bool,
+    has_quorum: bool,
     reads: Mutex<Vec<bool>>,
 }
 
 impl Default for FakeMember {
     fn default() -> Self {
         FakeMember {
-            leader: true,
-            learner: false,
+            has_leader: true,
+            is_learner: false,
             alarms: Vec::new(),
-            quorum: true,
+            has_quorum: true,
             reads: Mutex::default(),
         }
     }
@@ -32,11 +32,11 @@ impl Default for FakeMember {
 
 impl ClientState for FakeMember {
     fn has_leader(&self) -> bool {
-        self.leader
+        self.has_leader
     }
 
     fn is_learner(&self) -> bool {
-        self.learner
+        self.is_learner
     }
 
     fn alarms(&self) -> Vec<AlarmType> {
@@ -49,7 +49,7 @@ impl ClientState for FakeMember {
 
     async fn read(&self, serializable: bool) -> Result<(), String> {
         self.reads.lock().unwrap().push(serializable);
-        if serializable || self.quorum {
+        if serializable || self.has_quorum {
             Ok(())
         } else {
             Err("etcdserver: request timed out".into())
@@ -153,38 +153,41 @@ async fn health_reports_the_first_problem() {
         alarms: alarms.to_vec(),
         ..FakeMember::default()
     };
-    let full = AlarmType::Nospace;
-    let damaged = AlarmType::Corrupt;
+    let no_space = AlarmType::Nospace;
+    let corrupt = AlarmType::Corrupt;
     assert_eq!(get(FakeMember::default(), "/health").await, healthy);
     assert_eq!(
-        get(alarmed(&[full]), "/health").await,
+        get(alarmed(&[no_space]), "/health").await,
         unhealthy("ALARM NOSPACE")
     );
     assert_eq!(
-        get(alarmed(&[full]), "/health?exclude=NOSPACE").await,
+        get(alarmed(&[no_space]), "/health?exclude=NOSPACE").await,
         healthy
     );
     assert_eq!(
-        get(alarmed(&[full, damaged]), "/health?exclude=NOSPACE").await,
+        get(alarmed(&[no_space, corrupt]), "/health?exclude=NOSPACE").await,
         unhealthy("ALARM CORRUPT")
     );
     assert_eq!(
         get(
-            alarmed(&[full, damaged]),
+            alarmed(&[no_space, corrupt]),
             "/health?exclude=NOSPACE&exclude=CORRUPT"
         )
         .await,
         healthy
     );
-    let alone = || FakeMember {
-        leader: false,
-        quorum: false,
+    let isolated = || FakeMember {
+        has_leader: false,
+        has_quorum: false,
         ..FakeMember::default()
     };
-    assert_eq!(get(alone(), "/health").await, unhealthy("RAFT NO LEADER"));
-    assert_eq!(get(alone(), "/health?serializable=true").await, healthy);
+    assert_eq!(
+        get(isolated(), "/health").await,
+        unhealthy("RAFT NO LEADER")
+    );
+    assert_eq!(get(isolated(), "/health?serializable=true").await, healthy);
     let slow = FakeMember {
-        quorum: false,
+        has_quorum: false,
         ..FakeMember::default()
     };
     assert_eq!(
@@ -196,8 +199,8 @@ async fn health_reports_the_first_problem() {
 #[tokio::test]
 async fn livez_needs_no_other_member() {
     let member = Arc::new(FakeMember {
-        leader: false,
-        quorum: false,
+        has_leader: false,
+        has_quorum: false,
         ..FakeMember::default()
     });
     let router = endpoints(Arc::clone(&member)).metrics_router();
@@ -221,21 +224,21 @@ async fn readyz_reports_each_check() {
         get(FakeMember::default(), "/readyz?verbose").await,
         (200, verbose.into())
     );
-    let bad = || FakeMember {
+    let unhealthy = || FakeMember {
         alarms: vec![AlarmType::Corrupt],
-        learner: true,
-        quorum: false,
+        is_learner: true,
+        has_quorum: false,
         ..FakeMember::default()
     };
     let report = "[-]data_corruption failed: alarm activated: CORRUPT\n[+]serializable_read ok\n\
                   [-]linearizable_read failed: etcdserver: request timed out\n\
                   [-]non_learner failed: not supported for learner\n\n";
-    assert_eq!(get(bad(), "/readyz").await, (503, report.into()));
+    assert_eq!(get(unhealthy(), "/readyz").await, (503, report.into()));
     let excluded = "/readyz?exclude=data_corruption&exclude=linearizable_read&exclude=non_learner&exclude=nope";
-    assert_eq!(get(bad(), excluded).await, (200, "ok\n".into()));
-    assert_eq!(get(bad(), "/readyz/non_learner").await.0, 503);
+    assert_eq!(get(unhealthy(), excluded).await, (200, "ok\n".into()));
+    assert_eq!(get(unhealthy(), "/readyz/non_learner").await.0, 503);
     assert_eq!(
-        get(bad(), "/readyz/serializable_read?verbose").await,
+        get(unhealthy(), "/readyz/serializable_read?verbose").await,
         (200, "[+]serializable_read ok\nok\n".into())
     );
 }
@@ -275,7 +278,7 @@ async fn only_get_is_allowed_and_only_known_paths_exist() {
 }
 
 #[tokio::test]
-async fn version_and_metrics_have_their_types() {
+async fn version_and_metrics_have_the_expected_content_types() {
     let response = send(
         router(FakeMember::default(), &["*"], &["*"]),
         request("GET", "/version", &[]),
@@ -311,7 +314,7 @@ async fn version_and_metrics_have_their_types() {
 }
 
 #[tokio::test]
-async fn metrics_urls_have_no_version() {
+async fn metrics_urls_do_not_serve_version() {
     let router = endpoints(Arc::new(FakeMember::default())).metrics_router();
     assert_eq!(
         send(router.clone(), request("GET", "/version", &[]))
@@ -330,7 +333,7 @@ async fn metrics_urls_have_no_version() {
 }
 
 #[tokio::test]
-async fn unknown_hosts_are_refused() {
+async fn unknown_hosts_are_rejected() {
     let router = router(FakeMember::default(), &["a", "b"], &["*"]);
     let response = send(router.clone(), request("GET", "/health", &[])).await;
     assert!(
@@ -358,7 +361,7 @@ async fn cors_headers_name_the_allowed_origin() {
         (200, "", "*")
     );
     let limited = router(FakeMember::default(), &["*"], &["http://x:1"]);
-    let from = async |origin| {
+    let get_from_origin = async |origin| {
         send(
             limited.clone(),
             request("GET", "/health", &[("origin", origin)]),
@@ -366,12 +369,12 @@ async fn cors_headers_name_the_allowed_origin() {
         .await
     };
     assert_eq!(
-        from("http://x:1")
+        get_from_origin("http://x:1")
             .await
             .header("access-control-allow-origin"),
         "http://x:1"
     );
-    let other = from("http://y:1").await;
+    let other = get_from_origin("http://y:1").await;
     assert_eq!(
         (other.status, other.header("access-control-allow-origin")),
         (200, "")

@@ -9,96 +9,101 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use super::to_json::{Malformed, begin_field, end_message, write_field};
 
 /// Maximum size of a field header: its key plus a varint value or length.
-const HEAD_BYTES_MAX: usize = 15;
+const MAX_FIELD_HEADER_BYTES: usize = 15;
 
 /// The state of a conversion.
 pub(super) struct Converter {
     /// The stack of messages being converted, outermost first.
-    open: Vec<Open>,
-    has_begun: bool,
+    stack: Vec<OpenMessage>,
+    has_started: bool,
     /// The start of a field that was cut off at the end of the previous chunk.
-    rest: Vec<u8>,
+    partial_field: Vec<u8>,
 }
 
-struct Open {
+struct OpenMessage {
     message: &'static Message,
     /// Number of bytes in this message that belong to fields whose conversion has not started yet.
-    left: usize,
-    before: Option<&'static Field>,
+    remaining: usize,
+    previous_field: Option<&'static Field>,
 }
 
 impl Converter {
     /// Starts converting a `message` of `length` bytes.
     pub(super) fn new(message: &'static Message, length: usize) -> Converter {
         Converter {
-            open: vec![Open {
+            stack: vec![OpenMessage {
                 message,
-                left: length,
-                before: None,
+                remaining: length,
+                previous_field: None,
             }],
-            has_begun: false,
-            rest: Vec::new(),
+            has_started: false,
+            partial_field: Vec::new(),
         }
     }
 
     /// Converts the next chunk and returns the resulting JSON.
-    pub(super) fn convert(&mut self, piece: &[u8]) -> Result<Vec<u8>, Malformed> {
-        let mut joined = std::mem::take(&mut self.rest);
-        let mut bytes = piece;
+    pub(super) fn convert(&mut self, chunk: &[u8]) -> Result<Vec<u8>, Malformed> {
+        let mut joined = std::mem::take(&mut self.partial_field);
+        let mut bytes = chunk;
         if !joined.is_empty() {
-            joined.extend_from_slice(piece);
+            joined.extend_from_slice(chunk);
             bytes = &joined;
         }
         let mut json = Vec::with_capacity(bytes.len() + bytes.len() / 2);
-        if !std::mem::replace(&mut self.has_begun, true) {
+        if !std::mem::replace(&mut self.has_started, true) {
             json.push(b'{');
         }
-        while let Some(open) = self.open.last_mut() {
-            if open.left == 0 {
-                end_message(open.before, &mut json);
-                self.open.pop();
+        while let Some(current) = self.stack.last_mut() {
+            if current.remaining == 0 {
+                end_message(current.previous_field, &mut json);
+                self.stack.pop();
                 continue;
             }
-            let Some((number, head_len, value_len)) = head(bytes)? else {
+            let Some((number, header_len, value_len)) = parse_field_header(bytes)? else {
                 break;
             };
-            let length = head_len.checked_add(value_len).ok_or(Malformed)?;
-            let left = open.left.checked_sub(length).ok_or(Malformed)?;
+            let length = header_len.checked_add(value_len).ok_or(Malformed)?;
+            let remaining = current.remaining.checked_sub(length).ok_or(Malformed)?;
             if length <= bytes.len() {
-                open.left = left;
-                write_field(open.message, &mut open.before, &mut bytes, &mut json)?;
+                current.remaining = remaining;
+                write_field(
+                    current.message,
+                    &mut current.previous_field,
+                    &mut bytes,
+                    &mut json,
+                )?;
                 continue;
             }
-            let mut fields = open.message.0.iter();
+            let mut fields = current.message.0.iter();
             let field = fields.find(|field| field.number == number);
             let Some((field, Kind::Message(message))) = field.map(|field| (field, &field.kind))
             else {
                 break;
             };
-            open.left = left;
-            begin_field(open.before.replace(field), field, &mut json);
+            current.remaining = remaining;
+            begin_field(current.previous_field.replace(field), field, &mut json);
             json.push(b'{');
-            bytes = &bytes[head_len..];
-            self.open.push(Open {
+            bytes = &bytes[header_len..];
+            self.stack.push(OpenMessage {
                 message,
-                left: value_len,
-                before: None,
+                remaining: value_len,
+                previous_field: None,
             });
         }
-        self.rest = bytes.to_vec();
+        self.partial_field = bytes.to_vec();
         Ok(json)
     }
 }
 
 /// Parses the first field's header, returning the field number, the header length and the length of the data that
 /// follows. Returns `None` if the header is incomplete.
-fn head(bytes: &[u8]) -> Result<Option<(u32, usize, usize)>, Malformed> {
+fn parse_field_header(bytes: &[u8]) -> Result<Option<(u32, usize, usize)>, Malformed> {
     let mut rest = bytes;
-    let head = decode_key(&mut rest).and_then(|key| Ok((key, decode_varint(&mut rest)?)));
-    let (number, value_len) = match head {
+    let header = decode_key(&mut rest).and_then(|key| Ok((key, decode_varint(&mut rest)?)));
+    let (number, value_len) = match header {
         Ok(((number, WireType::Varint), _)) => (number, 0),
         Ok(((number, WireType::LengthDelimited), length)) => (number, length),
-        Err(_) if bytes.len() < HEAD_BYTES_MAX => return Ok(None),
+        Err(_) if bytes.len() < MAX_FIELD_HEADER_BYTES => return Ok(None),
         _ => return Err(Malformed),
     };
     let value_len = usize::try_from(value_len).map_err(|_| Malformed)?;
@@ -135,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_json_does_not_depend_on_where_the_pieces_are_cut() {
+    fn the_json_does_not_depend_on_chunk_boundaries() {
         let record = |bytes| KeyValue {
             key: "key".into(),
             value: vec![7; bytes].into(),
@@ -157,16 +162,16 @@ mod tests {
         let nested = Response::ResponseTxn(txn(vec![Some(range.clone()), Some(delete)]));
         let encoded = txn(vec![Some(range), None, Some(empty), Some(nested)]).encode_to_vec();
         let message = method("kv/txn").unwrap().response;
-        let mut whole = Vec::new();
-        to_json::write(message, &encoded, &mut whole).unwrap();
+        let mut expected = Vec::new();
+        to_json::write(message, &encoded, &mut expected).unwrap();
         for size in 1..=encoded.len() {
             let mut converter = Converter::new(message, encoded.len());
             let mut json = Vec::new();
-            for piece in encoded.chunks(size) {
-                json.extend(converter.convert(piece).unwrap());
-                assert!(converter.rest.len() < VALUE_BYTES_MAX + HEAD_BYTES_MAX);
+            for chunk in encoded.chunks(size) {
+                json.extend(converter.convert(chunk).unwrap());
+                assert!(converter.partial_field.len() < VALUE_BYTES_MAX + MAX_FIELD_HEADER_BYTES);
             }
-            assert_eq!(str::from_utf8(&json), str::from_utf8(&whole), "{size}");
+            assert_eq!(str::from_utf8(&json), str::from_utf8(&expected), "{size}");
         }
     }
 

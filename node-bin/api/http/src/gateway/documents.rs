@@ -7,60 +7,60 @@ use bytes::{Buf, Bytes, BytesMut};
 
 /// Splits one request body into documents, each of which must be a JSON object.
 #[derive(Debug)]
-pub(crate) struct Documents {
+pub(crate) struct DocumentSplitter {
     /// Bytes not yet returned as a document.
     received: BytesMut,
     /// Maximum document size, in bytes.
-    bytes_max: usize,
+    max_bytes: usize,
     /// Number of bytes in `received` that have been scanned.
-    seen: usize,
+    scanned: usize,
     /// Number of open objects and arrays at the scan position.
     depth: usize,
     /// Whether the scan position is inside a string.
-    within: LexerState,
+    state: LexerState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LexerState {
-    Structure,
-    Text,
+    OutsideString,
+    InString,
     /// Inside a string, directly after a backslash.
     Escape,
 }
 
 /// An error from splitting a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoDocument {
+pub(crate) enum SplitError {
     /// The document is not an object.
     #[error("expected a JSON object")]
-    NoObject,
+    NotAnObject,
     /// The document exceeds the limit.
     #[error("a JSON object larger than {0} bytes")]
     TooLarge(usize),
     /// The body ended in the middle of a document.
     #[error("unexpected EOF")]
-    CutShort,
+    Truncated,
 }
 
-impl Documents {
-    /// Creates a splitter for documents of up to `bytes_max` bytes.
-    pub(crate) fn new(bytes_max: usize) -> Documents {
-        Documents {
+impl DocumentSplitter {
+    /// Creates a splitter for documents of up to `max_bytes` bytes.
+    pub(crate) fn new(max_bytes: usize) -> DocumentSplitter {
+        DocumentSplitter {
             received: BytesMut::new(),
-            bytes_max,
-            seen: 0,
+            max_bytes,
+            scanned: 0,
             depth: 0,
-            within: LexerState::Structure,
+            state: LexerState::OutsideString,
         }
     }
 
     /// Adds a chunk of the body.
-    pub(crate) fn push(&mut self, piece: &[u8]) {
-        self.received.extend_from_slice(piece);
+    pub(crate) fn push(&mut self, chunk: &[u8]) {
+        self.received.extend_from_slice(chunk);
     }
 
     /// Number of bytes that have not been returned as a document yet.
-    pub(crate) fn unread(&self) -> usize {
+    pub(crate) fn unread_bytes(&self) -> usize {
         self.received.len()
     }
 
@@ -72,40 +72,40 @@ impl Documents {
     /// Returns the next document, or `None` if it has not fully arrived yet.
     ///
     /// # Errors
-    /// Returns `NoObject` or `TooLarge`, after which the rest of the body cannot be read.
-    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, NoDocument> {
+    /// Returns `NotAnObject` or `TooLarge`, after which the rest of the body cannot be read.
+    pub(crate) fn next(&mut self) -> Result<Option<Bytes>, SplitError> {
         if self.depth == 0 {
-            let blank = self.received.len() - self.received.trim_ascii_start().len();
-            self.received.advance(blank);
+            let whitespace_len = self.received.len() - self.received.trim_ascii_start().len();
+            self.received.advance(whitespace_len);
             match self.received.first() {
                 None => return Ok(None),
                 Some(b'{') => {}
-                Some(_) => return Err(NoDocument::NoObject),
+                Some(_) => return Err(SplitError::NotAnObject),
             }
         }
-        while let Some(byte) = self.received.get(self.seen) {
-            if self.seen == self.bytes_max {
-                return Err(NoDocument::TooLarge(self.bytes_max));
+        while let Some(byte) = self.received.get(self.scanned) {
+            if self.scanned == self.max_bytes {
+                return Err(SplitError::TooLarge(self.max_bytes));
             }
-            self.seen += 1;
-            self.within = match (self.within, byte) {
-                (LexerState::Structure, b'"') => LexerState::Text,
-                (LexerState::Structure, b'{' | b'[') => {
+            self.scanned += 1;
+            self.state = match (self.state, byte) {
+                (LexerState::OutsideString, b'"') => LexerState::InString,
+                (LexerState::OutsideString, b'{' | b'[') => {
                     self.depth += 1;
-                    LexerState::Structure
+                    LexerState::OutsideString
                 }
-                (LexerState::Structure, b'}' | b']') => {
+                (LexerState::OutsideString, b'}' | b']') => {
                     self.depth -= 1;
                     if self.depth == 0 {
-                        let document = self.received.split_to(std::mem::take(&mut self.seen));
+                        let document = self.received.split_to(std::mem::take(&mut self.scanned));
                         return Ok(Some(document.freeze()));
                     }
-                    LexerState::Structure
+                    LexerState::OutsideString
                 }
-                (LexerState::Text, b'"') => LexerState::Structure,
-                (LexerState::Text, b'\\') => LexerState::Escape,
-                (LexerState::Escape, _) => LexerState::Text,
-                (within, _) => within,
+                (LexerState::InString, b'"') => LexerState::OutsideString,
+                (LexerState::InString, b'\\') => LexerState::Escape,
+                (LexerState::Escape, _) => LexerState::InString,
+                (state, _) => state,
             };
         }
         Ok(None)
@@ -114,12 +114,12 @@ impl Documents {
     /// Checks that the body did not end in the middle of a document.
     ///
     /// # Errors
-    /// Returns `CutShort` if it did.
-    pub(crate) fn finish(&self) -> Result<(), NoDocument> {
+    /// Returns `Truncated` if it did.
+    pub(crate) fn finish(&self) -> Result<(), SplitError> {
         if self.received.is_empty() {
             Ok(())
         } else {
-            Err(NoDocument::CutShort)
+            Err(SplitError::Truncated)
         }
     }
 }
@@ -133,15 +133,15 @@ mod tests {
         let body = br#" {"a":"}{\"\\"}{}
             {"b":[{"c":"]"},[]]} "#;
         for size in 1..=body.len() {
-            let mut documents = Documents::new(100);
+            let mut splitter = DocumentSplitter::new(100);
             let mut found = Vec::new();
-            for piece in body.chunks(size) {
-                documents.push(piece);
-                while let Some(document) = documents.next().unwrap() {
+            for chunk in body.chunks(size) {
+                splitter.push(chunk);
+                while let Some(document) = splitter.next().unwrap() {
                     found.push(document);
                 }
             }
-            assert_eq!(documents.finish(), Ok(()));
+            assert_eq!(splitter.finish(), Ok(()));
             assert_eq!(
                 found,
                 [&br#"{"a":"}{\"\\"}"#[..], b"{}", br#"{"b":[{"c":"]"},[]]}"#]
@@ -152,17 +152,17 @@ mod tests {
     #[test]
     fn a_body_must_be_a_list_of_objects() {
         let next = |body: &[u8]| {
-            let mut documents = Documents::new(9);
-            documents.push(body);
-            documents.next()
+            let mut splitter = DocumentSplitter::new(9);
+            splitter.push(body);
+            splitter.next()
         };
-        assert_eq!(next(b" 5"), Err(NoDocument::NoObject));
-        assert_eq!(next(b"}"), Err(NoDocument::NoObject));
-        assert_eq!(next(br#"{"a":"bcdef"#), Err(NoDocument::TooLarge(9)));
+        assert_eq!(next(b" 5"), Err(SplitError::NotAnObject));
+        assert_eq!(next(b"}"), Err(SplitError::NotAnObject));
+        assert_eq!(next(br#"{"a":"bcdef"#), Err(SplitError::TooLarge(9)));
         assert_eq!(next(br#"{"a":"b"}"#).unwrap().unwrap().len(), 9);
-        let mut documents = Documents::new(9);
-        documents.push(b"{");
-        assert_eq!(documents.next(), Ok(None));
-        assert_eq!(documents.finish(), Err(NoDocument::CutShort));
+        let mut splitter = DocumentSplitter::new(9);
+        splitter.push(b"{");
+        assert_eq!(splitter.next(), Ok(None));
+        assert_eq!(splitter.finish(), Err(SplitError::Truncated));
     }
 }

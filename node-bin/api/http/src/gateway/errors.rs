@@ -17,52 +17,52 @@ use tonic::Code;
 
 /// The error format that a member uses.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Errors {
+pub struct ErrorFormat {
     /// Whether errors also include the fields that etcd 3.5 sends.
-    has_old_fields: bool,
+    has_v3_5_fields: bool,
 }
 
-impl Errors {
+impl ErrorFormat {
     /// Returns the format for a member that announces this version.
-    pub fn of(announced: Version) -> Errors {
-        Errors {
-            has_old_fields: (announced.major, announced.minor) < (3, 6),
+    pub fn for_version(announced: Version) -> ErrorFormat {
+        ErrorFormat {
+            has_v3_5_fields: (announced.major, announced.minor) < (3, 6),
         }
     }
 
     /// Builds the response for a failed unary RPC.
-    pub fn unary(self, error: &ServerError) -> Response<Body> {
+    pub fn unary_response(self, error: &ServerError) -> Response<Body> {
         let code = error.code();
         let message = error.to_string();
         let mut json = json!({"code": code as i32, "message": message});
-        if self.has_old_fields {
+        if self.has_v3_5_fields {
             json["error"] = message.as_str().into();
         }
         let mut response: Response<Body> =
-            build_response(status(code), JSON, Bytes::from(json.to_string()));
+            build_response(http_status(code), JSON, Bytes::from(json.to_string()));
         if code == Code::Unauthenticated
-            && let Ok(text) = HeaderValue::from_str(&message)
+            && let Ok(header_value) = HeaderValue::from_str(&message)
         {
             let headers = response.headers_mut();
-            headers.insert(header::WWW_AUTHENTICATE, text);
+            headers.insert(header::WWW_AUTHENTICATE, header_value);
         }
         response
     }
 
     /// Builds the response for a streaming RPC that failed before its first message.
-    pub(super) fn of_stream(self, error: &ServerError) -> Response<Body> {
+    pub(super) fn stream_response(self, error: &ServerError) -> Response<Body> {
         // Like every line of a stream, it is sent as a chunk.
-        let line = stream::iter([Ok::<_, Infallible>(self.line(error))]);
-        let head: Response<Body> = build_response(status(error.code()), JSON, Bytes::new());
+        let line = stream::iter([Ok::<_, Infallible>(self.error_line(error))]);
+        let head: Response<Body> = build_response(http_status(error.code()), JSON, Bytes::new());
         head.map(|_| Body::from_stream(line))
     }
 
     /// Builds the last line of a failed streaming response.
-    pub(super) fn line(self, error: &ServerError) -> Vec<u8> {
+    pub(super) fn error_line(self, error: &ServerError) -> Vec<u8> {
         let code = error.code() as i32;
-        let status = status(error.code());
+        let status = http_status(error.code());
         let mut json = json!({"code": code, "message": error.to_string()});
-        if self.has_old_fields {
+        if self.has_v3_5_fields {
             json["grpc_code"] = code.into();
             json["http_code"] = status.as_u16().into();
             json["http_status"] = status.canonical_reason().unwrap_or_default().into();
@@ -72,7 +72,7 @@ impl Errors {
 }
 
 /// The HTTP status for a gRPC code.
-fn status(code: Code) -> StatusCode {
+fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
         // nginx's code for a client that has disconnected; `http` has no constant for it.
@@ -103,17 +103,22 @@ mod tests {
     async fn a_member_that_announces_3_5_adds_the_fields_of_that_version() {
         let error = ServerError::NoLeader;
         let text = "etcdserver: no leader";
-        let unary = async |errors: Errors| {
-            let body = errors.unary(&error).into_body().collect().await.unwrap();
+        let unary = async |format: ErrorFormat| {
+            let body = format
+                .unary_response(&error)
+                .into_body()
+                .collect()
+                .await
+                .unwrap();
             serde_json::from_slice::<Value>(&body.to_bytes()).unwrap()
         };
-        let [old, new] = [5, 6].map(|minor| Errors::of(Version::new(3, minor, 9)));
+        let [old, new] = [5, 6].map(|minor| ErrorFormat::for_version(Version::new(3, minor, 9)));
         assert_eq!(unary(new).await, json!({"code": 14, "message": text}));
         assert_eq!(
             unary(old).await,
             json!({"code": 14, "message": text, "error": text})
         );
-        let line: Value = serde_json::from_slice(&old.line(&error)).unwrap();
+        let line: Value = serde_json::from_slice(&old.error_line(&error)).unwrap();
         let fields = json!({
             "code": 14, "message": text, "grpc_code": 14, "http_code": 503, "http_status": "Service Unavailable",
         });

@@ -23,13 +23,13 @@ use serde::de::{
 /// # Errors
 /// Fails if the JSON is invalid or does not match the message type. The error includes the line and column.
 pub(crate) fn read(message: &'static Message, json: &[u8]) -> Result<Bytes, serde_json::Error> {
-    let mut to = Writer::default();
+    let mut writer = Writer::default();
     if !json.trim_ascii().is_empty() {
         let mut json = serde_json::Deserializer::from_slice(json);
-        let to = &mut to;
-        json.deserialize_map(Fields { message, to })?;
+        let writer = &mut writer;
+        json.deserialize_map(FieldsVisitor { message, writer })?;
     }
-    Ok(to.finish())
+    Ok(writer.finish())
 }
 
 /// Encodes a message in a single pass. A nested message is prefixed with its length, which is not known until its end,
@@ -41,7 +41,7 @@ struct Writer {
     /// For each nested message: the position of its length in `bytes`, and the length.
     nested: Vec<(usize, usize)>,
     /// Total size of the varint length prefixes of the nested messages that have been completed so far.
-    lengths: usize,
+    prefix_bytes: usize,
 }
 
 impl Writer {
@@ -60,15 +60,18 @@ impl Writer {
     }
 
     /// Encodes a nested message whose content is produced by `write`.
-    fn nest<E>(&mut self, write: impl FnOnce(&mut Writer) -> Result<(), E>) -> Result<(), E> {
-        let begin = self.bytes.len();
-        let lengths = self.lengths;
-        let place = self.nested.len();
-        self.nested.push((begin, 0));
+    fn nested_message<E>(
+        &mut self,
+        write: impl FnOnce(&mut Writer) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let start = self.bytes.len();
+        let prefix_bytes_before = self.prefix_bytes;
+        let index = self.nested.len();
+        self.nested.push((start, 0));
         write(self)?;
-        let length = self.bytes.len() - begin + self.lengths - lengths;
-        self.nested[place].1 = length;
-        self.lengths += encoded_len_varint(length as u64);
+        let length = self.bytes.len() - start + self.prefix_bytes - prefix_bytes_before;
+        self.nested[index].1 = length;
+        self.prefix_bytes += encoded_len_varint(length as u64);
         Ok(())
     }
 
@@ -76,25 +79,25 @@ impl Writer {
         if self.nested.is_empty() {
             return self.bytes.into();
         }
-        let mut whole = Vec::with_capacity(self.bytes.len() + self.lengths);
+        let mut message = Vec::with_capacity(self.bytes.len() + self.prefix_bytes);
         let mut copied = 0;
-        for (place, length) in self.nested {
-            whole.extend_from_slice(&self.bytes[copied..place]);
-            encode_varint(length as u64, &mut whole);
-            copied = place;
+        for (position, length) in self.nested {
+            message.extend_from_slice(&self.bytes[copied..position]);
+            encode_varint(length as u64, &mut message);
+            copied = position;
         }
-        whole.extend_from_slice(&self.bytes[copied..]);
-        whole.into()
+        message.extend_from_slice(&self.bytes[copied..]);
+        message.into()
     }
 }
 
 /// Deserializes a JSON object as the fields of a message.
-struct Fields<'a> {
+struct FieldsVisitor<'a> {
     message: &'static Message,
-    to: &'a mut Writer,
+    writer: &'a mut Writer,
 }
 
-impl<'de> Visitor<'de> for Fields<'_> {
+impl<'de> Visitor<'de> for FieldsVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -102,65 +105,65 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let mut set: Vec<&Field> = Vec::new();
+        let mut set_fields: Vec<&Field> = Vec::new();
         while let Some(name) = map.next_key::<String>()? {
             let mut fields = self.message.0.iter();
             let Some(field) = fields.find(|field| field.is_called(&name)) else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let value = Value {
+            let value = ValueVisitor {
                 field,
-                to: &mut *self.to,
+                writer: &mut *self.writer,
                 is_list: field.is_repeated,
             };
             if !map.next_value_seed(value)? {
                 continue;
             }
             let is_set = |other: &&Field| other.number == field.number;
-            if set.iter().any(is_set) {
+            if set_fields.iter().any(is_set) {
                 return Err(Error::custom(format!("duplicate field {:?}", field.name)));
             }
             let group = field.one_of;
-            if group.is_some() && set.iter().any(|other| other.one_of == group) {
-                let text = format!(
+            if group.is_some() && set_fields.iter().any(|other| other.one_of == group) {
+                let message = format!(
                     "{:?}: another field of its oneof is already set",
                     field.name
                 );
-                return Err(Error::custom(text));
+                return Err(Error::custom(message));
             }
-            set.push(field);
+            set_fields.push(field);
         }
         Ok(())
     }
 }
 
 /// Deserializes a field's value. Yields false if the field remains unset, for example because the value is null.
-struct Value<'a> {
+struct ValueVisitor<'a> {
     field: &'static Field,
-    to: &'a mut Writer,
+    writer: &'a mut Writer,
     /// Whether to read a whole list or one element.
     is_list: bool,
 }
 
-impl Value<'_> {
+impl ValueVisitor<'_> {
     fn varint<E: Error>(self, value: u64) -> Result<bool, E> {
         // Protobuf omits zero values, except in a repeated field or a oneof.
         if value != 0 || self.field.is_repeated || self.field.one_of.is_some() {
-            self.to.key(self.field, WireType::Varint);
-            self.to.varint(value);
+            self.writer.key(self.field, WireType::Varint);
+            self.writer.varint(value);
         }
         Ok(true)
     }
 
     fn bytes<E: Error>(self, value: &[u8]) -> Result<bool, E> {
         if !value.is_empty() || self.field.is_repeated || self.field.one_of.is_some() {
-            self.to.bytes(self.field, value);
+            self.writer.bytes(self.field, value);
         }
         Ok(true)
     }
 
-    fn integer<E: Error>(self, value: i128, shown: Unexpected<'_>) -> Result<bool, E> {
+    fn integer<E: Error>(self, value: i128, unexpected: Unexpected<'_>) -> Result<bool, E> {
         let range = match self.field.kind {
             _ if self.is_list => None,
             Kind::Enum(_) => Some((i32::MIN.into(), i32::MAX.into())),
@@ -171,16 +174,16 @@ impl Value<'_> {
         };
         match range {
             Some((min, max)) if (min..=max).contains(&value) => self.varint(value as u64),
-            _ => self.refuse(shown),
+            _ => self.reject(unexpected),
         }
     }
 
-    fn refuse<E: Error>(self, shown: Unexpected<'_>) -> Result<bool, E> {
-        Err(E::invalid_value(shown, &self))
+    fn reject<E: Error>(self, unexpected: Unexpected<'_>) -> Result<bool, E> {
+        Err(E::invalid_value(unexpected, &self))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for ValueVisitor<'_> {
     type Value = bool;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<bool, D::Error> {
@@ -188,7 +191,7 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for ValueVisitor<'_> {
     type Value = bool;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -206,7 +209,7 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_unit<E: Error>(self) -> Result<bool, E> {
         if self.field.is_repeated && !self.is_list {
-            return self.refuse(Unexpected::Unit);
+            return self.reject(Unexpected::Unit);
         }
         Ok(false)
     }
@@ -214,7 +217,7 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
         match self.field.kind {
             Kind::Bool if !self.is_list => self.varint(value.into()),
-            _ => self.refuse(Unexpected::Bool(value)),
+            _ => self.reject(Unexpected::Bool(value)),
         }
     }
 
@@ -227,25 +230,25 @@ impl<'de> Visitor<'de> for Value<'_> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
-        let shown = Unexpected::Float(value);
+        let unexpected = Unexpected::Float(value);
         // A number outside the range of i128 saturates, and no field accepts the saturated value.
         if value.fract() == 0.0 {
-            self.integer(value as i128, shown)
+            self.integer(value as i128, unexpected)
         } else {
-            self.refuse(shown)
+            self.reject(unexpected)
         }
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<bool, E> {
-        let shown = Unexpected::Str(value);
+        let unexpected = Unexpected::Str(value);
         match self.field.kind {
-            _ if self.is_list => self.refuse(shown),
+            _ if self.is_list => self.reject(unexpected),
             Kind::String => self.bytes(value.as_bytes()),
             Kind::Bytes => match base64(value) {
                 Ok(bytes) => self.bytes(&bytes),
-                Err(_) => self.refuse(shown),
+                Err(_) => self.reject(unexpected),
             },
-            Kind::Enum(choice) => match choice.number(value) {
+            Kind::Enum(enum_type) => match enum_type.number(value) {
                 Some(number) => self.varint(number as u64),
                 // etcd ignores unknown enum names, just as it ignores unknown fields.
                 None => Ok(false),
@@ -254,26 +257,26 @@ impl<'de> Visitor<'de> for Value<'_> {
                 let number = serde_json::from_str::<serde_json::Number>(value).ok();
                 let exact = number.as_ref().and_then(serde_json::Number::as_i128);
                 match (exact, number.and_then(|number| number.as_f64())) {
-                    (Some(exact), _) => self.integer(exact, shown),
+                    (Some(exact), _) => self.integer(exact, unexpected),
                     (None, Some(float)) if float.fract() == 0.0 => {
-                        self.integer(float as i128, shown)
+                        self.integer(float as i128, unexpected)
                     }
-                    _ => self.refuse(shown),
+                    _ => self.reject(unexpected),
                 }
             }
-            Kind::Bool | Kind::Message(_) => self.refuse(shown),
+            Kind::Bool | Kind::Message(_) => self.reject(unexpected),
         }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<bool, A::Error> {
         if !self.is_list {
-            return self.refuse(Unexpected::Seq);
+            return self.reject(Unexpected::Seq);
         }
         let field = self.field;
         let is_list = false;
-        while (list.next_element_seed(Value {
+        while (list.next_element_seed(ValueVisitor {
             field,
-            to: &mut *self.to,
+            writer: &mut *self.writer,
             is_list,
         })?)
         .is_some()
@@ -283,13 +286,14 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<bool, A::Error> {
         let Kind::Message(message) = self.field.kind else {
-            return self.refuse(Unexpected::Map);
+            return self.reject(Unexpected::Map);
         };
         if self.is_list {
-            return self.refuse(Unexpected::Map);
+            return self.reject(Unexpected::Map);
         }
-        self.to.key(self.field, WireType::LengthDelimited);
-        self.to.nest(|to| Fields { message, to }.visit_map(map))?;
+        self.writer.key(self.field, WireType::LengthDelimited);
+        self.writer
+            .nested_message(|writer| FieldsVisitor { message, writer }.visit_map(map))?;
         Ok(true)
     }
 }
@@ -305,7 +309,7 @@ fn base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
     if !text.contains(['-', '_', '\r', '\n']) {
         return LENIENT.decode(text);
     }
-    let standard = text.bytes().filter_map(|letter| match letter {
+    let standard = text.bytes().filter_map(|byte| match byte {
         b'-' => Some(b'+'),
         b'_' => Some(b'/'),
         b'\r' | b'\n' => None,

@@ -18,22 +18,22 @@ use node_admission::{
 };
 use node_go::http::{JSON, build_response};
 use node_grpc::{
+    chunked::ChunkedResponse,
     error::ServerError,
     frames::{self, PREFIX_BYTES},
-    pieces::Pieces,
     stream::{Next, ReplyStream},
 };
 use node_schema::Message;
 use tonic::Code;
 
-use super::{SMALL_BYTES_MAX, converter::Converter, errors::Errors, to_json};
+use super::{MAX_INLINE_BYTES, converter::Converter, errors::ErrorFormat, to_json};
 
 /// Maximum size of a unary response that has a `Content-Length`, as in Go. A larger one is sent as a single chunk,
 /// because HTTP libraries pass a chunk to the application in one piece, but other bodies as they arrive.
 const UNCHUNKED_BYTES_MAX: usize = 2048;
 
 /// Estimates a message's size as JSON, allowing a third for base64 and some more for field names.
-fn json_bytes(message_bytes: usize) -> usize {
+fn estimate_json_bytes(message_bytes: usize) -> usize {
     message_bytes + message_bytes / 2 + 128
 }
 
@@ -48,50 +48,54 @@ pub(crate) async fn unary(
     framed.advance(PREFIX_BYTES);
     let size = framed.len();
     let convert = move || {
-        let mut json = Vec::with_capacity(json_bytes(size));
+        let mut json = Vec::with_capacity(estimate_json_bytes(size));
         to_json::write(message, &framed, &mut json).map(|()| json)
     };
-    let converted = if size <= SMALL_BYTES_MAX {
+    let converted = if size <= MAX_INLINE_BYTES {
         Ok(convert())
     } else {
         offload.compute(convert).await
     };
-    let text = converted?.map_err(internal)?;
-    if is_chunked && text.len() > UNCHUNKED_BYTES_MAX {
-        return Ok(chunked(stream::iter([Ok(text.into())])));
+    let json = converted?.map_err(internal_error)?;
+    if is_chunked && json.len() > UNCHUNKED_BYTES_MAX {
+        return Ok(chunked(stream::iter([Ok(json.into())])));
     }
-    Ok(succeeded(build_response(StatusCode::OK, JSON, text)))
+    Ok(with_grpc_content_type(build_response(
+        StatusCode::OK,
+        JSON,
+        json,
+    )))
 }
 
-/// Like [`in_pieces`], but first joins the chunks for as long as the memory budget can spare the room.
-pub(crate) async fn joined(
+/// Like [`in_chunks`], but first joins the chunks for as long as the memory budget can spare the room.
+pub(crate) async fn coalesced(
     message: &'static Message,
-    pieces: Pieces,
+    chunks: ChunkedResponse,
     account: &Account,
 ) -> Result<Response<Body>, ServerError> {
     let mut permit = account.charge(Kind::Whole, 0);
     let mut reserve = |json: &mut Vec<u8>, capacity: usize| {
-        let has_room = account.can_spare(capacity - json.capacity());
-        if has_room {
+        let has_capacity = account.can_spare(capacity - json.capacity());
+        if has_capacity {
             permit.resize(capacity);
             json.reserve_exact(capacity - json.len());
         }
-        has_room
+        has_capacity
     };
     let mut json = Vec::new();
-    if !reserve(&mut json, json_bytes(pieces.length())) {
-        return Ok(in_pieces(message, pieces));
+    if !reserve(&mut json, estimate_json_bytes(chunks.length())) {
+        return Ok(in_chunks(message, chunks));
     }
-    let mut rest = converted(message, pieces).boxed().fuse();
+    let mut rest = json_chunks(message, chunks).boxed().fuse();
     let mut excess = None;
-    while let Some(piece) = rest.try_next().await? {
+    while let Some(chunk) = rest.try_next().await? {
         // The estimate is too low for small keys and values.
-        let length = json.len() + piece.len();
+        let length = json.len() + chunk.len();
         if length > json.capacity() && !reserve(&mut json, length + length / 4) {
-            excess = Some(piece);
+            excess = Some(chunk);
             break;
         }
-        json.extend_from_slice(&piece);
+        json.extend_from_slice(&chunk);
     }
     json.shrink_to_fit();
     let first = stream::once(async move {
@@ -106,17 +110,17 @@ pub(crate) async fn joined(
 
 /// Builds the response for a unary RPC whose message is read in chunks. An error aborts the body, because the HTTP
 /// status has already been sent.
-pub(crate) fn in_pieces(message: &'static Message, pieces: Pieces) -> Response<Body> {
-    chunked(converted(message, pieces))
+pub(crate) fn in_chunks(message: &'static Message, chunks: ChunkedResponse) -> Response<Body> {
+    chunked(json_chunks(message, chunks))
 }
 
-fn converted(
+fn json_chunks(
     message: &'static Message,
-    pieces: Pieces,
+    chunks: ChunkedResponse,
 ) -> impl Stream<Item = Result<Bytes, ServerError>> + Send + 'static {
-    let mut converter = Converter::new(message, pieces.length());
-    let convert = move |piece: Vec<u8>| converter.convert(&piece).map_err(internal);
-    pieces.converted(Vec::new(), convert)
+    let mut converter = Converter::new(message, chunks.length());
+    let convert = move |chunk: Vec<u8>| converter.convert(&chunk).map_err(internal_error);
+    chunks.into_converted_stream(Vec::new(), convert)
 }
 
 fn chunked(
@@ -124,7 +128,7 @@ fn chunked(
 ) -> Response<Body> {
     let mut response = Response::new(Body::from_stream(chunks));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    succeeded(response)
+    with_grpc_content_type(response)
 }
 
 /// Builds the response for a streaming RPC. It waits for the first message, because a failure before that has to be
@@ -132,15 +136,15 @@ fn chunked(
 pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
-    errors: Errors,
+    errors: ErrorFormat,
     (offload, account): (&Offload, Account),
 ) -> Response<Body> {
-    let frames = match poll_fn(|context| reply.poll_next(context)).await {
+    let frames = match poll_fn(|cx| reply.poll_next(cx)).await {
         Next::Messages(frames) => frames,
         Next::End(Ok(())) => {
             return Response::new(Body::from_stream(empty::<Result<Bytes, Infallible>>()));
         }
-        Next::End(Err(error)) => return errors.of_stream(&error),
+        Next::End(Err(error)) => return errors.stream_response(&error),
     };
     let lines = Lines {
         message,
@@ -153,19 +157,19 @@ pub(crate) async fn stream(
         let mut lines = lines?;
         let (line, rest) = match lines.next().await {
             Ok(line) => (line?, Some(lines)),
-            Err(error) => (errors.line(&error), None),
+            Err(error) => (errors.error_line(&error), None),
         };
         Some((Ok(line.into()), rest))
     });
     chunked(lines)
 }
 
-fn internal(malformed: to_json::Malformed) -> ServerError {
+fn internal_error(malformed: to_json::Malformed) -> ServerError {
     ServerError::Grpc(Code::Internal, malformed.to_string())
 }
 
 /// Adds the header that marks a response as coming from a gRPC service.
-fn succeeded(mut response: Response<Body>) -> Response<Body> {
+fn with_grpc_content_type(mut response: Response<Body>) -> Response<Body> {
     const CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(CONTENT_TYPE, grpc);
@@ -186,29 +190,29 @@ impl Lines {
     /// Returns the next line, or `None` if the RPC has completed successfully.
     async fn next(&mut self) -> Result<Option<Vec<u8>>, ServerError> {
         if self.frames.is_empty() {
-            match poll_fn(|context| self.reply.poll_next(context)).await {
+            match poll_fn(|cx| self.reply.poll_next(cx)).await {
                 Next::Messages(frames) => self.frames = frames,
                 Next::End(outcome) => return outcome.map(|()| None),
             }
         }
         let result = frames::split_first(&mut self.frames).ok_or(to_json::Malformed);
         let message = self.message;
-        let result = result.map_err(internal)?;
+        let result = result.map_err(internal_error)?;
         let size = result.len();
-        let convert = move || result_line(message, &result).map_err(internal);
-        if size <= SMALL_BYTES_MAX {
+        let convert = move || result_line(message, &result).map_err(internal_error);
+        if size <= MAX_INLINE_BYTES {
             return convert().map(Some);
         }
         // A line holds an entire revision, which can take milliseconds to convert. With hundreds of watchers, doing
         // that here would delay everything else on this thread, including probes.
-        let _memory = self.account.charge(Kind::Answer, size);
+        let _permit = self.account.charge(Kind::Answer, size);
         self.converters.run(convert).await?.map(Some)
     }
 }
 
 /// Converts one message of a streaming response.
 fn result_line(message: &Message, result: &[u8]) -> Result<Vec<u8>, to_json::Malformed> {
-    let mut line = Vec::with_capacity(json_bytes(result.len()));
+    let mut line = Vec::with_capacity(estimate_json_bytes(result.len()));
     line.extend_from_slice(b"{\"result\":");
     to_json::write(message, result, &mut line)?;
     line.extend_from_slice(b"}\n");
@@ -229,12 +233,12 @@ mod tests {
     use node_grpc::{
         methods::METHODS,
         metrics::GrpcMetrics,
-        record::{Record, SlowAfter},
+        record::{Record, SlowThresholds},
         stream::Responses,
     };
 
     /// A streaming RPC that sends these messages and ends with this outcome.
-    fn replying<A: prost::Message + 'static>(
+    fn reply_stream<A: prost::Message + 'static>(
         messages: Vec<A>,
         outcome: Result<(), ServerError>,
     ) -> Box<ReplyStream> {
@@ -242,7 +246,7 @@ mod tests {
         let grpc = GrpcMetrics::register(&metrics.recorder(), METHODS, MetricsDetail::Basic);
         let method = grpc.method("/etcdserverpb.Lease/LeaseKeepAlive").unwrap();
         let remote = ([127, 0, 0, 1], 9).into();
-        let record = Record::begin(method, remote, SlowAfter::NEVER);
+        let record = Record::start(method, remote, SlowThresholds::NEVER);
         let serve = |responses: Responses<A>| async move {
             for message in messages {
                 responses.send(&message).await?;
@@ -266,12 +270,12 @@ mod tests {
     async fn respond(ids: &'static [i64], outcome: Result<(), ServerError>) -> Response<Body> {
         let message = method("lease/keepalive").unwrap().response;
         let resources = (&Offload::on_current_runtime(), account());
-        let renewed = |&id| LeaseKeepAliveResponse {
+        let keep_alive_response = |&id| LeaseKeepAliveResponse {
             id,
             ..Default::default()
         };
-        let reply = replying(ids.iter().map(renewed).collect(), outcome);
-        stream(message, reply, Errors::default(), resources).await
+        let reply = reply_stream(ids.iter().map(keep_alive_response).collect(), outcome);
+        stream(message, reply, ErrorFormat::default(), resources).await
     }
 
     fn account() -> Account {
@@ -301,7 +305,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_response_is_converted_on_another_thread_and_is_still_one_frame() {
-        let text = "x".repeat(2 * SMALL_BYTES_MAX);
+        let text = "x".repeat(2 * MAX_INLINE_BYTES);
         let reasons = ["first".to_string(), text, "last".to_string()];
         let expected = (reasons.clone())
             .map(|reason| format!("{{\"result\":{{\"cancel_reason\":\"{reason}\"}}}}\n"));
@@ -312,9 +316,9 @@ mod tests {
         let offload = Offload::on_current_runtime();
         let account = account();
         let message = method("watch").unwrap().response;
-        let reply = replying(responses.into(), Ok(()));
+        let reply = reply_stream(responses.into(), Ok(()));
         let resources = (&offload, account.clone());
-        let response = stream(message, reply, Errors::default(), resources).await;
+        let response = stream(message, reply, ErrorFormat::default(), resources).await;
 
         let mut body = response.into_body();
         let first = body.frame().await.unwrap().unwrap();

@@ -31,8 +31,8 @@ mod tests {
     use node_grpc::methods;
 
     #[test]
-    fn every_method_that_the_server_knows_has_a_path() {
-        let reached: BTreeSet<_> = ROUTES
+    fn every_grpc_method_has_a_gateway_path() {
+        let routed: BTreeSet<_> = ROUTES
             .iter()
             .map(|(path, _)| method(path).expect(path).path)
             .collect();
@@ -43,7 +43,7 @@ mod tests {
             .filter(|path| !path.starts_with("/grpc.") && !path.starts_with("/nodebinpb."))
             .filter(|path| !path.ends_with("/RangeStream"))
             .collect();
-        assert_eq!(reached, known);
+        assert_eq!(routed, known);
         assert!(method("kv/nope").is_none() && method("kv/range/").is_none());
     }
 }

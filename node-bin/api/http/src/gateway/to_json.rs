@@ -32,20 +32,20 @@ pub(crate) fn write(
     mut bytes: &[u8],
     json: &mut Vec<u8>,
 ) -> Result<(), Malformed> {
-    let mut before: Option<&Field> = None;
+    let mut previous: Option<&Field> = None;
     json.push(b'{');
     while !bytes.is_empty() {
-        write_field(message, &mut before, &mut bytes, json)?;
+        write_field(message, &mut previous, &mut bytes, json)?;
     }
-    end_message(before, json);
+    end_message(previous, json);
     Ok(())
 }
 
-/// Consumes the next field of a `message` from `bytes` and appends it to `json`. `before` is the previously written
+/// Consumes the next field of a `message` from `bytes` and appends it to `json`. `previous` is the previously written
 /// field.
 pub(super) fn write_field<'m>(
     message: &'m Message,
-    before: &mut Option<&'m Field>,
+    previous: &mut Option<&'m Field>,
     bytes: &mut &[u8],
     json: &mut Vec<u8>,
 ) -> Result<(), Malformed> {
@@ -58,20 +58,21 @@ pub(super) fn write_field<'m>(
             DecodeContext::default(),
         )?);
     };
-    begin_field(before.replace(field), field, json);
-    values(field, wire_type, bytes, json)
+    begin_field(previous.replace(field), field, json);
+    write_values(field, wire_type, bytes, json)
 }
 
-/// Appends the punctuation that follows the previous field, `before`, and the name of the next one, `field`.
-pub(super) fn begin_field(before: Option<&Field>, field: &Field, json: &mut Vec<u8>) {
-    let goes_on = field.is_repeated && before.is_some_and(|before| before.number == field.number);
-    if !goes_on {
-        end_list(before, json);
+/// Appends the punctuation that follows the `previous` field, and the name of the next one, `field`.
+pub(super) fn begin_field(previous: Option<&Field>, field: &Field, json: &mut Vec<u8>) {
+    let continues_list =
+        field.is_repeated && previous.is_some_and(|previous| previous.number == field.number);
+    if !continues_list {
+        end_list(previous, json);
     }
-    if before.is_some() {
+    if previous.is_some() {
         json.push(b',');
     }
-    if !goes_on {
+    if !continues_list {
         // Names need no escaping: they consist of letters, digits and underscores.
         json.push(b'"');
         json.extend_from_slice(field.name.as_bytes());
@@ -92,14 +93,14 @@ fn end_list(field: Option<&Field>, json: &mut Vec<u8>) {
 }
 
 /// Writes the value that follows a field key: either a single element or a packed list of numbers.
-fn values(
+fn write_values(
     field: &Field,
     wire_type: WireType,
     bytes: &mut &[u8],
     json: &mut Vec<u8>,
 ) -> Result<(), Malformed> {
     if wire_type == WireType::Varint {
-        number(field, decode_varint(bytes)?, json);
+        write_number(field, decode_varint(bytes)?, json);
         return Ok(());
     }
     if wire_type != WireType::LengthDelimited {
@@ -110,7 +111,7 @@ fn values(
     *bytes = rest;
     match field.kind {
         Kind::Message(message) => write(message, value, json)?,
-        Kind::Bytes => base64(value, json),
+        Kind::Bytes => write_base64(value, json),
         Kind::String => {
             let text = std::str::from_utf8(value).map_err(|_| Malformed)?;
             // Writing to memory cannot fail.
@@ -118,7 +119,7 @@ fn values(
         }
         _ => {
             while value.has_remaining() {
-                number(field, decode_varint(&mut value)?, json);
+                write_number(field, decode_varint(&mut value)?, json);
                 if value.has_remaining() {
                     json.push(b',');
                 }
@@ -128,13 +129,13 @@ fn values(
     Ok(())
 }
 
-fn number(field: &Field, value: u64, json: &mut Vec<u8>) {
+fn write_number(field: &Field, value: u64, json: &mut Vec<u8>) {
     // Writing to memory cannot fail.
     let _ = match field.kind {
         Kind::Bool => write!(json, "{}", value != 0),
         Kind::Uint32 => write!(json, "{}", value as u32),
         Kind::Int64 => write!(json, "\"{}\"", value as i64),
-        Kind::Enum(choice) => match choice.name(value as i32) {
+        Kind::Enum(enum_type) => match enum_type.name(value as i32) {
             Some(name) => write!(json, "\"{name}\""),
             None => write!(json, "{}", value as i32),
         },
@@ -142,12 +143,12 @@ fn number(field: &Field, value: u64, json: &mut Vec<u8>) {
     };
 }
 
-fn base64(bytes: &[u8], json: &mut Vec<u8>) {
+fn write_base64(bytes: &[u8], json: &mut Vec<u8>) {
     json.push(b'"');
-    let begin = json.len();
+    let start = json.len();
     // Base64 has four characters for three bytes; the last group is padded.
-    json.resize(begin + bytes.len().div_ceil(3) * 4, b'=');
-    let written = STANDARD.encode_slice(bytes, &mut json[begin..]);
-    debug_assert_eq!(written, Ok(json.len() - begin));
+    json.resize(start + bytes.len().div_ceil(3) * 4, b'=');
+    let written = STANDARD.encode_slice(bytes, &mut json[start..]);
+    debug_assert_eq!(written, Ok(json.len() - start));
     json.push(b'"');
 }

@@ -23,31 +23,31 @@ const BEARER: &str = "Bearer";
 pub(super) struct OverWebSocket;
 
 /// Whether the request asks for a WebSocket.
-pub(crate) fn is_asked<T>(request: &Request<T>) -> bool {
-    let has = |name, word: &str| {
-        items(request.headers(), name, ',').any(|item| item.eq_ignore_ascii_case(word))
+pub(crate) fn is_requested<T>(request: &Request<T>) -> bool {
+    let has_token = |name, token: &str| {
+        header_items(request.headers(), name, ',').any(|item| item.eq_ignore_ascii_case(token))
     };
     request.version() == Version::HTTP_11
-        && has(header::UPGRADE, "websocket")
-        && has(header::CONNECTION, "upgrade")
+        && has_token(header::UPGRADE, "websocket")
+        && has_token(header::CONNECTION, "upgrade")
 }
 
-/// Accepts or rejects a request that [asks](is_asked) for a WebSocket.
+/// Accepts or rejects a [WebSocket upgrade request](is_requested).
 pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
     let headers = request.headers();
-    let is_known = items(headers, header::SEC_WEBSOCKET_VERSION, ',')
+    let is_supported_version = header_items(headers, header::SEC_WEBSOCKET_VERSION, ',')
         .any(|version| version == PROTOCOL_VERSION);
     let key = headers.get(header::SEC_WEBSOCKET_KEY);
-    let Some(key) = key.filter(|_| is_known && request.method() == Method::GET) else {
-        let text = "a WebSocket needs GET, a Sec-WebSocket-Key, and Sec-WebSocket-Version 13";
-        let mut response = error(StatusCode::BAD_REQUEST, text);
-        let known = HeaderValue::from_static(PROTOCOL_VERSION);
+    let Some(key) = key.filter(|_| is_supported_version && request.method() == Method::GET) else {
+        let message = "a WebSocket needs GET, a Sec-WebSocket-Key, and Sec-WebSocket-Version 13";
+        let mut response = error(StatusCode::BAD_REQUEST, message);
+        let supported_version = HeaderValue::from_static(PROTOCOL_VERSION);
         response
             .headers_mut()
-            .insert(header::SEC_WEBSOCKET_VERSION, known);
+            .insert(header::SEC_WEBSOCKET_VERSION, supported_version);
         return response;
     };
-    let proof = digest(
+    let accept_hash = digest(
         &SHA1_FOR_LEGACY_USE_ONLY,
         &[key.as_bytes(), KEY_SUFFIX].concat(),
     );
@@ -55,8 +55,8 @@ pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
         .status(StatusCode::SWITCHING_PROTOCOLS)
         .header(header::UPGRADE, "websocket")
         .header(header::CONNECTION, "Upgrade")
-        .header(header::SEC_WEBSOCKET_ACCEPT, STANDARD.encode(proof));
-    if items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER) {
+        .header(header::SEC_WEBSOCKET_ACCEPT, STANDARD.encode(accept_hash));
+    if header_items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',').next() == Some(BEARER) {
         response = response.header(header::SEC_WEBSOCKET_PROTOCOL, BEARER);
     }
     // Cannot fail, because all these header values are valid.
@@ -64,27 +64,27 @@ pub(super) fn respond<T>(request: &Request<T>) -> Response<Body> {
 }
 
 /// Builds the gateway request to run once the upgrade is accepted. Returns `None` if this is not a WebSocket request.
-pub fn call<T>(request: &Request<T>) -> Option<Request<()>> {
-    if !is_asked(request) {
+pub fn gateway_request<T>(request: &Request<T>) -> Option<Request<()>> {
+    if !is_requested(request) {
         return None;
     }
-    let mut call = Request::post(request.uri())
+    let mut derived_request = Request::post(request.uri())
         .extension(OverWebSocket)
         .body(())
         .ok()?;
-    let headers = call.headers_mut();
+    let headers = derived_request.headers_mut();
     headers.clone_from(request.headers());
     headers.remove(header::UPGRADE);
     if let Some(token) = token(request.headers()) {
         headers.insert(header::AUTHORIZATION, token);
     }
-    Some(call)
+    Some(derived_request)
 }
 
 /// Extracts the auth token. As in etcd, the `token` cookie takes precedence over the subprotocol.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
-    let mut cookies = items(headers, header::COOKIE, ';');
-    let mut protocols = items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',');
+    let mut cookies = header_items(headers, header::COOKIE, ';');
+    let mut protocols = header_items(headers, header::SEC_WEBSOCKET_PROTOCOL, ',');
     let token = cookies.find_map(|cookie| cookie.strip_prefix("token="));
     let token = token.or_else(|| {
         protocols
@@ -96,7 +96,11 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
         .ok()
 }
 
-fn items(headers: &HeaderMap, name: HeaderName, separator: char) -> impl Iterator<Item = &str> {
+fn header_items(
+    headers: &HeaderMap,
+    name: HeaderName,
+    separator: char,
+) -> impl Iterator<Item = &str> {
     let values = headers.get_all(name).into_iter();
     let texts = values.filter_map(|value| value.to_str().ok());
     texts.flat_map(move |text| text.split(separator).map(str::trim))

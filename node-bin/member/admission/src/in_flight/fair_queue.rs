@@ -18,18 +18,18 @@ pub(super) struct FairQueue<W> {
     /// The start tag assigned to a client that has been idle.
     virtual_time: u64,
     /// The highest start tag served so far.
-    served: u64,
+    max_served_tag: u64,
     /// The start tag, join order and ID of each waiting client.
     order: BTreeSet<(u64, u64, u64)>,
     clients: BTreeMap<u64, Flow<W>>,
     /// A counter that provides ticket numbers and the join order.
-    events: u64,
+    sequence: u64,
     waiters: usize,
 }
 
 struct Flow<W> {
     start_tag: u64,
-    joined: u64,
+    join_order: u64,
     /// Each waiter and its requested bytes, keyed by ticket number. Never empty.
     waiters: BTreeMap<u64, (usize, W)>,
 }
@@ -46,10 +46,10 @@ impl<W> FairQueue<W> {
     pub(super) fn new() -> FairQueue<W> {
         FairQueue {
             virtual_time: 0,
-            served: 0,
+            max_served_tag: 0,
             order: BTreeSet::new(),
             clients: BTreeMap::new(),
-            events: 0,
+            sequence: 0,
             waiters: 0,
         }
     }
@@ -60,15 +60,15 @@ impl<W> FairQueue<W> {
 
     /// Appends a waiter to its client's flow. `start_tag` comes from the client's last [`Dequeued`].
     pub(super) fn push(&mut self, client: u64, start_tag: u64, bytes: usize, waiter: W) -> Ticket {
-        self.events += 1;
+        self.sequence += 1;
         self.waiters += 1;
-        let number = self.events;
+        let number = self.sequence;
         let start_tag = start_tag.max(self.virtual_time);
         let entry = self.clients.entry(client).or_insert_with(|| {
             self.order.insert((start_tag, number, client));
             Flow {
                 start_tag,
-                joined: number,
+                join_order: number,
                 waiters: BTreeMap::new(),
             }
         });
@@ -83,45 +83,47 @@ impl<W> FairQueue<W> {
         self.waiters -= 1;
         if client.waiters.is_empty() {
             self.order
-                .remove(&(client.start_tag, client.joined, ticket.client));
+                .remove(&(client.start_tag, client.join_order, ticket.client));
             self.clients.remove(&ticket.client);
         }
         Some(waiter)
     }
 
-    /// Dequeues the next waiter, skipping clients whose first waiter does not satisfy `may_go`.
-    pub(super) fn pop(&mut self, may_go: impl Fn(&W) -> bool) -> Option<Dequeued<W>> {
+    /// Dequeues the next waiter, skipping clients whose first waiter does not satisfy `is_eligible`.
+    pub(super) fn pop(&mut self, is_eligible: impl Fn(&W) -> bool) -> Option<Dequeued<W>> {
         let key @ (start_tag, _, id) = *self.order.iter().find(|(.., id)| {
             let first = self.clients[id].waiters.first_key_value();
-            first.is_some_and(|(_, (_, waiter))| may_go(waiter))
+            first.is_some_and(|(_, (_, waiter))| is_eligible(waiter))
         })?;
         let client = self.clients.get_mut(&id)?;
         let (_, (bytes, waiter)) = client.waiters.pop_first()?;
-        self.served = self.served.max(start_tag);
+        self.max_served_tag = self.max_served_tag.max(start_tag);
         // A client that has been skipped keeps its low start tag, but only for one request. After that, its tag catches
         // up with the clients that were served.
-        let next = start_tag.saturating_add(bytes as u64).max(self.served);
+        let next_tag = start_tag
+            .saturating_add(bytes as u64)
+            .max(self.max_served_tag);
         // Virtual time advances even if only new clients are served, so that they cannot starve the others.
         let share = bytes.div_ceil(self.order.len()) as u64;
         self.virtual_time = self
             .virtual_time
             .saturating_add(share)
-            .min(next)
-            .max(self.served);
+            .min(next_tag)
+            .max(self.max_served_tag);
         self.order.remove(&key);
         self.waiters -= 1;
         if client.waiters.is_empty() {
             self.clients.remove(&id);
         } else {
-            self.events += 1;
-            client.start_tag = next;
-            client.joined = self.events;
-            self.order.insert((next, self.events, id));
+            self.sequence += 1;
+            client.start_tag = next_tag;
+            client.join_order = self.sequence;
+            self.order.insert((next_tag, self.sequence, id));
         }
         Some(Dequeued {
             waiter,
             bytes,
-            start_tag: next,
+            start_tag: next_tag,
         })
     }
 }
@@ -140,54 +142,54 @@ mod tests {
         queue
     }
 
-    fn served(queue: &mut FairQueue<char>, count: usize) -> String {
-        let turns = std::iter::from_fn(|| queue.pop(|_| true));
-        turns.take(count).map(|turn| turn.waiter).collect()
+    fn serve(queue: &mut FairQueue<char>, count: usize) -> String {
+        let dequeued = std::iter::from_fn(|| queue.pop(|_| true));
+        dequeued.take(count).map(|entry| entry.waiter).collect()
     }
 
     #[test]
-    fn clients_take_turns_by_bytes() {
+    fn clients_are_served_in_proportion_to_bytes() {
         let mut queue = queue(&[('L', 3, 400), ('s', 9, 100)]);
-        assert_eq!(served(&mut queue, 99), "LssssLssssLs");
+        assert_eq!(serve(&mut queue, 99), "LssssLssssLs");
         assert_eq!(queue.len(), 0);
     }
 
     #[test]
-    fn a_new_client_waits_for_one_turn_of_the_others_at_most() {
+    fn a_new_client_waits_at_most_one_round() {
         let mut queue = queue(&[('a', 1000, 100), ('b', 1000, 100)]);
-        served(&mut queue, 501);
+        serve(&mut queue, 501);
         queue.push('n'.into(), 0, 1 << 20, 'n');
-        assert!(served(&mut queue, 3).contains('n'));
+        assert!(serve(&mut queue, 3).contains('n'));
     }
 
     #[test]
-    fn a_client_that_leaves_and_returns_pays_for_its_last_turn() {
+    fn a_returning_client_is_charged_for_its_last_request() {
         let mut queue = queue(&[('L', 1, 400), ('s', 9, 100)]);
         let start_tag = queue.pop(|_| true).unwrap().start_tag;
         queue.push('L'.into(), start_tag, 400, 'L');
-        assert_eq!(served(&mut queue, 6), "ssssLs");
+        assert_eq!(serve(&mut queue, 6), "ssssLs");
     }
 
     #[test]
-    fn ever_new_clients_do_not_keep_out_an_old_one() {
+    fn a_stream_of_new_clients_does_not_starve_an_old_one() {
         let mut queue = queue(&[('o', 2, 1000)]);
-        assert_eq!(served(&mut queue, 1), "o");
+        assert_eq!(serve(&mut queue, 1), "o");
         let mut order = String::new();
         for id in 1000..1030 {
             queue.push(id, 0, 100, 'n');
-            order += &served(&mut queue, 1);
+            order += &serve(&mut queue, 1);
         }
         assert!(order.contains('o'), "{order}");
     }
 
     #[test]
-    fn a_client_that_may_not_go_is_passed_over_and_saves_up_nothing() {
+    fn an_ineligible_client_is_skipped_and_accumulates_no_credit() {
         let mut queue = queue(&[('a', 9, 100), ('b', 99, 100)]);
         for _ in 0..50 {
             assert_eq!(queue.pop(|name| *name != 'a').unwrap().waiter, 'b');
         }
         assert!(queue.pop(|_| false).is_none());
-        assert!(served(&mut queue, 4).contains('b'));
+        assert!(serve(&mut queue, 4).contains('b'));
     }
 
     #[test]

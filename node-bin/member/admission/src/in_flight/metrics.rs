@@ -17,15 +17,15 @@ pub(super) struct KindMetrics {
     pub(super) limit: Gauge,
     pub(super) waiting: Gauge,
     pub(super) waits: Histogram,
-    pub(super) refused: Counter,
+    pub(super) rejected: Counter,
 }
 
 /// Registers the counter of stalls.
-pub(super) fn register(recorder: &SharedRecorder) -> Counter {
+pub(super) fn register_stalls(recorder: &SharedRecorder) -> Counter {
     IN_FLIGHT_STALLS.counter(recorder, &[])
 }
 
-pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
+pub(super) fn register_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
     let name = match kind {
         Kind::Arrived => "arrived",
         Kind::Request => "request",
@@ -45,23 +45,23 @@ pub(super) fn of_kind(recorder: &SharedRecorder, kind: Kind) -> KindMetrics {
         limit: IN_FLIGHT_LIMIT.gauge(recorder, &labels),
         waiting: IN_FLIGHT_WAITING.gauge(recorder, &labels),
         waits: IN_FLIGHT_WAITS.histogram(recorder, &labels),
-        refused: IN_FLIGHT_REFUSED.counter(recorder, &labels),
+        rejected: IN_FLIGHT_REJECTED.counter(recorder, &labels),
     }
 }
 
 /// Limits how often a line is logged.
 #[derive(Default)]
-pub(super) struct OnceAMinute(Mutex<Option<Instant>>);
+pub(super) struct LogRateLimiter(Mutex<Option<Instant>>);
 
-impl OnceAMinute {
+impl LogRateLimiter {
     /// Whether the message should be logged now.
-    pub(super) fn is_due(&self) -> bool {
+    pub(super) fn should_log(&self) -> bool {
         let now = Instant::now();
         let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| now >= last + Duration::from_secs(60));
-        if is_due {
+        let should_log = last.is_none_or(|last| now >= last + Duration::from_secs(60));
+        if should_log {
             *last = Some(now);
         }
-        is_due
+        should_log
     }
 }

@@ -1,4 +1,4 @@
-//! A weighted semaphore with a fair queue. Each resource kind has one, and [`Share`] is its permit type.
+//! A weighted semaphore with a fair queue. Each resource kind has one, and [`Permit`] is its permit type.
 //!
 //! Usage is counted in steps of a fixed size: the semaphore rounds each account's usage down to a multiple of the step.
 //! Most small permits therefore update only their own account, and no shared state. Invariant: a request only waits
@@ -26,13 +26,13 @@ use tokio::{
 };
 
 use super::{
-    Account, AccountState, Budget, Kind, MEMORY, SMALL_BYTES,
+    Account, AccountState, Budget, Kind, MEMORY_KINDS, SMALL_BYTES,
     fair_queue::{FairQueue, Ticket},
-    metrics::{KindMetrics, OnceAMinute},
+    metrics::{KindMetrics, LogRateLimiter},
 };
 
 /// Minimum wait that is logged. Shorter waits are normal under fair queuing.
-const LOGGED_WAIT: Duration = Duration::from_millis(100);
+const MIN_LOGGED_WAIT: Duration = Duration::from_millis(100);
 
 pub(super) struct Limits {
     /// Total bytes across all accounts at which requests start to wait. For a memory kind, this is only its reserve,
@@ -52,21 +52,21 @@ pub(super) struct Semaphore {
     /// it.
     used: AtomicIsize,
     /// When a waiter was last served.
-    served: Mutex<Instant>,
+    last_served_at: Mutex<Instant>,
     /// The largest of the accounts whose usage grew until they had no room left. Log messages name it as the holder.
-    largest: Mutex<Weak<AccountState>>,
+    largest_holder: Mutex<Weak<AccountState>>,
     /// The length of the queue.
     waiting: AtomicUsize,
     /// Total number of waits and rejections.
     shortages: AtomicU64,
     queue: Mutex<FairQueue<Waiter>>,
-    logged: OnceAMinute,
+    log_limiter: LogRateLimiter,
     metrics: KindMetrics,
 }
 
 struct Waiter {
     account: Account,
-    granted: oneshot::Sender<Share>,
+    permit_tx: oneshot::Sender<Permit>,
 }
 
 impl Semaphore {
@@ -78,12 +78,12 @@ impl Semaphore {
             limit: limits.limit.into(),
             limits,
             used: AtomicIsize::new(0),
-            served: Mutex::new(Instant::now()),
-            largest: Mutex::default(),
+            last_served_at: Mutex::new(Instant::now()),
+            largest_holder: Mutex::default(),
             waiting: AtomicUsize::new(0),
             shortages: AtomicU64::new(0),
             queue: Mutex::new(FairQueue::new()),
-            logged: OnceAMinute::default(),
+            log_limiter: LogRateLimiter::default(),
             metrics,
         }
     }
@@ -115,52 +115,63 @@ impl Semaphore {
         }
     }
 
-    fn counted(&self, held: usize) -> usize {
+    fn round_down(&self, held: usize) -> usize {
         held & !(self.limits.step - 1)
     }
 
     /// Fast path for a permit that leaves the account's rounded-down usage unchanged. While others are waiting, an
     /// account that holds a full step or more cannot use this path, because it could otherwise keep its share of the
     /// budget forever.
-    fn take_within_step(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
+    fn try_acquire_within_step(
+        &self,
+        account: &Account,
+        kind: Kind,
+        bytes: usize,
+    ) -> Option<Permit> {
         let add = |held: usize| {
-            let before = self.counted(held);
-            let after = self.counted(held.checked_add(bytes)?);
+            let before = self.round_down(held);
+            let after = self.round_down(held.checked_add(bytes)?);
             (before == after && (before == 0 || !self.has_waiters())).then_some(held + bytes)
         };
         let added = account.held(kind).fetch_update(Relaxed, Relaxed, add);
-        added.ok().map(|_| Share::counted(account, kind, bytes))
+        added.ok().map(|_| Permit::counted(account, kind, bytes))
     }
 
-    pub(super) fn try_take(&self, account: &Account, kind: Kind, bytes: usize) -> Option<Share> {
-        self.take_within_step(account, kind, bytes).or_else(|| {
-            let queue = self.queue.lock();
-            // This does not jump the queue: if there is room, the only waiters are accounts that have reached their own
-            // limit.
-            let share = (account.has_room(kind)).then(|| self.add(account, kind, bytes));
-            self.serve(queue, &account.0.budget, kind);
-            share
-        })
+    pub(super) fn try_acquire(
+        &self,
+        account: &Account,
+        kind: Kind,
+        bytes: usize,
+    ) -> Option<Permit> {
+        self.try_acquire_within_step(account, kind, bytes)
+            .or_else(|| {
+                let queue = self.queue.lock();
+                // This does not jump the queue: if there is room, the only waiters are accounts that have reached their own
+                // limit.
+                let permit = (account.has_capacity(kind)).then(|| self.grant(account, kind, bytes));
+                self.serve(queue, &account.0.budget, kind);
+                permit
+            })
     }
 
     /// Grants a permit. The queue must be locked.
-    fn add(&self, account: &Account, kind: Kind, bytes: usize) -> Share {
+    fn grant(&self, account: &Account, kind: Kind, bytes: usize) -> Permit {
         let before = account.held(kind).fetch_add(bytes, Relaxed);
-        self.count(account, kind, before, before + bytes);
-        Share::counted(account, kind, bytes)
+        self.update_usage(account, kind, before, before + bytes);
+        Permit::counted(account, kind, bytes)
     }
 
     /// Records a change in an account's usage, and serves any waiters that now fit.
-    fn changed(&self, account: &Account, kind: Kind, before: usize, after: usize) {
-        if self.counted(after) == self.counted(before) {
+    fn on_usage_changed(&self, account: &Account, kind: Kind, before: usize, after: usize) {
+        if self.round_down(after) == self.round_down(before) {
             return;
         }
         let queue = self.queue.lock();
         let budget = &account.0.budget;
-        self.count(account, kind, before, after);
+        self.update_usage(account, kind, before, after);
         self.serve(queue, budget, kind);
         if after < before && self.limits.shared.is_some() {
-            for other in MEMORY.into_iter().filter(|other| *other != kind) {
+            for other in MEMORY_KINDS.into_iter().filter(|other| *other != kind) {
                 let semaphore = budget.semaphore(other);
                 if semaphore.has_waiters() {
                     semaphore.serve(semaphore.queue.lock(), budget, other);
@@ -169,13 +180,13 @@ impl Semaphore {
         }
     }
 
-    /// The accounting part of [`changed`](Self::changed). The queue must be locked.
-    fn count(&self, account: &Account, kind: Kind, before: usize, after: usize) {
-        let before = self.counted(before);
-        let after = self.counted(after);
+    /// The accounting part of [`on_usage_changed`](Self::on_usage_changed). The queue must be locked.
+    fn update_usage(&self, account: &Account, kind: Kind, before: usize, after: usize) {
+        let before = self.round_down(before);
+        let after = self.round_down(after);
         (self.used).fetch_add(after as isize - before as isize, SeqCst);
-        if after > before && !account.has_room(kind) {
-            let mut largest = self.largest.lock();
+        if after > before && !account.has_capacity(kind) {
+            let mut largest = self.largest_holder.lock();
             let held = |holder: Arc<AccountState>| holder.held[kind as usize].load(Relaxed);
             if largest.upgrade().map_or(0, held) < after {
                 *largest = Arc::downgrade(&account.0);
@@ -185,33 +196,33 @@ impl Semaphore {
 
     /// Grants permits to waiters while there is room.
     fn serve(&self, mut queue: MutexGuard<'_, FairQueue<Waiter>>, budget: &Budget, kind: Kind) {
-        let mut served = Vec::new();
+        let mut grants = Vec::new();
         while queue.len() > 0
             && budget.free(kind) > 0
-            && let Some(turn) = queue.pop(|waiter| waiter.account.has_room(kind))
+            && let Some(next) = queue.pop(|waiter| waiter.account.has_capacity(kind))
         {
-            let Waiter { account, granted } = turn.waiter;
-            account.0.start_tags[kind as usize][flow(turn.bytes)].store(turn.start_tag, Relaxed);
-            served.push((granted, self.add(&account, kind, turn.bytes)));
-            *self.served.lock() = Instant::now();
+            let Waiter { account, permit_tx } = next.waiter;
+            account.0.start_tags[kind as usize][flow(next.bytes)].store(next.start_tag, Relaxed);
+            grants.push((permit_tx, self.grant(&account, kind, next.bytes)));
+            *self.last_served_at.lock() = Instant::now();
         }
         if self.waiting.swap(queue.len(), SeqCst) != queue.len() {
             self.metrics.waiting.set(queue.len() as f64);
         }
         self.metrics.used.set(self.used() as f64);
         drop(queue);
-        for (granted, share) in served {
+        for (permit_tx, permit) in grants {
             // If the waiter has just been cancelled, its permit is dropped here. Dropping a permit takes the queue
             // lock, so the lock must already be released.
-            let _ = granted.send(share);
+            let _ = permit_tx.send(permit);
         }
     }
 
-    fn join(&self, account: &Account, kind: Kind, bytes: usize) -> Queued {
-        let (granted, share) = oneshot::channel();
+    fn enqueue(&self, account: &Account, kind: Kind, bytes: usize) -> Queued {
+        let (permit_tx, permit_rx) = oneshot::channel();
         let waiter = Waiter {
             account: account.clone(),
-            granted,
+            permit_tx,
         };
         self.shortages.fetch_add(1, Relaxed);
         let mut queue = self.queue.lock();
@@ -232,23 +243,23 @@ impl Semaphore {
             account: account.clone(),
             kind,
             ticket: Some(ticket),
-            share,
-            begun: Instant::now(),
+            permit_rx,
+            queued_at: Instant::now(),
             timer: Box::pin(sleep(self.limits.timeout)),
         }
     }
 
-    pub(super) fn refused(&self, account: &Account, waited: Duration) {
+    pub(super) fn record_rejection(&self, account: &Account, waited: Duration) {
         self.shortages.fetch_add(1, Relaxed);
-        self.metrics.refused.increment(1);
+        self.metrics.rejected.increment(1);
         self.log(account, waited);
     }
 
     fn log(&self, account: &Account, waited: Duration) {
-        if !self.logged.is_due() {
+        if !self.log_limiter.should_log() {
             return;
         }
-        let largest = self.largest.lock().upgrade();
+        let largest = self.largest_holder.lock().upgrade();
         let holder = largest.map_or(account.0.remote, |largest| largest.remote);
         tracing::warn!(
             remote = %account.0.remote, %holder, kind = self.metrics.name, waited = node_go::duration::format(waited),
@@ -266,17 +277,16 @@ fn flow(bytes: usize) -> usize {
 
 /// A permit for a number of bytes of the budget. Dropping it releases them.
 #[must_use]
-#[doc(alias = "Permit")]
-pub struct Share {
+pub struct Permit {
     pub(super) account: Account,
     pub(super) kind: Kind,
     bytes: usize,
 }
 
-impl Share {
+impl Permit {
     /// Creates a permit for bytes that have already been added to the account.
-    pub(super) fn counted(account: &Account, kind: Kind, bytes: usize) -> Share {
-        Share {
+    pub(super) fn counted(account: &Account, kind: Kind, bytes: usize) -> Permit {
+        Permit {
             account: account.clone(),
             kind,
             bytes,
@@ -300,7 +310,7 @@ impl Share {
             let change = bytes.wrapping_sub(old);
             let before = self.account.held(self.kind).fetch_add(change, Relaxed);
             let semaphore = self.account.semaphore(self.kind);
-            semaphore.changed(
+            semaphore.on_usage_changed(
                 &self.account,
                 self.kind,
                 before,
@@ -310,19 +320,18 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.resize(0);
     }
 }
 
-/// The future returned by [`Account::take`]. It joins the queue when it is created, not when it is first polled.
+/// The future returned by [`Account::acquire`]. It joins the queue when it is created, not when it is first polled.
 #[must_use]
-#[doc(alias = "Acquire")]
-pub struct Taking(State);
+pub struct Acquire(State);
 
 enum State {
-    Granted(Option<Share>),
+    Granted(Option<Permit>),
     /// Boxed so that it does not enlarge the future of every request.
     Queued(Box<Queued>),
 }
@@ -332,58 +341,58 @@ struct Queued {
     kind: Kind,
     /// `None` once the permit has been granted.
     ticket: Option<Ticket>,
-    share: oneshot::Receiver<Share>,
-    begun: Instant,
+    permit_rx: oneshot::Receiver<Permit>,
+    queued_at: Instant,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Taking {
-    pub(super) fn new(account: &Account, kind: Kind, bytes: usize) -> Taking {
+impl Acquire {
+    pub(super) fn new(account: &Account, kind: Kind, bytes: usize) -> Acquire {
         let semaphore = account.semaphore(kind);
-        Taking(match semaphore.try_take(account, kind, bytes) {
-            Some(share) => State::Granted(Some(share)),
-            None => State::Queued(Box::new(semaphore.join(account, kind, bytes))),
+        Acquire(match semaphore.try_acquire(account, kind, bytes) {
+            Some(permit) => State::Granted(Some(permit)),
+            None => State::Queued(Box::new(semaphore.enqueue(account, kind, bytes))),
         })
     }
 
     /// Waits until the account has room. No bytes are acquired, so such waiters do not block each other.
-    pub(super) fn of_room(account: &Account, kind: Kind) -> Taking {
-        Taking(State::Queued(Box::new(
-            account.semaphore(kind).join(account, kind, 0),
+    pub(super) fn for_capacity(account: &Account, kind: Kind) -> Acquire {
+        Acquire(State::Queued(Box::new(
+            account.semaphore(kind).enqueue(account, kind, 0),
         )))
     }
 }
 
-impl Future for Taking {
-    type Output = Result<Share>;
+impl Future for Acquire {
+    type Output = Result<Permit>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Share>> {
-        let share = match &mut self.0 {
-            State::Granted(share) => share.take(),
-            State::Queued(waiting) => ready!(waiting.poll(cx)),
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Permit>> {
+        let permit = match &mut self.0 {
+            State::Granted(permit) => permit.take(),
+            State::Queued(queued) => ready!(queued.poll(cx)),
         };
         self.0 = State::Granted(None);
-        Poll::Ready(share.ok_or(MemberError::TooManyRequests))
+        Poll::Ready(permit.ok_or(MemberError::TooManyRequests))
     }
 }
 
 impl Queued {
     /// Resolves to the permit, or to `None` if the queue has made no progress for too long.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Share>> {
-        if let Poll::Ready(share) = Pin::new(&mut self.share).poll(cx) {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Permit>> {
+        if let Poll::Ready(permit) = Pin::new(&mut self.permit_rx).poll(cx) {
             self.ticket = None;
-            return Poll::Ready(share.ok());
+            return Poll::Ready(permit.ok());
         }
         let semaphore = self.account.semaphore(self.kind);
         loop {
             ready!(self.timer.as_mut().poll(cx));
-            let still = semaphore.served.lock().elapsed();
-            if still >= semaphore.limits.timeout {
+            let idle_time = semaphore.last_served_at.lock().elapsed();
+            if idle_time >= semaphore.limits.timeout {
                 break;
             }
-            self.timer.set(sleep(semaphore.limits.timeout - still));
+            self.timer.set(sleep(semaphore.limits.timeout - idle_time));
         }
-        semaphore.refused(&self.account, self.begun.elapsed());
+        semaphore.record_rejection(&self.account, self.queued_at.elapsed());
         Poll::Ready(None)
     }
 }
@@ -396,9 +405,9 @@ impl Drop for Queued {
             queue.remove(ticket);
             semaphore.serve(queue, &self.account.0.budget, self.kind);
         }
-        let waited = self.begun.elapsed();
+        let waited = self.queued_at.elapsed();
         semaphore.metrics.waits.record(waited.as_secs_f64());
-        if waited >= LOGGED_WAIT {
+        if waited >= MIN_LOGGED_WAIT {
             semaphore.log(&self.account, waited);
         }
     }

@@ -8,10 +8,10 @@ use std::{
 
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Account, MEMORY};
+use super::{Account, MEMORY_KINDS};
 
 /// Number of progress checks per stall timeout.
-const CHECKS: u32 = 6;
+const CHECKS_PER_TIMEOUT: u32 = 6;
 /// Number of checks after which a client has stalled if others only wait for memory that it holds outside the budget.
 /// With the default timeout, this is 10 s.
 const HOLDER_CHECKS: u32 = 20;
@@ -45,7 +45,7 @@ impl Account {
 #[derive(Default)]
 #[non_exhaustive]
 #[doc(hidden)]
-pub struct Transfer {
+pub struct TransferProgress {
     /// Bytes of large requests received so far.
     pub received: AtomicU64,
     /// Number of chunk writes, plus writes to a socket that had been full.
@@ -60,7 +60,7 @@ pub struct Transfer {
 /// Monitors the progress of one request or connection. Its timer only runs while the server is waiting for the client.
 #[derive(Default)]
 pub struct Stall {
-    watching: Option<Box<StallTimer>>,
+    monitor: Option<Box<StallTimer>>,
 }
 
 struct StallTimer {
@@ -82,13 +82,13 @@ impl Stall {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         let budget = &account.0.budget;
-        let interval = budget.options.stall / CHECKS;
-        let semaphores = || MEMORY.iter().map(|kind| account.semaphore(*kind));
+        let interval = budget.options.stall / CHECKS_PER_TIMEOUT;
+        let semaphores = || MEMORY_KINDS.iter().map(|kind| account.semaphore(*kind));
         let shortages = || semaphores().map(|semaphore| semaphore.shortages()).sum();
-        let watching = match (&mut self.watching, progress) {
-            (Some(watching), _) => watching,
+        let monitor = match (&mut self.monitor, progress) {
+            (Some(monitor), _) => monitor,
             (None, None) => return Poll::Pending,
-            (none, Some(progress)) => none.insert(Box::new(StallTimer {
+            (slot, Some(progress)) => slot.insert(Box::new(StallTimer {
                 timer: Box::pin(sleep(interval)),
                 progress,
                 checks: 0,
@@ -96,27 +96,34 @@ impl Stall {
             })),
         };
         loop {
-            ready!(watching.timer.as_mut().poll(cx));
+            ready!(monitor.timer.as_mut().poll(cx));
             let Some(progress) = progress else {
-                self.watching = None;
+                self.monitor = None;
                 return Poll::Pending;
             };
-            let has_moved = std::mem::replace(&mut watching.progress, progress) != progress;
-            watching.checks = if has_moved { 0 } else { watching.checks + 1 };
-            let before = std::mem::replace(&mut watching.shortages, shortages());
-            let others_wait = before != watching.shortages || semaphores().any(|g| g.has_waiters());
+            let has_progressed = std::mem::replace(&mut monitor.progress, progress) != progress;
+            monitor.checks = if has_progressed {
+                0
+            } else {
+                monitor.checks + 1
+            };
+            let before = std::mem::replace(&mut monitor.shortages, shortages());
+            let has_waiters = before != monitor.shortages
+                || semaphores().any(|semaphore| semaphore.has_waiters());
             // A connection can have many holders and many stalled requests, so ask only once per timeout.
-            let asks_holders = watching.checks >= HOLDER_CHECKS
-                && (watching.checks - HOLDER_CHECKS).is_multiple_of(CHECKS);
-            if watching.checks >= CHECKS && others_wait || asks_holders && account.blocks_others() {
+            let should_check_holders = monitor.checks >= HOLDER_CHECKS
+                && (monitor.checks - HOLDER_CHECKS).is_multiple_of(CHECKS_PER_TIMEOUT);
+            if monitor.checks >= CHECKS_PER_TIMEOUT && has_waiters
+                || should_check_holders && account.blocks_others()
+            {
                 budget.stalls.increment(1);
-                if budget.stall_logged.is_due() {
+                if budget.stall_log_limiter.should_log() {
                     tracing::warn!(remote = %account.0.remote, "a client has stalled while others wait; ending its call");
                 }
-                self.watching = None;
+                self.monitor = None;
                 return Poll::Ready(());
             }
-            watching.timer.as_mut().reset(Instant::now() + interval);
+            monitor.timer.as_mut().reset(Instant::now() + interval);
         }
     }
 }

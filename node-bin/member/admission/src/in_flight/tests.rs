@@ -1,4 +1,4 @@
-//! Tests of the budget through its accounts.
+//! Tests of the in-flight budget, driven through its accounts.
 
 use std::{future::poll_fn, pin::pin, sync::atomic::AtomicBool};
 
@@ -25,116 +25,130 @@ fn accounts<const N: usize>() -> [Account; N] {
     [(); N].map(|()| budget.local_account())
 }
 
-fn granted(taking: &mut Taking) -> Option<Share> {
-    taking.now_or_never().map(Result::unwrap)
+fn try_get_permit(acquire: &mut Acquire) -> Option<Permit> {
+    acquire.now_or_never().map(Result::unwrap)
 }
 
 #[tokio::test]
-async fn one_account_cannot_hold_it_all() {
+async fn one_account_cannot_hold_the_entire_budget() {
     let [greedy, other] = accounts();
-    let mut held: Vec<_> = std::iter::from_fn(|| greedy.try_take(Kind::Answer, MIB)).collect();
+    let mut held: Vec<_> = std::iter::from_fn(|| greedy.try_acquire(Kind::Answer, MIB)).collect();
     assert_eq!(held.len(), 8);
-    let mut next = greedy.take(Kind::Answer, MIB);
-    assert!(granted(&mut next).is_none());
-    assert!(other.try_take(Kind::Answer, MIB).is_some());
+    let mut next = greedy.acquire(Kind::Answer, MIB);
+    assert!(try_get_permit(&mut next).is_none());
+    assert!(other.try_acquire(Kind::Answer, MIB).is_some());
     held.pop();
-    assert!(granted(&mut next).is_some());
+    assert!(try_get_permit(&mut next).is_some());
 }
 
 #[tokio::test]
-async fn a_kind_keeps_its_reserve_and_gets_what_another_gives_back() {
-    let [large, other, quiet] = accounts();
-    let huge = large.try_take(Kind::Answer, 100 * MIB).unwrap();
-    let _small = quiet.try_take(Kind::Answer, QUIET_BYTES - 1).unwrap();
-    assert!(quiet.try_take(Kind::Answer, 1).is_none());
-    let _reserve = other.try_take(Kind::Request, MIB).unwrap();
-    let mut waiting = other.take(Kind::Request, MIB);
-    assert!(granted(&mut waiting).is_none());
+async fn a_kind_keeps_its_reserve_and_can_use_memory_that_another_releases() {
+    let [large, other, light] = accounts();
+    let huge = large.try_acquire(Kind::Answer, 100 * MIB).unwrap();
+    let _small = light.try_acquire(Kind::Answer, QUIET_BYTES - 1).unwrap();
+    assert!(light.try_acquire(Kind::Answer, 1).is_none());
+    let _reserve = other.try_acquire(Kind::Request, MIB).unwrap();
+    let mut waiting = other.acquire(Kind::Request, MIB);
+    assert!(try_get_permit(&mut waiting).is_none());
     drop(huge);
-    assert!(granted(&mut waiting).is_some());
+    assert!(try_get_permit(&mut waiting).is_some());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_fails_only_if_its_queue_stands_still() {
-    let patience = InFlightOptions::default().patience;
+async fn a_waiter_times_out_only_if_its_queue_makes_no_progress() {
+    let queue_timeout = InFlightOptions::default().patience;
     let [client] = accounts();
     let write = |client: Account| async move {
-        let _turn = client.proposal_turn(MIB, false).await?;
-        sleep(patience / 2).await;
+        let _permit = client.acquire_proposal_permit(MIB, false).await?;
+        sleep(queue_timeout / 2).await;
         Ok::<_, MemberError>(())
     };
     let writes = JoinSet::from_iter((0..20).map(|_| write(client.clone())));
     assert!(writes.join_all().await.iter().all(Result::is_ok));
 
-    let _all = client.charge(Kind::Proposal, BUDGET);
-    let begun = Instant::now();
+    let _full_budget = client.charge(Kind::Proposal, BUDGET);
+    let started = Instant::now();
     assert_eq!(
         write(client.clone()).await,
         Err(MemberError::TooManyRequests)
     );
-    assert_eq!(begun.elapsed(), patience);
+    assert_eq!(started.elapsed(), queue_timeout);
     assert!(!client.semaphore(Kind::Proposal).has_waiters());
 }
 
 #[tokio::test]
-async fn a_cancelled_wait_passes_on_its_place_or_its_share() {
+async fn a_cancelled_waiter_releases_its_queue_position_or_permit() {
     let [holder, early, late, last] = accounts();
-    let all = holder.charge(Kind::Request, BUDGET);
-    let [early, late, mut last] = [early, late, last].map(|one| one.take(Kind::Request, BUDGET));
-    drop((early, all));
-    assert!(granted(&mut last).is_none());
+    let full_budget = holder.charge(Kind::Request, BUDGET);
+    let [early, late, mut last] =
+        [early, late, last].map(|account| account.acquire(Kind::Request, BUDGET));
+    drop((early, full_budget));
+    assert!(try_get_permit(&mut last).is_none());
     drop(late);
-    assert!(granted(&mut last).is_some());
+    assert!(try_get_permit(&mut last).is_some());
 }
 
 #[tokio::test]
-async fn a_small_proposal_passes_the_large_ones_of_its_connection() {
+async fn a_small_proposal_overtakes_large_ones_on_the_same_connection() {
     let [client] = accounts();
     let window = client.charge(Kind::Proposal, BUDGET);
-    let _large: Vec<_> = (0..50).map(|_| client.take(Kind::Proposal, MIB)).collect();
-    let mut small = client.take(Kind::Proposal, SMALL_BYTES);
+    let _large: Vec<_> = (0..50)
+        .map(|_| client.acquire(Kind::Proposal, MIB))
+        .collect();
+    let mut small = client.acquire(Kind::Proposal, SMALL_BYTES);
     drop(window);
-    assert!(granted(&mut small).is_some());
+    assert!(try_get_permit(&mut small).is_some());
 }
 
 #[tokio::test]
-async fn urgent_and_quiet_proposals_pass_a_full_window() {
-    let [busy, quiet] = accounts();
-    let turn = |account: &Account, bytes, is_urgent| {
-        let turn = account.proposal_turn(bytes, is_urgent).now_or_never();
-        turn.map(Result::unwrap)
+async fn urgent_and_uncounted_proposals_bypass_a_full_window() {
+    let [busy, light] = accounts();
+    let try_acquire = |account: &Account, bytes, is_urgent| {
+        let permit = account
+            .acquire_proposal_permit(bytes, is_urgent)
+            .now_or_never();
+        permit.map(Result::unwrap)
     };
-    let _window = [(); 2].map(|()| turn(&busy, MIB, false).unwrap());
-    assert!(turn(&busy, 10_000, false).is_none() && turn(&quiet, MIB, false).is_none());
-    assert!(turn(&quiet, 1000, false).unwrap().is_quiet());
-    let urgent: Vec<_> = (0..100).map_while(|_| turn(&busy, 10, true)).collect();
+    let _window = [(); 2].map(|()| try_acquire(&busy, MIB, false).unwrap());
+    assert!(
+        try_acquire(&busy, 10_000, false).is_none() && try_acquire(&light, MIB, false).is_none()
+    );
+    assert!(try_acquire(&light, 1000, false).unwrap().is_quiet());
+    let urgent: Vec<_> = (0..100)
+        .map_while(|_| try_acquire(&busy, 10, true))
+        .collect();
     assert_eq!(urgent.len(), 100);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_stalls_only_if_it_takes_nothing_while_others_wait() {
-    let time = InFlightOptions::default().stall;
+async fn a_client_stalls_only_if_it_makes_no_progress_while_others_wait() {
+    let stall_timeout = InFlightOptions::default().stall;
     let [holder, other] = accounts();
-    let _all = holder.charge(Kind::Answer, BUDGET);
+    let _full_budget = holder.charge(Kind::Answer, BUDGET);
     let mut stall = Stall::default();
     let mut stalls_within = async |time, progress: &dyn Fn() -> Option<u64>| {
         let stalled = pin!(poll_fn(|cx| stall.poll(&holder, progress(), cx)));
         timeout(time, stalled).await.is_ok()
     };
-    assert!(!stalls_within(10 * time, &|| Some(1)).await);
-    assert!(!stalls_within(time, &|| None).await);
-    let _waiting = other.take(Kind::Answer, MIB);
-    let begun = Instant::now();
-    assert!(!stalls_within(10 * time, &|| Some(begun.elapsed().as_secs() / 2)).await);
-    assert!(!stalls_within(10 * time, &|| None).await);
-    assert!(!stalls_within(time - time / 10, &|| Some(1)).await);
-    assert!(stalls_within(time / 5, &|| Some(1)).await);
+    assert!(!stalls_within(10 * stall_timeout, &|| Some(1)).await);
+    assert!(!stalls_within(stall_timeout, &|| None).await);
+    let _waiting = other.acquire(Kind::Answer, MIB);
+    let started = Instant::now();
+    assert!(
+        !stalls_within(10 * stall_timeout, &|| Some(
+            started.elapsed().as_secs() / 2
+        ))
+        .await
+    );
+    assert!(!stalls_within(10 * stall_timeout, &|| None).await);
+    assert!(!stalls_within(stall_timeout - stall_timeout / 10, &|| Some(1)).await);
+    assert!(stalls_within(stall_timeout / 5, &|| Some(1)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_stalls_only_if_it_takes_nothing_while_it_blocks_others() {
+async fn a_holder_stalls_only_if_it_makes_no_progress_while_it_blocks_others() {
     let second = Duration::from_secs(1);
-    let [holder, bystander] = accounts();
+    let [holder, other] = accounts();
     let is_blocking = Arc::new(AtomicBool::new(false));
     let blocks_others = Arc::new({
         let is_blocking = is_blocking.clone();
@@ -149,9 +163,9 @@ async fn a_holder_stalls_only_if_it_takes_nothing_while_it_blocks_others() {
     assert!(!stalls_within(&holder, 60 * second, &|| 1).await);
 
     is_blocking.store(true, Relaxed);
-    let begun = Instant::now();
-    assert!(!stalls_within(&holder, 60 * second, &|| begun.elapsed().as_secs() / 9).await);
-    assert!(!stalls_within(&bystander, 60 * second, &|| 1).await);
+    let started = Instant::now();
+    assert!(!stalls_within(&holder, 60 * second, &|| started.elapsed().as_secs() / 9).await);
+    assert!(!stalls_within(&other, 60 * second, &|| 1).await);
     assert!(!stalls_within(&holder, 9 * second, &|| 1).await);
     assert!(stalls_within(&holder, 11 * second, &|| 1).await);
 
@@ -160,12 +174,12 @@ async fn a_holder_stalls_only_if_it_takes_nothing_while_it_blocks_others() {
 }
 
 #[test]
-fn load_shedding_begins_with_large_accounts_and_ends_with_urgent_calls() {
-    let [large, other, modest] = accounts();
-    let mut calls = vec![modest.charge(Kind::Arrived, MIB / 4)];
+fn load_shedding_rejects_large_accounts_first_and_urgent_requests_last() {
+    let [large, other, small] = accounts();
+    let mut permits = vec![small.charge(Kind::Arrived, MIB / 4)];
     let mut admitted_after = |account: &Account, bytes| {
-        calls.push(account.charge(Kind::Arrived, bytes));
-        [(&large, false), (&modest, false), (&large, true)]
+        permits.push(account.charge(Kind::Arrived, bytes));
+        [(&large, false), (&small, false), (&large, true)]
             .map(|(account, is_urgent)| account.may_wait(is_urgent))
     };
     assert_eq!(admitted_after(&large, 10 * MIB), [true; 3]);
@@ -175,25 +189,36 @@ fn load_shedding_begins_with_large_accounts_and_ends_with_urgent_calls() {
 }
 
 #[tokio::test]
-async fn a_client_with_unread_answers_gets_no_turn_at_raft_once_the_headroom_is_gone() {
-    let [hoarder, writer] = accounts();
-    let mut unread = hoarder.charge(Kind::Answer, 9 * MIB);
-    assert!(hoarder.is_full(Kind::Answer) && hoarder.may_answer());
+async fn unread_responses_block_proposals_once_the_headroom_is_used_up() {
+    let [slow_reader, writer] = accounts();
+    let mut unread = slow_reader.charge(Kind::Answer, 9 * MIB);
+    assert!(slow_reader.is_full(Kind::Answer) && slow_reader.may_respond());
     unread.resize(10 * MIB);
-    assert!(writer.proposal_turn(1, false).now_or_never().is_some());
-    assert!(hoarder.proposal_turn(1, true).now_or_never().is_some());
-    let mut turn = pin!(hoarder.proposal_turn(MIB, false));
-    assert!(turn.as_mut().now_or_never().is_none());
-    assert_eq!(hoarder.semaphore(Kind::Proposal).used(), 0);
+    assert!(
+        writer
+            .acquire_proposal_permit(1, false)
+            .now_or_never()
+            .is_some()
+    );
+    assert!(
+        slow_reader
+            .acquire_proposal_permit(1, true)
+            .now_or_never()
+            .is_some()
+    );
+    let mut acquire = pin!(slow_reader.acquire_proposal_permit(MIB, false));
+    assert!(acquire.as_mut().now_or_never().is_none());
+    assert_eq!(slow_reader.semaphore(Kind::Proposal).used(), 0);
     drop(unread);
-    assert!(turn.now_or_never().unwrap().is_ok());
+    assert!(acquire.now_or_never().unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]
-async fn any_number_of_writes_go_on_when_their_client_reads_again() {
+async fn all_blocked_writes_resume_when_their_client_reads_again() {
     let [client] = accounts();
     let unread = client.charge(Kind::Answer, BUDGET);
-    let write = |client: Account| async move { client.proposal_turn(1, false).await.map(drop) };
+    let write =
+        |client: Account| async move { client.acquire_proposal_permit(1, false).await.map(drop) };
     let writes = JoinSet::from_iter((0..3000).map(|_| write(client.clone())));
     sleep(Duration::from_secs(1)).await;
     let shortages = client.semaphore(Kind::Answer).shortages();
@@ -203,31 +228,31 @@ async fn any_number_of_writes_go_on_when_their_client_reads_again() {
 }
 
 proptest! {
-    /// Each step takes a share of a kind of memory, or drops a share or a wait.
+    /// Each step either acquires a permit for one kind of memory, or drops a permit or a waiter.
     #[test]
-    fn the_budget_holds_and_every_wait_is_served(
+    fn the_budget_is_respected_and_every_waiter_is_served(
         steps in prop::collection::vec((0..4_usize, 0..4_usize, 0..600_000_usize, 0..4), 0..300),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let _runtime = runtime.enter();
         let accounts = accounts::<4>();
-        let semaphores = MEMORY.map(|kind| accounts[0].semaphore(kind));
+        let semaphores = MEMORY_KINDS.map(|kind| accounts[0].semaphore(kind));
         let used = || semaphores.iter().map(|semaphore| semaphore.used()).sum::<usize>();
-        let mut takings: Vec<(usize, Taking)> = Vec::new();
+        let mut acquires: Vec<(usize, Acquire)> = Vec::new();
         for (account, kind, bytes, action) in steps {
-            if action == 0 && !takings.is_empty() {
-                drop(takings.swap_remove(bytes % takings.len()));
+            if action == 0 && !acquires.is_empty() {
+                drop(acquires.swap_remove(bytes % acquires.len()));
             } else {
-                takings.push((bytes, accounts[account].take(MEMORY[kind], bytes)));
+                acquires.push((bytes, accounts[account].acquire(MEMORY_KINDS[kind], bytes)));
             }
-            let demand: usize = takings.iter().map(|(bytes, _)| bytes).sum();
+            let demand: usize = acquires.iter().map(|(bytes, _)| bytes).sum();
             prop_assert!(demand > BUDGET / 4 || !semaphores.iter().any(|semaphore| semaphore.has_waiters()));
             prop_assert!(used() < BUDGET + 600_000);
         }
-        while !takings.is_empty() {
-            let before = takings.len();
-            takings.retain_mut(|(_, taking)| granted(taking).is_none());
-            prop_assert!(takings.len() < before);
+        while !acquires.is_empty() {
+            let before = acquires.len();
+            acquires.retain_mut(|(_, acquire)| try_get_permit(acquire).is_none());
+            prop_assert!(acquires.len() < before);
         }
         prop_assert_eq!(used(), 0);
     }

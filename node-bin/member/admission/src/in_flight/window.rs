@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Minimum window size. It holds 500 small proposals, which is enough to fill a batch, or two proposals of 1 MiB.
 pub(super) const BYTES_MIN: usize = 2 << 20;
 /// The queuing delay that is tolerated within Raft.
-const QUEUING: Duration = Duration::from_millis(25);
+const TOLERATED_QUEUING_DELAY: Duration = Duration::from_millis(25);
 /// Each latency sample changes the window by its proposal's size divided by this number, so a full window of proposals
 /// changes the window size by `1 / STEPS`.
 const STEPS: usize = 4;
@@ -20,17 +20,17 @@ const STEPS: usize = 4;
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub(super) bytes: usize,
-    pub(super) took: Duration,
+    pub(super) latency: Duration,
     /// Whether no other counted proposal from this member was in flight when it was admitted.
     pub(super) was_alone: bool,
-    pub(super) others_wait: bool,
+    pub(super) has_waiters: bool,
 }
 
 pub(super) struct Window {
     bytes: usize,
     bytes_max: usize,
     /// The baseline latency of a proposal without queuing.
-    alone: Option<Duration>,
+    baseline: Option<Duration>,
 }
 
 impl Window {
@@ -39,7 +39,7 @@ impl Window {
         Window {
             bytes: bytes_max.min(2 * BYTES_MIN),
             bytes_max,
-            alone: None,
+            baseline: None,
         }
     }
 
@@ -47,21 +47,21 @@ impl Window {
         self.bytes
     }
 
-    pub(super) fn applied(&mut self, sample: Sample) {
-        let alone = match self.alone {
+    pub(super) fn record_sample(&mut self, sample: Sample) {
+        let baseline = match self.baseline {
             // Only a proposal that was alone in flight can raise the baseline. The latency of other proposals includes
             // queuing delay caused by the window itself.
-            Some(alone) if sample.was_alone && sample.took > alone => {
-                alone + (sample.took - alone) / STEPS as u32
+            Some(baseline) if sample.was_alone && sample.latency > baseline => {
+                baseline + (sample.latency - baseline) / STEPS as u32
             }
-            Some(alone) => alone.min(sample.took),
-            None => sample.took,
+            Some(baseline) => baseline.min(sample.latency),
+            None => sample.latency,
         };
-        self.alone = Some(alone);
+        self.baseline = Some(baseline);
         let step = sample.bytes / STEPS;
-        if sample.took > 2 * alone + QUEUING {
+        if sample.latency > 2 * baseline + TOLERATED_QUEUING_DELAY {
             self.bytes = self.bytes.saturating_sub(step).max(BYTES_MIN);
-        } else if sample.others_wait {
+        } else if sample.has_waiters {
             self.bytes = (self.bytes + step).min(self.bytes_max);
         }
     }
@@ -73,36 +73,42 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Keeps the window full at a cluster that commits `rate` bytes a second and needs `alone` ms for a lone proposal.
-    /// Returns the time of the last proposal in ms, and the share of the rate that is used.
-    fn saturate(window: &mut Window, rate: usize, alone: u64) -> (u128, f64) {
-        let alone = Duration::from_millis(alone);
-        let mut took = alone;
+    /// Keeps the window full on a cluster that commits `rate` bytes per second and takes `baseline` ms for a single
+    /// proposal. Returns the latency of the last proposal in ms, and the fraction of the rate that is used.
+    fn saturate(window: &mut Window, rate: usize, baseline: u64) -> (u128, f64) {
+        let baseline = Duration::from_millis(baseline);
+        let mut latency = baseline;
         for number in 0..20_000 {
-            window.applied(Sample {
+            window.record_sample(Sample {
                 bytes: 64 << 10,
-                took,
+                latency,
                 was_alone: number == 0,
-                others_wait: true,
+                has_waiters: true,
             });
-            took = alone.max(Duration::from_secs_f64(window.bytes as f64 / rate as f64));
+            latency = baseline.max(Duration::from_secs_f64(window.bytes as f64 / rate as f64));
         }
-        let reached = window.bytes as f64 / took.as_secs_f64();
-        (took.as_millis(), reached / rate as f64)
+        let throughput = window.bytes as f64 / latency.as_secs_f64();
+        (latency.as_millis(), throughput / rate as f64)
     }
 
     #[test]
     fn proposals_queue_for_some_tens_of_milliseconds() {
         for rate in [100 * MIB, 400 * MIB] {
-            let (took, used) = saturate(&mut Window::new(16 * MIB), rate, 2);
-            assert!((25..=35).contains(&took) && used > 0.99, "{took} {used}");
+            let (latency, utilization) = saturate(&mut Window::new(16 * MIB), rate, 2);
+            assert!(
+                (25..=35).contains(&latency) && utilization > 0.99,
+                "{latency} {utilization}"
+            );
         }
     }
 
     #[test]
     fn a_long_round_trip_costs_no_throughput() {
-        let (took, used) = saturate(&mut Window::new(16 * MIB), 50 * MIB, 100);
-        assert!(took <= 230 && used > 0.99, "{took} {used}");
+        let (latency, utilization) = saturate(&mut Window::new(16 * MIB), 50 * MIB, 100);
+        assert!(
+            latency <= 230 && utilization > 0.99,
+            "{latency} {utilization}"
+        );
     }
 
     #[test]
@@ -110,22 +116,22 @@ mod tests {
         let mut window = Window::new(16 * MIB);
         saturate(&mut window, 100 * MIB, 1);
         saturate(&mut window, 50 * MIB, 100);
-        // Each storm begins with a proposal that is alone.
+        // Each overload starts with a proposal that is alone in flight.
         saturate(&mut window, 50 * MIB, 100);
         assert!(saturate(&mut window, 50 * MIB, 100).1 > 0.99);
         assert!(saturate(&mut window, 100 * MIB, 1).0 <= 30);
     }
 
     #[test]
-    fn the_window_keeps_its_bounds_and_does_not_grow_unused() {
+    fn the_window_stays_within_bounds_and_does_not_grow_without_waiters() {
         let mut window = Window::new(16 * MIB);
         saturate(&mut window, MIB, 1);
         assert_eq!(window.bytes(), BYTES_MIN);
-        window.applied(Sample {
+        window.record_sample(Sample {
             bytes: MIB,
-            took: Duration::from_millis(1),
+            latency: Duration::from_millis(1),
             was_alone: true,
-            others_wait: false,
+            has_waiters: false,
         });
         assert_eq!(window.bytes(), BYTES_MIN);
         saturate(&mut window, 10_000 * MIB, 1);

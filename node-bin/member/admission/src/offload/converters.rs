@@ -34,11 +34,11 @@ impl Converters {
         let permits = Arc::clone(&self.permits);
         let queued = self.runtime.spawn(async move {
             let permit = permits.acquire_owned().await;
-            let converting = tokio::task::spawn_blocking(move || {
+            let conversion = tokio::task::spawn_blocking(move || {
                 let _permit = permit;
                 work()
             });
-            converting.await
+            conversion.await
         });
         let outcome = AbortOnDropHandle::new(queued).await.flatten();
         outcome.map_err(super::task_error)
@@ -57,24 +57,24 @@ mod tests {
     #[tokio::test]
     async fn a_conversion_waits_for_a_thread_and_is_dropped_with_its_request() {
         let converters = Converters::new(Handle::current(), 1);
-        let (release, released) = mpsc::channel::<()>();
-        let (started, has_started) = oneshot::channel();
+        let (release_tx, release_rx) = mpsc::channel::<()>();
+        let (started_tx, started_rx) = oneshot::channel();
         let mut first = Box::pin(converters.run(move || {
-            started.send(()).unwrap();
-            released.recv()
+            started_tx.send(()).unwrap();
+            release_rx.recv()
         }));
         assert!((&mut first).now_or_never().is_none());
-        has_started.await.unwrap();
+        started_rx.await.unwrap();
 
-        let (ran, has_run) = oneshot::channel();
-        let mut second = Box::pin(converters.run(move || ran.send(())));
+        let (ran_tx, ran_rx) = oneshot::channel();
+        let mut second = Box::pin(converters.run(move || ran_tx.send(())));
         assert!((&mut second).now_or_never().is_none());
         tokio::task::yield_now().await;
         drop(second);
-        assert!(has_run.await.is_err());
+        assert!(ran_rx.await.is_err());
 
         // The first request is never polled again, but its permit is released.
-        drop(release);
+        drop(release_tx);
         assert_eq!(converters.run(|| 7).await, Ok(7));
     }
 }

@@ -15,7 +15,7 @@ use ring::{
     rand::SystemRandom,
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair, UnparsedPublicKey},
 };
-use transport_http::tls::internal::{Curve, PrivateKey, public_key_of};
+use transport_http::tls::internal::{Curve, PrivateKey, certificate_public_key};
 use x509_cert::{
     der::{Decode, asn1::ObjectIdentifier},
     spki::{AlgorithmIdentifierRef, SubjectPublicKeyInfoRef},
@@ -40,8 +40,8 @@ pub(crate) enum KeyError {
     Mismatch,
 }
 
-const PRIVATE: &str = "priv-key";
-const PUBLIC: &str = "pub-key";
+const PRIV_KEY_OPTION: &str = "priv-key";
+const PUB_KEY_OPTION: &str = "pub-key";
 
 /// A signing method, as named in `sign-method`.
 #[derive(Clone, Copy)]
@@ -130,7 +130,7 @@ impl Keys {
     ) -> Result<Keys, KeyError> {
         if let Algorithm::Hmac(algorithm) = method.kind {
             // The entire file is the secret, including any trailing newline.
-            let secret = private.ok_or(KeyError::Missing(PRIVATE))?;
+            let secret = private.ok_or(KeyError::Missing(PRIV_KEY_OPTION))?;
             let key = hmac::Key::new(algorithm, secret);
             return Ok(Keys {
                 signer: Some(Signer::Hmac(key.clone())),
@@ -138,19 +138,23 @@ impl Keys {
             });
         }
         let public = public
-            .map(|file| public_key(method.kind, file).ok_or(KeyError::Unusable(PUBLIC)))
+            .map(|file| {
+                parse_public_key(method.kind, file).ok_or(KeyError::Unusable(PUB_KEY_OPTION))
+            })
             .transpose()?;
-        let signer = private.map(|file| signer(method.kind, file)).transpose()?;
-        let of_signer = signer.as_ref().map(Signer::public);
-        if let (Some(given), Some(own)) = (&public, &of_signer)
-            && given != own
+        let signer = private
+            .map(|file| parse_signer(method.kind, file))
+            .transpose()?;
+        let derived_public = signer.as_ref().map(Signer::public_key);
+        if let (Some(configured), Some(derived)) = (&public, &derived_public)
+            && configured != derived
         {
             return Err(KeyError::Mismatch);
         }
-        let key = of_signer
+        let key = derived_public
             .or(public)
             .ok_or(KeyError::Missing("priv-key or pub-key"))?;
-        let verifier = Verifier::new(method.kind, key).ok_or(KeyError::Unusable(PUBLIC))?;
+        let verifier = Verifier::new(method.kind, key).ok_or(KeyError::Unusable(PUB_KEY_OPTION))?;
         Ok(Keys { signer, verifier })
     }
 
@@ -194,7 +198,7 @@ impl Verifier {
 }
 
 impl Signer {
-    fn public(&self) -> Vec<u8> {
+    fn public_key(&self) -> Vec<u8> {
         match self {
             Signer::Hmac(_) => Vec::new(),
             Signer::Rsa(pair, _) => pair.public_key().as_ref().to_vec(),
@@ -227,7 +231,7 @@ impl Signer {
 }
 
 /// Parses a private key in any of the encodings accepted for TLS keys.
-fn signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
+fn parse_signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
     let der = first_pem(file).unwrap_or_default();
     let signer = match (kind, PrivateKey::parse(&der)) {
         (Algorithm::Rsa(encoding, _), Some(PrivateKey::Rsa(pkcs1))) => {
@@ -254,22 +258,26 @@ fn signer(kind: Algorithm, file: &[u8]) -> Result<Signer, KeyError> {
         }
         _ => None,
     };
-    signer.ok_or(KeyError::Unusable(PRIVATE))
+    signer.ok_or(KeyError::Unusable(PRIV_KEY_OPTION))
 }
 
 /// Parses a public key into the form that `ring` takes.
-fn public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
+fn parse_public_key(kind: Algorithm, file: &[u8]) -> Option<Vec<u8>> {
     let der = first_pem(file)?;
-    let der = public_key_of(&der).unwrap_or(der);
+    let der = certificate_public_key(&der).unwrap_or(der);
     if let Ok(info) = SubjectPublicKeyInfoRef::from_der(&der) {
-        return key_of(kind, &info.algorithm, info.subject_public_key.as_bytes()?);
+        return matching_key(kind, &info.algorithm, info.subject_public_key.as_bytes()?);
     }
     // A legacy (PKCS#1) RSA key is already in the format that `ring` expects.
     matches!(kind, Algorithm::Rsa(..)).then_some(der)
 }
 
-fn key_of(kind: Algorithm, algorithm: &AlgorithmIdentifierRef<'_>, key: &[u8]) -> Option<Vec<u8>> {
-    let fits = match kind {
+fn matching_key(
+    kind: Algorithm,
+    algorithm: &AlgorithmIdentifierRef<'_>,
+    key: &[u8],
+) -> Option<Vec<u8>> {
+    let is_match = match kind {
         Algorithm::Hmac(_) => false,
         Algorithm::Rsa(..) => algorithm.oid == RSA,
         Algorithm::Ecdsa(_, _, Curve::P256) => algorithm.parameters_oid() == Ok(P256),
@@ -279,5 +287,5 @@ fn key_of(kind: Algorithm, algorithm: &AlgorithmIdentifierRef<'_>, key: &[u8]) -
         }
         Algorithm::Ed25519 => algorithm.oid == ED25519,
     };
-    fits.then(|| key.to_vec())
+    is_match.then(|| key.to_vec())
 }

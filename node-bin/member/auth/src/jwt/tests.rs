@@ -1,4 +1,5 @@
-//! Tokens that Go etcd 3.6.16 signed with the keys in `tests/fixtures/jwt`, and ours.
+//! Tests with tokens that etcd 3.6.16 signed with the keys in `tests/fixtures/jwt`, and with tokens that node-bin
+//! signs.
 
 use proptest::prelude::*;
 
@@ -6,23 +7,23 @@ use super::*;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/jwt/");
 
-fn file(name: &str) -> String {
+fn fixture_path(name: &str) -> String {
     format!("{FIXTURES}{name}")
 }
 
-/// Creates tokens; key files are names in the fixture directory.
+/// Creates a token provider. Key files are given by their names in the fixture directory.
 fn tokens(options: &[(&str, &str)]) -> Result<JwtTokens, String> {
     let options: Vec<(String, String)> = options
         .iter()
         .map(|(name, value)| match *name {
-            "priv-key" | "pub-key" => (name.to_string(), file(value)),
+            "priv-key" | "pub-key" => (name.to_string(), fixture_path(value)),
             _ => (name.to_string(), value.to_string()),
         })
         .collect();
     JwtTokens::from_options(&options)
 }
 
-fn root() -> Claims {
+fn root_claims() -> Claims {
     Claims {
         username: "root".into(),
         revision: 3,
@@ -30,7 +31,7 @@ fn root() -> Claims {
 }
 
 /// Signing methods and a private key file for each.
-const PRIVATE: [(&str, &str); 13] = [
+const PRIVATE_KEYS: [(&str, &str); 13] = [
     ("HS256", "hmac.key"),
     ("HS384", "hmac.key"),
     ("HS512", "hmac.key"),
@@ -47,41 +48,48 @@ const PRIVATE: [(&str, &str); 13] = [
 ];
 
 #[test]
-fn tokens_have_the_form_of_go() {
+fn token_format_matches_etcd() {
     let now = SystemTime::now();
-    let of_go = fs::read_to_string(file("tokens.txt")).unwrap();
-    let of_go: Vec<(&str, &str)> = of_go
+    let etcd_tokens = fs::read_to_string(fixture_path("tokens.txt")).unwrap();
+    let etcd_tokens: Vec<(&str, &str)> = etcd_tokens
         .lines()
         .filter_map(|line| line.split_once(' '))
         .collect();
-    assert_eq!(of_go.len(), PRIVATE.len());
-    for (method, key) in PRIVATE {
+    assert_eq!(etcd_tokens.len(), PRIVATE_KEYS.len());
+    for (method, key) in PRIVATE_KEYS {
         let tokens = tokens(&[("sign-method", method), ("priv-key", key)]).unwrap();
-        let (_, theirs) = of_go.iter().find(|(name, _)| *name == method).unwrap();
+        let (_, etcd_token) = etcd_tokens
+            .iter()
+            .find(|(name, _)| *name == method)
+            .unwrap();
         assert_eq!(
-            tokens.verify(theirs.as_bytes(), now),
-            Some(root()),
+            tokens.verify(etcd_token.as_bytes(), now),
+            Some(root_claims()),
             "{method}"
         );
-        let ours = tokens.sign(&root(), now).unwrap();
+        let node_bin_token = tokens.sign(&root_claims(), now).unwrap();
         assert_eq!(
-            tokens.verify(ours.as_bytes(), now),
-            Some(root()),
+            tokens.verify(node_bin_token.as_bytes(), now),
+            Some(root_claims()),
             "{method}"
         );
         let header = |token: &str| token.split_once('.').unwrap().0.to_string();
-        assert_eq!(header(&ours), header(theirs));
-        assert_eq!(ours.len(), theirs.len());
-        // A token of another method is refused even if the key fits.
-        for (other, token) in &of_go {
+        assert_eq!(header(&node_bin_token), header(etcd_token));
+        assert_eq!(node_bin_token.len(), etcd_token.len());
+        // A token signed with another method is rejected even if the key matches.
+        for (other_method, token) in &etcd_tokens {
             let accepted = tokens.verify(token.as_bytes(), now).is_some();
-            assert_eq!(accepted, *other == method, "{other} at {method}");
+            assert_eq!(
+                accepted,
+                *other_method == method,
+                "{other_method} at {method}"
+            );
         }
     }
 }
 
 #[test]
-fn expired_and_changed_tokens_are_invalid() {
+fn expired_and_tampered_tokens_are_invalid() {
     let now = SystemTime::now();
     let tokens = tokens(&[
         ("sign-method", "ES256"),
@@ -89,18 +97,19 @@ fn expired_and_changed_tokens_are_invalid() {
         ("ttl", "1m"),
     ])
     .unwrap();
-    let token = tokens.sign(&root(), now).unwrap();
+    let token = tokens.sign(&root_claims(), now).unwrap();
     let after = |seconds| now + Duration::from_secs(seconds);
     assert!(tokens.verify(token.as_bytes(), after(58)).is_some());
     assert_eq!(tokens.verify(token.as_bytes(), after(61)), None);
-    for at in 0..token.len() {
-        let mut changed = token.clone().into_bytes();
-        changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
+    for index in 0..token.len() {
+        let mut tampered = token.clone().into_bytes();
+        tampered[index] = if tampered[index] == b'A' { b'B' } else { b'A' };
         // The last character may contain unused bits.
-        let meaningless = tokens.verify(&changed, now) == Some(root()) && at + 1 == token.len();
+        let is_unused_bit =
+            tokens.verify(&tampered, now) == Some(root_claims()) && index + 1 == token.len();
         assert!(
-            meaningless || tokens.verify(&changed, now).is_none(),
-            "{at}"
+            is_unused_bit || tokens.verify(&tampered, now).is_none(),
+            "{index}"
         );
     }
 }
@@ -115,24 +124,24 @@ fn a_public_key_verifies_and_cannot_sign() {
         ("PS256", "rsa.pem", "rsa.pub.pem"),
         ("RS256", "rsa.pem", "rsa.pub1.pem"),
     ] {
-        let both = [
+        let options = [
             ("sign-method", method),
             ("priv-key", private),
             ("pub-key", public),
         ];
-        let token = tokens(&both).unwrap().sign(&root(), now).unwrap();
-        let public = tokens(&[both[0], both[2]]).unwrap();
+        let token = tokens(&options).unwrap().sign(&root_claims(), now).unwrap();
+        let public = tokens(&[options[0], options[2]]).unwrap();
         assert_eq!(
             public.verify(token.as_bytes(), now),
-            Some(root()),
+            Some(root_claims()),
             "{method}"
         );
-        assert!(!public.can_sign() && public.sign(&root(), now).is_none());
+        assert!(!public.can_sign() && public.sign(&root_claims(), now).is_none());
     }
 }
 
 #[test]
-fn a_key_may_come_in_a_certificate() {
+fn a_public_key_may_be_given_as_a_certificate() {
     let pair = rcgen::KeyPair::generate().unwrap();
     let certificate = rcgen::CertificateParams::new(vec!["etcd".to_string()])
         .unwrap()
@@ -149,7 +158,7 @@ fn a_key_may_come_in_a_certificate() {
 fn an_ec_key_needs_no_public_key_and_its_file_may_contain_other_text() {
     use base64::engine::general_purpose::STANDARD;
 
-    let sec1 = node_host::tls::first_pem(&fs::read(file("ec256.pem")).unwrap()).unwrap();
+    let sec1 = node_host::tls::first_pem(&fs::read(fixture_path("ec256.pem")).unwrap()).unwrap();
     // The version, the scalar and the curve.
     let bare = STANDARD.encode([&[0x30, 49], &sec1[2..51]].concat());
     let block = format!(
@@ -161,7 +170,7 @@ fn an_ec_key_needs_no_public_key_and_its_file_may_contain_other_text() {
         .unwrap()
         .sign(b"claims")
         .unwrap();
-    let public = fs::read(file("ec256.pub.pem")).unwrap();
+    let public = fs::read(fixture_path("ec256.pub.pem")).unwrap();
     assert!(
         Keys::new(method, None, Some(&public))
             .unwrap()
@@ -171,7 +180,7 @@ fn an_ec_key_needs_no_public_key_and_its_file_may_contain_other_text() {
 
 #[test]
 fn invalid_key_options_have_clear_errors() {
-    let refused = |options: &[(&str, &str)]| tokens(options).err().unwrap();
+    let error_for = |options: &[(&str, &str)]| tokens(options).err().unwrap();
     for (options, reason) in [
         (&[][..], "sign-method is missing"),
         (
@@ -211,22 +220,22 @@ fn invalid_key_options_have_clear_errors() {
             r#"invalid ttl "5""#,
         ),
     ] {
-        assert_eq!(refused(options), reason);
+        assert_eq!(error_for(options), reason);
     }
-    assert!(refused(&[("priv-key", "none.pem")]).starts_with("priv-key "));
+    assert!(error_for(&[("priv-key", "none.pem")]).starts_with("priv-key "));
 }
 
 #[test]
-fn an_empty_key_file_is_refused() {
+fn an_empty_key_file_is_rejected() {
     let empty = tempfile::NamedTempFile::new().unwrap();
     let options = [
         ("sign-method", "HS256"),
         ("priv-key", empty.path().to_str().unwrap()),
     ];
     let options = options.map(|(name, value)| (name.to_string(), value.to_string()));
-    let refused = JwtTokens::from_options(&options).err().unwrap();
+    let error = JwtTokens::from_options(&options).err().unwrap();
     assert_eq!(
-        refused,
+        error,
         "sign-method HS256: this signing method needs priv-key"
     );
 }

@@ -18,7 +18,7 @@ use transport_core::{ClusterId, MemberId};
 use super::{
     cluster_version::Incompatible,
     history,
-    join::{self, JoinError, MEMBERS_TIME, RemoteCluster},
+    join::{self, JoinError, MEMBERS_TIMEOUT, RemoteCluster},
     lost_data,
     plan::BootPlan,
     registry::{self, RegistryError},
@@ -62,7 +62,7 @@ pub enum BootError {
     /// The data directory belongs to a member with another name.
     #[error(
         "data directory {path} belongs to member {found}, {}, but the member named {given_name:?} is {own}",
-        called(.name)
+        describe_name(.name)
     )]
     OtherMember {
         /// The data directory.
@@ -108,7 +108,7 @@ pub enum BootError {
     },
 }
 
-fn called(name: &str) -> String {
+fn describe_name(name: &str) -> String {
     if name.is_empty() {
         "which has no name yet".into()
     } else {
@@ -129,7 +129,7 @@ pub async fn boot(
     options: &DurableLogOptions,
     peers: &PeerClient,
 ) -> Result<Boot, BootError> {
-    boot_with(config, &BootPlan::of(config), options, peers).await
+    boot_with(config, &BootPlan::from_config(config), options, peers).await
 }
 
 /// Like [`boot`], but follows `plan` if there is no WAL.
@@ -158,8 +158,8 @@ pub async fn boot_with(
     if !DurableLog::exists(options)? {
         return first_start(config, plan, peers, None, options).await;
     }
-    let opened = options.clone();
-    let log = blocking(move || DurableLog::open_from_record(&opened)).await??;
+    let open_options = options.clone();
+    let log = blocking(move || DurableLog::open_from_record(&open_options)).await??;
     let Metadata {
         node_id,
         cluster_id,
@@ -168,9 +168,9 @@ pub async fn boot_with(
     v2_data::check(config.drop_v2_data, log.snapshot(), log.entries())?;
     if log.is_empty() {
         // Ignore a read error here. An unreadable database is reported later, when the store is opened.
-        if let Ok(Some(index)) = history::beyond_planned_log(config, plan) {
+        if let Ok(Some(index)) = history::index_beyond_planned_log(config, plan) {
             let reason = format!("the WAL is empty, but the database has applied index {index}");
-            return Err(history::unrelated(config, reason).into());
+            return Err(history::mismatch_error(config, reason).into());
         }
         return first_start(config, plan, peers, Some(log), options).await;
     }
@@ -191,20 +191,20 @@ pub async fn boot_with(
     })
 }
 
-/// Performs a member's first start, which bootstraps or joins a cluster. `interrupted` is the empty WAL left by an
+/// Performs a member's first start, which bootstraps or joins a cluster. `leftover_log` is the empty WAL left by an
 /// earlier attempt, if any.
 async fn first_start(
     config: &Config,
     plan: &BootPlan,
     peers: &PeerClient,
-    interrupted: Option<DurableLog>,
+    leftover_log: Option<DurableLog>,
     options: &DurableLogOptions,
 ) -> Result<Boot, BootError> {
     let mut members = Vec::new();
     let mut remotes = Vec::new();
     let metadata;
     match plan {
-        BootPlan::ByFlags => match config.initial_cluster_state {
+        BootPlan::FromFlags => match config.initial_cluster_state {
             ClusterState::New => {
                 check_not_rescued(config)?;
                 (metadata, members) = bootstrap_new(config, peers).await?;
@@ -228,15 +228,15 @@ async fn first_start(
                 // Join even if no cluster version is known. The cluster may need this initial member's vote to commit
                 // its first entries and set a version.
                 Err(JoinError::Incompatible(Incompatible::Unknown)) => {}
-                checked => checked?,
+                result => result?,
             }
-            (metadata, remotes) = joined(config, &cluster, ids.node_id)?;
+            (metadata, remotes) = finish_join(config, &cluster, ids.node_id)?;
         }
         BootPlan::Restart | BootPlan::RestartMoved(_) => {
             return Err(BootError::Unlisted(config.name.clone()));
         }
     }
-    let mut log = match interrupted {
+    let mut log = match leftover_log {
         Some(log) if log.metadata() == metadata => log,
         Some(log) => {
             return Err(BootError::LogOfOtherMember {
@@ -260,16 +260,16 @@ async fn first_start(
     })
 }
 
-/// Makes this member the only member of its cluster, for `--force-new-cluster`. `known` is this member's record in the
+/// Makes this member the only member of its cluster, for `--force-new-cluster`. `stored_member` is this member's record in the
 /// store at index `applied`.
 pub fn force_new_cluster(
     config: &Config,
     log: &mut DurableLog,
     applied: u64,
-    known: Option<&Member>,
+    stored_member: Option<&Member>,
 ) -> Result<(), DurableLogError> {
     let id = log.metadata().node_id;
-    let context = if known.is_some_and(|member| member.is_learner) {
+    let context = if stored_member.is_some_and(|member| member.is_learner) {
         json::promotion(id)
     } else {
         json::member(&Member {
@@ -289,31 +289,31 @@ pub fn force_new_cluster(
 
 /// Returns the members in `--initial-cluster` or in the SRV records. With a discovery service, the list only contains
 /// this member.
-async fn listed(config: &Config) -> Result<InitialCluster, BootError> {
+async fn listed_members(config: &Config) -> Result<InitialCluster, BootError> {
     let Some(Discovery::Dns(dns)) = &config.discovery else {
         return Ok(InitialCluster::parse(&config.initial_cluster)?);
     };
-    let found = srv::lookup(dns, srv::PEERS).await?;
+    let records = srv::lookup(dns, srv::PEERS).await?;
     let name = config.name.clone();
     let advertised = config.advertise_peer_urls.clone();
-    let find = move || srv::initial_cluster(&name, &advertised, &found, &SystemResolver::start());
+    let find = move || srv::initial_cluster(&name, &advertised, &records, &SystemResolver::start());
     Ok(blocking(find).await??)
 }
 
 /// Returns the cluster's initial members, from the flags, the SRV records or the discovery service.
 #[doc(hidden)]
-pub async fn founders(config: &Config) -> Result<InitialCluster, BootError> {
-    let mut initial = listed(config).await?;
+pub async fn resolve_initial_cluster(config: &Config) -> Result<InitialCluster, BootError> {
+    let mut initial = listed_members(config).await?;
     if config.initial_cluster_state == ClusterState::New {
-        let listed = initial.clone();
+        let to_verify = initial.clone();
         let name = config.name.clone();
         let advertised = config.advertise_peer_urls.clone();
-        blocking(move || listed.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
+        blocking(move || to_verify.verify_bootstrap(&name, &advertised, &SystemResolver::start()))
             .await??;
     }
     let members = initial.members(&config.initial_cluster_token)?;
     if let Some(Discovery::Service(service)) = &config.discovery {
-        let id = own_id(&members, &config.name)?;
+        let id = local_id(&members, &config.name)?;
         initial = registry::join(service, id, &initial.to_string()).await?;
     }
     initial.verify_join(&config.name)?;
@@ -325,9 +325,9 @@ async fn bootstrap_new(
     config: &Config,
     peers: &PeerClient,
 ) -> Result<(Metadata, Vec<Member>), BootError> {
-    let initial = founders(config).await?;
+    let initial = resolve_initial_cluster(config).await?;
     let members = initial.members(&config.initial_cluster_token)?;
-    let node_id = own_id(&members, &config.name)?;
+    let node_id = local_id(&members, &config.name)?;
     if join::is_bootstrapped(peers, &initial.remote_urls(&config.name), node_id).await {
         return Err(BootError::Bootstrapped(node_id));
     }
@@ -343,30 +343,30 @@ async fn bootstrap_new(
 }
 
 /// This member's member and cluster IDs, and the peer URLs of the other members.
-type Joined = (Metadata, Vec<(MemberId, Vec<String>)>);
+type JoinInfo = (Metadata, Vec<(MemberId, Vec<String>)>);
 
 /// Joins the running cluster that the flags describe.
-async fn join_existing(config: &Config, peers: &PeerClient) -> Result<Joined, BootError> {
-    let initial = listed(config).await?;
+async fn join_existing(config: &Config, peers: &PeerClient) -> Result<JoinInfo, BootError> {
+    let initial = listed_members(config).await?;
     initial.verify_join(&config.name)?;
     let urls = initial.remote_urls(&config.name);
-    let cluster = join::remote_cluster(peers, &urls, MEMBERS_TIME).await?;
+    let cluster = join::remote_cluster(peers, &urls, MEMBERS_TIMEOUT).await?;
     let members = cluster.peers();
     let members = blocking(move || initial.join(&members, &SystemResolver::start())).await??;
-    let node_id = own_id(&members, &config.name)?;
+    let node_id = local_id(&members, &config.name)?;
     // This member has no WAL, so it has lost its data. A replacement has a new ID, even next to a rescued snapshot.
     if cluster.has_started(node_id) {
         check_not_rescued(config)?;
         return Err(BootError::Bootstrapped(node_id));
     }
     check_versions(config, peers, &cluster, node_id).await?;
-    joined(config, &cluster, node_id)
+    finish_join(config, &cluster, node_id)
 }
 
 /// Fails if the member's files were deleted while it ran. It must then neither bootstrap an empty cluster in place of the
 /// lost one, nor vote again under its old ID.
 fn check_not_rescued(config: &Config) -> Result<(), DurableLogError> {
-    lost_data::rescued(config).map_or(Ok(()), |path| Err(DurableLogError::Rescued(path)))
+    lost_data::rescued_snapshot(config).map_or(Ok(()), |path| Err(DurableLogError::Rescued(path)))
 }
 
 async fn check_versions(
@@ -379,11 +379,11 @@ async fn check_versions(
     join::check_version_range(peers, cluster, id, supported, config.request_timeout()).await
 }
 
-fn joined(
+fn finish_join(
     config: &Config,
     cluster: &RemoteCluster,
     node_id: MemberId,
-) -> Result<Joined, BootError> {
+) -> Result<JoinInfo, BootError> {
     cluster.check_learners(config.max_learners)?;
     let cluster_id: ClusterId = cluster.id;
     tracing::info!(local_member_id = %node_id, %cluster_id, "joining an existing cluster");
@@ -401,9 +401,10 @@ fn joined(
     ))
 }
 
-fn own_id(members: &[Member], name: &str) -> Result<MemberId, BootError> {
-    let own = members.iter().find(|member| member.name == name);
-    own.map(|member| member.id)
+fn local_id(members: &[Member], name: &str) -> Result<MemberId, BootError> {
+    let local = members.iter().find(|member| member.name == name);
+    local
+        .map(|member| member.id)
         .ok_or_else(|| BootError::Unlisted(name.into()))
 }
 
@@ -419,16 +420,20 @@ fn initial_members(config: &Config) -> Vec<Member> {
 /// The member ID comes from the WAL, so `--name` may change between starts. If the new name belongs to another member,
 /// however, two processes would run as the same member. Call this with the members of `--initial-cluster`, and again
 /// with the members recorded in the store, which include those added later.
-pub fn check_owner(config: &Config, found: MemberId, members: &[Member]) -> Result<(), BootError> {
+pub fn check_owner(
+    config: &Config,
+    wal_member_id: MemberId,
+    members: &[Member],
+) -> Result<(), BootError> {
     // The URLs in the flags may differ from the member's original ones, so it is not an error if the ID is not listed.
-    let Some(member) = members.iter().find(|member| member.id == found) else {
+    let Some(member) = members.iter().find(|member| member.id == wal_member_id) else {
         return Ok(());
     };
-    let namesake = members.iter().find(|member| member.name == config.name);
-    match namesake {
+    let same_name_member = members.iter().find(|member| member.name == config.name);
+    match same_name_member {
         Some(other) if member.name != config.name => Err(BootError::OtherMember {
             path: config.data_dir.display().to_string(),
-            found,
+            found: wal_member_id,
             name: member.name.clone(),
             given_name: config.name.clone(),
             own: other.id,
@@ -442,30 +447,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_belongs_to_another_member_if_a_second_one_has_this_name() {
+    fn a_data_dir_is_rejected_if_the_given_name_belongs_to_another_member() {
         let config = Config::from_flags(&["--name=n2", "--data-dir=/d"]).unwrap();
         let member = |id, name: &str| Member {
             id: MemberId(id),
             name: name.into(),
             ..Member::default()
         };
-        let ours = |found, members: &[Member]| check_owner(&config, MemberId(found), members);
+        let check = |wal_member_id, members: &[Member]| {
+            check_owner(&config, MemberId(wal_member_id), members)
+        };
         let cluster = [member(1, "n1"), member(2, "n2"), member(4, "")];
-        assert!(ours(2, &cluster).is_ok());
-        let error = ours(1, &cluster).unwrap_err().to_string();
+        assert!(check(2, &cluster).is_ok());
+        let error = check(1, &cluster).unwrap_err().to_string();
         assert_eq!(
             error,
             "data directory /d belongs to member 1, named \"n1\", but the member named \"n2\" is 2"
         );
-        let error = ours(4, &cluster).unwrap_err().to_string();
+        let error = check(4, &cluster).unwrap_err().to_string();
         assert!(
             error.contains("member 4, which has no name yet, but"),
             "{error}"
         );
-        // A new name, no name before, a shared name: all accepted, as in etcd.
-        assert!(ours(1, &cluster[..1]).is_ok());
-        assert!(ours(4, &[member(1, "n1"), member(4, "")]).is_ok());
-        assert!(ours(3, &[member(1, "n2"), member(3, "n2")]).is_ok());
-        assert!(ours(9, &cluster).is_ok());
+        // A new name, a previously empty name and a shared name are all accepted, as in etcd.
+        assert!(check(1, &cluster[..1]).is_ok());
+        assert!(check(4, &[member(1, "n1"), member(4, "")]).is_ok());
+        assert!(check(3, &[member(1, "n2"), member(3, "n2")]).is_ok());
+        assert!(check(9, &cluster).is_ok());
     }
 }

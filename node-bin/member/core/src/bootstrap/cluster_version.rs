@@ -9,7 +9,7 @@ use kvstore::{
 };
 use node_config::version::advice_for_newer_cluster;
 
-use super::publish::{Form, v2_put};
+use super::publish::{Encoding, v2_put};
 use crate::peers::versions::Versions;
 
 /// Why a member cannot join a running cluster.
@@ -39,23 +39,23 @@ pub enum Incompatible {
     Unknown,
 }
 
-/// Checks whether a member of version `own` may join: at least one member must report a cluster version, and every
-/// reported version must lie between 3.0 and `own`.
+/// Checks whether a member of version `local` may join: at least one member must report a cluster version, and every
+/// reported version must lie between 3.0 and `local`.
 ///
-/// During a downgrade, `own` is the downgrade target, so the cluster version must instead be one minor version above
-/// `own` (etcd: etcdserver/cluster_util.go, `isCompatibleWithVers`).
+/// During a downgrade, `local` is the downgrade target, so the cluster version must instead be one minor version above
+/// `local` (etcd: etcdserver/cluster_util.go, `isCompatibleWithVers`).
 pub fn may_join(
-    own: Version,
+    local: Version,
     others: impl IntoIterator<Item = Option<Versions>>,
     downgrade_enabled: bool,
 ) -> Result<(), Incompatible> {
     let (min, max) = if downgrade_enabled {
-        let next = Version::new(own.major, own.minor + 1, 0);
+        let next = Version::new(local.major, local.minor + 1, 0);
         (next, next)
     } else {
-        (kvstore::version::MIN_CLUSTER_VERSION, own.to_minor())
+        (kvstore::version::MIN_CLUSTER_VERSION, local.to_minor())
     };
-    let mut known = false;
+    let mut is_known = false;
     for found in others
         .into_iter()
         .flatten()
@@ -67,9 +67,9 @@ pub fn may_join(
         if found > max {
             return Err(Incompatible::TooHigh { found, max });
         }
-        known = true;
+        is_known = true;
     }
-    if known {
+    if is_known {
         Ok(())
     } else {
         Err(Incompatible::Unknown)
@@ -77,11 +77,11 @@ pub fn may_join(
 }
 
 /// Encodes the Raft entry that sets the cluster version.
-pub fn entry(form: Form, id: u64, version: Version) -> Bytes {
+pub fn entry(encoding: Encoding, id: u64, version: Version) -> Bytes {
     let version = version.to_minor().to_string();
-    match form {
-        Form::V2 => v2_put(id, "/0/version".into(), version),
-        Form::V3 => Request::ClusterVersionSet(ClusterVersionSetRequest { ver: version })
+    match encoding {
+        Encoding::V2 => v2_put(id, "/0/version".into(), version),
+        Encoding::V3 => Request::ClusterVersionSet(ClusterVersionSetRequest { ver: version })
             .encode(&Identity::default().header(id)),
     }
 }
@@ -118,28 +118,31 @@ mod tests {
             join(&[None, response("not_decided")], false),
             Err(Incompatible::Unknown)
         );
-        let high = Err(Incompatible::TooHigh {
+        let too_high = Err(Incompatible::TooHigh {
             found: v("3.7.0"),
             max: v("3.6.0"),
         });
-        assert_eq!(join(&[response("3.6.0"), response("3.7.0")], false), high);
-        let low = Err(Incompatible::TooLow {
+        assert_eq!(
+            join(&[response("3.6.0"), response("3.7.0")], false),
+            too_high
+        );
+        let too_low = Err(Incompatible::TooLow {
             found: v("2.3.0"),
             min: v("3.0.0"),
         });
-        assert_eq!(join(&[response("2.3.0")], false), low);
+        assert_eq!(join(&[response("2.3.0")], false), too_low);
         assert_eq!(join(&[response("3.7.0")], true), Ok(()));
         assert!(join(&[response("3.6.0")], true).is_err());
     }
 
     #[test]
-    fn the_entry_has_the_form_that_all_members_support() {
+    fn the_entry_uses_the_encoding_that_all_members_support() {
         assert_eq!(
-            entry(Form::V3, 7, v("3.6.16")),
+            entry(Encoding::V3, 7, v("3.6.16")),
             b"\xa2\x06\x02\x08\x07\xa2\x51\x07\x0a\x053.6.0"[..]
         );
         let request =
-            kvstore::pb::etcdserverpb::Request::decode(&entry(Form::V2, 7, v("3.5.3"))[..])
+            kvstore::pb::etcdserverpb::Request::decode(&entry(Encoding::V2, 7, v("3.5.3"))[..])
                 .unwrap();
         assert_eq!(
             (request.method(), request.path(), request.val()),

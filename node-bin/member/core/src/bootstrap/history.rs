@@ -22,9 +22,11 @@ use transport_core::{
 use transport_http::SnapDir;
 
 use super::plan::BootPlan;
+#[doc(hidden)]
+pub use crate::compat::unrelated;
 
 /// Builds the error for a WAL that does not match the database.
-pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
+pub fn mismatch_error(config: &Config, reason: String) -> DurableLogError {
     DurableLogError::Unrelated {
         dir: config.wal_dir(),
         reason,
@@ -34,15 +36,18 @@ pub fn unrelated(config: &Config, reason: String) -> DurableLogError {
 /// Returns the database's applied index if it is beyond the end of a newly bootstrapped log. Such a log has one entry
 /// per member, as does the log of a restored database.
 pub fn beyond_new_log(config: &Config) -> Result<Option<u64>, OpenError> {
-    beyond_planned_log(config, &BootPlan::of(config))
+    index_beyond_planned_log(config, &BootPlan::from_config(config))
 }
 
 /// Like [`beyond_new_log`], for the log that `plan` would create.
 #[doc(hidden)]
-pub fn beyond_planned_log(config: &Config, plan: &BootPlan) -> Result<Option<u64>, OpenError> {
+pub fn index_beyond_planned_log(
+    config: &Config,
+    plan: &BootPlan,
+) -> Result<Option<u64>, OpenError> {
     let (index, _) = Stored::read(&config.database_path())?.applied();
     let members = match plan {
-        BootPlan::ByFlags => config.initial_cluster.split(',').count() as u64,
+        BootPlan::FromFlags => config.initial_cluster.split(',').count() as u64,
         // Treat any applied entry as existing data, because a member that has data must not tell the other initial
         // members that it is empty.
         _ => 0,
@@ -53,10 +58,10 @@ pub fn beyond_planned_log(config: &Config, plan: &BootPlan) -> Result<Option<u64
 /// Checks that the WAL continues from the database's applied index, or that a database received with a snapshot is
 /// available to replace the current one.
 pub fn check(config: &Config, log: &DurableLog, stored: &Stored) -> Result<(), DurableLogError> {
-    difference(config, log, stored).map_or(Ok(()), |reason| Err(unrelated(config, reason)))
+    find_mismatch(config, log, stored).map_or(Ok(()), |reason| Err(mismatch_error(config, reason)))
 }
 
-fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<String> {
+fn find_mismatch(config: &Config, log: &DurableLog, stored: &Stored) -> Option<String> {
     let (index, term) = stored.applied();
     let first = log.snapshot().map_or(0, Snapshot::index);
     let last = log.last_index();
@@ -79,15 +84,15 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
         ));
     }
     // A restore writes both a WAL that starts with a snapshot in term 1 and a database at that snapshot's index.
-    let begin_together = index == first && log.term(index) == Some(1);
+    let is_restored_together = index == first && log.term(index) == Some(1);
     // Only reject a database whose term is higher than the WAL's. A lower term is corrected later, because etcd 3.4
     // does not update the term in the database. Right after a restore, any term is accepted and corrected later.
-    if let Some(logged) = log
+    if let Some(wal_term) = log
         .term(index)
-        .filter(|logged| *logged < term && !begin_together)
+        .filter(|wal_term| *wal_term < term && !is_restored_together)
     {
         return Some(format!(
-            "entry {index} has term {logged} in the WAL, but term {term} in the database"
+            "entry {index} has term {wal_term} in the WAL, but term {term} in the database"
         ));
     }
     if stored.is_restored() {
@@ -96,9 +101,9 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
             Some(record) => record == Record::Started,
             // etcd does not write the record file. Without it, a WAL inside the data directory is taken to have been
             // restored together with the database.
-            None => begin_together && config.wal_dir().starts_with(config.member_dir()),
+            None => is_restored_together && config.wal_dir().starts_with(config.member_dir()),
         };
-        return (stored.lacks_requests(log.entries()) && !is_known).then(|| {
+        return (stored.has_unapplied_requests(log.entries()) && !is_known).then(|| {
             format!(
                 "the database was restored from a backup, but the WAL has requests up to index {last} that may \
                  predate the restore (to confirm that they were made after it, create {} as an empty file)",
@@ -108,27 +113,31 @@ fn difference(config: &Config, log: &DurableLog, stored: &Stored) -> Option<Stri
     }
     let membership = stored.membership();
     let is_known = |id: &MemberId| membership.member(*id).is_some() || membership.is_removed(*id);
-    let logged = logged_members(log, index);
-    let are_strangers =
-        !logged.is_empty() && membership.members().len() > 0 && !logged.iter().any(is_known);
-    are_strangers.then(|| {
+    let wal_members = members_in_wal(log, index);
+    let is_other_cluster = !wal_members.is_empty()
+        && membership.members().len() > 0
+        && !wal_members.iter().any(is_known);
+    is_other_cluster.then(|| {
         let cluster = log.metadata().cluster_id;
         format!("the WAL belongs to cluster {cluster}, but the database contains none of that cluster's members")
     })
 }
 
 /// Returns the members that appear in the WAL up to `index`.
-fn logged_members(log: &DurableLog, index: u64) -> Vec<MemberId> {
+fn members_in_wal(log: &DurableLog, index: u64) -> Vec<MemberId> {
     let state = log
         .snapshot()
         .and_then(|snapshot| snapshot.metadata.as_ref()?.conf_state.as_ref());
-    let first = state.into_iter().flat_map(|state| &state.voters).copied();
-    let changed = log
+    let snapshot_voters = state.into_iter().flat_map(|state| &state.voters).copied();
+    let conf_change_ids = log
         .entries()
         .iter()
         .filter(|entry| entry.index <= index && entry.kind() == Some(EntryType::ConfChange))
         .filter_map(|entry| Some(decode_conf_change(entry.data.clone()).ok()?.node_id));
-    first.chain(changed).map(MemberId).collect()
+    snapshot_voters
+        .chain(conf_change_ids)
+        .map(MemberId)
+        .collect()
 }
 
 /// The path of the file that stores the [`Record`] of a restored database.
@@ -177,7 +186,7 @@ pub fn note_start(config: &Config, stored: &Stored) -> io::Result<()> {
 
 /// Returns the path of an empty marker file. If the file exists, the member last ran with its WAL in `wal_dir`, inside
 /// the member directory.
-fn inside_path(wal_dir: &Path) -> PathBuf {
+fn wal_marker_path(wal_dir: &Path) -> PathBuf {
     wal_dir.with_extension("inside")
 }
 
@@ -185,24 +194,26 @@ fn inside_path(wal_dir: &Path) -> PathBuf {
 /// prevent startup. The only consequence of a missing marker is that a missing WAL is not treated as proof of data
 /// loss.
 #[doc(hidden)]
-pub fn note_place_of_log(config: &Config) {
-    let usual = config.member_dir().join("wal");
-    let path = inside_path(&usual);
+pub fn record_wal_location(config: &Config) {
+    let default_wal_dir = config.member_dir().join("wal");
+    let path = wal_marker_path(&default_wal_dir);
     // A symlink or mount point may lead to another volume, which could be mounted late.
-    let place = |dir: &Path| {
+    let location = |dir: &Path| {
         dir.symlink_metadata()
             .ok()
             .map(|dir| (dir.dev(), dir.is_dir()))
     };
-    let is_apart = |dir: &Path| place(dir) != place(&config.member_dir());
-    let is_inside = config.wal_dir() == usual && !is_apart(&usual) && !is_apart(&config.snap_dir());
-    let changed = match (is_inside, path.exists()) {
+    let is_on_other_volume = |dir: &Path| location(dir) != location(&config.member_dir());
+    let is_inside = config.wal_dir() == default_wal_dir
+        && !is_on_other_volume(&default_wal_dir)
+        && !is_on_other_volume(&config.snap_dir());
+    let update_result = match (is_inside, path.exists()) {
         (true, false) => RealDisk.create(&path).map(drop),
         (false, true) => RealDisk.remove(&path),
         _ => Ok(()),
     };
     // If `--force-new-cluster` has removed the lost-data marker file, this sync also makes that removal durable.
-    if let Err(error) = RealDisk.sync_dir(&config.member_dir()).and(changed) {
+    if let Err(error) = RealDisk.sync_dir(&config.member_dir()).and(update_result) {
         tracing::warn!(path = %path.display(), %error, "failed to record the location of the WAL directory");
     }
 }
@@ -210,6 +221,6 @@ pub fn note_place_of_log(config: &Config) {
 /// Whether the member last ran with its WAL in `wal_dir`, on the same volume as the database. If not, a missing WAL may
 /// still be intact elsewhere: `--wal-dir` may be omitted or wrong, or the WAL's volume may not be mounted yet.
 #[doc(hidden)]
-pub fn had_log_in(wal_dir: &Path) -> bool {
-    inside_path(wal_dir).exists()
+pub fn had_wal_in(wal_dir: &Path) -> bool {
+    wal_marker_path(wal_dir).exists()
 }

@@ -14,13 +14,15 @@ use kvstore::{
 use transport_core::{ClusterId, MemberId};
 
 use super::cluster_version::{self, Incompatible};
+#[doc(hidden)]
+pub use crate::compat::{BOOTSTRAP_TIME, MEMBERS_TIME};
 use crate::peers::{endpoints::CLUSTER_ID, peer_client::HttpGet, versions::Versions};
 
 /// Timeout for the request that lists the members of a running cluster.
-pub const MEMBERS_TIME: Duration = Duration::from_secs(10);
+pub const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for asking whether a running cluster already knows this member.
-pub const BOOTSTRAP_TIME: Duration = Duration::from_secs(1);
+pub const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log message for a request to another member that gets no response.
 const UNREACHABLE: &str = "failed to reach the peer URL";
@@ -89,13 +91,13 @@ impl RemoteCluster {
 pub async fn remote_cluster(
     peers: &impl HttpGet,
     urls: &[String],
-    within: Duration,
+    timeout: Duration,
 ) -> Result<RemoteCluster, JoinError> {
     for url in urls {
         let address = format!("{url}/members");
-        let response = peers.get(&address, within).await;
+        let response = peers.get(&address, timeout).await;
         let parsed = response.and_then(|response| {
-            members_of(&response).map_err(|malformed| malformed.log(&address))
+            parse_cluster(&response).map_err(|malformed| malformed.log(&address))
         });
         match parsed {
             Ok(cluster) if cluster.members.is_empty() => return Err(JoinError::NoMembers),
@@ -108,12 +110,12 @@ pub async fn remote_cluster(
 
 /// Fetches the cluster as described by the member at `url`, without logging failures.
 #[doc(hidden)]
-pub async fn described_by(
+pub async fn fetch_cluster(
     peers: &impl HttpGet,
     url: &str,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<RemoteCluster> {
-    members_of(&peers.get(&format!("{url}/members"), within).await.ok()?).ok()
+    parse_cluster(&peers.get(&format!("{url}/members"), timeout).await.ok()?).ok()
 }
 
 /// What is wrong with a response to `/members`.
@@ -139,7 +141,7 @@ impl Malformed {
     }
 }
 
-fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
+fn parse_cluster(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
     let status = response.status().as_u16();
     if status == 404 {
         let error =
@@ -160,10 +162,10 @@ fn members_of(response: &Response<Bytes>) -> Result<RemoteCluster, Malformed> {
 /// Whether the running cluster lists this member with client URLs, which means that it has run before. Returns false if
 /// no member responds.
 #[doc(alias = "isMemberBootstrapped")]
-pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], own: MemberId) -> bool {
+pub async fn is_bootstrapped(peers: &impl HttpGet, urls: &[String], local_id: MemberId) -> bool {
     for url in urls {
-        if let Some(cluster) = described_by(peers, url, BOOTSTRAP_TIME).await {
-            return cluster.has_started(own);
+        if let Some(cluster) = fetch_cluster(peers, url, BOOTSTRAP_TIMEOUT).await {
+            return cluster.has_started(local_id);
         }
     }
     false
@@ -174,11 +176,11 @@ pub async fn versions(
     peers: &impl HttpGet,
     member: MemberId,
     peer_urls: &[String],
-    within: Duration,
+    timeout: Duration,
 ) -> Option<Versions> {
     for url in peers.by_preference(peer_urls) {
         let address = format!("{url}/version");
-        let (message, error) = match peers.get(&address, within).await {
+        let (message, error) = match peers.get(&address, timeout).await {
             Ok(response) => match Versions::parse(response.body()) {
                 Ok(versions) => return Some(versions),
                 Err(error) => ("failed to unmarshal response", error.to_string()),
@@ -196,13 +198,13 @@ pub async fn versions(
 async fn downgrade_enabled(
     peers: &impl HttpGet,
     member: &Member,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<bool> {
     let remote_member_id = member.id;
     let mut last_error = None;
     for url in peers.by_preference(&member.peer_urls) {
         let address = format!("{url}/downgrade/enabled");
-        let (message, error) = match peers.get(&address, within).await {
+        let (message, error) = match peers.get(&address, timeout).await {
             Ok(response) if response.status() == StatusCode::OK => {
                 return Some(response.body() == "true");
             }
@@ -223,11 +225,18 @@ async fn downgrade_enabled(
 pub async fn check_versions(
     peers: &impl HttpGet,
     cluster: &RemoteCluster,
-    own: MemberId,
-    own_version: Version,
-    within: Duration,
+    local_id: MemberId,
+    local_version: Version,
+    timeout: Duration,
 ) -> Result<(), JoinError> {
-    check_version_range(peers, cluster, own, own_version..=own_version, within).await
+    check_version_range(
+        peers,
+        cluster,
+        local_id,
+        local_version..=local_version,
+        timeout,
+    )
+    .await
 }
 
 /// Like [`check_versions`], but for a member that supports a range of versions. It advertises the lowest version in
@@ -235,14 +244,19 @@ pub async fn check_versions(
 pub(super) async fn check_version_range(
     peers: &impl HttpGet,
     cluster: &RemoteCluster,
-    own: MemberId,
+    local_id: MemberId,
     supported: RangeInclusive<Version>,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<(), JoinError> {
-    let others = || cluster.members.iter().filter(|member| member.id != own);
+    let others = || {
+        cluster
+            .members
+            .iter()
+            .filter(|member| member.id != local_id)
+    };
     let mut reported = Vec::new();
     for member in others() {
-        let Some(versions) = versions(peers, member.id, &member.peer_urls, within).await else {
+        let Some(versions) = versions(peers, member.id, &member.peer_urls, timeout).await else {
             continue;
         };
         if let Err(error) = versions.cluster.parse::<Version>() {
@@ -258,7 +272,7 @@ pub(super) async fn check_version_range(
     let mut downgrade = false;
     for member in others() {
         // Every member knows whether a downgrade is in progress, so the first response is enough.
-        if let Some(enabled) = downgrade_enabled(peers, member, within).await {
+        if let Some(enabled) = downgrade_enabled(peers, member, timeout).await {
             downgrade = enabled;
             break;
         }
@@ -267,11 +281,11 @@ pub(super) async fn check_version_range(
         let responses = reported.iter().map(|(_, versions)| Some(versions.clone()));
         cluster_version::may_join(version, responses, downgrade)
     };
-    let checked = match check(*supported.start()) {
+    let result = match check(*supported.start()) {
         Err(Incompatible::TooHigh { .. }) => check(*supported.end()),
-        checked => checked,
+        result => result,
     };
-    checked
+    result
         .inspect_err(|error| log_incompatible(*error, &reported))
         .map_err(JoinError::Incompatible)
 }
@@ -279,7 +293,9 @@ pub(super) async fn check_version_range(
 /// Logs which member has reported a cluster version that this one does not support.
 fn log_incompatible(error: Incompatible, reported: &[(MemberId, Versions)]) {
     let reporter = |found| {
-        let member = reported.iter().find(|(_, it)| it.cluster() == Some(found));
+        let member = reported
+            .iter()
+            .find(|(_, versions)| versions.cluster() == Some(found));
         member.map(|(id, _)| id.to_string())
     };
     match error {
@@ -307,7 +323,7 @@ mod tests {
 
     /// Responses by URL; all other URLs fail.
     #[derive(Default)]
-    struct Net(HashMap<String, Response<Bytes>>);
+    struct MockNetwork(HashMap<String, Response<Bytes>>);
 
     fn response(body: &str) -> Response<Bytes> {
         Response::builder()
@@ -316,14 +332,14 @@ mod tests {
             .unwrap()
     }
 
-    impl Net {
-        fn with(mut self, url: &str, body: &str) -> Net {
+    impl MockNetwork {
+        fn with(mut self, url: &str, body: &str) -> MockNetwork {
             self.0.insert(url.into(), response(body));
             self
         }
     }
 
-    impl HttpGet for Net {
+    impl HttpGet for MockNetwork {
         async fn get(&self, url: &str, _: Duration) -> Result<Response<Bytes>, String> {
             self.0
                 .get(url)
@@ -341,13 +357,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_valid_response_describes_the_cluster() {
-        let net = Net::default()
+        let net = MockNetwork::default()
             .with("http://a/members", "404 page not found")
             .with("http://b/members", MEMBERS);
         let cluster = remote_cluster(
             &net,
             &urls(&["http://x", "http://a", "http://b"]),
-            MEMBERS_TIME,
+            MEMBERS_TIMEOUT,
         )
         .await
         .unwrap();
@@ -363,55 +379,55 @@ mod tests {
         assert_eq!(cluster.check_learners(0), Err(JoinError::TooManyLearners));
 
         assert_eq!(
-            remote_cluster(&net, &urls(&["http://x"]), MEMBERS_TIME).await,
+            remote_cluster(&net, &urls(&["http://x"]), MEMBERS_TIMEOUT).await,
             Err(JoinError::NoAnswer)
         );
-        let empty = Net::default().with("http://a/members", "[]");
+        let empty = MockNetwork::default().with("http://a/members", "[]");
         assert_eq!(
-            remote_cluster(&empty, &urls(&["http://a"]), MEMBERS_TIME).await,
+            remote_cluster(&empty, &urls(&["http://a"]), MEMBERS_TIMEOUT).await,
             Err(JoinError::NoMembers)
         );
     }
 
     #[tokio::test]
     async fn a_member_with_client_urls_was_started_before() {
-        let net = Net::default().with("http://b/members", MEMBERS);
+        let net = MockNetwork::default().with("http://b/members", MEMBERS);
         let list = urls(&["http://x", "http://b"]);
         assert!(is_bootstrapped(&net, &list, MemberId(7)).await);
         assert!(!is_bootstrapped(&net, &list, MemberId(8)).await);
-        assert!(!is_bootstrapped(&Net::default(), &list, MemberId(7)).await);
+        assert!(!is_bootstrapped(&MockNetwork::default(), &list, MemberId(7)).await);
     }
 
     #[tokio::test]
     async fn incompatible_versions_cannot_join() {
-        let cluster = members_of(&response(MEMBERS)).unwrap();
-        let check = async |net: Net| {
+        let cluster = parse_cluster(&response(MEMBERS)).unwrap();
+        let check = async |net: MockNetwork| {
             check_versions(
                 &net,
                 &cluster,
                 MemberId(8),
                 Version::new(3, 6, 16),
-                MEMBERS_TIME,
+                MEMBERS_TIMEOUT,
             )
             .await
         };
         let version =
             |cluster: &str| format!("{{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"{cluster}\"}}");
         assert_eq!(
-            check(Net::default().with("http://b/version", &version("3.6.0"))).await,
+            check(MockNetwork::default().with("http://b/version", &version("3.6.0"))).await,
             Ok(())
         );
-        let up = Net::default().with("http://b/version", &version("3.7.0"));
+        let newer_cluster = MockNetwork::default().with("http://b/version", &version("3.7.0"));
         assert!(matches!(
-            check(up).await,
+            check(newer_cluster).await,
             Err(JoinError::Incompatible(Incompatible::TooHigh { .. }))
         ));
-        let down = Net::default()
+        let downgrading_cluster = MockNetwork::default()
             .with("http://b/version", &version("3.7.0"))
             .with("http://b/downgrade/enabled", "true");
-        assert_eq!(check(down).await, Ok(()));
+        assert_eq!(check(downgrading_cluster).await, Ok(()));
         assert_eq!(
-            check(Net::default()).await.unwrap_err().to_string(),
+            check(MockNetwork::default()).await.unwrap_err().to_string(),
             "incompatible with current running cluster: no member reported the cluster version"
         );
     }

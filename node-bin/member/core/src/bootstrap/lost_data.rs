@@ -3,6 +3,8 @@
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
+#[doc(hidden)]
+pub use crate::compat::has_founded_alone;
 use node_config::Config;
 use raft_node::{DurableLog, disk::RealDisk};
 use raft_node_runtime::marker::{Marker, MarkerKind};
@@ -10,25 +12,30 @@ use tokio::{task::spawn_blocking, time::timeout};
 use transport_core::MemberId;
 
 /// Timeout for writing the marker file, after which the member exits anyway.
-const RECORDING_MAX: Duration = Duration::from_secs(5);
+const MARKER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Introduces advice in a marker file. It is stored if a later start could not derive it.
-const STORED_STEP: &str = "\nNext step: ";
+const NEXT_STEP_PREFIX: &str = "\nNext step: ";
 /// File name prefix of the snapshot `rescued-SECONDS.db`, which a member saves if its database is deleted while it runs.
 #[doc(hidden)]
-pub const RESCUED: &str = "rescued-";
+pub const RESCUED_PREFIX: &str = "rescued-";
 
 /// Whether the WAL shows that its member bootstrapped the cluster alone and never added another member. Returns false
 /// if the WAL starts with a snapshot, as it does after a restore or a long run, because the early entries are gone.
-pub fn has_founded_alone(log: &DurableLog) -> bool {
-    log.has_founded_alone()
+pub fn has_bootstrapped_alone(log: &DurableLog) -> bool {
+    log.has_bootstrapped_alone()
 }
 
 /// Returns the path of a rescued snapshot in the data directory, or of the file left by a failed attempt to save one.
 /// Either proves that a member has lost its files.
 #[doc(hidden)]
-pub fn rescued(config: &Config) -> Option<PathBuf> {
+pub fn rescued_snapshot(config: &Config) -> Option<PathBuf> {
     let mut entries = fs::read_dir(&config.data_dir).ok()?.flatten();
-    let copy = entries.find(|entry| entry.file_name().to_string_lossy().starts_with(RESCUED));
+    let copy = entries.find(|entry| {
+        entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(RESCUED_PREFIX)
+    });
     copy.map(|entry| entry.path())
 }
 
@@ -89,7 +96,7 @@ pub fn record(config: &Config, id: MemberId, reason: String) -> LostData {
 /// Like [`record`], but does not block, and gives up on a disk that hangs.
 #[doc(hidden)]
 pub async fn fence(config: &Arc<Config>, id: MemberId, reason: String) -> LostData {
-    write_in_time(config.clone(), id, reason.clone()).await;
+    write_with_timeout(config.clone(), id, reason.clone()).await;
     LostData::new(config, id, reason)
 }
 
@@ -102,16 +109,21 @@ pub async fn fence_restored(config: &Arc<Config>, id: MemberId, reason: String) 
          --initial-cluster-token. To keep the running cluster's data instead, replace this member. Runbook: node-bin/docs/runbooks/restored-member.md",
         directories(config)
     );
-    write_in_time(config.clone(), id, format!("{reason}{STORED_STEP}{step}")).await;
+    write_with_timeout(
+        config.clone(),
+        id,
+        format!("{reason}{NEXT_STEP_PREFIX}{step}"),
+    )
+    .await;
     LostData {
         step,
         ..LostData::new(config, id, reason)
     }
 }
 
-async fn write_in_time(config: Arc<Config>, id: MemberId, text: String) {
-    let writing = spawn_blocking(move || write(&config, id, &text));
-    if timeout(RECORDING_MAX, writing).await.is_err() {
+async fn write_with_timeout(config: Arc<Config>, id: MemberId, text: String) {
+    let write_task = spawn_blocking(move || write(&config, id, &text));
+    if timeout(MARKER_WRITE_TIMEOUT, write_task).await.is_err() {
         tracing::error!(
             "timed out writing the marker file that records this member's data loss; do not restart the member"
         );
@@ -127,7 +139,7 @@ fn write(config: &Config, id: MemberId, text: &str) {
 
 /// Whether the marker file exists.
 #[doc(hidden)]
-pub fn is_noted(config: &Config, id: MemberId) -> bool {
+pub fn has_marker(config: &Config, id: MemberId) -> bool {
     marker(config, id).exists().unwrap_or(false)
 }
 
@@ -138,7 +150,7 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     for other in marker.siblings() {
         tracing::warn!(note = %other.display(), local_member_id = %id, "ignoring a data-loss marker file that belongs to another member; you can delete it");
     }
-    if !is_noted(config, id) {
+    if !has_marker(config, id) {
         return Ok(());
     }
     // The marker counts even if it is unreadable because another user wrote it.
@@ -148,7 +160,7 @@ pub fn check(config: &Config, id: MemberId) -> Result<(), LostData> {
     }
     let lost = |reason: &str| LostData::new(config, id, reason.into());
     let text = text.trim();
-    Err(match text.split_once(STORED_STEP) {
+    Err(match text.split_once(NEXT_STEP_PREFIX) {
         Some((reason, step)) => LostData {
             step: step.into(),
             ..lost(reason)
@@ -170,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_stops_only_its_member_and_yields_to_a_forced_start() {
+    fn a_marker_blocks_only_its_member_and_is_removed_by_force_new_cluster() {
         let data = tempfile::tempdir().unwrap();
         let flag = format!("--data-dir={}", data.path().display());
         let config = Config::from_flags(&[&flag]).unwrap();

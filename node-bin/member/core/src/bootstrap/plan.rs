@@ -9,7 +9,7 @@ use transport_core::MemberId;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootPlan {
     /// Bootstrap or join a cluster according to the flags, as etcd does.
-    ByFlags,
+    FromFlags,
     /// Only use an existing WAL. Without one, startup fails with `BootError::Unlisted`.
     Restart,
     /// Like `Restart`, after a peer has confirmed that this member has moved to the advertised peer URLs.
@@ -27,14 +27,14 @@ pub enum BootPlan {
 
 impl BootPlan {
     /// Returns the plan that a configuration implies by itself.
-    pub fn of(config: &Config) -> BootPlan {
+    pub fn from_config(config: &Config) -> BootPlan {
         match config
             .healing
             .as_ref()
-            .map(|it| (&it.first_start, it.joins_as))
+            .map(|healing| (&healing.first_start, healing.joins_as))
         {
-            None | Some((FirstStart::ByFlags, _)) => BootPlan::ByFlags,
-            Some((FirstStart::Joins(cluster_id, members), Some(id))) => {
+            None | Some((FirstStart::FromFlags, _)) => BootPlan::FromFlags,
+            Some((FirstStart::Join(cluster_id, members), Some(id))) => {
                 let ids = Metadata {
                     node_id: MemberId(id),
                     cluster_id: *cluster_id,

@@ -4,6 +4,8 @@
 //! These entries have two encodings, and each encoding crashes some etcd versions. Invariant: no entry is proposed that
 //! would crash a member whose version is known, or one that has this member's announced version.
 
+#[doc(hidden)]
+pub use crate::compat::{Form, form_by_cluster};
 use bytes::Bytes;
 use kvstore::{
     Request,
@@ -20,7 +22,7 @@ use transport_core::MemberId;
 
 /// The encoding of an entry that sets member attributes or the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum Encoding {
     /// A write to the v2 store. This is the only encoding that etcd 3.4 and earlier understand; 3.7 and later crash on
     /// it.
     V2,
@@ -28,22 +30,22 @@ pub enum Form {
     V3,
 }
 
-/// First version that understands [`Form::V3`].
+/// First version that understands [`Encoding::V3`].
 const V3_SINCE: Version = Version::new(3, 5, 0);
 
-/// First version that publishes with [`Form::V3`].
+/// First version that publishes with [`Encoding::V3`].
 const V3_USED_SINCE: Version = Version::new(3, 6, 0);
 
-/// First version that crashes on [`Form::V2`].
-const V2_GONE: Version = Version::new(3, 7, 0);
+/// First version that crashes on [`Encoding::V2`].
+const V2_REMOVED_SINCE: Version = Version::new(3, 7, 0);
 
 /// Chooses the encoding from the cluster version alone. Once that version is set, every member supports it.
-pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
+pub fn encoding_for_cluster(cluster_version: Option<Version>) -> Option<Encoding> {
     match cluster_version {
-        Some(version) if version >= V3_SINCE => Some(Form::V3),
+        Some(version) if version >= V3_SINCE => Some(Encoding::V3),
         // A leader sets cluster version 3.0 while it does not know every member's version, so 3.0 says nothing about
         // which encoding the members support.
-        Some(version) if version > kvstore::version::MIN_CLUSTER_VERSION => Some(Form::V2),
+        Some(version) if version > kvstore::version::MIN_CLUSTER_VERSION => Some(Encoding::V2),
         _ => None,
     }
 }
@@ -51,21 +53,21 @@ pub fn form_by_cluster(cluster_version: Option<Version>) -> Option<Form> {
 /// Chooses an encoding that crashes none of the members whose versions are `known`. Where that leaves a choice and the
 /// cluster version is undecided, the member does what the etcd version that it has `announced` does.
 #[doc(hidden)]
-pub fn choose_form(
+pub fn choose_encoding(
     cluster_version: Option<Version>,
     known: &[Version],
     announced: Version,
-) -> Form {
-    if known.iter().any(|version| *version >= V2_GONE) {
-        return Form::V3;
+) -> Encoding {
+    if known.iter().any(|version| *version >= V2_REMOVED_SINCE) {
+        return Encoding::V3;
     }
     if known.iter().any(|version| *version < V3_SINCE) {
-        return Form::V2;
+        return Encoding::V2;
     }
-    form_by_cluster(cluster_version).unwrap_or(if announced >= V3_USED_SINCE {
-        Form::V3
+    encoding_for_cluster(cluster_version).unwrap_or(if announced >= V3_USED_SINCE {
+        Encoding::V3
     } else {
-        Form::V2
+        Encoding::V2
     })
 }
 
@@ -78,17 +80,24 @@ pub fn form(
     cluster_version: Option<Version>,
     members: &[Option<Version>],
     has_timed_out: bool,
-) -> Option<Form> {
+) -> Option<Encoding> {
     let known: Vec<_> = members.iter().flatten().copied().collect();
-    let chosen = |announced| choose_form(cluster_version, &known, announced);
-    let is_settled = known.len() == members.len() || chosen(V3_SINCE) == chosen(V3_USED_SINCE);
-    (is_settled || has_timed_out).then(|| chosen(V3_USED_SINCE))
+    let encoding_for = |announced| choose_encoding(cluster_version, &known, announced);
+    let is_settled =
+        known.len() == members.len() || encoding_for(V3_SINCE) == encoding_for(V3_USED_SINCE);
+    (is_settled || has_timed_out).then(|| encoding_for(V3_USED_SINCE))
 }
 
 /// Encodes the entry that publishes a member's name and client URLs.
-pub fn entry(form: Form, id: u64, member: MemberId, name: &str, client_urls: &[String]) -> Bytes {
-    match form {
-        Form::V2 => {
+pub fn entry(
+    encoding: Encoding,
+    id: u64,
+    member: MemberId,
+    name: &str,
+    client_urls: &[String],
+) -> Bytes {
+    match encoding {
+        Encoding::V2 => {
             let attributes = json::attributes(&Member {
                 name: name.into(),
                 client_urls: client_urls.into(),
@@ -97,7 +106,7 @@ pub fn entry(form: Form, id: u64, member: MemberId, name: &str, client_urls: &[S
             let attributes = String::from_utf8_lossy(&attributes).into_owned();
             v2_put(id, format!("/0/members/{member}/attributes"), attributes)
         }
-        Form::V3 => Request::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
+        Encoding::V3 => Request::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
             member_id: member.0,
             member_attributes: Some(Attributes {
                 name: name.to_owned().into(),
@@ -142,21 +151,21 @@ mod tests {
     }
 
     #[test]
-    fn all_members_support_the_chosen_form() {
-        type Case<'a> = (Option<Version>, &'a [Option<Version>], Option<Form>);
+    fn all_members_support_the_chosen_encoding() {
+        type Case<'a> = (Option<Version>, &'a [Option<Version>], Option<Encoding>);
         let cases: [Case<'_>; 12] = [
-            (None, &[], Some(Form::V3)),
-            (None, &[v("3.6.16"), v("3.5.1")], Some(Form::V3)),
-            (None, &[v("3.6.16"), v("3.4.23")], Some(Form::V2)),
-            (None, &[v("3.7.3"), None], Some(Form::V3)),
-            (None, &[v("3.4.0"), v("3.7.3")], Some(Form::V3)),
+            (None, &[], Some(Encoding::V3)),
+            (None, &[v("3.6.16"), v("3.5.1")], Some(Encoding::V3)),
+            (None, &[v("3.6.16"), v("3.4.23")], Some(Encoding::V2)),
+            (None, &[v("3.7.3"), None], Some(Encoding::V3)),
+            (None, &[v("3.4.0"), v("3.7.3")], Some(Encoding::V3)),
             (None, &[v("3.6.16"), None], None),
             (None, &[None, None], None),
             (v("3.0.0"), &[None], None),
-            (v("3.4.0"), &[None], Some(Form::V2)),
-            (v("3.5.0"), &[None, v("3.5.1")], Some(Form::V3)),
-            (v("3.6.0"), &[v("3.4.0")], Some(Form::V2)),
-            (v("3.7.0"), &[v("3.7.0")], Some(Form::V3)),
+            (v("3.4.0"), &[None], Some(Encoding::V2)),
+            (v("3.5.0"), &[None, v("3.5.1")], Some(Encoding::V3)),
+            (v("3.6.0"), &[v("3.4.0")], Some(Encoding::V2)),
+            (v("3.7.0"), &[v("3.7.0")], Some(Encoding::V3)),
         ];
         for (cluster, members, expected) in cases {
             assert_eq!(
@@ -166,35 +175,35 @@ mod tests {
             );
             assert!(form(cluster, members, true).is_some());
         }
-        assert_eq!(form(None, &[None, v("3.4.0")], true), Some(Form::V2));
+        assert_eq!(form(None, &[None, v("3.4.0")], true), Some(Encoding::V2));
         for (cluster, expected) in [
             (None, None),
             (v("3.0.0"), None),
-            (v("3.4.0"), Some(Form::V2)),
-            (v("3.5.0"), Some(Form::V3)),
+            (v("3.4.0"), Some(Encoding::V2)),
+            (v("3.5.0"), Some(Encoding::V3)),
         ] {
-            assert_eq!(form_by_cluster(cluster), expected, "{cluster:?}");
+            assert_eq!(encoding_for_cluster(cluster), expected, "{cluster:?}");
         }
     }
 
     #[test]
-    fn the_announced_version_chooses_only_if_nothing_else_does() {
+    fn the_announced_version_decides_the_encoding_only_as_a_last_resort() {
         for (cluster, known, announced, expected) in [
-            (None, "3.6.18", "3.6.18", Form::V3),
-            (None, "3.6.18", "3.5.35", Form::V2),
-            (v("3.0.0"), "3.5.35", "3.4.23", Form::V2),
-            (v("3.0.0"), "3.4.23", "3.6.18", Form::V2),
-            (None, "3.7.3", "3.4.23", Form::V3),
-            (v("3.5.0"), "3.5.35", "3.5.35", Form::V3),
+            (None, "3.6.18", "3.6.18", Encoding::V3),
+            (None, "3.6.18", "3.5.35", Encoding::V2),
+            (v("3.0.0"), "3.5.35", "3.4.23", Encoding::V2),
+            (v("3.0.0"), "3.4.23", "3.6.18", Encoding::V2),
+            (None, "3.7.3", "3.4.23", Encoding::V3),
+            (v("3.5.0"), "3.5.35", "3.5.35", Encoding::V3),
         ] {
-            let chosen = choose_form(cluster, &[v(known).unwrap()], v(announced).unwrap());
+            let chosen = choose_encoding(cluster, &[v(known).unwrap()], v(announced).unwrap());
             assert_eq!(chosen, expected, "{cluster:?}, {known}, {announced}");
         }
     }
 
     #[test]
-    fn the_v3_form_has_etcd_s_bytes() {
-        let entry = entry(Form::V3, 7, MemberId(1), "n", &["u".into()]);
+    fn v3_encoding_matches_etcd() {
+        let entry = entry(Encoding::V3, 7, MemberId(1), "n", &["u".into()]);
         assert_eq!(
             entry,
             b"\xa2\x06\x02\x08\x07\xaa\x51\x0a\x08\x01\x12\x06\x0a\x01n\x12\x01u"[..]
@@ -202,8 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn the_v2_form_has_the_bytes_of_go() {
-        let entry = entry(Form::V2, 1, MemberId(0xab), "n2", &["http://h:1".into()]);
+    fn v2_encoding_matches_etcd() {
+        let entry = entry(
+            Encoding::V2,
+            1,
+            MemberId(0xab),
+            "n2",
+            &["http://h:1".into()],
+        );
         let head = b"\x08\x01\x12\x03PUT\x1a\x18/0/members/ab/attributes\x22\x29{\"name\":\"n2\",\"clientURLs\":[\"http://h:1\"]}";
         let tail = b"\x28\x00\x32\x00\x38\x00\x48\x00\x50\x00\x58\x00\x60\x00\x68\x00\x70\x00\x78\x00\x80\x01\x00";
         assert_eq!(entry, [&head[..], &tail[..]].concat());

@@ -17,7 +17,7 @@ use transport_core::MemberId;
 use transport_http::{UrlError, tls::TlsError};
 
 /// Initial and maximum delay of the exponential backoff when the service is unavailable.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(256));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(256));
 
 /// Why a member cannot join a cluster through the discovery service. The messages start with etcd's wording.
 #[derive(Debug, thiserror::Error)]
@@ -54,14 +54,14 @@ pub enum RegistryError {
 enum Failure {
     /// The service is temporarily unavailable.
     Retry(Error),
-    Final(RegistryError),
+    Fatal(RegistryError),
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
-            Error::Tls(error) => Failure::Final(error.into()),
-            Error::Endpoint(error) => Failure::Final(error.into()),
+            Error::Tls(error) => Failure::Fatal(error.into()),
+            Error::Endpoint(error) => Failure::Fatal(error.into()),
             error => Failure::Retry(error),
         }
     }
@@ -69,43 +69,43 @@ impl From<Error> for Failure {
 
 impl From<RegistryError> for Failure {
     fn from(error: RegistryError) -> Self {
-        Failure::Final(error)
+        Failure::Fatal(error)
     }
 }
 
-/// Registers this member and waits for the others. `own` is its entry in `--initial-cluster` format. Retries
+/// Registers this member and waits for the others. `local_entry` is its entry in `--initial-cluster` format. Retries
 /// indefinitely while the service is unreachable.
 pub(crate) async fn join(
     service: &DiscoveryService,
     id: MemberId,
-    own: &str,
+    local_entry: &str,
 ) -> Result<InitialCluster, RegistryError> {
-    let folder = format!("/_etcd/registry/{}", service.token);
+    let prefix = format!("/_etcd/registry/{}", service.token);
     let registration = Registration {
-        client: client(service)?,
+        client: new_client(service)?,
         request_timeout: service.request_timeout,
-        size_key: format!("{folder}/_config/size"),
-        key: format!("{folder}/members/{id}"),
-        members: format!("{folder}/members/"),
-        own,
+        size_key: format!("{prefix}/_config/size"),
+        key: format!("{prefix}/members/{id}"),
+        members_prefix: format!("{prefix}/members/"),
+        local_entry,
     };
-    let mut pause = PAUSES.0;
+    let mut backoff = BACKOFF_RANGE.0;
     loop {
-        match registration.attempt(&mut pause).await {
+        match registration.attempt(&mut backoff).await {
             Ok(cluster) => return Ok(cluster),
-            Err(Failure::Final(error)) => return Err(error),
+            Err(Failure::Fatal(error)) => return Err(error),
             Err(Failure::Retry(error)) => {
                 let error = error.cause();
-                tracing::warn!(%error, backoff = ?pause, "retry connecting to discovery service");
-                sleep(pause).await;
-                pause = (2 * pause).min(PAUSES.1);
+                tracing::warn!(%error, backoff = ?backoff, "retry connecting to discovery service");
+                sleep(backoff).await;
+                backoff = (2 * backoff).min(BACKOFF_RANGE.1);
             }
         }
     }
 }
 
 /// Creates a client for the service. Client-side retries are disabled, because [`join`] retries and logs each failure.
-fn client(service: &DiscoveryService) -> Result<Client, RegistryError> {
+fn new_client(service: &DiscoveryService) -> Result<Client, RegistryError> {
     let (name, password) = match service.user.split_once(':') {
         Some((name, password)) if service.password.is_empty() => (name, password),
         _ => (&*service.user, &*service.password),
@@ -121,7 +121,7 @@ fn client(service: &DiscoveryService) -> Result<Client, RegistryError> {
     ]);
     config.timeout = config.dial_timeout + service.request_timeout;
     match Client::new(config) {
-        Ok(client) => Ok(client.with_patience(Duration::ZERO)),
+        Ok(client) => Ok(client.with_retry_timeout(Duration::ZERO)),
         Err(Error::Endpoint(error)) => Err(error.into()),
         Err(_) => Err(UrlError::None.into()),
     }
@@ -132,27 +132,27 @@ struct Registration<'a> {
     client: Client,
     request_timeout: Duration,
     /// The prefix of the members' keys.
-    members: String,
+    members_prefix: String,
     size_key: String,
     key: String,
-    own: &'a str,
+    local_entry: &'a str,
 }
 
 impl Registration<'_> {
-    async fn attempt(&self, pause: &mut Duration) -> Result<InitialCluster, Failure> {
+    async fn attempt(&self, backoff: &mut Duration) -> Result<InitialCluster, Failure> {
         loop {
             let size = self.size().await?;
             let (members, revision) = self.members().await?;
-            *pause = PAUSES.0;
+            *backoff = BACKOFF_RANGE.0;
             let first = &members[..size.min(members.len())];
             let registered = first.iter().find(|member| member.key == self.key);
             if registered.is_none() && members.len() >= size {
                 return Err(RegistryError::Full.into());
             }
-            if registered.is_none_or(|member| member.value != self.own) {
+            if registered.is_none_or(|member| member.value != self.local_entry) {
                 self.register().await?;
             } else if first.len() == size {
-                return Ok(cluster(first)?);
+                return Ok(build_cluster(first)?);
             } else {
                 let cluster_size = size;
                 let found_peers = first.len();
@@ -161,17 +161,17 @@ impl Registration<'_> {
                     found_peers,
                     "waiting for peers from discovery service"
                 );
-                self.changed(revision).await?;
+                self.wait_for_change(revision).await?;
             }
         }
     }
 
     /// Reads the expected size of the new cluster.
     async fn size(&self) -> Result<usize, Failure> {
-        let Some(found) = self.client.get(self.size_key.clone()).await? else {
+        let Some(kv) = self.client.get(self.size_key.clone()).await? else {
             return Err(RegistryError::NoSize(self.size_key.clone()).into());
         };
-        let size = std::str::from_utf8(&found.value).ok();
+        let size = std::str::from_utf8(&kv.value).ok();
         let size = size.and_then(|size| size.parse().ok());
         let size = size.filter(|size| *size > 0);
         size.ok_or_else(|| RegistryError::BadSize(self.size_key.clone()).into())
@@ -179,15 +179,15 @@ impl Registration<'_> {
 
     /// Returns the registered members in registration order, and the revision at which they were read.
     async fn members(&self) -> Result<(Vec<KeyValue>, i64), Failure> {
-        let (key, range_end) = keys::prefix(self.members.as_bytes());
+        let (key, range_end) = keys::prefix(self.members_prefix.as_bytes());
         let request = RangeRequest {
             key,
             range_end,
             ..RangeRequest::default()
         };
-        let found = self.client.call(request).await?;
-        let revision = found.header.unwrap_or_default().revision;
-        let mut members = found.kvs;
+        let response = self.client.call(request).await?;
+        let revision = response.header.unwrap_or_default().revision;
+        let mut members = response.kvs;
         members.retain(|member| member.value.contains(&b'='));
         members.sort_by_key(|member| member.create_revision);
         Ok((members, revision))
@@ -195,10 +195,10 @@ impl Registration<'_> {
 
     async fn register(&self) -> Result<(), Error> {
         self.client
-            .put(self.key.clone(), self.own.to_owned())
+            .put(self.key.clone(), self.local_entry.to_owned())
             .await?;
         let member_key = &self.key;
-        let member_info = self.own;
+        let member_info = self.local_entry;
         tracing::info!(
             member_key,
             member_info,
@@ -209,8 +209,8 @@ impl Registration<'_> {
 
     /// Waits until a member registers after `revision`. Also returns after the request timeout, in case the watch is
     /// stuck.
-    async fn changed(&self, revision: i64) -> Result<(), Error> {
-        let (key, range_end) = keys::prefix(self.members.as_bytes());
+    async fn wait_for_change(&self, revision: i64) -> Result<(), Error> {
+        let (key, range_end) = keys::prefix(self.members_prefix.as_bytes());
         let request = WatchCreateRequest {
             key,
             range_end,
@@ -224,7 +224,7 @@ impl Registration<'_> {
         .await
         {
             // Back off, so that a rejected watch is not retried in a tight loop.
-            Ok(Ok(response)) if response.canceled => sleep(PAUSES.0).await,
+            Ok(Ok(response)) if response.canceled => sleep(BACKOFF_RANGE.0).await,
             Ok(response) => drop(response?),
             Err(_) => {}
         }
@@ -233,7 +233,7 @@ impl Registration<'_> {
 }
 
 /// Builds the initial cluster from the registered members.
-fn cluster(members: &[KeyValue]) -> Result<InitialCluster, RegistryError> {
+fn build_cluster(members: &[KeyValue]) -> Result<InitialCluster, RegistryError> {
     let parts = members
         .iter()
         .map(|member| String::from_utf8_lossy(&member.value));

@@ -29,7 +29,7 @@ pub fn check(
 ) -> Result<(), V2DataError> {
     // These location names match etcd's error messages.
     let is_in_snapshot = log_holds_client_keys(snapshot, &[])?;
-    let place = if is_in_snapshot {
+    let location = if is_in_snapshot {
         "custom content in v2store"
     } else if log_holds_client_keys(None, entries)? {
         "v2 WAL"
@@ -37,7 +37,7 @@ pub fn check(
         return Ok(());
     };
     if !is_permitted {
-        let error = V2DataError::Detected(place);
+        let error = V2DataError::Detected(location);
         if is_in_snapshot {
             tracing::error!(%error, "illegal v2store content");
         }

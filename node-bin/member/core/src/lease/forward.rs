@@ -12,13 +12,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
     backend::LeaseBackend,
-    error::{CallError, MemberError, Result},
+    error::{MemberError, RequestError, Result},
     peers::lease::{self, LeaderLeases},
     server::RunningMember,
 };
 
 /// Delay before retrying a request to the leader.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum response size. A lease may have many keys (etcd: rafthttp, `ReadAll` with 100 MiB).
 const RESPONSE_MAX: usize = 100 << 20;
@@ -27,11 +27,11 @@ impl LeaseBackend for RunningMember {
     async fn renew_lease(&self, id: i64) -> Result<i64> {
         self.on_leader(
             || self.renew_here(id),
-            |url, within| async move {
-                let url = url + lease::RENEWALS;
+            |url, timeout| async move {
+                let url = url + lease::RENEW_PATH;
                 let body = lease::renewal_request(id);
-                let response = self.post_to_leader(url, body, within).await?;
-                lease::try_read_renewal(id, &response)
+                let response = self.post_to_leader(url, body, timeout).await?;
+                lease::try_parse_renewal_response(id, &response)
             },
         )
         .await
@@ -43,18 +43,18 @@ impl LeaseBackend for RunningMember {
     ) -> Result<LeaseTimeToLiveResponse> {
         self.on_leader(
             || self.time_to_live_here(request),
-            |url, within| async move {
-                let url = url + lease::TIMES_TO_LIVE;
+            |url, timeout| async move {
+                let url = url + lease::TIME_TO_LIVE_PATH;
                 let body = lease::time_to_live_request(request);
-                let response = self.post_to_leader(url, body, within).await?;
-                lease::try_read_time_to_live(request.id, &response)
+                let response = self.post_to_leader(url, body, timeout).await?;
+                lease::try_parse_time_to_live_response(request.id, &response)
             },
         )
         .await
     }
 
     fn lease_ids(&self) -> Vec<i64> {
-        let known = || {
+        let stored_ids = || {
             self.reader
                 .leases()
                 .read()
@@ -62,7 +62,7 @@ impl LeaseBackend for RunningMember {
                 .map(|(id, _)| id)
                 .collect()
         };
-        self.leases.by_expiry().unwrap_or_else(known)
+        self.leases.by_expiry().unwrap_or_else(stored_ids)
     }
 
     fn next_lease_id(&self) -> i64 {
@@ -75,47 +75,47 @@ impl RunningMember {
         &self,
         url: String,
         body: Bytes,
-        within: Duration,
-    ) -> Result<Response<Bytes>, CallError> {
+        timeout: Duration,
+    ) -> Result<Response<Bytes>, RequestError> {
         let response = self
             .peers
-            .send(Request::post(url), body, within, RESPONSE_MAX);
-        response.await.map_err(CallError::Unanswered)
+            .send(Request::post(url), body, timeout, RESPONSE_MAX);
+        response.await.map_err(RequestError::NoResponse)
     }
 
     /// Asks the leader, which may be this member, until it responds or the request times out. When the leader changes,
     /// the pending request is abandoned, because the old leader may never respond.
     async fn on_leader<T, H, R>(
         &self,
-        here: impl Fn() -> H,
-        there: impl Fn(String, Duration) -> R,
+        serve_locally: impl Fn() -> H,
+        forward: impl Fn(String, Duration) -> R,
     ) -> Result<T>
     where
         H: Future<Output = Result<T>>,
-        R: Future<Output = Result<T, CallError>>,
+        R: Future<Output = Result<T, RequestError>>,
     {
         let deadline = Instant::now() + self.config.request_timeout();
         let mut leadership = self.node.leadership();
         let attempts = async {
             loop {
-                let known = leadership.wait_for(|now| now.leader.is_some()).await;
-                let leader = known.map_err(|_| MemberError::Stopped)?.leader;
+                let leader_state = leadership.wait_for(|state| state.leader.is_some()).await;
+                let leader = leader_state.map_err(|_| MemberError::Stopped)?.leader;
                 let outcome = async {
                     match leader.and_then(|leader| self.reader.member(leader)) {
-                        Some(other) if other.id != self.id() => {
-                            let urls = self.peers.by_preference(&other.peer_urls);
-                            try_each(urls, deadline, &there).await
+                        Some(remote) if remote.id != self.id() => {
+                            let urls = self.peers.by_preference(&remote.peer_urls);
+                            try_each(urls, deadline, &forward).await
                         }
-                        _ => here().await,
+                        _ => serve_locally().await,
                     }
                 };
                 let outcome = tokio::select! {
                     outcome = outcome => outcome,
-                    _ = leadership.wait_for(|now| now.leader != leader) => continue,
+                    _ = leadership.wait_for(|state| state.leader != leader) => continue,
                 };
                 match outcome {
                     Err(MemberError::NotLeader | MemberError::TimeoutWaitAppliedIndex) => {
-                        sleep(RETRY).await
+                        sleep(RETRY_DELAY).await
                     }
                     outcome => return outcome,
                 }
@@ -136,13 +136,13 @@ async fn try_each<T, R>(
     send: impl Fn(String, Duration) -> R,
 ) -> Result<T>
 where
-    R: Future<Output = Result<T, CallError>>,
+    R: Future<Output = Result<T, RequestError>>,
 {
     for url in urls {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match send(url.clone(), left).await {
-            Err(CallError::Member(MemberError::TimeoutWaitAppliedIndex)) => {}
-            Err(CallError::Unanswered(error)) => {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        match send(url.clone(), remaining).await {
+            Err(RequestError::Member(MemberError::TimeoutWaitAppliedIndex)) => {}
+            Err(RequestError::NoResponse(error)) => {
                 tracing::debug!(url, error, "the leader did not respond to a lease request");
             }
             outcome => return Ok(outcome?),

@@ -44,10 +44,10 @@ impl LeaderLeases for RunningMember {
             #[cfg(feature = "failpoints")]
             node_failpoints::reached("beforeCheckpointInLeaseRenew").await;
             // Check for pending changes before renewing. The apply thread updates the timer first, and only then
-            // removes the change from `sent`.
-            let is_in_doubt = !is_caught_up && self.leases.sent.has(id);
+            // removes the change from `sent_changes`.
+            let has_pending_change = !is_caught_up && self.leases.sent_changes.contains(id);
             match self.leases.renew(id) {
-                Renewal::Renewed { ttl_s } if !is_in_doubt => {
+                Renewal::Renewed { ttl_s } if !has_pending_change => {
                     self.metrics.leases_renewed.increment(1);
                     return Ok(ttl_s);
                 }
@@ -58,7 +58,9 @@ impl LeaderLeases for RunningMember {
                     is_freshly_confirmed = true;
                     is_caught_up = false;
                 }
-                Renewal::Unknown if !is_in_doubt => return Err(ApplyError::LeaseNotFound.into()),
+                Renewal::Unknown if !has_pending_change => {
+                    return Err(ApplyError::LeaseNotFound.into());
+                }
                 // A revocation, grant or checkpoint of this lease may be committed but not yet applied. The renewal
                 // above keeps the lease alive while we catch up. Renew it again afterwards, because the client measures
                 // the TTL from when it receives the response.
@@ -68,13 +70,13 @@ impl LeaderLeases for RunningMember {
                 }
                 // The client takes "not found" to mean that the lease has expired, so delete the lease's keys before
                 // responding.
-                Renewal::Ended => self.revoke_ended(id, term).await.map_err(retry_later)?,
+                Renewal::Ended => self.revoke_expired(id, term).await.map_err(retry_later)?,
                 Renewal::Checkpointed => {
-                    let whole = LeaseCheckpoint {
+                    let full_ttl = LeaseCheckpoint {
                         id,
                         remaining_ttl: 0,
                     };
-                    self.checkpoint(vec![whole], term)
+                    self.checkpoint(vec![full_ttl], term)
                         .await
                         .map_err(retry_later)?;
                 }
@@ -113,21 +115,21 @@ impl RunningMember {
             .await
     }
 
-    /// Like [`confirm_leadership`](Self::confirm_leadership), but accepts a confirmation that is up to `age` old. This
+    /// Like [`confirm_leadership`](Self::confirm_leadership), but accepts a confirmation that is up to `max_age` old. This
     /// needs no disk I/O, so leases can still be renewed while a disk is hung.
-    pub(super) async fn confirm_leadership_within(&self, age: Duration) -> Result<u64> {
-        let leads_in = |term| {
+    pub(super) async fn confirm_leadership_within(&self, max_age: Duration) -> Result<u64> {
+        let is_leader_in = |term| {
             let status = self.node.status();
             status.leader == Some(self.id()) && status.term == term
         };
-        let term = self.leases.term().filter(|term| leads_in(*term));
+        let term = self.leases.term().filter(|term| is_leader_in(*term));
         let term = term.ok_or(MemberError::NotLeader)?;
-        if !self.leases.is_confirmed(age) {
-            let begun = Instant::now();
-            if self.node.confirm_leader().await.is_err() || !leads_in(term) {
+        if !self.leases.is_confirmed(max_age) {
+            let started = Instant::now();
+            if self.node.confirm_leader().await.is_err() || !is_leader_in(term) {
                 return Err(MemberError::NotLeader);
             }
-            self.leases.confirm(term, begun);
+            self.leases.confirm(term, started);
         }
         Ok(term)
     }
@@ -149,12 +151,12 @@ impl RunningMember {
                 Ok(Ok(())) => Ok(()),
                 _ => Err(MemberError::TimeoutWaitAppliedIndex),
             },
-            _ = leadership.wait_for(|now| now.leader != Some(self.id())) => Err(MemberError::NotLeader),
+            _ = leadership.wait_for(|state| state.leader != Some(self.id())) => Err(MemberError::NotLeader),
         }
     }
 
     /// Revokes an expired lease, unless `term` has ended. Succeeds if the lease is already gone.
-    pub(super) async fn revoke_ended(&self, id: i64, term: u64) -> Result<()> {
+    pub(super) async fn revoke_expired(&self, id: i64, term: u64) -> Result<()> {
         let revocation = Request::LeaseRevoke(LeaseRevokeRequest { id });
         match self.propose_as_leader(revocation, term).await {
             Ok(()) => self.metrics.leases_expired.increment(1),

@@ -18,7 +18,7 @@ pub(crate) struct SentChanges(Mutex<HashMap<i64, u64>>);
 
 impl SentChanges {
     /// Records the lease changes in messages that are about to be sent.
-    pub(crate) fn note(&self, messages: &[Message]) {
+    pub(crate) fn record(&self, messages: &[Message]) {
         let appends = messages
             .iter()
             .filter(|message| message.kind() == Some(MessageType::Append));
@@ -33,17 +33,17 @@ impl SentChanges {
     }
 
     /// Whether another member may have applied a change to this lease that this member has not.
-    pub(crate) fn has(&self, id: i64) -> bool {
+    pub(crate) fn contains(&self, id: i64) -> bool {
         self.0.lock().contains_key(&id)
     }
 
     /// Discards the changes up to `index`, which have now been applied.
-    pub(crate) fn applied(&self, index: u64) {
+    pub(crate) fn mark_applied(&self, index: u64) {
         let mut sent = self.0.lock();
         if !sent.is_empty() {
-            sent.retain(|_, at| *at > index);
-            let left = sent.len();
-            sent.shrink_to(2 * left);
+            sent.retain(|_, change_index| *change_index > index);
+            let remaining = sent.len();
+            sent.shrink_to(2 * remaining);
         }
     }
 }
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_in_doubt_until_its_last_change_is_applied() {
+    fn a_lease_is_tracked_until_its_last_change_is_applied() {
         let revoke = |index, id| append(index, Request::LeaseRevoke(LeaseRevokeRequest { id }));
         let put = PutRequest {
             lease: 3,
@@ -83,28 +83,28 @@ mod tests {
         };
         let sent = SentChanges::default();
         // A follower that lags gets an older entry later.
-        sent.note(&[
+        sent.record(&[
             append(5, Request::LeaseGrant(LeaseGrantRequest { ttl: 3, id: -1 })),
             append(6, Request::Put(put)),
             revoke(9, 2),
             revoke(7, 2),
         ]);
-        let doubted = || [-1, 2, 3].map(|id| sent.has(id));
-        assert_eq!(doubted(), [true, true, false]);
-        sent.applied(8);
-        assert_eq!(doubted(), [false, true, false]);
-        sent.applied(9);
-        assert_eq!(doubted(), [false; 3]);
+        let pending = || [-1, 2, 3].map(|id| sent.contains(id));
+        assert_eq!(pending(), [true, true, false]);
+        sent.mark_applied(8);
+        assert_eq!(pending(), [false, true, false]);
+        sent.mark_applied(9);
+        assert_eq!(pending(), [false; 3]);
         let checkpoints = [2, 3]
             .map(|id| LeaseCheckpoint {
                 id,
                 remaining_ttl: 1,
             })
             .into();
-        sent.note(&[append(
+        sent.record(&[append(
             10,
             Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }),
         )]);
-        assert_eq!(doubted(), [false, true, true]);
+        assert_eq!(pending(), [false, true, true]);
     }
 }

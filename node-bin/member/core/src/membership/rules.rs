@@ -13,7 +13,7 @@ use crate::error::{MemberError, Result};
 pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The fraction of the leader's log that a learner must have before it can be promoted.
-const READY_SHARE: f64 = 0.9;
+const READY_RATIO: f64 = 0.9;
 
 /// A voter as this member sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +42,8 @@ pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
     let members = voters.len();
     let started = voters.iter().filter(|voter| voter.started).count();
     // A single-member cluster may always grow, which is needed to rebuild a cluster from one member.
-    let alone = members == 1 && started == 1;
-    if !learner && !alone && started < quorum(members + 1) {
+    let is_single_member = members == 1 && started == 1;
+    if !learner && !is_single_member && started < quorum(members + 1) {
         return Err(MemberError::NotEnoughStartedMembers);
     }
     let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
@@ -57,7 +57,7 @@ pub(crate) fn may_add(voters: &[Voter], learner: bool) -> Result<()> {
 ///
 /// This check runs even without `--strict-reconfig-check`. Raft also refuses to remove the last voter, but a follower
 /// that proposed the removal would not learn why it failed.
-pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
+pub(crate) fn check_voter_remains(voters: &[Voter], id: MemberId) -> Result<()> {
     match voters {
         [last] if last.id == id => Err(MemberError::NotEnoughStartedMembers),
         _ => Ok(()),
@@ -68,7 +68,7 @@ pub(crate) fn leaves_a_voter(voters: &[Voter], id: MemberId) -> Result<()> {
 /// started voters remain.
 pub(crate) fn may_remove(
     voters: &[Voter],
-    own: MemberId,
+    local_id: MemberId,
     id: MemberId,
     is_learner: bool,
 ) -> Result<()> {
@@ -80,7 +80,7 @@ pub(crate) fn may_remove(
         return Err(MemberError::NotEnoughStartedMembers);
     }
     let target = voters.iter().find(|voter| voter.id == id);
-    if id != own && target.is_none_or(|voter| voter.connected.is_none()) {
+    if id != local_id && target.is_none_or(|voter| voter.connected.is_none()) {
         return Ok(());
     }
     let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
@@ -105,17 +105,17 @@ pub(crate) fn may_promote(voters: &[Voter]) -> Result<()> {
 /// leader tracks.
 pub fn is_learner_ready(
     progress: &[(MemberId, u64)],
-    own: MemberId,
+    local_id: MemberId,
     learner: MemberId,
 ) -> Result<()> {
-    let matched = |of: MemberId| {
-        let found = progress.iter().find(|(id, _)| *id == of);
+    let matched = |member_id: MemberId| {
+        let found = progress.iter().find(|(id, _)| *id == member_id);
         found.map(|(_, matched)| *matched)
     };
     // If `progress` has no match index for this member, it is not the leader or has only just been elected.
-    let leader = matched(own).ok_or(MemberError::NotLeader)?;
+    let leader = matched(local_id).ok_or(MemberError::NotLeader)?;
     match matched(learner) {
-        Some(learner) if learner as f64 >= READY_SHARE * leader as f64 => Ok(()),
+        Some(learner) if learner as f64 >= READY_RATIO * leader as f64 => Ok(()),
         _ => Err(MemberError::LearnerNotReady),
     }
 }
@@ -124,12 +124,12 @@ pub fn is_learner_ready(
 mod tests {
     use super::*;
 
-    const LONG: Option<Duration> = Some(Duration::MAX);
-    const SHORT: Option<Duration> = Some(Duration::from_secs(5));
+    const LONG_CONNECTED: Option<Duration> = Some(Duration::MAX);
+    const JUST_CONNECTED: Option<Duration> = Some(Duration::from_secs(5));
 
     fn voters(members: &[(bool, Option<Duration>)]) -> Vec<Voter> {
-        let voter = |(at, (started, connected)): (usize, &(bool, Option<Duration>))| Voter {
-            id: MemberId(at as u64 + 1),
+        let voter = |(index, (started, connected)): (usize, &(bool, Option<Duration>))| Voter {
+            id: MemberId(index as u64 + 1),
             started: *started,
             connected: *connected,
         };
@@ -138,42 +138,67 @@ mod tests {
 
     #[test]
     fn adding_counts_the_new_member_as_down() {
-        let few = Err(MemberError::NotEnoughStartedMembers);
+        let not_enough_started = Err(MemberError::NotEnoughStartedMembers);
         let unhealthy = Err(MemberError::Unhealthy);
         let cases = [
-            (voters(&[(true, LONG)]), false, Ok(())),
-            (voters(&[(false, LONG)]), false, few.clone()),
-            (voters(&[(true, LONG), (true, LONG)]), false, Ok(())),
-            (voters(&[(true, LONG), (false, LONG)]), false, few.clone()),
+            (voters(&[(true, LONG_CONNECTED)]), false, Ok(())),
             (
-                voters(&[(true, LONG), (false, None)]),
+                voters(&[(false, LONG_CONNECTED)]),
+                false,
+                not_enough_started.clone(),
+            ),
+            (
+                voters(&[(true, LONG_CONNECTED), (true, LONG_CONNECTED)]),
+                false,
+                Ok(()),
+            ),
+            (
+                voters(&[(true, LONG_CONNECTED), (false, LONG_CONNECTED)]),
+                false,
+                not_enough_started.clone(),
+            ),
+            (
+                voters(&[(true, LONG_CONNECTED), (false, None)]),
                 true,
                 unhealthy.clone(),
             ),
             (
-                voters(&[(true, LONG), (true, SHORT)]),
+                voters(&[(true, LONG_CONNECTED), (true, JUST_CONNECTED)]),
                 false,
                 unhealthy.clone(),
             ),
             (
-                voters(&[(true, LONG), (true, LONG), (true, LONG)]),
+                voters(&[
+                    (true, LONG_CONNECTED),
+                    (true, LONG_CONNECTED),
+                    (true, LONG_CONNECTED),
+                ]),
                 false,
                 Ok(()),
             ),
             (
-                voters(&[(true, LONG), (true, LONG), (true, None)]),
+                voters(&[(true, LONG_CONNECTED), (true, LONG_CONNECTED), (true, None)]),
                 false,
                 unhealthy,
             ),
             (
-                voters(&[(true, LONG), (true, LONG), (true, LONG), (true, None)]),
+                voters(&[
+                    (true, LONG_CONNECTED),
+                    (true, LONG_CONNECTED),
+                    (true, LONG_CONNECTED),
+                    (true, None),
+                ]),
                 false,
                 Ok(()),
             ),
             (
-                voters(&[(true, LONG), (true, LONG), (false, LONG)]),
+                voters(&[
+                    (true, LONG_CONNECTED),
+                    (true, LONG_CONNECTED),
+                    (false, LONG_CONNECTED),
+                ]),
                 false,
-                few,
+                not_enough_started,
             ),
         ];
         for (voters, learner, expected) in cases {
@@ -183,62 +208,88 @@ mod tests {
 
     #[test]
     fn removing_keeps_a_quorum_of_running_members() {
-        let own = MemberId(1);
-        let few = Err(MemberError::NotEnoughStartedMembers);
+        let local_id = MemberId(1);
+        let not_enough_started = Err(MemberError::NotEnoughStartedMembers);
         let unhealthy = Err(MemberError::Unhealthy);
-        let three = voters(&[(true, LONG), (true, LONG), (true, LONG)]);
-        assert_eq!(may_remove(&three, own, MemberId(3), false), Ok(()));
-        assert_eq!(may_remove(&three, own, own, false), Ok(()));
-        let one_down = voters(&[(true, LONG), (true, LONG), (true, None)]);
-        assert_eq!(may_remove(&one_down, own, MemberId(3), false), Ok(()));
-        assert_eq!(may_remove(&one_down, own, MemberId(2), false), unhealthy);
-        let unstarted = voters(&[(true, LONG), (true, LONG), (false, None)]);
-        assert_eq!(may_remove(&unstarted, own, MemberId(2), false), few);
-        assert_eq!(may_remove(&unstarted, own, MemberId(9), true), Ok(()));
-        assert_eq!(may_remove(&voters(&[(true, LONG)]), own, own, false), few);
+        let three = voters(&[
+            (true, LONG_CONNECTED),
+            (true, LONG_CONNECTED),
+            (true, LONG_CONNECTED),
+        ]);
+        assert_eq!(may_remove(&three, local_id, MemberId(3), false), Ok(()));
+        assert_eq!(may_remove(&three, local_id, local_id, false), Ok(()));
+        let one_down = voters(&[(true, LONG_CONNECTED), (true, LONG_CONNECTED), (true, None)]);
+        assert_eq!(may_remove(&one_down, local_id, MemberId(3), false), Ok(()));
+        assert_eq!(
+            may_remove(&one_down, local_id, MemberId(2), false),
+            unhealthy
+        );
+        let unstarted = voters(&[
+            (true, LONG_CONNECTED),
+            (true, LONG_CONNECTED),
+            (false, None),
+        ]);
+        assert_eq!(
+            may_remove(&unstarted, local_id, MemberId(2), false),
+            not_enough_started
+        );
+        assert_eq!(may_remove(&unstarted, local_id, MemberId(9), true), Ok(()));
+        assert_eq!(
+            may_remove(
+                &voters(&[(true, LONG_CONNECTED)]),
+                local_id,
+                local_id,
+                false
+            ),
+            not_enough_started
+        );
     }
 
     #[test]
     fn the_last_voter_is_not_removed() {
-        let refused = Err(MemberError::NotEnoughStartedMembers);
+        let rejected = Err(MemberError::NotEnoughStartedMembers);
         assert_eq!(
-            leaves_a_voter(&voters(&[(true, LONG)]), MemberId(1)),
-            refused
+            check_voter_remains(&voters(&[(true, LONG_CONNECTED)]), MemberId(1)),
+            rejected
         );
         // A learner, or an unknown member.
         assert_eq!(
-            leaves_a_voter(&voters(&[(true, LONG)]), MemberId(2)),
+            check_voter_remains(&voters(&[(true, LONG_CONNECTED)]), MemberId(2)),
             Ok(())
         );
-        let two = voters(&[(true, LONG), (false, None)]);
-        assert_eq!(leaves_a_voter(&two, MemberId(1)), Ok(()));
+        let two = voters(&[(true, LONG_CONNECTED), (false, None)]);
+        assert_eq!(check_voter_remains(&two, MemberId(1)), Ok(()));
     }
 
     #[test]
     fn promoting_counts_the_learner_as_running() {
-        assert_eq!(may_promote(&voters(&[(true, LONG)])), Ok(()));
+        assert_eq!(may_promote(&voters(&[(true, LONG_CONNECTED)])), Ok(()));
         assert_eq!(
-            may_promote(&voters(&[(true, LONG), (false, None), (false, None)])),
+            may_promote(&voters(&[
+                (true, LONG_CONNECTED),
+                (false, None),
+                (false, None)
+            ])),
             Err(MemberError::NotEnoughStartedMembers)
         );
     }
 
     #[test]
-    fn a_learner_is_ready_with_nine_tenths_of_the_leader_s_log() {
-        let own = MemberId(1);
+    fn a_learner_is_ready_at_90_percent_of_the_leader_log() {
+        let local_id = MemberId(1);
         let learner = MemberId(4);
         let ready = |progress: &[(u64, u64)]| {
             let progress: Vec<_> = progress
                 .iter()
                 .map(|(id, matched)| (MemberId(*id), *matched))
                 .collect();
-            is_learner_ready(&progress, own, learner)
+            is_learner_ready(&progress, local_id, learner)
         };
         assert_eq!(ready(&[(1, 100), (4, 90)]), Ok(()));
         assert_eq!(ready(&[(1, 0), (4, 0)]), Ok(()));
-        let lags = Err(MemberError::LearnerNotReady);
-        assert_eq!(ready(&[(1, 100), (4, 89)]), lags);
-        assert_eq!(ready(&[(1, 100), (2, 100)]), lags);
+        let not_ready = Err(MemberError::LearnerNotReady);
+        assert_eq!(ready(&[(1, 100), (4, 89)]), not_ready);
+        assert_eq!(ready(&[(1, 100), (2, 100)]), not_ready);
         assert_eq!(ready(&[]), Err(MemberError::NotLeader));
         assert_eq!(ready(&[(4, 100)]), Err(MemberError::NotLeader));
     }

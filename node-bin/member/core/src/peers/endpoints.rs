@@ -19,22 +19,22 @@ use super::{
     lease::{self, BODY_MAX, LeaderLeases},
     versions::Versions,
 };
-use crate::error::{CallError, MemberError, Result};
+use crate::error::{MemberError, RequestError, Result};
 
 pub use crate::compat::read_promotion;
 
 /// The header that carries the cluster ID.
 pub const CLUSTER_ID: &str = "x-etcd-cluster-id";
 
-const PROMOTE: &str = "/members/promote/";
+const PROMOTE_PATH: &str = "/members/promote/";
 /// A path that only node-bin members serve.
 #[doc(hidden)]
-pub const OURS: &str = "/node-bin";
+pub const NODE_BIN_PATH: &str = "/node-bin";
 /// The path of the report for `--members-file`. It is followed by the ID of the member that asks.
 #[doc(hidden)]
-pub const REPORT: &str = "/node-bin/members-file/";
+pub const REPORT_PATH: &str = "/node-bin/members-file/";
 const GET_PATHS: [&str; 5] = [
-    OURS,
+    NODE_BIN_PATH,
     "/version",
     "/members",
     "/members/hashkv",
@@ -87,7 +87,7 @@ pub trait PeerState: LeaderLeases {
 
 /// Whether requests for this path take only microseconds and never block, so that they may be served on the Raft
 /// thread.
-pub(crate) fn is_brief(path: &str) -> bool {
+pub(crate) fn is_non_blocking(path: &str) -> bool {
     matches!(path, "/version" | "/members" | "/downgrade/enabled")
 }
 
@@ -101,7 +101,7 @@ where
     let (head, body) = request.into_parts();
     let id = state.cluster_id();
     let path = head.uri.path();
-    let allowed = if path.starts_with(PROMOTE) {
+    let allowed = if path.starts_with(PROMOTE_PATH) {
         "POST"
     } else {
         "GET"
@@ -112,7 +112,7 @@ where
     }
     match path {
         "/version" => build_response(StatusCode::OK, JSON, state.versions().json()),
-        OURS => Response::default(),
+        NODE_BIN_PATH => Response::default(),
         "/members" => with_cluster_id(id, member_list(&state.members())),
         "/members/hashkv" => hash_kv(state, &head.headers, body).await,
         "/downgrade/enabled" => with_cluster_id(
@@ -123,10 +123,10 @@ where
                 state.is_downgrading().to_string(),
             ),
         ),
-        lease::RENEWALS | lease::TIMES_TO_LIVE => {
+        lease::RENEW_PATH | lease::TIME_TO_LIVE_PATH => {
             lease::handle(state, &head.method, path, body).await
         }
-        _ => match path.strip_prefix(PROMOTE) {
+        _ => match path.strip_prefix(PROMOTE_PATH) {
             Some(member) => with_cluster_id(id, promote(state, member, &head.headers).await),
             None => not_found(),
         },
@@ -174,12 +174,13 @@ async fn promote<S: PeerState>(state: &S, member: &str, headers: &HeaderMap) -> 
 }
 
 /// Parses the leader's response to a forwarded promotion.
-pub(crate) fn try_read_promotion(
+pub(crate) fn try_parse_promotion_response(
     status: StatusCode,
     body: &[u8],
-) -> Result<Vec<Member>, CallError> {
+) -> Result<Vec<Member>, RequestError> {
     if status == StatusCode::OK {
-        return json::parse_members(body).map_err(|error| CallError::Unanswered(error.to_string()));
+        return json::parse_members(body)
+            .map_err(|error| RequestError::NoResponse(error.to_string()));
     }
     let text = String::from_utf8_lossy(body);
     let known = PROMOTION_ERRORS.iter().find(|(_, known, known_text)| {
@@ -188,7 +189,7 @@ pub(crate) fn try_read_promotion(
     });
     Err(match known {
         Some((error, ..)) => error.clone().into(),
-        None => CallError::Unanswered(format!("member promote: unknown error({text})")),
+        None => RequestError::NoResponse(format!("member promote: unknown error({text})")),
     })
 }
 
@@ -246,7 +247,7 @@ mod tests {
 
     struct FakeMember;
 
-    fn foo() -> Member {
+    fn sample_member() -> Member {
         Member {
             id: MemberId(9_825_851_460_683_942_701),
             peer_urls: vec!["http://127.0.0.1:30001".into()],
@@ -262,7 +263,7 @@ mod tests {
         }
 
         fn members(&self) -> Vec<Member> {
-            vec![foo()]
+            vec![sample_member()]
         }
 
         fn versions(&self) -> Versions {
@@ -279,7 +280,7 @@ mod tests {
             token: Option<&[u8]>,
         ) -> Result<Vec<Member>, MemberError> {
             match id.0 {
-                1 if token == Some(b"token") => Ok(vec![foo()]),
+                1 if token == Some(b"token") => Ok(vec![sample_member()]),
                 2 => Err(ApplyError::MemberNotLearner.into()),
                 3 => Err(MemberError::LearnerNotReady),
                 4 => Err(MemberError::Timeout),
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hashes_have_etcd_s_json() {
+    async fn hash_responses_match_etcd_json() {
         let hash = "{\"header\":{\"revision\":1},\"hash\":1084519789,\"compact_revision\":-1,\"hash_revision\":1}";
         let cases = [
             ("{\"revision\":0}", 200, hash),
@@ -364,12 +365,12 @@ mod tests {
             ("xx", 400, "error unmarshalling request\n"),
             ("{\"revision\":\"1\"}", 400, "error unmarshalling request\n"),
         ];
-        for (question, status, text) in cases {
-            let (got, body, headers) = send("GET", "/members/hashkv", &[], question).await;
+        for (request_body, status, text) in cases {
+            let (got, body, headers) = send("GET", "/members/hashkv", &[], request_body).await;
             assert_eq!(
                 (got, headers.contains_key(CLUSTER_ID)),
                 (status, status == 200),
-                "{question}"
+                "{request_body}"
             );
             let same = if status == 200 {
                 serde_json::from_str::<serde_json::Value>(&body).unwrap()
@@ -377,7 +378,7 @@ mod tests {
             } else {
                 body == text
             };
-            assert!(same, "{question}: {body}");
+            assert!(same, "{request_body}: {body}");
         }
         let (status, body, _) = send(
             "GET",
@@ -387,15 +388,15 @@ mod tests {
         )
         .await;
         assert_eq!((status, body.as_str()), (412, "cluster ID mismatch\n"));
-        let own = [("X-Etcd-Cluster-ID", "19fc93efab8e466f")];
-        let (status, body, _) = send("GET", "/members/hashkv", &own, "{}").await;
+        let local_cluster_id = [("X-Etcd-Cluster-ID", "19fc93efab8e466f")];
+        let (status, body, _) = send("GET", "/members/hashkv", &local_cluster_id, "{}").await;
         assert_eq!((status, body.as_str()), (400, "this member has no peers\n"));
-        let long: &'static str = Box::leak(" ".repeat(BODY_MAX + 1).into_boxed_str());
-        assert_eq!(send("GET", "/members/hashkv", &[], long).await.0, 400);
+        let oversized: &'static str = Box::leak(" ".repeat(BODY_MAX + 1).into_boxed_str());
+        assert_eq!(send("GET", "/members/hashkv", &[], oversized).await.0, 400);
     }
 
     #[tokio::test]
-    async fn failed_promotions_have_etcd_s_status_and_text() {
+    async fn promotion_errors_match_etcd_status_and_message() {
         let (status, body, _) = send(
             "POST",
             "/members/promote/1",
@@ -418,14 +419,14 @@ mod tests {
             ("5", 500, "{\"message\":\"Internal Server Error\"}"),
         ];
         for (id, status, text) in cases {
-            let (got, body, headers) = send("POST", &format!("{PROMOTE}{id}"), &[], "").await;
+            let (got, body, headers) = send("POST", &format!("{PROMOTE_PATH}{id}"), &[], "").await;
             assert_eq!((got, body.as_str()), (status, text));
             assert!(headers.contains_key(CLUSTER_ID));
         }
     }
 
     #[test]
-    fn members_are_read_and_written_as_in_go() {
+    fn member_json_matches_etcd() {
         let learner = Member {
             id: MemberId(1),
             is_learner: true,
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_requests_get_etcd_s_responses() {
+    async fn other_responses_match_etcd() {
         let versions = format!(
             r#"{{"etcdserver":"{}","etcdcluster":"not_decided","storage":"unknown"}}"#,
             version::ANNOUNCED

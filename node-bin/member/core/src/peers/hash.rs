@@ -68,14 +68,14 @@ impl HashKv {
     /// Parses the response of another member.
     pub fn parse(status: StatusCode, body: &[u8]) -> Result<HashKv, HashError> {
         if status != StatusCode::OK {
-            return Err(refusal(status, &String::from_utf8_lossy(body)));
+            return Err(parse_error(status, &String::from_utf8_lossy(body)));
         }
         serde_json::from_slice(body).map_err(|error| HashError::Other(error.to_string()))
     }
 }
 
 /// Maps an error response to its cause. etcd's messages omit the `etcdserver:` prefix here.
-fn refusal(status: StatusCode, text: &str) -> HashError {
+fn parse_error(status: StatusCode, text: &str) -> HashError {
     if text.contains("mvcc: required revision has been compacted") {
         HashError::Compacted
     } else if text.contains("mvcc: required revision is a future revision") {
@@ -107,23 +107,26 @@ mod tests {
 
     #[test]
     fn errors_are_distinguished() {
-        let refused = |status, text: &str| {
+        let parse_failure = |status, text: &str| {
             HashKv::parse(StatusCode::from_u16(status).unwrap(), text.as_bytes()).unwrap_err()
         };
-        for (error, known) in [
+        for (error, expected) in [
             (ApplyError::Compacted, HashError::Compacted),
             (ApplyError::FutureRevision, HashError::FutureRevision),
         ] {
-            let ours = error.to_string();
-            assert_eq!(refused(400, &ours), known);
-            assert_eq!(refused(400, ours.trim_start_matches("etcdserver: ")), known);
+            let message = error.to_string();
+            assert_eq!(parse_failure(400, &message), expected);
+            assert_eq!(
+                parse_failure(400, message.trim_start_matches("etcdserver: ")),
+                expected
+            );
         }
         assert_eq!(
-            refused(412, "cluster ID mismatch\n"),
+            parse_failure(412, "cluster ID mismatch\n"),
             HashError::OtherCluster
         );
         assert_eq!(
-            refused(404, "404 page not found\n").to_string(),
+            parse_failure(404, "404 page not found\n").to_string(),
             "status 404 Not Found: 404 page not found"
         );
     }

@@ -12,7 +12,7 @@ use transport_core::{
     MemberId,
     raftpb::{Message, Snapshot},
 };
-use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, Tried};
+use transport_http::{ProcessError, Raft, SnapshotStatus, Transport, TryProcess};
 
 use super::received_databases::ReceivedDatabases;
 use crate::error::ProposalResult;
@@ -42,7 +42,7 @@ impl Raft for Inbound {
         node.process(message, &self.databases, check).await
     }
 
-    fn try_process(&self, message: Message) -> Tried {
+    fn try_process(&self, message: Message) -> TryProcess {
         NodeAdapter(&self.node).try_process(message)
     }
 

@@ -22,17 +22,19 @@ use kvstore::{
 use node_go::http::{BoxError, build_response, error, method_not_allowed};
 use prost::Message;
 
-use crate::error::{CallError, MemberError, Result};
+use crate::error::{MemberError, RequestError, Result};
 
+#[doc(hidden)]
+pub use crate::compat::{RENEWALS, TIMES_TO_LIVE};
 pub use crate::compat::{read_renewal, read_time_to_live};
 
 /// Maximum size of a request body on the peer port, in bytes.
 pub(super) const BODY_MAX: usize = 64 * 1024;
 
 /// Path for renewing a lease.
-pub const RENEWALS: &str = "/leases";
+pub const RENEW_PATH: &str = "/leases";
 /// Path for querying a lease's remaining TTL.
-pub const TIMES_TO_LIVE: &str = "/leases/internal";
+pub const TIME_TO_LIVE_PATH: &str = "/leases/internal";
 
 const PROTOBUF: HeaderValue = HeaderValue::from_static("application/protobuf");
 
@@ -65,7 +67,7 @@ where
         }
         Err(_) => return error(StatusCode::BAD_REQUEST, "error reading body"),
     };
-    let (outcome, not_leader) = if path == RENEWALS {
+    let (outcome, not_leader) = if path == RENEW_PATH {
         (renew(state, body).await, StatusCode::BAD_REQUEST)
     } else {
         (
@@ -98,10 +100,10 @@ async fn renew<S: LeaderLeases>(state: &S, body: Bytes) -> Option<Result<Vec<u8>
 
 async fn time_to_live<S: LeaderLeases>(state: &S, body: Bytes) -> Option<Result<Vec<u8>>> {
     let request = LeaseInternalRequest::decode(body).ok()?;
-    let times = state.time_to_live_here(request.lease_time_to_live_request?);
-    let response = times.await.map(|mut times| {
-        times.header = Some(ResponseHeader::default());
-        let lease_time_to_live_response = Some(times);
+    let ttl_response = state.time_to_live_here(request.lease_time_to_live_request?);
+    let response = ttl_response.await.map(|mut ttl_response| {
+        ttl_response.header = Some(ResponseHeader::default());
+        let lease_time_to_live_response = Some(ttl_response);
         LeaseInternalResponse {
             lease_time_to_live_response,
         }
@@ -116,9 +118,12 @@ pub fn renewal_request(id: i64) -> Bytes {
 }
 
 /// Parses the response to [`renewal_request`]: the time to live in seconds.
-pub(crate) fn try_read_renewal(id: i64, response: &Response<Bytes>) -> Result<i64, CallError> {
-    let renewed = LeaseKeepAliveResponse::decode(accepted(response)?).map_err(malformed)?;
-    same_lease(id, renewed.id)?;
+pub(crate) fn try_parse_renewal_response(
+    id: i64,
+    response: &Response<Bytes>,
+) -> Result<i64, RequestError> {
+    let renewed = LeaseKeepAliveResponse::decode(success_body(response)?).map_err(malformed)?;
+    check_lease_id(id, renewed.id)?;
     Ok(renewed.ttl)
 }
 
@@ -133,38 +138,41 @@ pub fn time_to_live_request(request: LeaseTimeToLiveRequest) -> Bytes {
 }
 
 /// Parses the response to [`time_to_live_request`].
-pub(crate) fn try_read_time_to_live(
+pub(crate) fn try_parse_time_to_live_response(
     id: i64,
     response: &Response<Bytes>,
-) -> Result<LeaseTimeToLiveResponse, CallError> {
-    let response = LeaseInternalResponse::decode(accepted(response)?).map_err(malformed)?;
-    let times = response.lease_time_to_live_response.unwrap_or_default();
-    same_lease(id, times.id)?;
-    Ok(times)
+) -> Result<LeaseTimeToLiveResponse, RequestError> {
+    let response = LeaseInternalResponse::decode(success_body(response)?).map_err(malformed)?;
+    let ttl_response = response.lease_time_to_live_response.unwrap_or_default();
+    check_lease_id(id, ttl_response.id)?;
+    Ok(ttl_response)
 }
 
-fn accepted(response: &Response<Bytes>) -> Result<Bytes, CallError> {
+fn success_body(response: &Response<Bytes>) -> Result<Bytes, RequestError> {
     match response.status() {
         StatusCode::OK => Ok(response.body().clone()),
         StatusCode::NOT_FOUND => Err(ApplyError::LeaseNotFound.into()),
         StatusCode::REQUEST_TIMEOUT => Err(MemberError::TimeoutWaitAppliedIndex.into()),
         status => {
             let text = String::from_utf8_lossy(response.body());
-            Err(CallError::Unanswered(format!("{status}: {}", text.trim())))
+            Err(RequestError::NoResponse(format!(
+                "{status}: {}",
+                text.trim()
+            )))
         }
     }
 }
 
-fn malformed(error: prost::DecodeError) -> CallError {
-    CallError::Unanswered(format!("malformed response: {error}"))
+fn malformed(error: prost::DecodeError) -> RequestError {
+    RequestError::NoResponse(format!("malformed response: {error}"))
 }
 
-fn same_lease(requested: i64, received: i64) -> Result<(), CallError> {
+fn check_lease_id(requested: i64, received: i64) -> Result<(), RequestError> {
     if requested == received {
         return Ok(());
     }
     let text = format!("the response is about lease {received:x}, not {requested:x}");
-    Err(CallError::Unanswered(text))
+    Err(RequestError::NoResponse(text))
 }
 
 #[cfg(test)]
@@ -201,11 +209,11 @@ mod tests {
             LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
         ) -> Result<LeaseTimeToLiveResponse> {
             let keys = if keys { vec!["hk".into()] } else { Vec::new() };
-            self.look_up(id).map(|()| times(keys))
+            self.look_up(id).map(|()| ttl_response(keys))
         }
     }
 
-    fn times(keys: Vec<Bytes>) -> LeaseTimeToLiveResponse {
+    fn ttl_response(keys: Vec<Bytes>) -> LeaseTimeToLiveResponse {
         LeaseTimeToLiveResponse {
             header: None,
             id: ID,
@@ -215,7 +223,7 @@ mod tests {
         }
     }
 
-    fn question(keys: bool) -> Bytes {
+    fn ttl_request(keys: bool) -> Bytes {
         time_to_live_request(LeaseTimeToLiveRequest { id: ID, keys })
     }
 
@@ -226,15 +234,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_leader_s_responses_have_the_bytes_of_go() {
-        let renewed = send(Leader(None), RENEWALS, renewal_request(ID)).await;
-        assert_eq!(renewed, (200, Bytes::from_static(RENEWED)));
-        let response = send(Leader(None), TIMES_TO_LIVE, question(true)).await;
-        assert_eq!(response, (200, Bytes::from_static(TIMES)));
+    async fn leader_responses_match_etcd_byte_for_byte() {
+        let renewed = send(Leader(None), RENEW_PATH, renewal_request(ID)).await;
+        assert_eq!(renewed, (200, Bytes::from_static(RENEW_RESPONSE)));
+        let response = send(Leader(None), TIME_TO_LIVE_PATH, ttl_request(true)).await;
+        assert_eq!(response, (200, Bytes::from_static(TTL_RESPONSE)));
     }
 
     #[tokio::test]
-    async fn errors_have_etcd_s_status() {
+    async fn error_statuses_match_etcd() {
         let cases = [
             (
                 MemberError::Apply(ApplyError::LeaseNotFound),
@@ -252,18 +260,18 @@ mod tests {
         ];
         for (failure, renewal_status, ttl_status, text) in cases {
             let leader = || Leader(Some(failure.clone()));
-            let response = send(leader(), RENEWALS, renewal_request(ID)).await;
+            let response = send(leader(), RENEW_PATH, renewal_request(ID)).await;
             assert_eq!(response, (renewal_status, text.into()));
-            let response = send(leader(), TIMES_TO_LIVE, question(false)).await;
+            let response = send(leader(), TIME_TO_LIVE_PATH, ttl_request(false)).await;
             assert_eq!(response, (ttl_status, text.into()));
         }
     }
 
     #[tokio::test]
-    async fn malformed_requests_are_refused() {
-        for path in [RENEWALS, TIMES_TO_LIVE] {
-            let long = Bytes::from(vec![0; BODY_MAX + 1]);
-            let (status, text) = send(Leader(None), path, long).await;
+    async fn malformed_requests_are_rejected() {
+        for path in [RENEW_PATH, TIME_TO_LIVE_PATH] {
+            let oversized = Bytes::from(vec![0; BODY_MAX + 1]);
+            let (status, text) = send(Leader(None), path, oversized).await;
             assert_eq!((status, text), (413, "request body too large\n".into()));
             let (status, text) = send(Leader(None), path, Bytes::from_static(b"\xff")).await;
             assert_eq!(
@@ -271,12 +279,12 @@ mod tests {
                 (400, "error unmarshalling request\n".into())
             );
             let get = Full::new(Bytes::new());
-            let refused = handle(&Leader(None), &Method::GET, path, get).await;
-            assert_eq!(refused.status(), StatusCode::METHOD_NOT_ALLOWED);
+            let rejected = handle(&Leader(None), &Method::GET, path, get).await;
+            assert_eq!(rejected.status(), StatusCode::METHOD_NOT_ALLOWED);
         }
-        // An empty body is a valid renewal of lease 0, but no valid request for its remaining time.
-        let (renewal_status, _) = send(Leader(None), RENEWALS, Bytes::new()).await;
-        let (ttl_status, _) = send(Leader(None), TIMES_TO_LIVE, Bytes::new()).await;
+        // An empty body is a valid renewal of lease 0, but not a valid TTL request.
+        let (renewal_status, _) = send(Leader(None), RENEW_PATH, Bytes::new()).await;
+        let (ttl_status, _) = send(Leader(None), TIME_TO_LIVE_PATH, Bytes::new()).await;
         assert_eq!((renewal_status, ttl_status), (404, 400));
     }
 
@@ -288,17 +296,20 @@ mod tests {
 
     /// Recorded from a member of etcd 3.6.16.
     const ID: i64 = 9_014_414_811_421_377_100;
-    const RENEWED: &[u8] = b"\x10\xcc\x84\xaa\xa6\xab\xd0\xe8\x8c\x7d\x18\xd8\x04";
-    const TIMES: &[u8] = b"\x0a\x16\x0a\x00\x10\xcc\x84\xaa\xa6\xab\xd0\xe8\x8c\x7d\x18\xd7\x04\x20\xd8\x04\x2a\x02hk";
+    const RENEW_RESPONSE: &[u8] = b"\x10\xcc\x84\xaa\xa6\xab\xd0\xe8\x8c\x7d\x18\xd8\x04";
+    const TTL_RESPONSE: &[u8] = b"\x0a\x16\x0a\x00\x10\xcc\x84\xaa\xa6\xab\xd0\xe8\x8c\x7d\x18\xd7\x04\x20\xd8\x04\x2a\x02hk";
 
     #[test]
-    fn responses_of_a_go_leader_are_parsed() {
-        assert_eq!(read_renewal(ID, &response(200, RENEWED)), Ok(600));
-        let times = LeaseTimeToLiveResponse {
+    fn responses_from_an_etcd_leader_are_parsed() {
+        assert_eq!(read_renewal(ID, &response(200, RENEW_RESPONSE)), Ok(600));
+        let expected = LeaseTimeToLiveResponse {
             header: Some(ResponseHeader::default()),
-            ..times(vec!["hk".into()])
+            ..ttl_response(vec!["hk".into()])
         };
-        assert_eq!(read_time_to_live(ID, &response(200, TIMES)), Ok(times));
+        assert_eq!(
+            read_time_to_live(ID, &response(200, TTL_RESPONSE)),
+            Ok(expected)
+        );
     }
 
     #[test]

@@ -11,10 +11,10 @@ use transport_core::{ClusterId, MemberId};
 use transport_http::client::Client;
 
 use super::{
-    endpoints::{CLUSTER_ID, try_read_promotion},
+    endpoints::{CLUSTER_ID, try_parse_promotion_response},
     hash::{HashError, HashKv},
 };
-use crate::error::{CallError, Result};
+use crate::error::{RequestError, Result};
 
 /// Maximum size of a response body, in bytes. The member list takes a few hundred bytes per member.
 const RESPONSE_MAX: usize = 1 << 20;
@@ -25,7 +25,7 @@ pub trait HttpGet {
     fn get(
         &self,
         url: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = Result<Response<Bytes>, String>> + Send;
 
     /// Returns a member's peer URLs in the order in which to try them, starting with the one that last worked.
@@ -59,15 +59,15 @@ impl PeerClient {
         &self,
         mut request: Builder,
         body: impl Into<Bytes>,
-        within: Duration,
-        response_max: usize,
+        timeout: Duration,
+        max_response_bytes: usize,
     ) -> Result<Response<Bytes>, String> {
         if let Some(id) = self.cluster_id {
             request = request.header(CLUSTER_ID, id.to_string());
         }
         let request = request.body(body.into());
         let request = request.map_err(|error| error.to_string())?;
-        let response = self.client.send(request, within, response_max).await;
+        let response = self.client.send(request, timeout, max_response_bytes).await;
         response.map_err(|error| error.to_string())
     }
 
@@ -76,11 +76,11 @@ impl PeerClient {
         &self,
         url: &str,
         revision: i64,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<HashKv, HashError> {
         let request = Request::get(format!("{url}/members/hashkv"));
         let body = format!("{{\"revision\":{revision}}}");
-        let response = self.send(request, body, within, RESPONSE_MAX).await;
+        let response = self.send(request, body, timeout, RESPONSE_MAX).await;
         let response = response.map_err(HashError::Other)?;
         HashKv::parse(response.status(), response.body())
     }
@@ -92,17 +92,17 @@ impl PeerClient {
         url: &str,
         id: MemberId,
         token: Option<&[u8]>,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<Result<Vec<Member>>> {
         let mut request = Request::post(format!("{url}/members/promote/{}", id.0));
         if let Some(token) = token {
             request = request.header(AUTHORIZATION, token);
         }
-        let response = self.send(request, "", within, RESPONSE_MAX).await;
+        let response = self.send(request, "", timeout, RESPONSE_MAX).await;
         let outcome = response
-            .map_err(CallError::Unanswered)
-            .and_then(|response| try_read_promotion(response.status(), response.body()));
-        if let Err(CallError::Unanswered(error)) = outcome {
+            .map_err(RequestError::NoResponse)
+            .and_then(|response| try_parse_promotion_response(response.status(), response.body()));
+        if let Err(RequestError::NoResponse(error)) = outcome {
             tracing::warn!(
                 url,
                 error,
@@ -115,8 +115,9 @@ impl PeerClient {
 }
 
 impl HttpGet for PeerClient {
-    async fn get(&self, url: &str, within: Duration) -> Result<Response<Bytes>, String> {
-        self.send(Request::get(url), "", within, RESPONSE_MAX).await
+    async fn get(&self, url: &str, timeout: Duration) -> Result<Response<Bytes>, String> {
+        self.send(Request::get(url), "", timeout, RESPONSE_MAX)
+            .await
     }
 
     fn by_preference<'a>(&self, urls: &'a [String]) -> Vec<&'a String> {

@@ -31,8 +31,9 @@ impl Transport<Image> for RaftTransport {
         raft_node_runtime::send_snapshot(&self.transport, message, Database { image, sent: 0 });
     }
 
-    fn leadership(&self, now: Leadership) {
-        self.transport.set_leader(now.term, now.leader);
+    fn leadership(&self, leadership: Leadership) {
+        self.transport
+            .set_leader(leadership.term, leadership.leader);
     }
 
     fn carries_commit_term(&self) -> bool {
@@ -57,7 +58,7 @@ pub(crate) struct LeaseTrackingTransport {
 
 impl Transport<Image> for LeaseTrackingTransport {
     fn send(&self, messages: Vec<Message>) {
-        self.leases.sent.note(&messages);
+        self.leases.sent_changes.record(&messages);
         self.transport.send(messages);
     }
 
@@ -65,8 +66,8 @@ impl Transport<Image> for LeaseTrackingTransport {
         self.transport.send_snapshot(message, image);
     }
 
-    fn leadership(&self, now: Leadership) {
-        self.transport.leadership(now);
+    fn leadership(&self, leadership: Leadership) {
+        self.transport.leadership(leadership);
     }
 
     fn carries_commit_term(&self) -> bool {

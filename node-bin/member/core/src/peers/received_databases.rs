@@ -14,16 +14,15 @@ use std::{
 
 use kvstore::prepare_received;
 use parking_lot::Mutex;
-use raft_node::{Damage, SnapshotError};
+use raft_node::{Corruption, SnapshotError};
 use transport_core::raftpb::Snapshot;
 use transport_http::SnapDir;
 
-use crate::damage;
+use crate::data_fault;
 
-/// The error that prevents a database from being installed, along with the kind of file damage if the error was caused
-/// by damage.
+/// The error that prevents a database from being installed, along with the kind of corruption, if that was the cause.
 #[doc(hidden)]
-pub type Unusable = (SnapshotError, Option<Damage>);
+pub type InstallFailure = (SnapshotError, Option<Corruption>);
 
 /// The received databases in the snapshot directory.
 ///
@@ -33,10 +32,10 @@ pub type Unusable = (SnapshotError, Option<Damage>);
 pub struct ReceivedDatabases {
     dir: PathBuf,
     /// Index of the last database that passed its check. The lock is held during a check.
-    ready: Mutex<Option<u64>>,
+    verified_index: Mutex<Option<u64>>,
 }
 
-fn index_of(snapshot: &Snapshot) -> u64 {
+fn snapshot_index(snapshot: &Snapshot) -> u64 {
     let metadata = snapshot.metadata.as_ref();
     metadata.map_or(0, |metadata| metadata.index)
 }
@@ -46,7 +45,7 @@ impl ReceivedDatabases {
     pub fn new(dir: impl Into<PathBuf>) -> ReceivedDatabases {
         ReceivedDatabases {
             dir: dir.into(),
-            ready: Mutex::default(),
+            verified_index: Mutex::default(),
         }
     }
 
@@ -60,10 +59,10 @@ impl ReceivedDatabases {
     /// Also deletes the received databases whose index is at or below `applied`, the state machine's applied index. A
     /// file that fails verification is deleted too, so that a retry cannot mistake it for a complete one.
     pub fn check(&self, snapshot: &Snapshot, applied: u64) -> Result<(), SnapshotError> {
-        let index = index_of(snapshot);
+        let index = snapshot_index(snapshot);
         self.release(applied);
         self.prepare(snapshot).map(drop).map_err(|(error, _)| {
-            self.remove(|of| of == index);
+            self.remove(|file_index| file_index == index);
             error
         })
     }
@@ -73,13 +72,13 @@ impl ReceivedDatabases {
     /// If the process stopped before verification completed, the database is verified now. A file that fails at this
     /// point is kept, because there is no other copy.
     pub fn to_install(&self, snapshot: &Snapshot) -> Result<PathBuf, SnapshotError> {
-        self.recorded(snapshot).map_err(|(error, _)| error)
+        self.locate_verified(snapshot).map_err(|(error, _)| error)
     }
 
     /// Like [`to_install`](Self::to_install), but also classifies the failure.
     #[doc(hidden)]
-    pub fn recorded(&self, snapshot: &Snapshot) -> Result<PathBuf, Unusable> {
-        let path = self.path(index_of(snapshot));
+    pub fn locate_verified(&self, snapshot: &Snapshot) -> Result<PathBuf, InstallFailure> {
+        let path = self.path(snapshot_index(snapshot));
         if !path.try_exists().unwrap_or(true) {
             // This message matches etcd's.
             let action =
@@ -87,28 +86,31 @@ impl ReceivedDatabases {
             let reason = format!(
                 "the database is older than the Raft snapshot at index {}, and the snapshot's database file {} is \
                  missing",
-                index_of(snapshot),
+                snapshot_index(snapshot),
                 path.display()
             );
-            return Err((SnapshotError::new(action, reason), Some(Damage::Missing)));
+            return Err((
+                SnapshotError::new(action, reason),
+                Some(Corruption::Missing),
+            ));
         }
         self.prepare(snapshot)
     }
 
-    fn prepare(&self, snapshot: &Snapshot) -> Result<PathBuf, Unusable> {
-        let index = index_of(snapshot);
+    fn prepare(&self, snapshot: &Snapshot) -> Result<PathBuf, InstallFailure> {
+        let index = snapshot_index(snapshot);
         let path = self.path(index);
-        let mut ready = self.ready.lock();
-        if *ready != Some(index) || !path.is_file() {
-            *ready = None;
+        let mut verified_index = self.verified_index.lock();
+        if *verified_index != Some(index) || !path.is_file() {
+            *verified_index = None;
             prepare_received(&path, snapshot).map_err(|error| {
                 let action = format!("checking {}", path.display());
                 (
                     SnapshotError::new(action, &error),
-                    damage::of_received(&error),
+                    data_fault::classify_received_error(&error),
                 )
             })?;
-            *ready = Some(index);
+            *verified_index = Some(index);
         }
         Ok(path)
     }
@@ -120,13 +122,13 @@ impl ReceivedDatabases {
 
     /// Deletes the files left by earlier runs, except the database for the persisted snapshot at index `needed`, which
     /// has yet to be installed. Call this at startup.
-    pub fn tidy(&self, needed: Option<u64>) {
+    pub fn remove_stale(&self, needed: Option<u64>) {
         self.remove(|index| Some(index) != needed);
     }
 
     fn remove(&self, unneeded: impl Fn(u64) -> bool) {
-        let unneeded = |name: &str| received_for(name).is_some_and(&unneeded);
-        if let Err(error) = remove_from(&self.dir, unneeded) {
+        let unneeded = |name: &str| parse_index(name).is_some_and(&unneeded);
+        if let Err(error) = remove_matching(&self.dir, unneeded) {
             // This is not fatal, since the files only waste space.
             tracing::warn!(path = %self.dir.display(), %error, "failed to delete received database snapshots");
         }
@@ -134,11 +136,11 @@ impl ReceivedDatabases {
 }
 
 /// Parses the index from the file name of a received database.
-fn received_for(name: &str) -> Option<u64> {
+fn parse_index(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(".snap.db")?, 16).ok()
 }
 
-fn remove_from(dir: &Path, unneeded: impl Fn(&str) -> bool) -> io::Result<()> {
+fn remove_matching(dir: &Path, unneeded: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_str().is_some_and(&unneeded) {
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_database_with_another_index_is_refused_and_deleted() {
+    fn a_database_with_the_wrong_index_is_rejected_and_deleted() {
         let (dir, databases) = set_up();
         let mut snapshot = receive(dir.path(), 5);
         fs::rename(databases.path(5), databases.path(6)).expect("rename");
@@ -251,17 +253,17 @@ mod tests {
     }
 
     #[test]
-    fn an_intact_database_replaces_a_damaged_one() {
+    fn an_intact_database_replaces_a_corrupt_one() {
         let (dir, databases) = set_up();
         let snapshot = receive(dir.path(), 5);
         let path = databases.path(5);
-        let whole = fs::read(&path).expect("read");
-        fs::write(&path, &whole[..whole.len() / 2]).expect("write");
+        let intact = fs::read(&path).expect("read");
+        fs::write(&path, &intact[..intact.len() / 2]).expect("write");
         databases.to_install(&snapshot).expect_err("damaged");
         assert!(path.exists(), "it is all there is");
         databases.check(&snapshot, 0).expect_err("damaged");
         assert!(!path.exists());
-        fs::write(&path, whole).expect("write");
+        fs::write(&path, intact).expect("write");
         databases.check(&snapshot, 0).expect("check");
     }
 
@@ -270,14 +272,14 @@ mod tests {
         let (dir, databases) = set_up();
         let snapshots = [3, 5, 9].map(|index| receive(dir.path(), index));
         databases.check(&snapshots[2], 4).expect("check");
-        let kept = ["0000000000000005.snap.db", "0000000000000009.snap.db"];
-        assert_eq!(names(dir.path()), kept);
+        let retained = ["0000000000000005.snap.db", "0000000000000009.snap.db"];
+        assert_eq!(names(dir.path()), retained);
         databases.release(9);
         assert!(names(dir.path()).is_empty());
     }
 
     #[test]
-    fn a_start_keeps_only_the_needed_database() {
+    fn startup_retains_only_the_needed_database() {
         let (dir, databases) = set_up();
         for index in [3, 5] {
             receive(dir.path(), index);
@@ -286,10 +288,10 @@ mod tests {
         for name in others {
             fs::write(dir.path().join(name), b"another's").expect("write");
         }
-        databases.tidy(Some(5));
-        let kept = [others[0], "0000000000000005.snap.db", others[1]];
-        assert_eq!(names(dir.path()), kept);
-        databases.tidy(None);
+        databases.remove_stale(Some(5));
+        let retained = [others[0], "0000000000000005.snap.db", others[1]];
+        assert_eq!(names(dir.path()), retained);
+        databases.remove_stale(None);
         assert_eq!(names(dir.path()), others);
     }
 }

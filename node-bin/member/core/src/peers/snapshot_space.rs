@@ -12,7 +12,7 @@ use transport_http::{SnapDir, SnapshotSink, SnapshotWriter};
 use crate::error::ProposalResult;
 
 /// Free space below which a transfer asks the WAL to release space. The margin gives the WAL time to do so.
-const LOW_BYTES: u64 = 16 << 20;
+const LOW_SPACE_BYTES: u64 = 16 << 20;
 
 /// The snapshot directory of a member.
 pub struct SnapshotSpace {
@@ -29,10 +29,10 @@ impl SnapshotSink for SnapshotSpace {
 
     fn free_bytes(&self) -> io::Result<Option<u64>> {
         let free = self.dir.free_bytes()?;
-        if free.is_some_and(|free| free < LOW_BYTES)
+        if free.is_some_and(|free| free < LOW_SPACE_BYTES)
             && let Some(node) = self.node.get().and_then(Weak::upgrade)
         {
-            node.give_back_space();
+            node.reclaim_space();
         }
         Ok(free)
     }

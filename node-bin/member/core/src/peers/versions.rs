@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn version_responses_are_those_of_etcd() {
+    fn version_responses_match_etcd() {
         let json = "{\"etcdserver\":\"3.6.16\",\"etcdcluster\":\"3.6.0\",\"storage\":\"3.6.0\"}";
         let versions = Versions::new(v("3.6.16"), Some(v("3.6.0")), Some(v("3.6.0")));
         assert_eq!(versions.json(), json);

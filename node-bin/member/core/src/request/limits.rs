@@ -14,11 +14,11 @@ pub const APPLY_GAP_MAX: u64 = 5000;
 pub const URGENT_APPLY_GAP_MAX: u64 = 2 * APPLY_GAP_MAX;
 
 /// Allowance for gRPC message overhead on top of the request size (etcd: server/config/config.go).
-const OVERHEAD: u64 = 512 * 1024;
+const GRPC_OVERHEAD_BYTES: u64 = 512 * 1024;
 
 /// Maximum size of a gRPC message from a client, for a given `--max-request-bytes`.
 pub fn receive_max(max_request_bytes: u64) -> usize {
-    usize::try_from(max_request_bytes.saturating_add(OVERHEAD)).unwrap_or(usize::MAX)
+    usize::try_from(max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES)).unwrap_or(usize::MAX)
 }
 
 /// Whether a request frees resources or protects the cluster, and so must be admitted even when others are rejected.

@@ -15,7 +15,7 @@ pub struct ApplyLog {
     /// Entries that take longer than this to apply count as slow.
     expected: Duration,
     /// When an out-of-space error was last logged.
-    no_space: Option<Instant>,
+    no_space_logged_at: Option<Instant>,
 }
 
 impl ApplyLog {
@@ -23,7 +23,7 @@ impl ApplyLog {
     pub fn new(expected: Duration) -> ApplyLog {
         ApplyLog {
             expected,
-            no_space: None,
+            no_space_logged_at: None,
         }
     }
 
@@ -37,13 +37,13 @@ impl ApplyLog {
                 expected_duration = duration::format(self.expected),
                 prefix = "",
                 request = text::entry(data),
-                response = size(outcome),
+                response = format_size(outcome),
                 error = error.map(ToString::to_string),
                 "apply request took too long"
             );
         }
         if let Some(error) = error
-            && self.is_notable(error)
+            && self.should_log(error)
         {
             tracing::warn!(
                 took = duration::format(took),
@@ -55,16 +55,16 @@ impl ApplyLog {
         }
     }
 
-    fn is_notable(&mut self, error: &ApplyError) -> bool {
+    fn should_log(&mut self, error: &ApplyError) -> bool {
         match error {
             // This is a normal response, not a failure.
             ApplyError::Compacted => false,
             ApplyError::NoSpace => {
                 let is_due = self
-                    .no_space
+                    .no_space_logged_at
                     .is_none_or(|last| last.elapsed() > NO_SPACE_INTERVAL);
                 if is_due {
-                    self.no_space = Some(Instant::now());
+                    self.no_space_logged_at = Some(Instant::now());
                 }
                 is_due
             }
@@ -74,7 +74,7 @@ impl ApplyLog {
 }
 
 /// Formats the response size for the log. Empty for response types that cannot contain keys.
-fn size(outcome: &Result<Response, ApplyError>) -> String {
+fn format_size(outcome: &Result<Response, ApplyError>) -> String {
     let bytes = match outcome {
         Ok(Response::Range(response)) => response.encoded_len(),
         Ok(Response::Put(response)) => response.encoded_len(),
@@ -99,7 +99,7 @@ mod tests {
             ApplyError::LeaseNotFound,
             ApplyError::Compacted,
         ];
-        let logged = errors.map(|error| log.is_notable(&error));
+        let logged = errors.map(|error| log.should_log(&error));
         assert_eq!(logged, [true, false, true, true, false]);
     }
 }

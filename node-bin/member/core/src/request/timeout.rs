@@ -4,25 +4,25 @@ use std::time::{Duration, Instant};
 
 use crate::error::MemberError;
 
-/// Chooses the error for a request that started at `begun`.
+/// Chooses the error for a request that started at `started`.
 ///
-/// `leader_elected` is when the latest leader became known, if there has been one. `connected_since_begun` is true if
+/// `leader_elected` is when the latest leader became known, if there has been one. `connected_since_start` is true if
 /// the connections that the request needed have been up since it started. A follower needs its connection to the
-/// leader, and the leader needs connections to a quorum. `connected_since_begun` is also true if there is no leader.
+/// leader, and the leader needs connections to a quorum. `connected_since_start` is also true if there is no leader.
 pub fn error(
-    begun: Instant,
+    started: Instant,
     leader_elected: Option<Instant>,
     election_timeout: Duration,
-    connected_since_begun: bool,
+    connected_since_start: bool,
 ) -> MemberError {
-    if let Some(elected) = leader_elected {
+    if let Some(elected_at) = leader_elected {
         // The previous leader was lost at most two election timeouts before the present one was elected.
-        let lost = elected.checked_sub(2 * election_timeout);
-        if begun < elected && lost.is_none_or(|lost| begun > lost) {
+        let lost_at = elected_at.checked_sub(2 * election_timeout);
+        if started < elected_at && lost_at.is_none_or(|lost_at| started > lost_at) {
             return MemberError::TimeoutDueToLeaderFail;
         }
     }
-    if connected_since_begun {
+    if connected_since_start {
         MemberError::Timeout
     } else {
         MemberError::TimeoutDueToConnectionLost
@@ -34,21 +34,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leader_s_failure_comes_first() {
+    fn leader_failure_takes_precedence_over_connection_loss() {
         let now = Instant::now() + Duration::from_secs(100);
         let second = Duration::from_secs(1);
-        let of = |begun, leader_elected, connected_since_begun| {
-            error(begun, leader_elected, second, connected_since_begun)
+        let error_for = |started, leader_elected, connected_since_start| {
+            error(started, leader_elected, second, connected_since_start)
         };
         assert_eq!(
-            of(now, Some(now + second), false),
+            error_for(now, Some(now + second), false),
             MemberError::TimeoutDueToLeaderFail
         );
-        assert_eq!(of(now, Some(now + 2 * second), true), MemberError::Timeout);
         assert_eq!(
-            of(now, Some(now - second), false),
+            error_for(now, Some(now + 2 * second), true),
+            MemberError::Timeout
+        );
+        assert_eq!(
+            error_for(now, Some(now - second), false),
             MemberError::TimeoutDueToConnectionLost
         );
-        assert_eq!(of(now, None, true), MemberError::Timeout);
+        assert_eq!(error_for(now, None, true), MemberError::Timeout);
     }
 }

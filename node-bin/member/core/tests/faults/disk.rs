@@ -1,8 +1,8 @@
-//! A disk for the whole member: log, snapshot files and backend file.
+//! A simulated disk for a whole member: the WAL, the snapshot files and the backend file.
 //!
-//! Every operation that changes data takes one lock and is counted for its area. The [`FaultPlan`] chooses the
-//! operation that fails. raft-node's fault disk decides which data survives. Invariant: after a stop no operation
-//! changes any area.
+//! Every operation that changes data takes the same lock and is counted for its area. The [`FaultPlan`] chooses the
+//! operation that fails, and raft-node's fault disk decides which data survives. Invariant: after a power loss, no
+//! operation changes any area.
 
 use std::{
     fmt, io,
@@ -32,7 +32,7 @@ pub(crate) enum Area {
 }
 
 impl Area {
-    fn of(path: &Path) -> Area {
+    fn for_path(path: &Path) -> Area {
         if path.to_string_lossy().starts_with(STORE_FILE) {
             Area::Store
         } else if path.starts_with(SNAP_DIR) {
@@ -46,8 +46,8 @@ impl Area {
 /// Type of a disk operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Operation {
-    Name,
-    Length,
+    Metadata,
+    Resize,
     Write,
     Sync,
     SyncDir,
@@ -57,8 +57,8 @@ pub(crate) enum Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum FaultKind {
     /// The power fails during the operation.
-    Stop,
-    /// The operation fails, possibly after a part of it.
+    PowerLoss,
+    /// The operation fails, possibly after completing partially.
     Fail(io::ErrorKind),
 }
 
@@ -102,24 +102,24 @@ struct State {
 
 /// The disk of one member process. Clones share it.
 #[derive(Clone)]
-pub(crate) struct WatchedDisk {
+pub(crate) struct InstrumentedDisk {
     disk: FaultDisk,
     state: Arc<Mutex<State>>,
 }
 
-impl fmt::Debug for WatchedDisk {
+impl fmt::Debug for InstrumentedDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("WatchedDisk")
     }
 }
 
-impl WatchedDisk {
+impl InstrumentedDisk {
     pub(crate) fn new(disk: FaultDisk, plan: Option<FaultPlan>) -> Self {
         let state = State {
             plan,
             ..State::default()
         };
-        WatchedDisk {
+        InstrumentedDisk {
             disk,
             state: Arc::new(Mutex::new(state)),
         }
@@ -137,13 +137,13 @@ impl WatchedDisk {
     /// Cuts the power, unless it has failed already. Returns what the next start finds on the disk.
     pub(crate) fn lose_power(&self) -> FaultDisk {
         // The lock ensures that no operation is running. A planned power failure occurs during one.
-        let _between = self.state.lock();
+        let _guard = self.state.lock();
         self.disk.crash()
     }
 
     /// Kills the process. Returns what the next start finds on the disk.
     pub(crate) fn kill(&self) -> FaultDisk {
-        let _between = self.state.lock();
+        let _guard = self.state.lock();
         self.disk.kill()
     }
 
@@ -155,26 +155,26 @@ impl WatchedDisk {
         operation: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state.lock();
-        let area = Area::of(path);
+        let area = Area::for_path(path);
         state.events.operations[area as usize] += 1;
         if let Some(plan) = state.plan {
             let operations = &state.events.operations;
             let count = plan
                 .area
                 .map_or(operations.iter().sum(), |area| operations[area as usize]);
-            let ours = plan.area.is_none_or(|of| of == area);
-            if ours && count == plan.nth {
+            let is_target_area = plan.area.is_none_or(|target| target == area);
+            if is_target_area && count == plan.nth {
                 state.armed = true;
             }
             if state.armed {
                 let next = Some(self.disk.operations() + 1);
                 self.disk.plan(match plan.fault_kind {
-                    FaultKind::Stop => Plan {
+                    FaultKind::PowerLoss => Plan {
                         stop_at: next,
                         ..Plan::default()
                     },
                     FaultKind::Fail(kind) => Plan {
-                        fail_at: next.map(|at| (at, kind)),
+                        fail_at: next.map(|operation_index| (operation_index, kind)),
                         ..Plan::default()
                     },
                 });
@@ -194,12 +194,12 @@ impl WatchedDisk {
         result
     }
 
-    fn note(&self, note: impl FnOnce(&mut Events)) {
-        note(&mut self.state.lock().events);
+    fn record(&self, record: impl FnOnce(&mut Events)) {
+        record(&mut self.state.lock().events);
     }
 
-    fn watch(&self, path: &Path, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
-        Box::new(WatchedFile {
+    fn instrument(&self, path: &Path, inner: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
+        Box::new(InstrumentedFile {
             disk: self.clone(),
             path: path.into(),
             inner,
@@ -211,41 +211,41 @@ fn has_extension(path: &Path, extension: &str) -> bool {
     path.extension().is_some_and(|found| found == extension)
 }
 
-impl Disk for WatchedDisk {
+impl Disk for InstrumentedDisk {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.operate(path, Operation::Name, || self.disk.create_dir(path))
+        self.operate(path, Operation::Metadata, || self.disk.create_dir(path))
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
-        let file = self.operate(path, Operation::Name, || self.disk.create(path))?;
-        Ok(self.watch(path, file))
+        let file = self.operate(path, Operation::Metadata, || self.disk.create(path))?;
+        Ok(self.instrument(path, file))
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Box<dyn DiskFile>> {
-        Ok(self.watch(path, self.disk.open(path, access)?))
+        Ok(self.instrument(path, self.disk.open(path, access)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.operate(to, Operation::Name, || self.disk.rename(from, to))?;
+        self.operate(to, Operation::Metadata, || self.disk.rename(from, to))?;
         if has_extension(from, "tmp") && has_extension(to, "wal") {
-            self.note(|events| events.cuts += 1);
+            self.record(|events| events.cuts += 1);
         }
         if has_extension(to, "snap") {
-            self.note(|events| events.snapshots += 1);
+            self.record(|events| events.snapshots += 1);
         }
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.operate(path, Operation::Name, || self.disk.remove(path))?;
+        self.operate(path, Operation::Metadata, || self.disk.remove(path))?;
         if has_extension(path, "wal") {
-            self.note(|events| events.released += 1);
+            self.record(|events| events.released += 1);
         }
         Ok(())
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.operate(path, Operation::Name, || self.disk.remove_dir(path))
+        self.operate(path, Operation::Metadata, || self.disk.remove_dir(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -262,13 +262,13 @@ impl Disk for WatchedDisk {
 }
 
 #[derive(Debug)]
-struct WatchedFile {
-    disk: WatchedDisk,
+struct InstrumentedFile {
+    disk: InstrumentedDisk,
     path: PathBuf,
     inner: Box<dyn DiskFile>,
 }
 
-impl DiskFile for WatchedFile {
+impl DiskFile for InstrumentedFile {
     fn size(&self) -> io::Result<u64> {
         self.inner.size()
     }
@@ -285,12 +285,12 @@ impl DiskFile for WatchedFile {
 
     fn allocate(&self, size: u64) -> io::Result<()> {
         self.disk
-            .operate(&self.path, Operation::Length, || self.inner.allocate(size))
+            .operate(&self.path, Operation::Resize, || self.inner.allocate(size))
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
         self.disk
-            .operate(&self.path, Operation::Length, || self.inner.truncate(size))
+            .operate(&self.path, Operation::Resize, || self.inner.truncate(size))
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -312,15 +312,15 @@ impl kvstore::bolt::disk::Disk for StoreFile {
         self.0.size()
     }
 
-    fn read(&self, at: u64, buffer: &mut [u8]) -> io::Result<()> {
-        match self.0.read_at(buffer, at)? {
+    fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        match self.0.read_at(buffer, offset)? {
             read if read == buffer.len() => Ok(()),
             _ => Err(io::ErrorKind::UnexpectedEof.into()),
         }
     }
 
-    fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_at(bytes, at)
+    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {

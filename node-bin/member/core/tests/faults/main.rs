@@ -23,15 +23,15 @@ use seed::{Coverage, Seed};
 
 /// Number of seeds in a normal run.
 const SEEDS: u64 = 1200;
-/// Threads; a member mostly waits for other threads.
+/// Number of worker threads. A member spends most of its time waiting for other threads.
 const THREADS: u64 = 4;
 
 /// Unexpected panics of the members' threads.
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Records unexpected panics. The apply thread unwinds when the store fails, which the node reports; that is expected.
-fn watch_panics() {
-    let default = std::panic::take_hook();
+fn record_panics() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let thread = thread::current();
         let name = thread.name().unwrap_or_default();
@@ -42,33 +42,33 @@ fn watch_panics() {
         if let Ok(mut panics) = PANICS.lock() {
             panics.push(format!("{name}: {text}"));
         }
-        default(panic);
+        default_hook(panic);
     }));
 }
 
-fn setting(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 #[test]
 fn no_disk_fault_loses_or_changes_acknowledged_writes() {
-    watch_panics();
-    let only = setting("SEED");
-    let end = only.map_or_else(|| setting("SEEDS").unwrap_or(SEEDS), |seed| seed + 1);
-    let next = AtomicU64::new(only.unwrap_or(0));
-    let failed = Mutex::new(None);
+    record_panics();
+    let single_seed = env_number("SEED");
+    let end = single_seed.map_or_else(|| env_number("SEEDS").unwrap_or(SEEDS), |seed| seed + 1);
+    let next = AtomicU64::new(single_seed.unwrap_or(0));
+    let failure = Mutex::new(None);
     let work = || {
-        let mut seen = Coverage::default();
+        let mut coverage = Coverage::default();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= end {
-                return seen;
+                return coverage;
             }
-            let outcome = Seed::new(seed).run(&mut seen);
+            let outcome = Seed::new(seed).run(&mut coverage);
             let outcome =
                 outcome.and_then(|()| PANICS.lock().unwrap().first().cloned().map_or(Ok(()), Err));
             if let Err(error) = outcome {
-                failed
+                failure
                     .lock()
                     .unwrap()
                     .get_or_insert(format!("seed {seed}: {error}"));
@@ -76,54 +76,54 @@ fn no_disk_fault_loses_or_changes_acknowledged_writes() {
             }
         }
     };
-    let mut seen = Coverage::default();
+    let mut coverage = Coverage::default();
     thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(work)).collect();
         for thread in threads {
-            seen.add(thread.join().unwrap());
+            coverage.add(thread.join().unwrap());
         }
     });
-    println!("{seen:#?}");
-    if let Some(failed) = failed.into_inner().unwrap() {
-        panic!("{failed}");
+    println!("{coverage:#?}");
+    if let Some(failure) = failure.into_inner().unwrap() {
+        panic!("{failure}");
     }
     if end == SEEDS {
-        is_worth_its_time(&seen);
+        assert_coverage(&coverage);
     }
 }
 
 /// Checks that the seeds have covered the interesting cases.
-fn is_worth_its_time(seen: &Coverage) {
+fn assert_coverage(coverage: &Coverage) {
     assert!(
-        seen.processes > 4 * SEEDS && seen.acknowledged > 20 * SEEDS,
-        "{seen:?}"
+        coverage.processes > 4 * SEEDS && coverage.acknowledged > 20 * SEEDS,
+        "{coverage:?}"
     );
     assert!(
-        seen.cuts > SEEDS && seen.snapshots > SEEDS && seen.released > SEEDS / 2,
-        "{seen:?}"
+        coverage.cuts > SEEDS && coverage.snapshots > SEEDS && coverage.released > SEEDS / 2,
+        "{coverage:?}"
     );
-    for (area, least) in [(Area::Wal, 200), (Area::Snap, 30), (Area::Store, 200)] {
-        let injected = &seen.areas[area as usize];
+    for (area, min) in [(Area::Wal, 200), (Area::Snap, 30), (Area::Store, 200)] {
+        let injected = &coverage.areas[area as usize];
         assert!(
-            injected.stops > least && injected.fails > least / 2,
-            "{area:?} {seen:?}"
+            injected.power_losses > min && injected.io_errors > min / 2,
+            "{area:?} {coverage:?}"
         );
         assert!(
-            injected.torn_writes > least / 10 && injected.half_syncs > least / 10,
-            "{area:?} {seen:?}"
+            injected.torn_writes > min / 10 && injected.interrupted_syncs > min / 10,
+            "{area:?} {coverage:?}"
         );
     }
     assert!(
-        seen.killed > SEEDS / 4 && seen.power_lost > SEEDS / 4,
-        "{seen:?}"
+        coverage.killed > SEEDS / 4 && coverage.power_lost > SEEDS / 4,
+        "{coverage:?}"
     );
     assert!(
-        seen.struck_at_start > SEEDS / 10 && seen.replayed > SEEDS,
-        "{seen:?}"
+        coverage.faults_at_startup > SEEDS / 10 && coverage.replayed > SEEDS,
+        "{coverage:?}"
     );
-    assert!(seen.compactions > SEEDS / 2, "{seen:?}");
+    assert!(coverage.compactions > SEEDS / 2, "{coverage:?}");
     assert!(
-        seen.open_survived > SEEDS / 10 && seen.open_vanished > SEEDS / 10,
-        "{seen:?}"
+        coverage.indeterminate_applied > SEEDS / 10 && coverage.indeterminate_lost > SEEDS / 10,
+        "{coverage:?}"
     );
 }

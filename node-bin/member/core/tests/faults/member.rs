@@ -1,6 +1,7 @@
-//! A member built like in `start`, on a simulated disk: log, store, state machine, node, and a transport without peers.
+//! A member assembled as in `start`, but on a simulated disk: WAL, store, state machine, node, and a transport without
+//! peers.
 //!
-//! Invariant: when [`SimulatedMember::stop`] returns, all threads have ended and no disk handle is left.
+//! Invariant: when [`SimulatedMember::stop`] returns, all threads have exited and no disk handle remains.
 
 use std::{
     path::Path,
@@ -46,7 +47,7 @@ use transport_core::{
 use transport_http::{Transport, TransportConfig};
 
 use crate::{
-    disk::{SNAP_DIR, STORE_FILE, StoreFile, WAL_DIR, WatchedDisk},
+    disk::{InstrumentedDisk, SNAP_DIR, STORE_FILE, StoreFile, WAL_DIR},
     model::Ledger,
 };
 
@@ -63,23 +64,23 @@ pub(crate) struct SeedSettings {
     snapshot_count: u64,
     catch_up_entries: u64,
     /// Number of peer URLs; with many, the first log entry is longer than a sector.
-    urls: usize,
+    url_count: usize,
 }
 
 impl SeedSettings {
-    pub(crate) fn of(random: &mut StdRng) -> Self {
+    pub(crate) fn generate(rng: &mut StdRng) -> Self {
         SeedSettings {
-            segment_bytes: [1024, 2048, 4096, 16384][random.random_range(0..4)],
-            segments_max: random.random_range(1..4),
-            snapshots_max: random.random_range(1..4),
-            prepare: if random.random_bool(0.2) {
+            segment_bytes: [1024, 2048, 4096, 16384][rng.random_range(0..4)],
+            segments_max: rng.random_range(1..4),
+            snapshots_max: rng.random_range(1..4),
+            prepare: if rng.random_bool(0.2) {
                 Prepare::Background
             } else {
                 Prepare::Inline
             },
-            snapshot_count: [2, 5, 10, 25][random.random_range(0..4)],
-            catch_up_entries: random.random_range(0..10),
-            urls: if random.random_bool(0.2) { 60 } else { 1 },
+            snapshot_count: [2, 5, 10, 25][rng.random_range(0..4)],
+            catch_up_entries: rng.random_range(0..10),
+            url_count: if rng.random_bool(0.2) { 60 } else { 1 },
         }
     }
 }
@@ -94,15 +95,15 @@ pub(crate) struct FlushSettings {
 }
 
 impl FlushSettings {
-    pub(crate) fn of(random: &mut StdRng) -> Self {
-        let millis = [0, 0, 1, 3, 1000][random.random_range(0..5)];
-        let flush_bytes = [1, 1000, 1 << 20][random.random_range(0..3)];
+    pub(crate) fn generate(rng: &mut StdRng) -> Self {
+        let millis = [0, 0, 1, 3, 1000][rng.random_range(0..5)];
+        let flush_bytes = [1, 1000, 1 << 20][rng.random_range(0..3)];
         FlushSettings {
             flush_interval: Duration::from_millis(millis),
             flush_bytes,
             // Slightly more than one flush, so that the apply thread sometimes waits for the backend.
             backlog_bytes_max: flush_bytes + 1000,
-            row_cache_bytes: [0, 4096][random.random_range(0..2)],
+            row_cache_bytes: [0, 4096][rng.random_range(0..2)],
         }
     }
 }
@@ -113,18 +114,18 @@ pub(crate) struct SimulatedMember {
     pub reader: Reader,
     /// The last index that survives a crash, as reported by the store.
     pub durable: Arc<AtomicU64>,
-    /// Index of the store when it was opened.
-    pub opened_at: u64,
-    /// Error that ended the store's threads.
-    pub store_failed: Arc<Mutex<Option<String>>>,
+    /// The store's applied index when it was opened.
+    pub opened_index: u64,
+    /// The error that stopped the store's threads.
+    pub store_error: Arc<Mutex<Option<String>>>,
     transport: PeerTransport,
     tasks: TaskTracker,
 }
 
 impl SimulatedMember {
-    /// Starts a member on the data of the disk, or bootstraps the cluster if the disk is empty.
+    /// Starts a member from the data on the disk, or bootstraps the cluster if the disk is empty.
     pub(crate) async fn start(
-        disk: &WatchedDisk,
+        disk: &InstrumentedDisk,
         settings: &SeedSettings,
         flush: &FlushSettings,
         seed: u64,
@@ -133,8 +134,8 @@ impl SimulatedMember {
         let storage = open_log(disk, settings)?;
         let backend = open_backend(disk)?;
 
-        let store_failed = Arc::new(Mutex::new(None));
-        let failure = store_failed.clone();
+        let store_error = Arc::new(Mutex::new(None));
+        let failure = store_error.clone();
         let store = StoreConfig {
             member_id: ID,
             flush_interval: flush.flush_interval,
@@ -145,18 +146,18 @@ impl SimulatedMember {
             ..StoreConfig::new(STORE_FILE)
         };
         let mut store =
-            Store::open_on(store, Arc::new(backend)).map_err(text("opening the store"))?;
+            Store::open_on(store, Arc::new(backend)).map_err(with_context("opening the store"))?;
         store
             .correct_membership(storage.snapshot(), storage.entries())
-            .map_err(text("correcting the members"))?;
+            .map_err(with_context("correcting the members"))?;
         if let Some(term) = storage.term(store.applied().0) {
             store
                 .correct_term(term)
-                .map_err(text("correcting the term"))?;
+                .map_err(with_context("correcting the term"))?;
         }
         let reader = store.reader();
         let durable = store.durable();
-        let opened_at = store.applied().0;
+        let opened_index = store.applied().0;
 
         let node = Arc::new(OnceLock::new());
         let databases = Arc::new(ReceivedDatabases::new(SNAP_DIR));
@@ -166,8 +167,8 @@ impl SimulatedMember {
             node: node.clone(),
         };
         let config = TransportConfig::new(ID, CLUSTER);
-        let transport =
-            Transport::start(config, Arc::new(inbound)).map_err(text("starting the transport"))?;
+        let transport = Transport::start(config, Arc::new(inbound))
+            .map_err(with_context("starting the transport"))?;
         let (followup_sender, mut followups) = mpsc::channel(FOLLOWUPS_MAX);
         let options = StateMachineOptions {
             local: ID,
@@ -189,7 +190,7 @@ impl SimulatedMember {
             transport: transport.clone(),
             reader: reader.clone(),
         };
-        let machine = Watched {
+        let machine = RecordingStateMachine {
             state_machine,
             ledger,
         };
@@ -212,21 +213,21 @@ impl SimulatedMember {
             node: started,
             reader,
             durable,
-            opened_at,
-            store_failed,
+            opened_index,
+            store_error,
             transport,
             tasks,
         })
     }
 
-    /// The error that ended the member, if any.
+    /// The error that stopped the member, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         let node = self
             .node
             .fatal()
             .now_or_never()
             .map(|reason| reason.to_string());
-        node.or_else(|| self.store_failed.lock().clone())
+        node.or_else(|| self.store_error.lock().clone())
     }
 
     pub(crate) fn durable(&self) -> u64 {
@@ -242,14 +243,14 @@ impl SimulatedMember {
     }
 }
 
-fn text<E: std::fmt::Display>(doing: &'static str) -> impl Fn(E) -> String {
-    move |error| format!("{doing}: {error}")
+fn with_context<E: std::fmt::Display>(action: &'static str) -> impl Fn(E) -> String {
+    move |error| format!("{action}: {error}")
 }
 
 /// Opens or creates the log like `boot`, for a cluster of one member.
-fn open_log(disk: &WatchedDisk, settings: &SeedSettings) -> Result<DurableLog, String> {
+fn open_log(disk: &InstrumentedDisk, settings: &SeedSettings) -> Result<DurableLog, String> {
     disk.create_dir(Path::new(SNAP_DIR))
-        .map_err(text("creating the directories"))?;
+        .map_err(with_context("creating the directories"))?;
     let options = DurableLogOptions {
         segment_bytes: settings.segment_bytes,
         segments_max: settings.segments_max,
@@ -257,17 +258,18 @@ fn open_log(disk: &WatchedDisk, settings: &SeedSettings) -> Result<DurableLog, S
         prepare: settings.prepare,
         ..DurableLogOptions::new(Arc::new(disk.clone()), WAL_DIR, SNAP_DIR)
     };
-    let mut storage = if DurableLog::exists(&options).map_err(text("looking for the log"))? {
-        DurableLog::open_from_record(&options).map_err(text("opening the log"))?
-    } else {
-        let metadata = Metadata {
-            node_id: ID,
-            cluster_id: CLUSTER,
+    let mut storage =
+        if DurableLog::exists(&options).map_err(with_context("looking for the log"))? {
+            DurableLog::open_from_record(&options).map_err(with_context("opening the log"))?
+        } else {
+            let metadata = Metadata {
+                node_id: ID,
+                cluster_id: CLUSTER,
+            };
+            DurableLog::create(&options, metadata).map_err(with_context("creating the log"))?
         };
-        DurableLog::create(&options, metadata).map_err(text("creating the log"))?
-    };
     if storage.is_empty() {
-        let urls = (0..settings.urls).map(|n| format!("http://127.0.0.1:{}", 2380 + n));
+        let urls = (0..settings.url_count).map(|n| format!("http://127.0.0.1:{}", 2380 + n));
         let member = Member {
             id: ID,
             name: "one".into(),
@@ -277,28 +279,31 @@ fn open_log(disk: &WatchedDisk, settings: &SeedSettings) -> Result<DurableLog, S
         let members = [(ID, Bytes::from(json::member(&member)))];
         storage
             .bootstrap(&members)
-            .map_err(text("founding the cluster"))?;
+            .map_err(with_context("founding the cluster"))?;
     }
     Ok(storage)
 }
 
-/// Opens the backend like `BoltBackend::open`: a new file is renamed when it is complete.
-fn open_backend(disk: &WatchedDisk) -> Result<BoltBackend, String> {
+/// Opens the backend like `BoltBackend::open`: a new file is renamed into place once it is complete.
+fn open_backend(disk: &InstrumentedDisk) -> Result<BoltBackend, String> {
     const CACHE_BYTES: usize = 1 << 20;
     let path = Path::new(STORE_FILE);
-    let io = text("opening the backend's file");
-    if !disk.exists(path).map_err(&io)? {
+    let io_error = with_context("opening the backend's file");
+    if !disk.exists(path).map_err(&io_error)? {
         let unfinished = path.with_extension("tmp.new");
-        if disk.exists(&unfinished).map_err(&io)? {
-            disk.remove(&unfinished).map_err(&io)?;
+        if disk.exists(&unfinished).map_err(&io_error)? {
+            disk.remove(&unfinished).map_err(&io_error)?;
         }
-        let file = StoreFile(disk.create(&unfinished).map_err(&io)?);
-        drop(BoltBackend::on(file, CACHE_BYTES).map_err(text("creating the backend"))?);
-        disk.rename(&unfinished, path).map_err(&io)?;
+        let file = StoreFile(disk.create(&unfinished).map_err(&io_error)?);
+        drop(
+            BoltBackend::with_disk(file, CACHE_BYTES)
+                .map_err(with_context("creating the backend"))?,
+        );
+        disk.rename(&unfinished, path).map_err(&io_error)?;
     }
-    disk.sync_dir(Path::new(SNAP_DIR)).map_err(&io)?;
-    let file = StoreFile(disk.open(path, Access::ReadWrite).map_err(&io)?);
-    BoltBackend::on(file, CACHE_BYTES).map_err(text("opening the backend"))
+    disk.sync_dir(Path::new(SNAP_DIR)).map_err(&io_error)?;
+    let file = StoreFile(disk.open(path, Access::ReadWrite).map_err(&io_error)?);
+    BoltBackend::with_disk(file, CACHE_BYTES).map_err(with_context("opening the backend"))
 }
 
 fn node_config(settings: &SeedSettings, seed: u64) -> NodeConfig {
@@ -316,12 +321,12 @@ fn node_config(settings: &SeedSettings, seed: u64) -> NodeConfig {
 }
 
 /// Records in the ledger what the state machine applies.
-struct Watched {
+struct RecordingStateMachine {
     state_machine: KvStateMachine,
     ledger: Arc<Ledger>,
 }
 
-impl StateMachine for Watched {
+impl StateMachine for RecordingStateMachine {
     type Response = ProposalResult;
     type Image = Image;
 
@@ -338,7 +343,7 @@ impl StateMachine for Watched {
     }
 
     fn apply(&mut self, entry: Entry) -> Option<(u64, ProposalResult)> {
-        self.ledger.applied(&entry);
+        self.ledger.record_entry(&entry);
         self.state_machine.apply(entry)
     }
 
@@ -347,12 +352,12 @@ impl StateMachine for Watched {
         entry: &Entry,
         change: &ConfChange,
     ) -> ConfChangeVerdict<ProposalResult> {
-        self.ledger.applied(entry);
+        self.ledger.record_entry(entry);
         self.state_machine.conf_change(entry, change)
     }
 
     fn set_conf_state(&mut self, index: u64, term: u64, conf_state: ConfState) {
-        self.ledger.conf_state(index, &conf_state);
+        self.ledger.record_conf_state(index, &conf_state);
         self.state_machine.set_conf_state(index, term, conf_state);
     }
 

@@ -22,30 +22,30 @@ use transport_core::raftpb::{ConfState, Entry, decode_conf_change};
 
 /// The applied entries by index, starting with 1.
 #[derive(Default)]
-pub(crate) struct Ledger(Mutex<Pages>);
+pub(crate) struct Ledger(Mutex<LedgerState>);
 
 #[derive(Default)]
-struct Pages {
+struct LedgerState {
     entries: Vec<Entry>,
     conf_states: HashMap<u64, ConfState>,
-    broken: Option<String>,
+    violation: Option<String>,
 }
 
 impl Ledger {
     /// Records an applied entry.
-    pub(crate) fn applied(&self, entry: &Entry) {
-        let pages = &mut *self.0.lock();
-        let next = pages.entries.len() as u64 + 1;
-        let found = match entry.index.cmp(&next) {
+    pub(crate) fn record_entry(&self, entry: &Entry) {
+        let ledger_state = &mut *self.0.lock();
+        let next = ledger_state.entries.len() as u64 + 1;
+        let message = match entry.index.cmp(&next) {
             std::cmp::Ordering::Equal => {
-                pages.entries.push(entry.clone());
+                ledger_state.entries.push(entry.clone());
                 return;
             }
             std::cmp::Ordering::Greater => {
                 format!("entry {} is applied after {}", entry.index, next - 1)
             }
             std::cmp::Ordering::Less => {
-                let before = &pages.entries[entry.index as usize - 1];
+                let before = &ledger_state.entries[entry.index as usize - 1];
                 if before == entry {
                     return;
                 }
@@ -55,27 +55,27 @@ impl Ledger {
                 )
             }
         };
-        pages.broken.get_or_insert(found);
+        ledger_state.violation.get_or_insert(message);
     }
 
     /// Records raft's configuration after the entry at `index`.
-    pub(crate) fn conf_state(&self, index: u64, state: &ConfState) {
+    pub(crate) fn record_conf_state(&self, index: u64, state: &ConfState) {
         self.0.lock().conf_states.insert(index, state.clone());
     }
 
-    /// The first contradiction between two applications of an entry.
-    pub(crate) fn broken(&self) -> Option<String> {
-        self.0.lock().broken.clone()
+    /// The first inconsistency between two applications of the same entry.
+    pub(crate) fn violation(&self) -> Option<String> {
+        self.0.lock().violation.clone()
     }
 
     /// Index of the last applied entry.
-    pub(crate) fn last(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.0.lock().entries.len() as u64
     }
 }
 
 /// The effect of a request on the keys.
-pub(crate) struct Done {
+pub(crate) struct Effect {
     /// The revision after the request.
     pub revision: i64,
     /// The written keys with their values; `None` for deleted keys.
@@ -87,13 +87,13 @@ pub(crate) struct Model {
     keys: Keyspace,
     pub compacted: i64,
     applied: u64,
-    done: HashMap<u64, Done>,
-    twin: Store,
+    effects: HashMap<u64, Effect>,
+    reference_store: Store,
 }
 
 impl Model {
     pub(crate) fn new() -> Self {
-        let twin = Store::open_on(
+        let reference_store = Store::open_on(
             StoreConfig::new("unused"),
             Arc::new(MemoryBackend::default()),
         );
@@ -101,35 +101,35 @@ impl Model {
             keys: Keyspace::default(),
             compacted: -1,
             applied: 0,
-            done: HashMap::new(),
-            twin: twin.expect("an empty backend in memory"),
+            effects: HashMap::new(),
+            reference_store: reference_store.expect("an empty backend in memory"),
         }
     }
 
     /// Applies the entries that were added to the ledger.
-    pub(crate) fn follow(&mut self, ledger: &Ledger) -> Result<(), String> {
-        let (new, conf_states) = {
-            let pages = ledger.0.lock();
+    pub(crate) fn catch_up(&mut self, ledger: &Ledger) -> Result<(), String> {
+        let (new_entries, conf_states) = {
+            let ledger_state = ledger.0.lock();
             (
-                pages.entries[self.applied as usize..].to_vec(),
-                pages.conf_states.clone(),
+                ledger_state.entries[self.applied as usize..].to_vec(),
+                ledger_state.conf_states.clone(),
             )
         };
-        for entry in new {
+        for entry in new_entries {
             self.applied = entry.index;
             if entry.entry_type != 0 {
                 let change =
                     decode_conf_change(entry.data.clone()).map_err(|error| error.to_string())?;
-                self.twin
+                self.reference_store
                     .conf_change(entry.index, &change)
                     .map_err(|error| error.to_string())?;
                 let state = conf_states.get(&entry.index).cloned().unwrap_or_default();
-                self.twin
+                self.reference_store
                     .set_conf_state(entry.index, entry.term, &state)
                     .map_err(|error| error.to_string())?;
                 continue;
             }
-            self.twin
+            self.reference_store
                 .apply(entry.index, entry.term, &entry.data)
                 .map_err(|error| error.to_string())?;
             if !entry.data.is_empty() {
@@ -138,15 +138,24 @@ impl Model {
                 self.apply(&request);
             }
         }
-        self.twin.publish().map_err(|error| error.to_string())
+        self.reference_store
+            .publish()
+            .map_err(|error| error.to_string())
     }
 
     fn apply(&mut self, request: &InternalRaftRequest) {
         let mut operations = Vec::from_iter(request.put.clone().map(op));
         operations.extend(request.delete_range.clone().map(op));
         if let Some(txn) = &request.txn {
-            let holds = txn.compare.iter().all(|compare| self.keys.holds(compare));
-            operations.clone_from(if holds { &txn.success } else { &txn.failure });
+            let succeeded = txn
+                .compare
+                .iter()
+                .all(|compare| self.keys.evaluate_compare(compare));
+            operations.clone_from(if succeeded {
+                &txn.success
+            } else {
+                &txn.failure
+            });
         }
         let mut writes = Vec::new();
         for RequestOp { request } in operations {
@@ -170,9 +179,9 @@ impl Model {
         }
         self.keys.commit();
         let id = request.header.as_ref().map_or(0, |header| header.id);
-        self.done.insert(
+        self.effects.insert(
             id,
-            Done {
+            Effect {
                 revision: self.keys.revision,
                 writes,
             },
@@ -185,17 +194,17 @@ impl Model {
 
     /// The current keys and values.
     pub(crate) fn rows(&self) -> Vec<KeyValue> {
-        self.keys.now(b"", b"\0")
+        self.keys.current_range(b"", b"\0")
     }
 
     /// The effect of the request with this id; `None` if it was not applied.
-    pub(crate) fn done(&self, id: u64) -> Option<&Done> {
-        self.done.get(&id)
+    pub(crate) fn effect(&self, id: u64) -> Option<&Effect> {
+        self.effects.get(&id)
     }
 
     /// The expected hash at `revision`.
     pub(crate) fn hash(&self, revision: i64) -> Result<KeyValueHash, String> {
-        hash(&self.twin.reader(), revision)
+        hash(&self.reference_store.reader(), revision)
     }
 }
 

@@ -11,16 +11,16 @@ use testkit::request;
 use tokio::runtime::Builder;
 
 use crate::{
-    disk::{Area, FaultKind, FaultPlan, Operation, WatchedDisk},
+    disk::{Area, FaultKind, FaultPlan, InstrumentedDisk, Operation},
     member::{FlushSettings, SeedSettings, SimulatedMember},
     model::{Ledger, Model, hash},
     workload::{Workload, revision},
 };
 
-/// Number of processes with a planned fault; one without a fault follows.
+/// Number of processes with a planned fault. They are followed by one process without a fault.
 const PROCESSES: usize = 5;
 /// Timeout of one process. A member that takes longer is stuck.
-const STUCK: Duration = Duration::from_secs(60);
+const PROCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Coverage counters of all seeds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,30 +28,30 @@ pub(crate) struct Coverage {
     pub processes: u64,
     pub acknowledged: u64,
     /// Requests without a response that were applied.
-    pub open_survived: u64,
-    pub open_vanished: u64,
+    pub indeterminate_applied: u64,
+    pub indeterminate_lost: u64,
     pub cuts: u64,
     pub snapshots: u64,
     pub released: u64,
-    pub areas: [AreaSeen; 3],
-    pub struck_at_start: u64,
+    pub areas: [AreaCoverage; 3],
+    pub faults_at_startup: u64,
     pub killed: u64,
     pub power_lost: u64,
-    pub stopped_in_order: u64,
-    /// Starts at which the log had entries that the store lacked.
+    pub graceful_stops: u64,
+    /// Starts at which the WAL had entries that were missing from the store.
     pub replayed: u64,
     pub compactions: u64,
 }
 
 /// Coverage of one disk area.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AreaSeen {
+pub(crate) struct AreaCoverage {
     pub operations: u64,
-    pub stops: u64,
-    pub fails: u64,
+    pub power_losses: u64,
+    pub io_errors: u64,
     pub torn_writes: u64,
-    pub half_syncs: u64,
-    pub half_names: u64,
+    pub interrupted_syncs: u64,
+    pub interrupted_metadata_ops: u64,
 }
 
 impl Coverage {
@@ -59,28 +59,28 @@ impl Coverage {
         let Coverage { areas, .. } = other;
         for (to, from) in self.areas.iter_mut().zip(areas) {
             to.operations += from.operations;
-            to.stops += from.stops;
-            to.fails += from.fails;
+            to.power_losses += from.power_losses;
+            to.io_errors += from.io_errors;
             to.torn_writes += from.torn_writes;
-            to.half_syncs += from.half_syncs;
-            to.half_names += from.half_names;
+            to.interrupted_syncs += from.interrupted_syncs;
+            to.interrupted_metadata_ops += from.interrupted_metadata_ops;
         }
         self.processes += other.processes;
         self.acknowledged += other.acknowledged;
-        self.open_survived += other.open_survived;
-        self.open_vanished += other.open_vanished;
+        self.indeterminate_applied += other.indeterminate_applied;
+        self.indeterminate_lost += other.indeterminate_lost;
         self.cuts += other.cuts;
         self.snapshots += other.snapshots;
         self.released += other.released;
-        self.struck_at_start += other.struck_at_start;
+        self.faults_at_startup += other.faults_at_startup;
         self.killed += other.killed;
         self.power_lost += other.power_lost;
-        self.stopped_in_order += other.stopped_in_order;
+        self.graceful_stops += other.graceful_stops;
         self.replayed += other.replayed;
         self.compactions += other.compactions;
     }
 
-    fn disk(&mut self, disk: &WatchedDisk) {
+    fn record_disk(&mut self, disk: &InstrumentedDisk) {
         let events = disk.events();
         self.cuts += events.cuts;
         self.snapshots += events.snapshots;
@@ -91,13 +91,13 @@ impl Coverage {
         if let Some(injected) = disk.injected() {
             let area = &mut self.areas[injected.area as usize];
             match injected.fault_kind {
-                FaultKind::Stop => area.stops += 1,
-                FaultKind::Fail(_) => area.fails += 1,
+                FaultKind::PowerLoss => area.power_losses += 1,
+                FaultKind::Fail(_) => area.io_errors += 1,
             }
             match injected.kind {
                 Operation::Write => area.torn_writes += 1,
-                Operation::Sync | Operation::SyncDir => area.half_syncs += 1,
-                Operation::Name | Operation::Length => area.half_names += 1,
+                Operation::Sync | Operation::SyncDir => area.interrupted_syncs += 1,
+                Operation::Metadata | Operation::Resize => area.interrupted_metadata_ops += 1,
             }
         }
     }
@@ -108,15 +108,15 @@ impl Coverage {
 enum Outcome {
     /// Succeeded, with the revision of the response if it has one.
     Acknowledged(Option<i64>),
-    /// Refused; it was not applied.
-    Refused,
+    /// Rejected; it was not applied.
+    Rejected,
     /// No response; it may have been applied.
-    Open,
+    Indeterminate,
 }
 
 /// A member under one seed.
 pub(crate) struct Seed {
-    random: StdRng,
+    rng: StdRng,
     settings: SeedSettings,
     disk: FaultDisk,
     ledger: Arc<Ledger>,
@@ -128,15 +128,15 @@ pub(crate) struct Seed {
     /// The last index that the store reported as durable.
     durable: u64,
     /// Current step, for error reports.
-    doing: &'static str,
+    phase: &'static str,
 }
 
 impl Seed {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut random = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         Seed {
-            settings: SeedSettings::of(&mut random),
-            random,
+            settings: SeedSettings::generate(&mut rng),
+            rng,
             disk: FaultDisk::new(seed),
             ledger: Arc::default(),
             model: Model::new(),
@@ -144,26 +144,26 @@ impl Seed {
             outcomes: HashMap::new(),
             unchecked: Vec::new(),
             durable: 0,
-            doing: "nothing",
+            phase: "nothing",
         }
     }
 
     /// Runs all processes, each on the disk that the previous one left.
-    pub(crate) fn run(mut self, seen: &mut Coverage) -> Result<(), String> {
+    pub(crate) fn run(mut self, coverage: &mut Coverage) -> Result<(), String> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| error.to_string())?;
-        let outcome = (0..=PROCESSES).try_for_each(|life| {
-            let plan = (life < PROCESSES).then(|| self.plan()).flatten();
-            let lived = runtime.block_on(async {
-                tokio::time::timeout(STUCK, self.run_process(plan, seen)).await
+        let outcome = (0..=PROCESSES).try_for_each(|process| {
+            let plan = (process < PROCESSES).then(|| self.plan()).flatten();
+            let result = runtime.block_on(async {
+                tokio::time::timeout(PROCESS_TIMEOUT, self.run_process(plan, coverage)).await
             });
-            let lived = lived.unwrap_or_else(|_| Err("somebody waits for ever".into()));
-            lived.map_err(|error| {
-                let doing = self.doing;
+            let result = result.unwrap_or_else(|_| Err("somebody waits for ever".into()));
+            result.map_err(|error| {
+                let phase = self.phase;
                 let settings = self.settings;
-                format!("life {life}, {doing}, {plan:?}, {settings:?}: {error}")
+                format!("life {process}, {phase}, {plan:?}, {settings:?}: {error}")
             })
         });
         // Does not wait: a stuck thread must not delay the report.
@@ -172,8 +172,8 @@ impl Seed {
     }
 
     fn plan(&mut self) -> Option<FaultPlan> {
-        let random = &mut self.random;
-        let (area, most) = match random.random_range(0..10) {
+        let rng = &mut self.rng;
+        let (area, max) = match rng.random_range(0..10) {
             0 => return None,
             1..4 => (Some(Area::Wal), 160),
             4..6 => (Some(Area::Snap), 20),
@@ -181,19 +181,15 @@ impl Seed {
             _ => (None, 300),
         };
         // Half of the faults occur early.
-        let most = if random.random_bool(0.5) {
-            most
-        } else {
-            most / 4
-        };
-        let fault_kind = match random.random_range(0..5) {
+        let max = if rng.random_bool(0.5) { max } else { max / 4 };
+        let fault_kind = match rng.random_range(0..5) {
             0 => FaultKind::Fail(std::io::ErrorKind::StorageFull),
             1 => FaultKind::Fail(std::io::ErrorKind::Other),
-            _ => FaultKind::Stop,
+            _ => FaultKind::PowerLoss,
         };
         Some(FaultPlan {
             area,
-            nth: random.random_range(1..=most),
+            nth: rng.random_range(1..=max),
             fault_kind,
         })
     }
@@ -202,94 +198,98 @@ impl Seed {
     async fn run_process(
         &mut self,
         plan: Option<FaultPlan>,
-        seen: &mut Coverage,
+        coverage: &mut Coverage,
     ) -> Result<(), String> {
-        let disk = WatchedDisk::new(self.disk.clone(), plan);
-        let flush = FlushSettings::of(&mut self.random);
-        seen.processes += 1;
-        self.doing = "starting";
+        let disk = InstrumentedDisk::new(self.disk.clone(), plan);
+        let flush = FlushSettings::generate(&mut self.rng);
+        coverage.processes += 1;
+        self.phase = "starting";
         match SimulatedMember::start(
             &disk,
             &self.settings,
             &flush,
-            self.random.random(),
+            self.rng.random(),
             self.ledger.clone(),
         )
         .await
         {
             Ok(member) => {
-                let lived = self.look_and_work(&disk, &member, seen).await;
+                let result = self.check_and_run_workload(&disk, &member, coverage).await;
                 let failure = member.failure();
-                lived.map_err(|error| format!("{error}; the member says {failure:?}"))?;
-                self.end(&disk, member, seen).await?;
+                result.map_err(|error| format!("{error}; the member says {failure:?}"))?;
+                self.stop_member(&disk, member, coverage).await?;
             }
             Err(error) => {
-                self.excused(&disk, &error)?;
-                seen.struck_at_start += 1;
-                self.disk = self.end_process(&disk, seen);
+                self.check_fault_injected(&disk, &error)?;
+                coverage.faults_at_startup += 1;
+                self.disk = self.crash_process(&disk, coverage);
             }
         }
-        seen.disk(&disk);
-        self.ledger.broken().map_or(Ok(()), Err)
+        coverage.record_disk(&disk);
+        self.ledger.violation().map_or(Ok(()), Err)
     }
 
     /// Accepts an error only if the disk has reported a fault.
-    fn excused(&self, disk: &WatchedDisk, error: &dyn std::fmt::Display) -> Result<(), String> {
+    fn check_fault_injected(
+        &self,
+        disk: &InstrumentedDisk,
+        error: &dyn std::fmt::Display,
+    ) -> Result<(), String> {
         match disk.injected() {
             Some(_) => Ok(()),
             None => Err(format!("without any fault: {error}")),
         }
     }
 
-    /// Ends the process and returns the disk for the next one.
-    fn end_process(&mut self, disk: &WatchedDisk, seen: &mut Coverage) -> FaultDisk {
+    /// Crashes the process and returns the disk for the next one.
+    fn crash_process(&mut self, disk: &InstrumentedDisk, coverage: &mut Coverage) -> FaultDisk {
         let stopped = disk
             .injected()
-            .is_some_and(|injected| injected.fault_kind == FaultKind::Stop);
-        if stopped || self.random.random_bool(0.5) {
-            seen.power_lost += 1;
+            .is_some_and(|injected| injected.fault_kind == FaultKind::PowerLoss);
+        if stopped || self.rng.random_bool(0.5) {
+            coverage.power_lost += 1;
             disk.lose_power()
         } else {
-            seen.killed += 1;
+            coverage.killed += 1;
             disk.kill()
         }
     }
 
-    async fn end(
+    async fn stop_member(
         &mut self,
-        disk: &WatchedDisk,
+        disk: &InstrumentedDisk,
         member: SimulatedMember,
-        seen: &mut Coverage,
+        coverage: &mut Coverage,
     ) -> Result<(), String> {
-        self.doing = "ending";
-        if disk.injected().is_none() && self.random.random_bool(0.2) {
+        self.phase = "ending";
+        if disk.injected().is_none() && self.rng.random_bool(0.2) {
             let durable = member.durable.clone();
             member.stop().await;
             self.durable = durable.load(std::sync::atomic::Ordering::Acquire);
             self.disk = disk.kill();
-            seen.stopped_in_order += 1;
+            coverage.graceful_stops += 1;
             return Ok(());
         }
         // Read before the power fails, so that only completed writes count.
         self.durable = member.durable();
-        self.disk = self.end_process(disk, seen);
+        self.disk = self.crash_process(disk, coverage);
         member.stop().await;
         Ok(())
     }
 
-    async fn look_and_work(
+    async fn check_and_run_workload(
         &mut self,
-        disk: &WatchedDisk,
+        disk: &InstrumentedDisk,
         member: &SimulatedMember,
-        seen: &mut Coverage,
+        coverage: &mut Coverage,
     ) -> Result<(), String> {
-        self.doing = "waiting for the log to be applied";
+        self.phase = "waiting for the log to be applied";
         if let Err(error) = member.node.read_index().await {
-            seen.struck_at_start += 1;
-            return self.excused(disk, &error);
+            coverage.faults_at_startup += 1;
+            return self.check_fault_injected(disk, &error);
         }
-        self.doing = "looking";
-        if let Err(error) = self.check_state(member, seen) {
+        self.phase = "looking";
+        if let Err(error) = self.check_state(member, coverage) {
             // The store reads rows from the disk, which may have failed.
             let unreadable = error.contains("reading the store failed");
             return if unreadable && disk.injected().is_some() {
@@ -298,38 +298,42 @@ impl Seed {
                 Err(error)
             };
         }
-        self.doing = "working";
-        self.work(disk, member, seen).await
+        self.phase = "working";
+        self.run_workload(disk, member, coverage).await
     }
 
-    /// Checks that every acknowledged write exists and nothing else.
-    fn check_state(&mut self, member: &SimulatedMember, seen: &mut Coverage) -> Result<(), String> {
-        self.ledger.broken().map_or(Ok(()), Err)?;
-        if member.opened_at < self.durable {
+    /// Checks that the store contains every acknowledged write and nothing else.
+    fn check_state(
+        &mut self,
+        member: &SimulatedMember,
+        coverage: &mut Coverage,
+    ) -> Result<(), String> {
+        self.ledger.violation().map_or(Ok(()), Err)?;
+        if member.opened_index < self.durable {
             return Err(format!(
                 "the store is at entry {}, {} was durable",
-                member.opened_at, self.durable
+                member.opened_index, self.durable
             ));
         }
         let applied = member.node.status().applied;
-        let last = self.ledger.last();
+        let last = self.ledger.last_index();
         if applied != last {
             return Err(format!(
                 "entries up to {applied} are applied, of {last} that were"
             ));
         }
         // One of the entries is the empty entry of the new leader.
-        seen.replayed += u64::from(member.opened_at + 1 < applied);
-        self.model.follow(&self.ledger)?;
-        self.same_state(member)?;
+        coverage.replayed += u64::from(member.opened_index + 1 < applied);
+        self.model.catch_up(&self.ledger)?;
+        self.check_matches_model(member)?;
         for id in std::mem::take(&mut self.unchecked) {
-            self.same_outcome(id, member, seen)
+            self.check_outcome(id, member, coverage)
                 .map_err(|error| format!("request {id}: {error}"))?;
         }
         Ok(())
     }
 
-    fn same_state(&self, member: &SimulatedMember) -> Result<(), String> {
+    fn check_matches_model(&self, member: &SimulatedMember) -> Result<(), String> {
         let reader = &member.reader;
         let model = &self.model;
         let revisions = (reader.revision(), reader.compact_revision());
@@ -351,11 +355,11 @@ impl Seed {
         // At the compact revision itself, the hash depends on the progress of the compaction.
         for revision in [model.revision(), (model.revision() + model.compacted) / 2] {
             if revision > model.compacted && revision > 0 {
-                let ours = hash(reader, revision)?;
+                let actual = hash(reader, revision)?;
                 let expected = model.hash(revision)?;
-                if ours != expected {
+                if actual != expected {
                     return Err(format!(
-                        "HashKV of {revision} is {ours:?} instead of {expected:?}"
+                        "HashKV of {revision} is {actual:?} instead of {expected:?}"
                     ));
                 }
             }
@@ -366,39 +370,41 @@ impl Seed {
         Ok(())
     }
 
-    fn same_outcome(
+    fn check_outcome(
         &self,
         id: u64,
         member: &SimulatedMember,
-        seen: &mut Coverage,
+        coverage: &mut Coverage,
     ) -> Result<(), String> {
-        let done = self.model.done(id);
-        match (self.outcomes[&id], done) {
+        let effect = self.model.effect(id);
+        match (self.outcomes[&id], effect) {
             (Outcome::Acknowledged(_), None) => Err("it was acknowledged and is gone".into()),
-            (Outcome::Refused, Some(_)) => Err("it was refused and is there".into()),
-            (Outcome::Acknowledged(Some(returned)), Some(done)) if returned != done.revision => {
+            (Outcome::Rejected, Some(_)) => Err("it was refused and is there".into()),
+            (Outcome::Acknowledged(Some(returned)), Some(effect))
+                if returned != effect.revision =>
+            {
                 Err(format!(
                     "it was answered with revision {returned} and is at {}",
-                    done.revision
+                    effect.revision
                 ))
             }
-            (Outcome::Acknowledged(_), Some(done)) => {
-                let written = done.writes.iter().try_for_each(|(key, value)| {
-                    self.is_written(member, key, value.as_ref(), done.revision)
+            (Outcome::Acknowledged(_), Some(effect)) => {
+                let written = effect.writes.iter().try_for_each(|(key, value)| {
+                    self.check_written(member, key, value.as_ref(), effect.revision)
                 });
-                written.map_err(|error| format!("revision {}: {error}", done.revision))
+                written.map_err(|error| format!("revision {}: {error}", effect.revision))
             }
-            (Outcome::Refused, None) => Ok(()),
-            (Outcome::Open, done) => {
-                seen.open_survived += u64::from(done.is_some());
-                seen.open_vanished += u64::from(done.is_none());
+            (Outcome::Rejected, None) => Ok(()),
+            (Outcome::Indeterminate, effect) => {
+                coverage.indeterminate_applied += u64::from(effect.is_some());
+                coverage.indeterminate_lost += u64::from(effect.is_none());
                 Ok(())
             }
         }
     }
 
-    /// Whether `key` has this value at `revision`; `None` means deleted.
-    fn is_written(
+    /// Checks that `key` has this value at `revision`; `None` means deleted.
+    fn check_written(
         &self,
         member: &SimulatedMember,
         key: &Bytes,
@@ -420,52 +426,50 @@ impl Seed {
         Ok(())
     }
 
-    /// Sends several requests at a time until there were enough or the member fails.
-    async fn work(
+    /// Sends concurrent requests until enough have completed or the member fails.
+    async fn run_workload(
         &mut self,
-        disk: &WatchedDisk,
+        disk: &InstrumentedDisk,
         member: &SimulatedMember,
-        seen: &mut Coverage,
+        coverage: &mut Coverage,
     ) -> Result<(), String> {
-        let requests = self.random.random_range(0..60);
-        let at_a_time = self.random.random_range(1..10);
-        // The process may end while requests are running.
-        let answers_max = requests - self.random.random_range(0..=requests.min(at_a_time));
-        let mut under_way = FuturesUnordered::new();
-        let mut made = 0;
+        let requests = self.rng.random_range(0..60);
+        let concurrency = self.rng.random_range(1..10);
+        // The process may stop while requests are still in flight.
+        let max_responses = requests - self.rng.random_range(0..=requests.min(concurrency));
+        let mut in_flight = FuturesUnordered::new();
+        let mut sent = 0;
         let mut responses = 0;
-        while responses < answers_max {
-            while made < requests && under_way.len() < at_a_time {
-                let (id, data) = self
-                    .workload
-                    .next(&mut self.random, member.reader.revision());
-                self.outcomes.insert(id, Outcome::Open);
+        while responses < max_responses {
+            while sent < requests && in_flight.len() < concurrency {
+                let (id, data) = self.workload.next(&mut self.rng, member.reader.revision());
+                self.outcomes.insert(id, Outcome::Indeterminate);
                 self.unchecked.push(id);
-                made += 1;
-                under_way.push(async move { (id, member.node.propose(id, data).await) });
+                sent += 1;
+                in_flight.push(async move { (id, member.node.propose(id, data).await) });
             }
-            let Some((id, response)) = under_way.next().await else {
+            let Some((id, response)) = in_flight.next().await else {
                 break;
             };
             responses += 1;
             let outcome = match response {
                 Ok(outcome) => {
-                    seen.acknowledged += 1;
+                    coverage.acknowledged += 1;
                     let compacted = matches!(outcome, Ok(Response::Compaction(_)));
-                    seen.compactions += u64::from(compacted);
+                    coverage.compactions += u64::from(compacted);
                     Outcome::Acknowledged(outcome.ok().as_ref().and_then(revision))
                 }
                 Err(error) => {
-                    self.excused(disk, &error)?;
+                    self.check_fault_injected(disk, &error)?;
                     match error {
-                        ProposeError::Stopped | ProposeError::DiskFull => Outcome::Open,
-                        _ => Outcome::Refused,
+                        ProposeError::Stopped | ProposeError::DiskFull => Outcome::Indeterminate,
+                        _ => Outcome::Rejected,
                     }
                 }
             };
             self.outcomes.insert(id, outcome);
             if let Some(failure) = member.failure() {
-                self.excused(disk, &failure)?;
+                self.check_fault_injected(disk, &failure)?;
                 break;
             }
         }

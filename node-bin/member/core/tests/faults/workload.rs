@@ -1,4 +1,4 @@
-//! Random requests: puts, deletions and transactions on few keys, and some compactions.
+//! Random requests: puts, deletes and transactions on a small set of keys, and occasional compactions.
 
 use bytes::Bytes;
 use kvstore::{
@@ -24,89 +24,89 @@ impl Workload {
     }
 
     /// The next request: its id and the data of the entry. `revision` is close to the current revision.
-    pub(crate) fn next(&mut self, random: &mut StdRng, revision: i64) -> (u64, Bytes) {
+    pub(crate) fn next(&mut self, rng: &mut StdRng, revision: i64) -> (u64, Bytes) {
         let id = self.next_id;
         self.next_id += 1;
-        let proposal = match random.random_range(0..100) {
-            0..55 => Request::Put(put(random, id)),
-            55..70 => Request::DeleteRange(delete(random)),
-            70..97 => Request::Txn(txn(random, id)),
+        let proposal = match rng.random_range(0..100) {
+            0..55 => Request::Put(put(rng, id)),
+            55..70 => Request::DeleteRange(delete(rng)),
+            70..97 => Request::Txn(txn(rng, id)),
             _ => Request::Compaction(request::compaction(
-                (revision - random.random_range(0..20)).max(1),
+                (revision - rng.random_range(0..20)).max(1),
             )),
         };
         (id, proposal.encode(&request::header(id)))
     }
 }
 
-fn name(number: usize) -> Bytes {
+fn key_name(number: usize) -> Bytes {
     format!("key-{number:02}").into()
 }
 
-fn key(random: &mut StdRng) -> Bytes {
-    name(random.random_range(0..KEYS))
+fn key(rng: &mut StdRng) -> Bytes {
+    key_name(rng.random_range(0..KEYS))
 }
 
 /// A value that is unique to the request with this id.
-fn value(random: &mut StdRng, id: u64) -> Bytes {
-    let filling = match random.random_range(0..20) {
-        0 => random.random_range(1500..5000),
+fn value(rng: &mut StdRng, id: u64) -> Bytes {
+    let padding = match rng.random_range(0..20) {
+        0 => rng.random_range(1500..5000),
         1..5 => 0,
-        _ => random.random_range(0..400),
+        _ => rng.random_range(0..400),
     };
     let mut value = format!("of request {id}:").into_bytes();
     // Zeros look like unwritten disk space.
-    let byte = if random.random_bool(0.3) {
+    let byte = if rng.random_bool(0.3) {
         0
     } else {
-        random.random()
+        rng.random()
     };
-    value.resize(value.len() + filling, byte);
+    value.resize(value.len() + padding, byte);
     value.into()
 }
 
-fn put(random: &mut StdRng, id: u64) -> PutRequest {
-    request::put(key(random), value(random, id))
+fn put(rng: &mut StdRng, id: u64) -> PutRequest {
+    request::put(key(rng), value(rng, id))
 }
 
-fn delete(random: &mut StdRng) -> DeleteRangeRequest {
-    let from = random.random_range(0..KEYS);
-    let range_end = if random.random_bool(0.3) {
-        name(from + random.random_range(1..4))
+fn delete(rng: &mut StdRng) -> DeleteRangeRequest {
+    let from = rng.random_range(0..KEYS);
+    let range_end = if rng.random_bool(0.3) {
+        key_name(from + rng.random_range(1..4))
     } else {
         Bytes::new()
     };
     DeleteRangeRequest {
-        key: name(from),
+        key: key_name(from),
         range_end,
-        prev_kv: random.random_bool(0.5),
+        prev_kv: rng.random_bool(0.5),
     }
 }
 
-fn txn(random: &mut StdRng, id: u64) -> TxnRequest {
-    let key = key(random);
-    let version = random.random_range(0..3);
+fn txn(rng: &mut StdRng, id: u64) -> TxnRequest {
+    let key = key(rng);
+    let version = rng.random_range(0..3);
     let compare = request::compare(key, CompareResult::Equal, TargetUnion::Version(version));
     TxnRequest {
         compare: vec![compare],
-        success: ops(random, id),
-        failure: ops(random, id),
+        success: ops(rng, id),
+        failure: ops(rng, id),
     }
 }
 
 /// Up to three writes of different keys.
-fn ops(random: &mut StdRng, id: u64) -> Vec<RequestOp> {
-    let first = random.random_range(0..KEYS);
-    let count = random.random_range(0..4);
-    let op = |number: usize, random: &mut StdRng| {
-        let key = name((first + number) % KEYS);
-        if random.random_bool(0.3) {
+fn ops(rng: &mut StdRng, id: u64) -> Vec<RequestOp> {
+    let first = rng.random_range(0..KEYS);
+    let count = rng.random_range(0..4);
+    let op = |number: usize, rng: &mut StdRng| {
+        let key = key_name((first + number) % KEYS);
+        if rng.random_bool(0.3) {
             request::op(request::delete(key, ""))
         } else {
-            request::op(request::put(key, value(random, id)))
+            request::op(request::put(key, value(rng, id)))
         }
     };
-    (0..count).map(|number| op(number, random)).collect()
+    (0..count).map(|number| op(number, rng)).collect()
 }
 
 /// The revision in a response; `None` if it does not show when the request was applied.

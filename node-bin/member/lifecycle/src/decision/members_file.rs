@@ -8,11 +8,11 @@ use node_member_core::bootstrap::join::RemoteCluster;
 use raft_node::wal::Metadata;
 use transport_core::{ClusterId, MemberId};
 
-use super::{HealStep, Local, NextStep, wait};
+use super::{HealStep, LocalState, NextStep, wait};
 use crate::{
-    data::Data,
+    data::DataState,
     error::HealError,
-    list::{ListedMember, Loaded, MemberList},
+    list::{ListedMember, LoadResult, MemberList},
     report::{BootstrapTerms, JoinRequest, MemberState, Response, State, Survey},
     stored::StoredMember,
     view::has_started,
@@ -21,10 +21,10 @@ use crate::{
 /// What a process has learned from the members file and from the listed members.
 pub(crate) struct Observation {
     pub settings: MembersFileConfig,
-    pub list: Loaded,
+    pub list: LoadResult,
     pub survey: Survey,
     /// The responses to the ID in the WAL, if the files are intact.
-    pub as_owner: Survey,
+    pub wal_id_survey: Survey,
     /// The listed members' member lists, if the files have other peer URLs.
     pub member_lists: Vec<RemoteCluster>,
     /// The random ID under which this process asks to be added.
@@ -32,9 +32,9 @@ pub(crate) struct Observation {
     /// A URL at which the process has seen a cluster and no empty member since, and that cluster.
     pub earlier_cluster: Option<(String, ClusterId)>,
     /// A cluster that connects to this process, but cannot be reached from here.
-    pub unreachable: Option<ClusterId>,
+    pub unreachable_cluster: Option<ClusterId>,
     /// A cluster that has recently asked for this process's report.
-    pub surveyor: Option<ClusterId>,
+    pub surveying_cluster: Option<ClusterId>,
     /// Whether the process has held this list long enough for an existing cluster to connect.
     pub has_listened: bool,
     /// Why `--initial-root-password-file` is unusable.
@@ -42,17 +42,21 @@ pub(crate) struct Observation {
 }
 
 impl Observation {
-    pub(crate) fn new(settings: MembersFileConfig, list: Loaded, new_id: MemberId) -> Observation {
+    pub(crate) fn new(
+        settings: MembersFileConfig,
+        list: LoadResult,
+        new_id: MemberId,
+    ) -> Observation {
         Observation {
             settings,
             list,
             new_id,
             survey: Survey::default(),
-            as_owner: Survey::default(),
+            wal_id_survey: Survey::default(),
             member_lists: Vec::new(),
             earlier_cluster: None,
-            unreachable: None,
-            surveyor: None,
+            unreachable_cluster: None,
+            surveying_cluster: None,
             has_listened: false,
             password_error: None,
         }
@@ -64,27 +68,27 @@ impl Observation {
         let name = &config.name;
         let path = self.settings.path.display();
         let advertised = url::strings(&config.advertise_peer_urls);
-        match list.named(name) {
+        match list.find_by_name(name) {
             None => Err(format!(
                 "waiting, because {path} does not list this member's name, {name:?}"
             )),
-            Some(own) if !own.has_urls(&advertised) => Err(format!(
+            Some(local_entry) if !local_entry.has_urls(&advertised) => Err(format!(
                 "waiting, because {path} lists {name} at {}, but --initial-advertise-peer-urls is {}",
-                own.urls.join(","),
+                local_entry.urls.join(","),
                 advertised.join(",")
             )),
-            Some(own) => Ok((list, own)),
+            Some(local_entry) => Ok((list, local_entry)),
         }
     }
 }
 
 /// Returns the condition of intact files on which Raft must not start without asking the listed members.
-pub(crate) fn classify(config: &Config, stored: &StoredMember) -> Option<Data> {
+pub(crate) fn classify(config: &Config, stored: &StoredMember) -> Option<DataState> {
     if stored.is_removed {
-        return Some(Data::Removed);
+        return Some(DataState::Removed);
     }
     let urls = stored.peer_urls.clone()?;
-    (!are_advertised(config, &urls)).then_some(Data::OtherUrls(stored.ids, urls))
+    (!are_advertised(config, &urls)).then_some(DataState::OtherUrls(stored.ids, urls))
 }
 
 fn are_advertised(config: &Config, urls: &[String]) -> bool {
@@ -94,68 +98,67 @@ fn are_advertised(config: &Config, urls: &[String]) -> bool {
 
 pub(super) fn decide(
     config: &Config,
-    local: &Local,
-    seen: &Observation,
+    local: &LocalState,
+    observation: &Observation,
 ) -> Result<NextStep, HealError> {
-    let named = local.cluster(config)?;
-    if let Data::OtherUrls(ids, stored) = &local.data
-        && !seen.as_owner.confirms_removal(ids.cluster_id)
+    let known_cluster = local.cluster(config)?;
+    if let DataState::OtherUrls(ids, stored) = &local.data
+        && !observation.wal_id_survey.confirms_removal(ids.cluster_id)
     {
-        return with_other_urls(config, seen, *ids, stored);
+        return decide_with_other_urls(config, observation, *ids, stored);
     }
-    let (list, own) = match seen.entry(config) {
+    let (list, local_entry) = match observation.entry(config) {
         Ok(entry) => entry,
         Err(reason) => return Ok(wait(reason)),
     };
     let others = || {
         list.0
             .iter()
-            .filter(|it| *it != own)
-            .map(|it| seen.survey.at(&it.urls))
+            .filter(|member| *member != local_entry)
+            .map(|member| observation.survey.response_for(&member.urls))
     };
     let is_without_data =
-        |it: &Response| matches!(it.state(), Some(State::Waiting | State::Empty(_)));
+        |response: &Response| matches!(response.state(), Some(State::Waiting | State::Empty(_)));
     if let Some(finding) = local.finding().filter(|_| others().all(is_without_data)) {
         return Err(HealError::NoOtherCopy(
             finding.reason.clone(),
             config.data_dir.clone(),
         ));
     }
-    let Some(cluster) = named.or(seen.survey.listed_cluster(list)) else {
-        return Ok(
-            bootstrap_veto(config, local, seen).map_or_else(|| bootstrap(seen, list, own), wait)
-        );
+    let Some(cluster) = known_cluster.or(observation.survey.listed_cluster(list)) else {
+        return Ok(bootstrap_veto(config, local, observation)
+            .map_or_else(|| bootstrap(observation, list, local_entry), wait));
     };
-    if let Some(conflict) = seen.survey.other_cluster(list, cluster) {
+    if let Some(conflict) = observation.survey.describe_other_cluster(list, cluster) {
         return Ok(wait(conflict));
     }
-    if seen.survey.has_yielded(cluster) && others().any(Response::is_silent) {
+    if observation.survey.has_yielded(cluster) && others().any(Response::is_missing) {
         return Ok(wait(format!(
             "waiting for all listed members to respond, because cluster {cluster} has seen another cluster at their URLs"
         )));
     }
-    join_or_heal(config, local, seen, own, cluster)
+    join_or_heal(config, local, observation, local_entry, cluster)
 }
 
 /// Raft would connect to the stored URLs of the other members. If the files are a clone, those lead to the original
 /// cluster, which cannot tell the clone from its own member.
-fn with_other_urls(
+fn decide_with_other_urls(
     config: &Config,
-    seen: &Observation,
+    observation: &Observation,
     ids: Metadata,
     stored: &[String],
 ) -> Result<NextStep, HealError> {
-    let lists = seen
+    let lists = observation
         .member_lists
         .iter()
-        .filter(|it| it.id == ids.cluster_id);
-    let mut members = lists.flat_map(|it| &it.members);
-    if members.any(|it| it.id == ids.node_id && are_advertised(config, &it.peer_urls)) {
+        .filter(|list| list.id == ids.cluster_id);
+    let mut members = lists.flat_map(|list| &list.members);
+    if members.any(|member| member.id == ids.node_id && are_advertised(config, &member.peer_urls)) {
         return Ok(NextStep::Restart);
     }
     let reason = describe_other_urls(config, ids, stored);
-    match &seen.list {
-        Ok(list) if list.0.iter().all(|it| it.name == config.name) => {
+    match &observation.list {
+        Ok(list) if list.0.iter().all(|member| member.name == config.name) => {
             Err(HealError::OtherUrls(reason))
         }
         Ok(_) => Ok(wait(format!("waiting, because {reason}"))),
@@ -176,32 +179,35 @@ pub(crate) fn describe_other_urls(config: &Config, ids: Metadata, stored: &[Stri
 
 fn join_or_heal(
     config: &Config,
-    local: &Local,
-    seen: &Observation,
-    own: &ListedMember,
+    local: &LocalState,
+    observation: &Observation,
+    local_entry: &ListedMember,
     cluster: ClusterId,
 ) -> Result<NextStep, HealError> {
-    let survey = &seen.survey;
+    let survey = &observation.survey;
     let states: Vec<_> = survey.running_in(cluster).collect();
     let leader = states.iter().find(|state| state.is_confirmed_leader);
-    let is_own = |member: &&Member| own.matches(member) && own.has_urls(&member.peer_urls);
+    let is_local =
+        |member: &&Member| local_entry.matches(member) && local_entry.has_urls(&member.peer_urls);
     for state in leader.map_or(&states[..], std::slice::from_ref) {
-        let entry = state.members.iter().find(is_own);
-        if let Some(entry) = entry.filter(|it| may_start_as(local, seen, it, state)) {
+        let entry = state.members.iter().find(is_local);
+        if let Some(entry) = entry.filter(|member| may_start_as(local, observation, member, state))
+        {
             let ids = Metadata {
                 node_id: entry.id,
                 cluster_id: cluster,
             };
             let mut members = state.members.clone();
-            members.retain(|member| survey.at(&member.peer_urls).cluster() == Some(cluster));
+            members
+                .retain(|member| survey.response_for(&member.peer_urls).cluster() == Some(cluster));
             return Ok(NextStep::Join(ids, members));
         }
     }
     let Some(leader) = leader else {
-        return Ok(wait(no_leader(cluster, survey)));
+        return Ok(wait(no_leader_reason(cluster, survey)));
     };
-    let is_owner = |member: &&Member| local.owner.is_some_and(|ids| ids.node_id == member.id);
-    if let Some(other) = (leader.members.iter().find(is_owner)).filter(|it| !is_own(it)) {
+    let is_owner = |member: &&Member| local.wal_ids.is_some_and(|ids| ids.node_id == member.id);
+    if let Some(other) = (leader.members.iter().find(is_owner)).filter(|member| !is_local(member)) {
         return Ok(wait(format!(
             "waiting, because the data directory belongs to member {} at {}; mount the right volume, or move the \
                  files aside",
@@ -210,8 +216,8 @@ fn join_or_heal(
         )));
     }
     // The member that has dropped this one may have been down when the removal was confirmed.
-    seen.as_owner.check_not_dropped(cluster)?;
-    let old = leader.members.iter().find(is_own);
+    observation.wal_id_survey.check_not_dropped(cluster)?;
+    let old = leader.members.iter().find(is_local);
     let is_healing =
         local.is_healing || old.is_some_and(|old| has_started(old) || local.finding().is_some());
     if is_healing {
@@ -219,10 +225,10 @@ fn join_or_heal(
     }
     let request = JoinRequest {
         cluster: cluster.0,
-        id: seen.new_id.0,
+        id: observation.new_id.0,
         is_healing,
     };
-    Ok(NextStep::Heal(HealStep::AskLeader(
+    Ok(NextStep::Heal(HealStep::RequestNewId(
         request,
         leader.database_bytes,
     )))
@@ -230,18 +236,25 @@ fn join_or_heal(
 
 /// Whether this process may start with an empty log as `entry`, which `source` lists. That is safe only if the
 /// cluster does not rely on anything that was acknowledged under that ID.
-fn may_start_as(local: &Local, seen: &Observation, entry: &Member, source: &MemberState) -> bool {
-    let survey = &seen.survey;
-    if entry.id == seen.new_id {
+fn may_start_as(
+    local: &LocalState,
+    observation: &Observation,
+    entry: &Member,
+    source: &MemberState,
+) -> bool {
+    let survey = &observation.survey;
+    if entry.id == observation.new_id {
         return true;
     }
     let states = || survey.running_in(ClusterId(source.cluster));
-    let mut known = states().flat_map(|state| &state.members);
-    let has_run = known.any(|member| member.id == entry.id && has_started(member))
-        || local.ran_as.is_some_and(|ids| ids.node_id == entry.id);
+    let mut known_members = states().flat_map(|state| &state.members);
+    let has_run = known_members.any(|member| member.id == entry.id && has_started(member))
+        || local
+            .last_run_ids
+            .is_some_and(|ids| ids.node_id == entry.id);
     if has_run || !local.is_empty() || local.is_healing {
         false
-    } else if local.owner.is_some_and(|ids| ids.node_id == entry.id) {
+    } else if local.wal_ids.is_some_and(|ids| ids.node_id == entry.id) {
         // The WAL is intact, but the last process stopped before it received any entry.
         true
     } else if entry.is_learner {
@@ -258,14 +271,14 @@ fn may_start_as(local: &Local, seen: &Observation, entry: &Member, source: &Memb
         let mut others = source.members.iter().filter(|other| other.id != entry.id);
         others.all(|other| {
             !matches!(
-                survey.at(&other.peer_urls).state(),
+                survey.response_for(&other.peer_urls).state(),
                 None | Some(State::Forcing)
             )
         }) && states().all(|state| state.is_pristine)
     }
 }
 
-fn no_leader(cluster: ClusterId, survey: &Survey) -> String {
+fn no_leader_reason(cluster: ClusterId, survey: &Survey) -> String {
     let mut responses = survey.0.iter();
     match responses.find(|(_, response)| matches!(response, Response::Unsupported(_))) {
         Some((url, _)) => format!(
@@ -273,7 +286,8 @@ fn no_leader(cluster: ClusterId, survey: &Survey) -> String {
              --members-file, and without --force-new-cluster"
         ),
         None => {
-            let running = (survey.0.iter()).filter(|(_, it)| it.cluster() == Some(cluster));
+            let running =
+                (survey.0.iter()).filter(|(_, response)| response.cluster() == Some(cluster));
             let urls: Vec<_> = running.map(|(url, _)| &**url).collect();
             format!(
                 "waiting for a leader of cluster {cluster}, which needs a majority of its voters (running: \
@@ -285,64 +299,68 @@ fn no_leader(cluster: ClusterId, survey: &Survey) -> String {
 }
 
 /// Returns why this process does not agree to a new cluster, although it has found none at the listed URLs.
-fn bootstrap_veto(config: &Config, local: &Local, seen: &Observation) -> Option<String> {
-    let never = |reason: &str| {
+fn bootstrap_veto(
+    config: &Config,
+    local: &LocalState,
+    observation: &Observation,
+) -> Option<String> {
+    let veto = |reason: &str| {
         format!(
             "waiting for a running cluster at the listed URLs. This member does not bootstrap one, because {reason}"
         )
     };
-    Some(if let Some(cluster) = seen.unreachable {
+    Some(if let Some(cluster) = observation.unreachable_cluster {
         format!(
             "waiting, because cluster {cluster} connects to this member, but cannot be reached from here"
         )
     } else if !local.is_empty() {
-        never("it has the files of an earlier member")
-    } else if let Some(snapshot) = &local.rescued {
-        never(&format!(
+        veto("it has the files of an earlier member")
+    } else if let Some(snapshot) = &local.rescue_snapshot {
+        veto(&format!(
             "{} shows that its files were deleted or moved while it ran. Keep that file, which may be the only copy of \
              the data. Runbook: node-bin/docs/runbooks/deleted-files.md",
             snapshot.display()
         ))
     } else if config.initial_cluster_state == ClusterState::Existing {
-        never("--initial-cluster-state is \"existing\"")
-    } else if let Some((url, cluster)) = &seen.earlier_cluster {
-        never(&format!(
+        veto("--initial-cluster-state is \"existing\"")
+    } else if let Some((url, cluster)) = &observation.earlier_cluster {
+        veto(&format!(
             "it has seen cluster {cluster} at {url}, and no empty member there since. List a running member of that \
              cluster or, if it is gone for good, restart this member"
         ))
-    } else if let Some(cluster) = seen.surveyor {
+    } else if let Some(cluster) = observation.surveying_cluster {
         format!(
             "waiting, because cluster {cluster} is looking for this member, but none of its members responds at a \
              listed URL; the list must name at least one of its running members"
         )
-    } else if !seen.has_listened {
+    } else if !observation.has_listened {
         "listening for an existing cluster".into()
     } else {
-        seen.password_error.clone()?
+        observation.password_error.clone()?
     })
 }
 
 /// Lets the first listed member create the cluster, once all others have agreed.
-fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> NextStep {
-    let settings = &seen.settings;
-    let survey = &seen.survey;
+fn bootstrap(observation: &Observation, list: &MemberList, local_entry: &ListedMember) -> NextStep {
+    let settings = &observation.settings;
+    let survey = &observation.survey;
     let terms = BootstrapTerms {
         first: list.0[0].name.clone(),
         restores: settings.snapshot_file.is_some(),
         has_root_password: settings.root_password_file.is_some(),
     };
-    let others = list.0.iter().filter(|listed| *listed != own);
+    let others = list.0.iter().filter(|listed| *listed != local_entry);
     let objections: Vec<_> = others
         .filter_map(|listed| objection(listed, list, &terms, survey))
         .collect();
-    let text = if terms.first != own.name {
+    let text = if terms.first != local_entry.name {
         format!(
             "no cluster was found at the listed URLs; waiting for one to respond, or for {} to bootstrap a new one",
             terms.first
         )
     } else if objections.is_empty() {
         return match &settings.snapshot_file {
-            Some(path) => NextStep::Restore(path.clone(), MemberList(vec![own.clone()])),
+            Some(path) => NextStep::Restore(path.clone(), MemberList(vec![local_entry.clone()])),
             None => NextStep::Bootstrap(Some(list.clone())),
         };
     } else {
@@ -358,22 +376,22 @@ fn bootstrap(seen: &Observation, list: &MemberList, own: &ListedMember) -> NextS
 fn objection(
     listed: &ListedMember,
     list: &MemberList,
-    own: &BootstrapTerms,
+    local_terms: &BootstrapTerms,
     survey: &Survey,
 ) -> Option<String> {
     let name = &listed.name;
-    let report = match survey.at(&listed.urls) {
-        Response::Silent(error) => return Some(format!("{name} does not respond ({error})")),
+    let report = match survey.response_for(&listed.urls) {
+        Response::NoResponse(error) => return Some(format!("{name} does not respond ({error})")),
         Response::Unsupported(_) => return Some(format!("{name} runs without --members-file")),
         Response::Report(report) => report,
     };
     let reason = match &report.state {
         _ if report.list != Some(list.digest()) => "has a different members file",
-        State::Empty(terms) if terms.first != own.first => "lists a different member first",
-        State::Empty(terms) if terms.restores && !own.restores => {
+        State::Empty(terms) if terms.first != local_terms.first => "lists a different member first",
+        State::Empty(terms) if terms.restores && !local_terms.restores => {
             "has --initial-snapshot-file, which this member needs too"
         }
-        State::Empty(terms) if terms.has_root_password != own.has_root_password => {
+        State::Empty(terms) if terms.has_root_password != local_terms.has_root_password => {
             "differs in --initial-root-password-file, which all members need or none"
         }
         State::Empty(_) => return None,

@@ -7,103 +7,113 @@ use node_config::{ClusterState, Config};
 use raft_node::wal::Metadata;
 use transport_core::{ClusterId, MemberId};
 
-use super::{HealStep, Local, NextStep, pinned_cluster, wait};
+use super::{HealStep, LocalState, NextStep, pinned_cluster, wait};
 use crate::{
     data_dir::HealingRecord,
     error::HealError,
-    view::{CallError, ClusterView, MemberStatus, has_started},
+    view::{ClusterView, MemberStatus, RpcError, has_started},
 };
 
 /// Advice for the operator in case the other members do not come back.
-const WITHOUT_OTHERS: &str = "see \"Quorum loss\" in the manual";
+const QUORUM_LOSS_ADVICE: &str = "see \"Quorum loss\" in the manual";
 
 /// What a self-healing process has learned from the other members.
 #[derive(Default)]
 pub(crate) struct Observation {
     /// The cluster ID derived from the flags and the token.
-    pub derived: ClusterId,
+    pub derived_cluster: ClusterId,
     /// The clusters that respond at the peer URLs in the flags.
-    pub configured: BTreeSet<ClusterId>,
+    pub configured_clusters: BTreeSet<ClusterId>,
     /// The clusters that list this member's name and peer URLs, including those that only connect to it.
-    pub listing: BTreeSet<ClusterId>,
+    pub listing_clusters: BTreeSet<ClusterId>,
     /// The URLs at which this process has seen its own cluster, and no empty member since.
-    pub sightings: Vec<String>,
+    pub observed_urls: Vec<String>,
     /// Whether the process has listened long enough for an existing cluster to connect.
     pub has_listened: bool,
     /// The URLs of the initial members that have not agreed to a bootstrap.
-    pub not_empty: Vec<String>,
+    pub non_empty_urls: Vec<String>,
     /// The state of this member's own cluster.
     pub view: ClusterView,
     /// The members in that view that have this member's name and peer URLs.
-    pub matching: Vec<Member>,
+    pub matching_members: Vec<Member>,
     /// The member IDs that the peers expect to find at this address.
-    pub expected: Vec<MemberId>,
+    pub expected_ids: Vec<MemberId>,
 }
 
 impl Observation {
     /// Returns the clusters that list this member, and that its flags or files identify. An incoming connection alone
     /// identifies nothing.
-    pub(crate) fn own_clusters(&self, named: Option<ClusterId>) -> Vec<ClusterId> {
-        let is_own = |id: &ClusterId| match named {
-            Some(named) => *id == named,
-            None => *id == self.derived || self.configured.contains(id),
+    pub(crate) fn own_clusters(&self, known_cluster: Option<ClusterId>) -> Vec<ClusterId> {
+        let is_own = |id: &ClusterId| match known_cluster {
+            Some(known_cluster) => *id == known_cluster,
+            None => *id == self.derived_cluster || self.configured_clusters.contains(id),
         };
-        self.listing.iter().copied().filter(is_own).collect()
+        self.listing_clusters
+            .iter()
+            .copied()
+            .filter(is_own)
+            .collect()
     }
 
     /// Whether this process agrees to a new cluster. Any cluster that lists it rules that out, because a restore may
     /// have changed the ID of its own.
-    pub(crate) fn agrees_to_bootstrap(&self, config: &Config, local: &Local) -> bool {
+    pub(crate) fn agrees_to_bootstrap(&self, config: &Config, local: &LocalState) -> bool {
         is_new(config, local)
-            && local.rescued.is_none()
-            && local.owner.is_none_or(|ids| ids.cluster_id == self.derived)
-            && self.sightings.is_empty()
-            && self.listing.is_empty()
+            && local.rescue_snapshot.is_none()
+            && local
+                .wal_ids
+                .is_none_or(|ids| ids.cluster_id == self.derived_cluster)
+            && self.observed_urls.is_empty()
+            && self.listing_clusters.is_empty()
     }
 }
 
 /// Whether neither the flags nor the files point to an existing cluster. The empty WAL of an interrupted bootstrap does
 /// not count.
-pub(crate) fn is_new(config: &Config, local: &Local) -> bool {
+pub(crate) fn is_new(config: &Config, local: &LocalState) -> bool {
     config.initial_cluster_state == ClusterState::New
         && pinned_cluster(config).is_none()
         && local.is_empty()
         && local.record.is_none()
-        && local.ran_as.is_none()
+        && local.last_run_ids.is_none()
 }
 
 pub(super) fn decide(
     config: &Config,
-    local: &Local,
-    seen: &Observation,
+    local: &LocalState,
+    observation: &Observation,
 ) -> Result<NextStep, HealError> {
     if let Some(record) = local.record.as_ref().filter(|_| local.is_healing) {
-        return resume(record, &seen.view);
+        return resume(record, &observation.view);
     }
-    let named = local.cluster(config)?;
-    if !local.is_empty() || seen.matching.iter().any(has_started) {
+    let known_cluster = local.cluster(config)?;
+    if !local.is_empty() || observation.matching_members.iter().any(has_started) {
         local.check_interval(config)?;
     }
-    Ok(match seen.own_clusters(named)[..] {
-        [cluster] => join_or_heal(config, local, seen, cluster)?,
+    Ok(match observation.own_clusters(known_cluster)[..] {
+        [cluster] => join_or_heal(config, local, observation, cluster)?,
         [one, other, ..] => wait(format!(
             "clusters {one} and {other} both list this member; choose one with --self-heal-cluster-id"
         )),
-        [] if is_new(config, local) && seen.listing.is_empty() && !seen.sightings.is_empty() => {
+        [] if is_new(config, local)
+            && observation.listing_clusters.is_empty()
+            && !observation.observed_urls.is_empty() =>
+        {
             wait(format!(
                 "waiting for the cluster that this member has seen at {}. If it is gone for good, restart this member to \
              bootstrap a new one",
-                seen.sightings.join(" and ")
+                observation.observed_urls.join(" and ")
             ))
         }
-        [] if !seen.agrees_to_bootstrap(config, local) => {
-            wait(unlisted(named, seen.listing.last().copied()))
-        }
-        [] if !seen.has_listened => wait("listening for the other members"),
-        [] if !seen.not_empty.is_empty() => wait(format!(
+        [] if !observation.agrees_to_bootstrap(config, local) => wait(unlisted_reason(
+            known_cluster,
+            observation.listing_clusters.last().copied(),
+        )),
+        [] if !observation.has_listened => wait("listening for the other members"),
+        [] if !observation.non_empty_urls.is_empty() => wait(format!(
             "waiting for {}: bootstrapping needs all initial members to be running and empty, with the same \
              --initial-cluster and token",
-            seen.not_empty.join(" and ")
+            observation.non_empty_urls.join(" and ")
         )),
         [] => NextStep::Bootstrap(None),
     })
@@ -111,36 +121,40 @@ pub(super) fn decide(
 
 fn join_or_heal(
     config: &Config,
-    local: &Local,
-    seen: &Observation,
+    local: &LocalState,
+    observation: &Observation,
     cluster: ClusterId,
 ) -> Result<NextStep, HealError> {
     // Stale member lists may contain the old ID as well as the new one.
-    let Some(member) = seen
-        .matching
+    let Some(member) = observation
+        .matching_members
         .iter()
         .max_by_key(|member| has_started(member))
     else {
-        return Ok(wait(unlisted(None, None)));
+        return Ok(wait(unlisted_reason(None, None)));
     };
     let id = member.id;
-    let view = &seen.view;
-    let is_other = local
-        .owner
-        .or(local.ran_as)
+    let view = &observation.view;
+    let is_other_member = local
+        .wal_ids
+        .or(local.last_run_ids)
         .is_some_and(|ids| ids.node_id != id);
-    if local.is_empty() && seen.matching.len() == 1 && !has_started(member) && !is_other {
+    if local.is_empty()
+        && observation.matching_members.len() == 1
+        && !has_started(member)
+        && !is_other_member
+    {
         return Ok(join(cluster, id, view));
-    } else if view.answers.iter().any(|answer| answer.id == id) {
+    } else if view.statuses.iter().any(|status| status.id == id) {
         return Err(HealError::Alive(id));
     }
     Ok(match missing_majority(id, view) {
         Some(missing) => wait(missing),
-        None if is_other && has_started(member) => return Err(HealError::OtherMember(id)),
-        None if is_other => return Err(HealError::Readded(id)),
+        None if is_other_member && has_started(member) => return Err(HealError::OtherMember(id)),
+        None if is_other_member => return Err(HealError::Readded(id)),
         // Wait until peers connect to this process under that ID, so that a clone of the machine cannot remove the
         // original member.
-        None if !seen.expected.contains(&id) => wait(format!(
+        None if !observation.expected_ids.contains(&id) => wait(format!(
             "waiting until the other members reach this process at {}",
             member.peer_urls.join(",")
         )),
@@ -171,26 +185,26 @@ fn other_learners(id: MemberId, view: &ClusterView) -> usize {
 /// Whether a running member with a corrupt database can stop and heal immediately. Unhealthy members do not count
 /// toward the remaining quorum, because they may stop too.
 pub(crate) fn is_replaceable(id: MemberId, mut view: ClusterView, max_learners: usize) -> bool {
-    view.answers.retain(|answer| !answer.has_fault);
+    view.statuses.retain(|status| !status.has_fault);
     missing_majority(id, &view).is_none() && other_learners(id, &view) < max_learners
 }
 
-/// Builds the status text for a member that is missing from its own cluster's member list. `stranger` is another
+/// Builds the status text for a member that is missing from its own cluster's member list. `other_cluster` is another
 /// cluster that does list the member, if there is one.
-fn unlisted(named: Option<ClusterId>, stranger: Option<ClusterId>) -> String {
-    let cluster = named.map_or("the cluster in --initial-cluster".into(), |id| {
+fn unlisted_reason(known_cluster: Option<ClusterId>, other_cluster: Option<ClusterId>) -> String {
+    let cluster = known_cluster.map_or("the cluster in --initial-cluster".into(), |id| {
         format!("cluster {id}")
     });
-    let way_out = match stranger {
+    let advice = match other_cluster {
         Some(id) => format!(
             "Cluster {id} lists this member's name and peer URLs, and is connecting to this member; if that is the \
              right cluster, set --self-heal-cluster-id={id}"
         ),
-        None => format!("If there are no others, or they are lost for good, {WITHOUT_OTHERS}"),
+        None => format!("If there are no others, or they are lost for good, {QUORUM_LOSS_ADVICE}"),
     };
     format!(
         "waiting until {cluster} lists this member's name and peer URLs; a removed member is never healed, and needs \
-         `etcdctl member add`. {way_out}"
+         `etcdctl member add`. {advice}"
     )
 }
 
@@ -202,21 +216,25 @@ fn missing_majority(old: MemberId, view: &ClusterView) -> Option<String> {
         .iter()
         .filter(|member| !member.is_learner)
         .collect();
-    let votes = |id: MemberId| id != old && voters.iter().any(|voter| voter.id == id);
-    let led = || {
-        view.answers
+    let is_eligible_voter = |id: MemberId| id != old && voters.iter().any(|voter| voter.id == id);
+    let with_leader = || {
+        view.statuses
             .iter()
-            .filter(|answer| votes(answer.id) && votes(answer.leader))
+            .filter(|status| is_eligible_voter(status.id) && is_eligible_voter(status.leader))
     };
-    let followers = |of: &MemberStatus| led().filter(|answer| answer.leader == of.leader).count();
-    let healthy = led().map(followers).max().unwrap_or(0);
+    let followers = |reference: &MemberStatus| {
+        with_leader()
+            .filter(|status| status.leader == reference.leader)
+            .count()
+    };
+    let healthy = with_leader().map(followers).max().unwrap_or(0);
     let needed = voters.len() / 2 + 1;
-    (healthy < needed || !view.is_current).then(|| match &view.refusal {
-        Some(CallError { is_auth_failure: true, text }) => format!("the other members reject this member's credentials: {text}"),
-        refusal => format!(
+    (healthy < needed || !view.is_current).then(|| match &view.error {
+        Some(RpcError { is_auth_failure: true, message: text }) => format!("the other members reject this member's credentials: {text}"),
+        error => format!(
             "waiting for a quorum of the other members: {healthy} healthy, {needed} needed{}. If they are lost \
-             for good, {WITHOUT_OTHERS}",
-            refusal.as_ref().map_or(String::new(), |refusal| format!(" ({})", refusal.text))
+             for good, {QUORUM_LOSS_ADVICE}",
+            error.as_ref().map_or(String::new(), |error| format!(" ({})", error.message))
         ),
     })
 }
@@ -232,7 +250,7 @@ fn resume(record: &HealingRecord, view: &ClusterView) -> Result<NextStep, HealEr
         )));
     }
     if view.members.iter().any(|member| member.id == old) {
-        if view.answers.iter().any(|answer| answer.id == old) {
+        if view.statuses.iter().any(|status| status.id == old) {
             return Err(HealError::Alive(old));
         }
         return Ok(NextStep::Heal(HealStep::RemoveOld(old, view.clone())));

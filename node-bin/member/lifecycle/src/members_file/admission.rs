@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{MembersFile, root_user};
 use crate::{
-    context::RETRY,
+    context::RETRY_DELAY,
     data_dir::Conflicts,
-    decision::admission::Applicant,
+    decision::admission::AdmissionCheck,
     error::HealError,
     list::{ListedMember, MemberList},
     report::Survey,
@@ -28,7 +28,7 @@ use crate::{
 const SOLE_VOTER_GRACE: Duration = Duration::from_secs(35);
 
 pub(super) fn has_published(member: &RunningMember) -> bool {
-    (member.reader.member(member.id())).is_some_and(|own| has_started(&own))
+    (member.reader.member(member.id())).is_some_and(|local| has_started(&local))
 }
 
 /// Waits until the member may serve clients, and then opens its readiness gate. Returns false if the member must
@@ -45,7 +45,7 @@ pub(super) async fn admit(
         pending().await
     };
     tokio::select! {
-        failed = catching_up => failed,
+        error = catching_up => error,
         admitted = check_until_admitted(mode, member, gate, &caught_up) => admitted,
     }
 }
@@ -79,15 +79,15 @@ async fn check_until_admitted(
 ) -> Result<bool, HealError> {
     let had_auth = member.reader.auth().enabled();
     let mut saved = mode.checks.lock().conflicts.clone();
-    let mut applicant = match mode.interrupted.lock().take() {
-        Some((ids, applicant)) if ids == member.ids => applicant,
-        _ => Applicant::new(
+    let mut check = match mode.interrupted.lock().take() {
+        Some((ids, check)) if ids == member.ids => check,
+        _ => AdmissionCheck::new(
             member.ids.cluster_id,
             mode.cx.settings.cluster_id,
             saved.clone(),
         ),
     };
-    let grace_ends = Instant::now() + SOLE_VOTER_GRACE / member.config.upkeep_speed;
+    let grace_deadline = Instant::now() + SOLE_VOTER_GRACE / member.config.upkeep_speed;
     let mut last_list = None;
     loop {
         // A broken file neither keeps an intact member out of service, nor turns the checks off.
@@ -95,54 +95,54 @@ async fn check_until_admitted(
         let list = last_list.clone().unwrap_or_else(|| stored_list(member));
         // The deciding survey must start after the quorum has formed, because any member of it may have an objection.
         let has_quorum = caught_up.is_cancelled();
-        let survey = Survey::by_member(member, Some(&list)).await;
+        let survey = Survey::run_from_member(member, Some(&list)).await;
         if last_list.is_some() {
             // The store is missing members until it has replayed the WAL.
             let mut urls = member_urls(&member.reader.membership());
             urls.extend(mode.checks.lock().stored_urls.iter().cloned());
-            applicant.dismiss_unlisted(&list, &urls, &survey);
+            check.dismiss_unlisted(&list, &urls, &survey);
         }
-        applicant.observe(&list, survey);
-        if saved != applicant.conflicts && save(mode, member, applicant.conflicts.clone()).await {
-            saved.clone_from(&applicant.conflicts);
+        check.observe(&list, survey);
+        if saved != check.conflicts && save_conflicts(mode, member, check.conflicts.clone()).await {
+            saved.clone_from(&check.conflicts);
         }
-        let conflict = applicant.conflict(&list, has_published(member));
+        let conflict = check.conflict(&list, has_published(member));
         let outdated = {
             let mut checks = mode.checks.lock();
             checks.is_opposed = conflict.is_some();
-            checks.conflicts = applicant.conflicts.clone();
-            applicant.newer_membership(&list, checks.membership_index(member))
+            checks.conflicts = check.conflicts.clone();
+            check.newer_membership(&list, checks.membership_index(member))
         };
         let outdated = outdated.or_else(|| {
             let is_sole = has_published(member) && member.voters().len() == 1;
-            (is_sole && !applicant.has_heard_all(&list, &member.config.name) && Instant::now() < grace_ends)
+            (is_sole && !check.have_all_responded(&list, &member.config.name) && Instant::now() < grace_deadline)
                 .then(|| "waiting up to 35 s for the other listed members, in case this member's data is outdated".into())
         });
         gate.set_may_campaign_alone(outdated.is_none());
         let mut objection = conflict.or(outdated);
         if objection.is_none() && !has_quorum {
             gate.set(Admission::AwaitingLeader);
-            let _ = timeout(RETRY, caught_up.cancelled()).await;
+            let _ = timeout(RETRY_DELAY, caught_up.cancelled()).await;
             continue;
         }
         if let (None, Some(path)) = (&objection, &mode.settings.root_password_file) {
-            objection = root_user::ensure(member, path).await.err();
+            objection = root_user::ensure_auth_enabled(member, path).await.err();
         }
         let Some(reason) = objection else {
-            warn_of_ignored_flags(mode, member, had_auth);
+            warn_about_ignored_flags(mode, member, had_auth);
             gate.set(Admission::Admitted);
             return Ok(true);
         };
-        if gate.obstacle().as_ref() != Some(&reason) {
+        if gate.blocked_reason().as_ref() != Some(&reason) {
             tracing::warn!("members file: not ready: {reason}");
         }
         gate.set(Admission::Blocked(reason));
         if gate.is_local_only() {
             tracing::warn!("members file: restarting the member to disconnect its clients");
-            *mode.interrupted.lock() = Some((member.ids, applicant));
+            *mode.interrupted.lock() = Some((member.ids, check));
             return Ok(false);
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -150,21 +150,21 @@ fn stored_list(member: &RunningMember) -> Arc<MemberList> {
     let members = member.reader.members().into_iter();
     Arc::new(MemberList(
         members
-            .map(|it| ListedMember {
-                name: it.name,
-                urls: it.peer_urls,
+            .map(|peer| ListedMember {
+                name: peer.name,
+                urls: peer.peer_urls,
             })
             .collect(),
     ))
 }
 
 /// A failure is not fatal, because exiting would lose the record in memory too.
-async fn save(mode: &MembersFile, member: &RunningMember, conflicts: Conflicts) -> bool {
+async fn save_conflicts(mode: &MembersFile, member: &RunningMember, conflicts: Conflicts) -> bool {
     let id = member.id();
     let saved = mode
         .cx
         .dir
-        .run(move |dir| dir.save_conflicts(id, &conflicts))
+        .run_blocking(move |dir| dir.save_conflicts(id, &conflicts))
         .await;
     if let Err(error) = &saved {
         mode.cx.set_warning("waiting", &error.to_string());
@@ -172,7 +172,7 @@ async fn save(mode: &MembersFile, member: &RunningMember, conflicts: Conflicts) 
     saved.is_ok()
 }
 
-fn warn_of_ignored_flags(mode: &MembersFile, member: &RunningMember, had_auth: bool) {
+fn warn_about_ignored_flags(mode: &MembersFile, member: &RunningMember, had_auth: bool) {
     if mode.settings.snapshot_file.is_some() && member.reader.members().iter().any(has_started) {
         tracing::warn!("--initial-snapshot-file is ignored, because the cluster already exists");
     }

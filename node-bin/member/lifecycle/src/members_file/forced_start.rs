@@ -11,13 +11,13 @@ use transport_core::MemberId;
 use transport_http::{client::Client, net::Connector};
 
 use crate::{
-    context::RETRY,
-    data::Data,
+    context::RETRY_DELAY,
+    data::DataState,
     data_dir::DataDir,
     decision::members_file::{classify, describe_other_urls},
     error::HealError,
     list::ListFile,
-    listener::{LISTEN, PassiveListener},
+    listener::{LISTEN_DURATION, PassiveListener},
     report::{Report, Response, State, Survey},
     stored::StoredMember,
 };
@@ -29,7 +29,9 @@ pub async fn check_forced_start(
     listeners: Vec<PeerListener>,
     network: Arc<dyn Connector>,
 ) -> Result<(), HealError> {
-    let Some(settings) = (config.healing.as_ref()).and_then(|it| it.members_file.as_ref()) else {
+    let Some(settings) =
+        (config.healing.as_ref()).and_then(|healing| healing.members_file.as_ref())
+    else {
         return Ok(());
     };
     tracing::warn!(
@@ -46,47 +48,51 @@ pub async fn check_forced_start(
     };
     urls.retain(|url| !report.urls.contains(url));
     let listener = PassiveListener::default();
-    let within = config.peer_dial_timeout();
+    let timeout = config.peer_dial_timeout();
     listener.set_report(Some(report.json()));
     let security = PeerSecurity::load(config, &Default::default(), network)?;
-    let peers = PeerClient::new(Client::over(security.connector(), within), None);
+    let peers = PeerClient::new(Client::with_connector(security.connector(), timeout), None);
     let surveying = async {
         // Keep announcing after a conflict is found, so that the other member finds it too.
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut conflict = None;
-        while begun.elapsed() < LISTEN {
+        while started.elapsed() < LISTEN_DURATION {
             let mut survey = Survey::default();
             survey
-                .ask(&peers, urls.clone(), MemberId::default(), within)
+                .query(&peers, urls.clone(), MemberId::default(), timeout)
                 .await;
-            conflict = conflict.or(survey.0.into_iter().find(|(_, it)| conflicts(it)));
-            sleep(RETRY).await;
+            conflict = conflict.or(survey
+                .0
+                .into_iter()
+                .find(|(_, response)| is_conflict(response)));
+            sleep(RETRY_DELAY).await;
         }
         conflict.map_or(Ok(()), |(url, _)| Err(HealError::OthersRunning(url)))
     };
     tokio::select! {
-        checked = surveying => checked,
+        result = surveying => result,
         never = listener.listen(listeners, &config.listen_peer_urls, security.tls().cloned()) => match never {},
     }
 }
 
-/// Refuses data with other peer URLs, because a forced start keeps the IDs and has no peer that could confirm a move.
-/// Otherwise, forgets any other cluster that the member has seen, because the operator has chosen this data.
+/// Rejects data with other peer URLs, because a forced start keeps the IDs and has no peer that could confirm a move.
+/// Otherwise, discards the record of any other cluster that the member has seen, because the operator has chosen this
+/// data.
 pub(crate) async fn accept_forced_data(
     config: &Config,
     stored: &StoredMember,
 ) -> Result<(), HealError> {
-    if let Some(Data::OtherUrls(ids, urls)) = classify(config, stored) {
+    if let Some(DataState::OtherUrls(ids, urls)) = classify(config, stored) {
         return Err(HealError::OtherUrls(describe_other_urls(
             config, ids, &urls,
         )));
     }
     let id = stored.ids.node_id;
-    DataDir::of(config)
-        .run(move |dir| dir.save_conflicts(id, &Default::default()))
+    DataDir::from_config(config)
+        .run_blocking(move |dir| dir.save_conflicts(id, &Default::default()))
         .await
 }
 
-fn conflicts(response: &Response) -> bool {
+fn is_conflict(response: &Response) -> bool {
     response.cluster().is_some() || matches!(response.state(), Some(State::Forcing))
 }

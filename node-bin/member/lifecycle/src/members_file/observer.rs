@@ -8,113 +8,135 @@ use transport_core::{ClusterId, MemberId};
 use super::{MembersFile, root_user};
 use crate::{
     client::ClusterClient,
-    data::Data,
-    decision::{Local, members_file::Observation},
-    listener::{LISTEN, PassiveListener},
+    data::DataState,
+    decision::{LocalState, members_file::Observation},
+    listener::{LISTEN_DURATION, PassiveListener},
     report::{State, Survey},
 };
 
 pub(crate) struct Observer<'a> {
     mode: &'a MembersFile,
-    pub seen: Observation,
+    pub observation: Observation,
     /// When the current list was loaded. A running cluster that receives the same list contacts this process.
     listening_since: Instant,
     /// The URLs at which this process has seen a cluster that it could join, and no empty member since.
-    sightings: BTreeMap<String, ClusterId>,
+    observed_clusters: BTreeMap<String, ClusterId>,
 }
 
 impl<'a> Observer<'a> {
     pub(crate) fn new(mode: &'a MembersFile) -> Self {
         Observer {
             mode,
-            seen: Observation::new(mode.settings.clone(), mode.file.current(), random_id()),
+            observation: Observation::new(mode.settings.clone(), mode.file.current(), random_id()),
             listening_since: Instant::now(),
-            sightings: BTreeMap::new(),
+            observed_clusters: BTreeMap::new(),
         }
     }
 
     /// Runs one round of queries.
     pub(crate) async fn observe(
         &mut self,
-        local: &Local,
+        local: &LocalState,
         client: &ClusterClient,
         listener: &PassiveListener,
     ) -> &Observation {
         let config = &self.mode.cx.config;
         let list = self.mode.file.loaded().await;
-        if list != self.seen.list {
+        if list != self.observation.list {
             self.listening_since = Instant::now();
         }
-        let seen = &mut self.seen;
-        *seen = Observation::new(seen.settings.clone(), list, seen.new_id);
+        let observation = &mut self.observation;
+        *observation = Observation::new(observation.settings.clone(), list, observation.new_id);
         let peers = client.peers();
-        let within = config.peer_dial_timeout();
-        if let (Data::OtherUrls(ids, _), Ok(list)) = (&local.data, &seen.list) {
-            let others = list.0.iter().filter(|it| it.name != config.name);
-            let urls: Vec<_> = others.flat_map(|it| it.urls.clone()).collect();
-            let asking =
-                seen.as_owner
-                    .ask(peers, urls.iter().cloned().collect(), ids.node_id, within);
-            seen.member_lists = tokio::join!(client.lists(&urls), asking).0.collect();
-            if !seen.as_owner.confirms_removal(ids.cluster_id) {
-                return seen;
+        let timeout = config.peer_dial_timeout();
+        if let (DataState::OtherUrls(ids, _), Ok(list)) = (&local.data, &observation.list) {
+            let others = list.0.iter().filter(|listed| listed.name != config.name);
+            let urls: Vec<_> = others.flat_map(|listed| listed.urls.clone()).collect();
+            let query = observation.wal_id_survey.query(
+                peers,
+                urls.iter().cloned().collect(),
+                ids.node_id,
+                timeout,
+            );
+            observation.member_lists = tokio::join!(client.fetch_member_lists(&urls), query)
+                .0
+                .collect();
+            if !observation.wal_id_survey.confirms_removal(ids.cluster_id) {
+                return observation;
             }
         }
-        let (Ok((list, own)), Ok(named)) = (seen.entry(config), local.cluster(config)) else {
-            return seen;
+        let (Ok((list, local_entry)), Ok(known_cluster)) =
+            (observation.entry(config), local.cluster(config))
+        else {
+            return observation;
         };
         let list = list.clone();
-        let own = own.clone();
-        let mut urls: BTreeSet<_> = list.0.iter().flat_map(|it| it.urls.clone()).collect();
-        urls.retain(|url| !own.urls.contains(url));
-        seen.survey
-            .ask(peers, urls.clone(), seen.new_id, within)
+        let local_entry = local_entry.clone();
+        let mut urls: BTreeSet<_> = list
+            .0
+            .iter()
+            .flat_map(|listed| listed.urls.clone())
+            .collect();
+        urls.retain(|url| !local_entry.urls.contains(url));
+        observation
+            .survey
+            .query(peers, urls.clone(), observation.new_id, timeout)
             .await;
 
-        if let Some(cluster) = named.or(seen.survey.listed_cluster(&list)) {
+        if let Some(cluster) = known_cluster.or(observation.survey.listed_cluster(&list)) {
             // The list may omit the leader.
-            urls.extend(member_urls(&seen.survey, cluster).filter(|url| !own.urls.contains(url)));
-            seen.survey
-                .ask(peers, urls.clone(), seen.new_id, within)
+            urls.extend(
+                member_urls(&observation.survey, cluster)
+                    .filter(|url| !local_entry.urls.contains(url)),
+            );
+            observation
+                .survey
+                .query(peers, urls.clone(), observation.new_id, timeout)
                 .await;
-            for (url, response) in &seen.survey.0 {
+            for (url, response) in &observation.survey.0 {
                 if response.cluster() == Some(cluster) {
-                    self.sightings.insert(url.clone(), cluster);
+                    self.observed_clusters.insert(url.clone(), cluster);
                 }
             }
-            if seen.survey.confirms_removal(cluster) {
-                seen.new_id = random_id();
+            if observation.survey.confirms_removal(cluster) {
+                observation.new_id = random_id();
             }
-            if let (Data::Removed, Some(owner)) = (&local.data, local.owner) {
-                seen.as_owner.ask(peers, urls, owner.node_id, within).await;
+            if let (DataState::Removed, Some(owner)) = (&local.data, local.wal_ids) {
+                observation
+                    .wal_id_survey
+                    .query(peers, urls, owner.node_id, timeout)
+                    .await;
             }
-            return seen;
+            return observation;
         }
 
-        seen.has_listened = self.listening_since.elapsed() >= LISTEN;
-        let sighted = self.sightings.keys().cloned().collect();
-        seen.survey.ask(peers, sighted, seen.new_id, within).await;
-        for (url, response) in &seen.survey.0 {
+        observation.has_listened = self.listening_since.elapsed() >= LISTEN_DURATION;
+        let observed_urls = self.observed_clusters.keys().cloned().collect();
+        observation
+            .survey
+            .query(peers, observed_urls, observation.new_id, timeout)
+            .await;
+        for (url, response) in &observation.survey.0 {
             if let Some(State::Empty(_)) = response.state() {
-                self.sightings.remove(url);
+                self.observed_clusters.remove(url);
             }
         }
-        for request in listener.recent() {
+        for request in listener.recent_requests() {
             let (members, sources) = client.members(request.cluster, request.urls).await;
-            if members.iter().any(|member| own.shares_url(member)) {
-                self.sightings
+            if members.iter().any(|member| local_entry.shares_url(member)) {
+                self.observed_clusters
                     .extend(sources.into_iter().map(|url| (url, request.cluster)));
             } else if members.is_empty() {
-                seen.unreachable = Some(request.cluster);
+                observation.unreachable_cluster = Some(request.cluster);
                 break;
             }
         }
-        seen.earlier_cluster = self.sightings.clone().pop_first();
-        seen.surveyor = listener.surveyor();
-        if let Some(path) = &seen.settings.root_password_file {
-            seen.password_error = root_user::read_password(path).await.err();
+        observation.earlier_cluster = self.observed_clusters.clone().pop_first();
+        observation.surveying_cluster = listener.surveying_cluster();
+        if let Some(path) = &observation.settings.root_password_file {
+            observation.password_error = root_user::read_password(path).await.err();
         }
-        seen
+        observation
     }
 }
 

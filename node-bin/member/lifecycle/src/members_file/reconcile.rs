@@ -11,7 +11,7 @@ use kvstore::{
     pb::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
 };
 use node_member_core::{
-    backend::ServerBackend, error::CallError, membership::rules::is_learner_ready,
+    backend::ServerBackend, error::RequestError, membership::rules::is_learner_ready,
     readiness::ReadinessGate, server::RunningMember,
 };
 use node_telemetry::metrics::chores::MembersFileMetrics;
@@ -61,7 +61,7 @@ pub(super) struct Reconciler<'a> {
     file: &'a ListFile,
     metrics: MembersFileMetrics,
     /// The state that was last logged: whether the cluster differed from the list, and what blocked a change.
-    shown: (bool, Option<Blocker>),
+    last_reported: (bool, Option<Blocker>),
     /// The learners that are not live or do not hold the list, and since when.
     unavailable: BTreeMap<MemberId, Instant>,
 }
@@ -76,7 +76,7 @@ impl<'a> Reconciler<'a> {
             member,
             file,
             metrics,
-            shown: (false, None),
+            last_reported: (false, None),
             unavailable: BTreeMap::new(),
         }
     }
@@ -89,27 +89,27 @@ impl<'a> Reconciler<'a> {
             let list = self.file.loaded().await;
             let status = member.node.status();
             // The read waits until the changes of earlier leaders have been applied.
-            let leads = status.leader == Some(member.id())
-                && gate.obstacle().is_none()
+            let is_leader = status.leader == Some(member.id())
+                && gate.blocked_reason().is_none()
                 && has_published(member)
                 && member.try_linearizable().await.is_ok();
             let members = member.reader.members();
             let differs = !list.as_ref().is_ok_and(|list| is_in_sync(list, &members));
             let mut survey = Survey::default();
-            if leads || differs || status.leader.is_none() {
-                survey = Survey::by_member(member, list.as_deref().ok()).await;
+            if is_leader || differs || status.leader.is_none() {
+                survey = Survey::run_from_member(member, list.as_deref().ok()).await;
             }
             if survey.confirms_removal(member.ids.cluster_id) {
                 return;
             }
-            if !leads {
+            if !is_leader {
                 self.unavailable.clear();
             }
             let outcome = match &list {
                 Err(error) => blocked("unusable_file", "", error.clone()),
-                Ok(list) if leads => {
+                Ok(list) if is_leader => {
                     let view = view(member, list, &members, &survey);
-                    self.lead(&view, status.term).await
+                    self.reconcile_as_leader(&view, status.term).await
                 }
                 Ok(_) if !differs || !has_published(member) => Ok(()),
                 Ok(_) if status.leader.is_none() => {
@@ -119,12 +119,12 @@ impl<'a> Reconciler<'a> {
                 }
                 Ok(list) => view(member, list, &members, &survey).check_agreement(),
             };
-            self.show(differs, outcome.err());
+            self.report_state(differs, outcome.err());
             sleep(INTERVAL).await;
         }
     }
 
-    async fn lead(&mut self, view: &View<'_>, term: u64) -> Result<(), Blocker> {
+    async fn reconcile_as_leader(&mut self, view: &View<'_>, term: u64) -> Result<(), Blocker> {
         let stalled = self.stalled_learners(view);
         let change = view.next_change(&stalled)?;
         let changing = async {
@@ -141,16 +141,20 @@ impl<'a> Reconciler<'a> {
     }
 
     fn stalled_learners(&mut self, view: &View<'_>) -> Vec<MemberId> {
-        let learners = view.learners().filter(|learner| !view.supports(learner));
-        let since = |id| (id, *self.unavailable.get(&id).unwrap_or(&Instant::now()));
-        self.unavailable = learners.map(|learner| since(learner.id)).collect();
-        let opening = Duration::from_secs(self.member.reader.size() / OPEN_BYTES_PER_SECOND);
-        let grace = LEARNER_GRACE / self.member.config.upkeep_speed + opening;
+        let learners = view
+            .learners()
+            .filter(|learner| !view.is_live_with_same_list(learner));
+        let unavailable_since = |id| (id, *self.unavailable.get(&id).unwrap_or(&Instant::now()));
+        self.unavailable = learners
+            .map(|learner| unavailable_since(learner.id))
+            .collect();
+        let open_time = Duration::from_secs(self.member.reader.size() / OPEN_BYTES_PER_SECOND);
+        let grace = LEARNER_GRACE / self.member.config.upkeep_speed + open_time;
         let stalled = (self.unavailable.iter()).filter(|(_, since)| since.elapsed() >= grace);
         stalled.map(|(id, _)| *id).collect()
     }
 
-    async fn apply(&self, change: Change, view: &View<'_>, term: u64) -> Result<(), CallError> {
+    async fn apply(&self, change: Change, view: &View<'_>, term: u64) -> Result<(), RequestError> {
         let member = self.member;
         if let Change::Promote(id) = change {
             is_learner_ready(&member.node.current_progress().await, member.id(), id)?;
@@ -200,7 +204,7 @@ impl<'a> Reconciler<'a> {
             context: context.into(),
         };
         let propose = || member.node.propose_conf_change_in_term(change, term);
-        member.result_of(propose).await?;
+        member.await_proposal(propose).await?;
         if kind == ConfChangeType::AddNode {
             member.metrics.learner_promote_successes.increment(1);
         }
@@ -208,7 +212,7 @@ impl<'a> Reconciler<'a> {
     }
 
     /// Clears the alarms of removed members, which would otherwise keep blocking writes.
-    async fn clear_alarms_of_removed(&self, view: &View<'_>) -> Result<(), CallError> {
+    async fn clear_alarms_of_removed(&self, view: &View<'_>) -> Result<(), RequestError> {
         let reader = &self.member.reader;
         let alarms = self.member.reader.alarms();
         // As in plain self-healing, alarms stay if both types are active, because etcd 3.5 would stop enforcing both.
@@ -230,14 +234,17 @@ impl<'a> Reconciler<'a> {
         Ok(())
     }
 
-    fn show(&mut self, differs: bool, blocker: Option<Blocker>) {
-        let now = (differs || blocker.is_some(), blocker);
-        if now == self.shown {
+    fn report_state(&mut self, differs: bool, blocker: Option<Blocker>) {
+        let state = (differs || blocker.is_some(), blocker);
+        if state == self.last_reported {
             return;
         }
-        let labels = now.1.as_ref().map(|it| (it.reason, &*it.member));
-        self.metrics.show(now.0, labels);
-        match &now {
+        let labels = state
+            .1
+            .as_ref()
+            .map(|blocker| (blocker.reason, &*blocker.member));
+        self.metrics.update(state.0, labels);
+        match &state {
             (_, Some(Blocker { reason, text, .. })) if *reason == "catching_up" => {
                 tracing::info!(reason, "members file: {text}");
             }
@@ -247,6 +254,6 @@ impl<'a> Reconciler<'a> {
             (false, None) => tracing::info!("members file: the cluster matches the list"),
             (true, None) => {}
         }
-        self.shown = now;
+        self.last_reported = state;
     }
 }

@@ -40,8 +40,8 @@ pub(super) async fn read_password(path: &Path) -> Result<Bytes, String> {
 
 /// Succeeds once authentication is enabled, or if the flag does not apply to this cluster. Otherwise, returns what the
 /// member is waiting for. The member must have caught up with a leader.
-pub(super) async fn ensure(member: &RunningMember, path: &Path) -> Result<(), String> {
-    let failed = |error: MemberError| format!("cannot enable authentication yet: {error}");
+pub(super) async fn ensure_auth_enabled(member: &RunningMember, path: &Path) -> Result<(), String> {
+    let format_error = |error: MemberError| format!("cannot enable authentication yet: {error}");
     let is_done =
         || member.reader.members().iter().any(has_started) || member.reader.auth().enabled();
     if is_done() {
@@ -56,14 +56,14 @@ pub(super) async fn ensure(member: &RunningMember, path: &Path) -> Result<(), St
     member
         .try_linearizable()
         .await
-        .map_err(|error| failed(error.into()))?;
+        .map_err(|error| format_error(error.into()))?;
     if is_done() {
         return Ok(());
     }
-    (enable(member, &member.reader.auth(), password, status.term).await).map_err(failed)
+    (enable_auth(member, &member.reader.auth(), password, status.term).await).map_err(format_error)
 }
 
-async fn enable(
+async fn enable_auth(
     member: &RunningMember,
     auth: &AuthStore,
     password: Bytes,

@@ -39,7 +39,7 @@ pub(super) fn blocked<T>(reason: &'static str, member: &str, text: String) -> Re
 /// Whether the members are exactly the listed ones, and all of them vote.
 pub(super) fn is_in_sync(list: &MemberList, members: &[Member]) -> bool {
     let is_as_listed = |member: &Member| {
-        let listed = list.entry_of(member);
+        let listed = list.entry_for(member);
         !member.is_learner && listed.is_some_and(|listed| listed.has_urls(&member.peer_urls))
     };
     members.len() == list.0.len() && members.iter().all(is_as_listed)
@@ -61,18 +61,23 @@ impl View<'_> {
     /// Returns the leader's next change, or `None` if there is nothing to do. `stalled` holds the learners that have
     /// been unavailable for a long time.
     pub(super) fn next_change(&self, stalled: &[MemberId]) -> Result<Option<Change>, Blocker> {
-        let lost = |member: &&Member| self.is_lost(member);
-        if is_in_sync(self.list, self.members) && !self.members.iter().any(|m| self.is_lost(m)) {
+        let lost = |member: &&Member| self.has_lost_data(member);
+        if is_in_sync(self.list, self.members)
+            && !self.members.iter().any(|m| self.has_lost_data(m))
+        {
             return Ok(None);
         }
         self.check_agreement()?;
         self.check_majority(None)?;
-        if let Some(change) = self.learners().find_map(|learner| self.settle(learner)) {
+        if let Some(change) = self
+            .learners()
+            .find_map(|learner| self.learner_change(learner))
+        {
             return Ok(Some(change));
         }
         let add = |is_healing: bool| {
             self.list.0.iter().find_map(|listed| {
-                let request = self.request(listed)?;
+                let request = self.join_request(listed)?;
                 let is_vacant = !self.members.iter().any(|member| listed.shares_url(member));
                 (is_vacant && request.is_healing == is_healing)
                     .then(|| Change::AddLearner(MemberId(request.id), listed.clone()))
@@ -94,7 +99,7 @@ impl View<'_> {
             (Some(Ok(change)), _) => Ok(Some(change)),
             (_, Some(change)) => self.with_learner_slot(change, stalled),
             (Some(Err(blocker)), None) => Err(blocker),
-            (None, None) => self.awaited(),
+            (None, None) => self.explain_wait(),
         }
     }
 
@@ -106,7 +111,7 @@ impl View<'_> {
         }
         for member in self.members {
             let name = self.name(member);
-            let listed = self.list.entry_of(member);
+            let listed = self.list.entry_for(member);
             if let Some(listed) = listed.filter(|listed| !listed.has_urls(&member.peer_urls)) {
                 let old = member.peer_urls.join(",");
                 let new = listed.urls.join(",");
@@ -117,7 +122,7 @@ impl View<'_> {
                 );
                 return blocked("url_changed", &name, text);
             }
-            match self.survey.at(&member.peer_urls) {
+            match self.survey.response_for(&member.peer_urls) {
                 Response::Unsupported(cluster) if *cluster == self.cluster => {
                     let text = format!(
                         "{name} runs upstream etcd or an older node-bin, or was started without --members-file; all \
@@ -126,7 +131,7 @@ impl View<'_> {
                     return blocked("unsupported", &name, text);
                 }
                 Response::Report(_)
-                    if listed.is_some() && !member.is_learner && !self.holds_list(member) =>
+                    if listed.is_some() && !member.is_learner && !self.has_same_list(member) =>
                 {
                     return different_list(&name);
                 }
@@ -142,15 +147,18 @@ impl View<'_> {
         let other_learners = self.learners().filter(|learner| learner.id != self.local);
         self.leader.is_some_and(|leader| leader != self.local)
             && self.check_agreement().is_ok()
-            && others.filter(|voter| self.supports(voter)).count() > self.voters().count() / 2
+            && others
+                .filter(|voter| self.is_live_with_same_list(voter))
+                .count()
+                > self.voters().count() / 2
             && other_learners.count() < self.max_learners
     }
 
-    /// Checks that a majority of the voters other than `without` is live and holds the list. This holds both before and
+    /// Checks that a majority of the voters other than `excluded` is live and holds the list. This holds both before and
     /// after every change, so an older list can never again gather a majority.
-    fn check_majority(&self, without: Option<MemberId>) -> Result<(), Blocker> {
-        let voters = || self.voters().filter(|voter| Some(voter.id) != without);
-        let missing = voters().filter(|voter| !self.supports(voter));
+    fn check_majority(&self, excluded: Option<MemberId>) -> Result<(), Blocker> {
+        let voters = || self.voters().filter(|voter| Some(voter.id) != excluded);
+        let missing = voters().filter(|voter| !self.is_live_with_same_list(voter));
         let missing: Vec<_> = missing.map(|voter| self.name(voter)).collect();
         if 2 * missing.len() < voters().count() {
             return Ok(());
@@ -164,13 +172,13 @@ impl View<'_> {
     }
 
     /// Promotes or removes a learner, unless it is still catching up.
-    fn settle(&self, learner: &Member) -> Option<Change> {
+    fn learner_change(&self, learner: &Member) -> Option<Change> {
         if !self.is_listed(learner) {
             Some(Change::Remove(learner.id, "the list omits it"))
-        } else if self.is_lost(learner) {
+        } else if self.has_lost_data(learner) {
             Some(Change::Remove(learner.id, "it has lost its data"))
         } else {
-            (self.supports(learner) && self.state(learner)?.is_verified)
+            (self.is_live_with_same_list(learner) && self.state(learner)?.is_verified)
                 .then_some(Change::Promote(learner.id))
         }
     }
@@ -182,14 +190,17 @@ impl View<'_> {
     ) -> Result<Option<Change>, Blocker> {
         if self.learners().count() < self.max_learners {
             Ok(Some(change))
-        } else if let Some(learner) = self.learners().find(|it| stalled.contains(&it.id)) {
+        } else if let Some(learner) = self
+            .learners()
+            .find(|learner| stalled.contains(&learner.id))
+        {
             let reason = "it is unavailable, and another member needs the learner slot";
             Ok(Some(Change::Remove(learner.id, reason)))
         } else if self.max_learners == 0 {
             let text = "members join as learners, which --max-learners=0 forbids";
             blocked("no_learners", "", text.into())
         } else {
-            self.awaited()
+            self.explain_wait()
         }
     }
 
@@ -200,17 +211,20 @@ impl View<'_> {
         }
         // All other voters are listed by now, and the check above has shown that some of them are live.
         let mut others = self.voters().filter(|other| other.id != self.local);
-        let successor = others.find(|other| self.supports(other));
+        let successor = others.find(|other| self.is_live_with_same_list(other));
         Ok(Change::TransferLeadership(successor.unwrap_or(voter).id))
     }
 
     /// Explains which listed member the cluster is waiting for.
-    fn awaited(&self) -> Result<Option<Change>, Blocker> {
-        let learner = self.learners().find_map(|it| self.list.entry_of(it));
-        let is_absent = |listed: &&ListedMember| !self.members.iter().any(|it| listed.matches(it));
+    fn explain_wait(&self) -> Result<Option<Change>, Blocker> {
+        let learner = self
+            .learners()
+            .find_map(|learner| self.list.entry_for(learner));
+        let is_absent =
+            |listed: &&ListedMember| !self.members.iter().any(|member| listed.matches(member));
         // A member of another cluster comes first, because only an operator can resolve that.
         let is_foreign = |listed: &&ListedMember| {
-            (self.survey.at(&listed.urls).cluster()).is_some_and(|id| id != self.cluster)
+            (self.survey.response_for(&listed.urls).cluster()).is_some_and(|id| id != self.cluster)
         };
         let foreign = self.list.0.iter().find(is_foreign);
         let Some(listed) = foreign
@@ -221,7 +235,7 @@ impl View<'_> {
         };
         let name = &listed.name;
         let urls = listed.urls.join(",");
-        let response = self.survey.at(&listed.urls);
+        let response = self.survey.response_for(&listed.urls);
         let holder = self
             .voters()
             .find(|voter| listed.shares_url(voter) && !listed.matches(voter));
@@ -234,7 +248,7 @@ impl View<'_> {
                     self.name(holder)
                 ),
             ),
-            (Response::Silent(error), ..) => (
+            (Response::NoResponse(error), ..) => (
                 "not_running",
                 format!("{name} does not respond at {urls}: {error}"),
             ),
@@ -271,7 +285,7 @@ impl View<'_> {
     }
 
     pub(super) fn name(&self, member: &Member) -> String {
-        match self.list.entry_of(member) {
+        match self.list.entry_for(member) {
             Some(listed) => listed.name.clone(),
             None if member.name.is_empty() => member.peer_urls.join(","),
             None => member.name.clone(),
@@ -279,11 +293,11 @@ impl View<'_> {
     }
 
     fn is_listed(&self, member: &Member) -> bool {
-        self.list.entry_of(member).is_some()
+        self.list.entry_for(member).is_some()
     }
 
     fn state(&self, member: &Member) -> Option<&MemberState> {
-        let state = self.survey.at(&member.peer_urls).running()?;
+        let state = self.survey.response_for(&member.peer_urls).running()?;
         ((state.cluster, state.id) == (self.cluster.0, member.id.0)).then_some(state)
     }
 
@@ -300,19 +314,19 @@ impl View<'_> {
             .is_some_and(|state| state.is_healthy && state.leader.map(MemberId) == self.leader)
     }
 
-    fn holds_list(&self, member: &Member) -> bool {
+    fn has_same_list(&self, member: &Member) -> bool {
         member.id == self.local
-            || matches!(self.survey.at(&member.peer_urls),
+            || matches!(self.survey.response_for(&member.peer_urls),
                 Response::Report(report) if report.list == Some(self.list.digest()))
     }
 
-    pub(super) fn supports(&self, member: &Member) -> bool {
-        self.is_live(member) && self.holds_list(member)
+    pub(super) fn is_live_with_same_list(&self, member: &Member) -> bool {
+        self.is_live(member) && self.has_same_list(member)
     }
 
     /// Returns the request of the process at a listed URL to join this cluster.
-    fn request(&self, listed: &ListedMember) -> Option<JoinRequest> {
-        let Response::Report(report) = self.survey.at(&listed.urls) else {
+    fn join_request(&self, listed: &ListedMember) -> Option<JoinRequest> {
+        let Response::Report(report) = self.survey.response_for(&listed.urls) else {
             return None;
         };
         let State::Joining(request) = report.state else {
@@ -322,9 +336,9 @@ impl View<'_> {
         (is_listed && request.cluster == self.cluster.0 && request.id != 0).then_some(request)
     }
 
-    /// Whether the process at the member's listed URL says that it does not have that member's data.
-    fn is_lost(&self, member: &Member) -> bool {
-        let request = (self.list.entry_of(member)).and_then(|listed| self.request(listed));
+    /// Whether the process at the member's listed URL reports that it does not have that member's data.
+    fn has_lost_data(&self, member: &Member) -> bool {
+        let request = (self.list.entry_for(member)).and_then(|listed| self.join_request(listed));
         member.id != self.local && request.is_some_and(|request| request.id != member.id.0)
     }
 }

@@ -29,13 +29,17 @@ pub(super) enum HashComparison {
 }
 
 /// Counts the members that have the same compaction revision as this one but a different hash.
-pub(super) fn differing_at_start(local: MemberId, own: &KeyValueHash, peers: &[PeerHash]) -> usize {
-    let mut differing = 0;
+pub(super) fn count_initial_mismatches(
+    local: MemberId,
+    local_hash: &KeyValueHash,
+    peers: &[PeerHash],
+) -> usize {
+    let mut mismatches = 0;
     for peer in peers {
         let message = match &peer.response {
-            Ok(hash) if hash.hash == own.hash => continue,
-            Ok(hash) if hash.compact_revision == own.compact_revision => {
-                differing += 1;
+            Ok(hash) if hash.hash == local_hash.hash => continue,
+            Ok(hash) if hash.compact_revision == local_hash.compact_revision => {
+                mismatches += 1;
                 "found different hash values from remote peer"
             }
             Ok(_) => "found different compact revision values from remote peer",
@@ -49,9 +53,9 @@ pub(super) fn differing_at_start(local: MemberId, own: &KeyValueHash, peers: &[P
         let remote = peer.response.as_ref().ok();
         tracing::warn!(
             local_member_id = %local,
-            local_member_revision = own.revision,
-            local_member_compact_revision = own.compact_revision,
-            local_member_hash = own.hash,
+            local_member_revision = local_hash.revision,
+            local_member_compact_revision = local_hash.compact_revision,
+            local_member_hash = local_hash.hash,
             remote_peer_id = %peer.id,
             remote_peer_endpoints = ?peer.urls,
             remote_peer_revision = remote.map(|hash| hash.header.revision),
@@ -60,7 +64,7 @@ pub(super) fn differing_at_start(local: MemberId, own: &KeyValueHash, peers: &[P
             "{message}"
         );
     }
-    differing
+    mismatches
 }
 
 /// Result of comparing a learner's hash with those of the other members.
@@ -77,18 +81,18 @@ pub enum Verification {
 /// `requested` is the revision that the peers were asked for, or 0 for their current one.
 pub(super) fn verify(
     local: MemberId,
-    own: &KeyValueHash,
+    local_hash: &KeyValueHash,
     requested: i64,
     mut peers: Vec<PeerHash>,
     is_voter: impl Fn(MemberId) -> bool,
 ) -> Verification {
     peers.retain(|peer| {
         peer.response.as_ref().is_ok_and(|hash| {
-            hash.compact_revision == own.compact_revision
-                && (requested > 0 || hash.header.revision == own.revision)
+            hash.compact_revision == local_hash.compact_revision
+                && (requested > 0 || hash.header.revision == local_hash.revision)
         })
     });
-    if differing_at_start(local, own, &peers) > 0 {
+    if count_initial_mismatches(local, local_hash, &peers) > 0 {
         Verification::Different
     } else if peers.iter().any(|peer| is_voter(peer.id)) {
         Verification::Equal
@@ -101,7 +105,7 @@ pub(super) fn verify(
 ///
 /// `before` is the leader's hash at the revision that the others were asked for. `after` and `current` are the leader's
 /// hash and revision after it had applied everything committed meanwhile.
-pub(super) fn contradicting(
+pub(super) fn find_inconsistent_member(
     leader: MemberId,
     before: &KeyValueHash,
     (after, current): (&KeyValueHash, i64),
@@ -155,14 +159,14 @@ pub(super) fn contradicting(
 /// Compares the hashes of all members for one compaction.
 pub(super) fn compare_compaction(
     leader: MemberId,
-    own: &KeyValueHash,
+    local_hash: &KeyValueHash,
     peers: &[PeerHash],
 ) -> HashComparison {
-    let mut members_by_hash = BTreeMap::from([(own.hash, vec![leader])]);
+    let mut members_by_hash = BTreeMap::from([(local_hash.hash, vec![leader])]);
     let mut checked = 0;
     for peer in peers {
         match &peer.response {
-            Ok(remote) if remote.compact_revision == own.compact_revision => {
+            Ok(remote) if remote.compact_revision == local_hash.compact_revision => {
                 checked += 1;
                 members_by_hash
                     .entry(remote.hash)
@@ -173,7 +177,7 @@ pub(super) fn compare_compaction(
                 let reason = match remote {
                     Ok(remote) => format!(
                         "the peer's CompactRevision {} doesn't match leader's CompactRevision {}",
-                        remote.compact_revision, own.compact_revision
+                        remote.compact_revision, local_hash.compact_revision
                     ),
                     Err(_) => "no response".into(),
                 };
@@ -182,7 +186,7 @@ pub(super) fn compare_compaction(
         }
     }
     if members_by_hash.len() == 1 {
-        return all_agree(own, checked, peers.len());
+        return all_agree(local_hash, checked, peers.len());
     }
     let members = peers.len() + 1;
     let quorum = members / 2 + 1;
@@ -194,16 +198,16 @@ pub(super) fn compare_compaction(
         members_by_hash.remove(&hash);
     } else {
         tracing::error!(
-            leader_id = %leader, leader_revision = own.revision, leader_compact_revision = own.compact_revision,
-            leader_hash = own.hash,
+            leader_id = %leader, leader_revision = local_hash.revision, leader_compact_revision = local_hash.compact_revision,
+            leader_hash = local_hash.hash,
             "Detected compaction hash mismatch but cannot identify the corrupted members, so intentionally set the \
              memberID as 0"
         );
     }
     for (hash, members) in &members_by_hash {
         tracing::error!(
-            leader_id = %leader, leader_revision = own.revision, leader_compact_revision = own.compact_revision,
-            leader_hash = own.hash, peer_hash = hash, peer_ids = ?members, quorum_exist = majority.is_some(),
+            leader_id = %leader, leader_revision = local_hash.revision, leader_compact_revision = local_hash.compact_revision,
+            leader_hash = local_hash.hash, peer_hash = hash, peer_ids = ?members, quorum_exist = majority.is_some(),
             "Detected compaction hash mismatch"
         );
     }
@@ -213,12 +217,12 @@ pub(super) fn compare_compaction(
     })
 }
 
-fn all_agree(own: &KeyValueHash, checked: usize, peers: usize) -> HashComparison {
+fn all_agree(local_hash: &KeyValueHash, checked: usize, peers: usize) -> HashComparison {
     if checked == peers {
         tracing::info!(
             number_of_peers_checked = checked,
-            revision = own.revision,
-            compact_revision = own.compact_revision,
+            revision = local_hash.revision,
+            compact_revision = local_hash.compact_revision,
             "successfully checked hash on whole cluster"
         );
         return HashComparison::Equal;
@@ -226,8 +230,8 @@ fn all_agree(own: &KeyValueHash, checked: usize, peers: usize) -> HashComparison
     tracing::warn!(
         number_of_peers_checked = checked,
         number_of_peers = peers,
-        revision = own.revision,
-        compact_revision = own.compact_revision,
+        revision = local_hash.revision,
+        compact_revision = local_hash.compact_revision,
         "skipped revision in compaction hash check; was not able to check all peers"
     );
     HashComparison::Incomplete
@@ -239,7 +243,7 @@ mod tests {
     use node_member_core::peers::hash::HashHeader;
 
     const LEADER: MemberId = MemberId(1);
-    const OWN: KeyValueHash = KeyValueHash {
+    const LOCAL_HASH: KeyValueHash = KeyValueHash {
         hash: 7,
         compact_revision: 5,
         revision: 10,
@@ -263,13 +267,14 @@ mod tests {
     }
 
     #[test]
-    fn at_start_only_hashes_of_the_same_compaction_are_compared() {
-        let differing = |response| differing_at_start(LEADER, &OWN, &[peer(2, response)]);
-        assert_eq!(differing(remote(10, 7, 5)), 0);
-        assert_eq!(differing(remote(10, 8, 5)), 1);
-        assert_eq!(differing(remote(12, 8, 6)), 0);
-        assert_eq!(differing(Err(HashError::Compacted)), 0);
-        assert_eq!(differing(Err(HashError::Other("refused".into()))), 0);
+    fn the_initial_check_only_compares_hashes_with_the_same_compact_revision() {
+        let mismatches =
+            |response| count_initial_mismatches(LEADER, &LOCAL_HASH, &[peer(2, response)]);
+        assert_eq!(mismatches(remote(10, 7, 5)), 0);
+        assert_eq!(mismatches(remote(10, 8, 5)), 1);
+        assert_eq!(mismatches(remote(12, 8, 6)), 0);
+        assert_eq!(mismatches(Err(HashError::Compacted)), 0);
+        assert_eq!(mismatches(Err(HashError::Other("refused".into()))), 0);
     }
 
     #[test]
@@ -279,22 +284,27 @@ mod tests {
             compact_revision: 6,
             revision: 12,
         };
-        let found = |response| contradicting(LEADER, &OWN, (&later, 12), &[peer(2, response)]);
-        assert_eq!(found(remote(11, 7, 5)), None);
+        let find_corrupt = |response| {
+            find_inconsistent_member(LEADER, &LOCAL_HASH, (&later, 12), &[peer(2, response)])
+        };
+        assert_eq!(find_corrupt(remote(11, 7, 5)), None);
         // The member has compacted meanwhile.
-        assert_eq!(found(remote(12, 8, 6)), None);
-        assert_eq!(found(remote(13, 7, 5)), Some(MemberId(2)));
-        assert_eq!(found(remote(12, 7, 7)), Some(MemberId(2)));
-        assert_eq!(found(remote(11, 8, 5)), Some(MemberId(2)));
-        assert_eq!(found(Err(HashError::FutureRevision)), None);
+        assert_eq!(find_corrupt(remote(12, 8, 6)), None);
+        assert_eq!(find_corrupt(remote(13, 7, 5)), Some(MemberId(2)));
+        assert_eq!(find_corrupt(remote(12, 7, 7)), Some(MemberId(2)));
+        assert_eq!(find_corrupt(remote(11, 8, 5)), Some(MemberId(2)));
+        assert_eq!(find_corrupt(Err(HashError::FutureRevision)), None);
     }
 
     #[test]
     fn a_leader_whose_hash_changes_is_corrupt() {
-        let changed = KeyValueHash { hash: 8, ..OWN };
+        let changed = KeyValueHash {
+            hash: 8,
+            ..LOCAL_HASH
+        };
         let peers = [peer(2, remote(10, 8, 5))];
         assert_eq!(
-            contradicting(LEADER, &OWN, (&changed, 10), &peers),
+            find_inconsistent_member(LEADER, &LOCAL_HASH, (&changed, 10), &peers),
             Some(LEADER)
         );
     }
@@ -306,17 +316,17 @@ mod tests {
                 .zip(responses)
                 .map(|(id, remote)| peer(id, remote))
                 .collect();
-            compare_compaction(LEADER, &OWN, &peers)
+            compare_compaction(LEADER, &LOCAL_HASH, &peers)
         };
         let corrupt =
             |ids: &[u64]| HashComparison::Corrupt(ids.iter().copied().map(MemberId).collect());
-        let silent = || Err(HashError::Other("no answer".into()));
+        let no_response = || Err(HashError::Other("no answer".into()));
         assert_eq!(
             verdict([remote(10, 7, 5), remote(11, 7, 5)]),
             HashComparison::Equal
         );
         assert_eq!(
-            verdict([remote(10, 7, 5), silent()]),
+            verdict([remote(10, 7, 5), no_response()]),
             HashComparison::Incomplete
         );
         assert_eq!(
@@ -326,13 +336,13 @@ mod tests {
         assert_eq!(verdict([remote(10, 7, 5), remote(11, 8, 5)]), corrupt(&[3]));
         assert_eq!(verdict([remote(10, 8, 5), remote(11, 8, 5)]), corrupt(&[1]));
         assert_eq!(verdict([remote(10, 8, 5), remote(11, 9, 5)]), corrupt(&[0]));
-        assert_eq!(verdict([remote(10, 8, 5), silent()]), corrupt(&[0]));
+        assert_eq!(verdict([remote(10, 8, 5), no_response()]), corrupt(&[0]));
     }
 
     #[test]
     fn a_learner_needs_one_comparable_and_equal_hash_from_a_voter() {
         use Verification::*;
-        let own = KeyValueHash {
+        let local_hash = KeyValueHash {
             hash: 1,
             compact_revision: 5,
             revision: 9,
@@ -346,13 +356,13 @@ mod tests {
             response.header.revision = revision;
             Ok(response)
         };
-        let silent = || Err(HashError::Other("timeout".into()));
+        let no_response = || Err(HashError::Other("timeout".into()));
         // The first response is from a voter, and the second from another learner.
         for (requested, responses, expected) in [
-            (9, [hash(1, 5, 12), silent()], Equal),
-            (9, [silent(), silent()], Inconclusive),
-            (9, [hash(1, 6, 9), silent()], Inconclusive),
-            (9, [silent(), hash(1, 5, 9)], Inconclusive),
+            (9, [hash(1, 5, 12), no_response()], Equal),
+            (9, [no_response(), no_response()], Inconclusive),
+            (9, [hash(1, 6, 9), no_response()], Inconclusive),
+            (9, [no_response(), hash(1, 5, 9)], Inconclusive),
             (9, [hash(1, 5, 9), hash(2, 5, 9)], Different),
             (0, [hash(1, 5, 9), hash(2, 5, 10)], Equal),
         ] {
@@ -361,10 +371,10 @@ mod tests {
                 urls: Vec::new(),
                 response,
             });
-            let found = verify(MemberId(1), &own, requested, peers.collect(), |id| {
+            let actual = verify(MemberId(1), &local_hash, requested, peers.collect(), |id| {
                 id.0 == 2
             });
-            assert_eq!(found, expected, "{responses:?}");
+            assert_eq!(actual, expected, "{responses:?}");
         }
     }
 }

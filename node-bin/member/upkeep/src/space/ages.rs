@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use kvstore::bolt::files::remove_if_there;
+use kvstore::bolt::files::remove_if_exists;
 use tokio::task::spawn_blocking;
 
 /// Number of revision samples per retention period.
@@ -24,43 +24,47 @@ const SAMPLES_MAX: usize = 256;
 /// Size of a stored sample: its age in milliseconds and its revision.
 const SAMPLE_BYTES: usize = 16;
 /// Maximum interval between writes of the ages file. After a restart, revisions appear younger by at most this much.
-const NOTE_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Samples of the revision over time, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Ages {
     /// Pairs of a time and a revision. Only the first sample may be older than the retention period. Time zero is
-    /// `lead` before startup, so that samples from earlier runs have non-negative times.
+    /// `time_offset` before startup, so that samples from earlier runs have non-negative times.
     samples: VecDeque<(Duration, i64)>,
-    lead: Duration,
+    time_offset: Duration,
 }
 
 impl Ages {
     /// Restores the samples from an earlier run. `aged` holds each revision with its age at startup, oldest first.
-    pub(super) fn resumed(aged: &[(Duration, i64)]) -> Ages {
-        let lead = aged.iter().map(|(age, _)| *age).max().unwrap_or_default();
-        let samples = aged.iter().map(|(age, revision)| (lead - *age, *revision));
+    pub(super) fn restored(aged: &[(Duration, i64)]) -> Ages {
+        let time_offset = aged.iter().map(|(age, _)| *age).max().unwrap_or_default();
+        let samples = aged
+            .iter()
+            .map(|(age, revision)| (time_offset - *age, *revision));
         Ages {
             samples: samples.collect(),
-            lead,
+            time_offset,
         }
     }
 
     /// Records that `revision` exists at `now`, which is measured from startup.
-    pub(super) fn record(&mut self, now: Duration, revision: i64, kept: Duration) {
-        let now = now.saturating_add(self.lead);
-        if (self.samples.back()).is_none_or(|(at, _)| now - *at >= kept / SAMPLES) {
+    pub(super) fn record(&mut self, now: Duration, revision: i64, retention: Duration) {
+        let now = now.saturating_add(self.time_offset);
+        if (self.samples.back())
+            .is_none_or(|(sampled_at, _)| now - *sampled_at >= retention / SAMPLES)
+        {
             self.samples.push_back((now, revision));
         }
-        while (self.samples.get(1)).is_some_and(|(at, _)| now - *at >= kept) {
+        while (self.samples.get(1)).is_some_and(|(sampled_at, _)| now - *sampled_at >= retention) {
             self.samples.pop_front();
         }
     }
 
     /// The revisions with their ages, oldest first.
-    pub(super) fn at(&self, now: Duration) -> impl Iterator<Item = (Duration, i64)> {
-        let now = now.saturating_add(self.lead);
-        (self.samples.iter()).map(move |(at, revision)| (now - *at, *revision))
+    pub(super) fn ages_at(&self, now: Duration) -> impl Iterator<Item = (Duration, i64)> {
+        let now = now.saturating_add(self.time_offset);
+        (self.samples.iter()).map(move |(sampled_at, revision)| (now - *sampled_at, *revision))
     }
 }
 
@@ -104,7 +108,12 @@ impl AgesFile {
     }
 
     /// Writes the file if a write is due, or removes it if `ages` is `None`.
-    pub(super) async fn keep(&mut self, now: Duration, ages: Option<&Ages>, kept: Duration) {
+    pub(super) async fn save_if_due(
+        &mut self,
+        now: Duration,
+        ages: Option<&Ages>,
+        retention: Duration,
+    ) {
         let is_due = match ages {
             Some(_) => self.due.is_none_or(|due| now >= due),
             None => self.due.is_some(),
@@ -112,7 +121,7 @@ impl AgesFile {
         if !is_due {
             return;
         }
-        let interval = (kept / SAMPLES).min(NOTE_INTERVAL_MAX.saturating_mul(self.speed));
+        let interval = (retention / SAMPLES).min(SAVE_INTERVAL_MAX.saturating_mul(self.speed));
         self.due = ages.map(|_| now + interval);
         let path = self.path.clone();
         let bytes = ages.map(|ages| self.encode(now, ages));
@@ -122,7 +131,7 @@ impl AgesFile {
                 fs::write(&unfinished, bytes)?;
                 fs::rename(unfinished, path)
             }
-            None => remove_if_there(&path),
+            None => remove_if_exists(&path),
         });
         let written = written.await.map_err(io::Error::other).flatten();
         if let (Err(error), false) = (&written, self.has_failed) {
@@ -133,7 +142,7 @@ impl AgesFile {
 
     fn encode(&self, now: Duration, ages: &Ages) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for (age, revision) in ages.at(now).take(SAMPLES_MAX) {
+        for (age, revision) in ages.ages_at(now).take(SAMPLES_MAX) {
             bytes.extend(((age / self.speed).as_millis() as u64).to_be_bytes());
             bytes.extend(revision.to_be_bytes());
         }
@@ -153,7 +162,7 @@ impl AgesFile {
             let revision = i64::from_be_bytes(*sample.last_chunk()?).min(newest);
             Some((age.saturating_mul(self.speed), revision))
         });
-        Ages::resumed(&samples.collect::<Vec<_>>())
+        Ages::restored(&samples.collect::<Vec<_>>())
     }
 
     fn checksum(&self, samples: &[u8]) -> [u8; 4] {
@@ -168,58 +177,69 @@ mod tests {
 
     use super::*;
 
-    const KEPT: Duration = Duration::from_secs(300);
+    const RETENTION: Duration = Duration::from_secs(300);
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn note(owner: [u64; 2]) -> AgesFile {
+    fn ages_file(owner: [u64; 2]) -> AgesFile {
         AgesFile::new(PathBuf::new(), owner, 1)
     }
 
-    /// A note of the revisions 10 and 20, which are 60 s and 0 s old.
-    fn noted() -> Vec<u8> {
+    /// Returns the contents of an ages file with revisions 10 and 20, which are 60 s and 0 s old.
+    fn encoded_ages() -> Vec<u8> {
         let mut ages = Ages::default();
-        ages.record(Duration::ZERO, 10, KEPT);
-        ages.record(60 * SECOND, 20, KEPT);
-        note([1, 2]).encode(60 * SECOND, &ages)
+        ages.record(Duration::ZERO, 10, RETENTION);
+        ages.record(60 * SECOND, 20, RETENTION);
+        ages_file([1, 2]).encode(60 * SECOND, &ages)
     }
 
     #[test]
-    fn ages_go_on_after_a_start_but_not_for_revisions_that_the_store_lacks() {
-        let read = |newest| Vec::from_iter(note([1, 2]).decode(&noted(), newest).at(SECOND));
+    fn ages_survive_a_restart_and_revisions_are_capped_at_the_store_revision() {
+        let read = |newest| {
+            Vec::from_iter(
+                ages_file([1, 2])
+                    .decode(&encoded_ages(), newest)
+                    .ages_at(SECOND),
+            )
+        };
         assert_eq!(read(25), [(61 * SECOND, 10), (SECOND, 20)]);
         assert_eq!(read(7), [(61 * SECOND, 7), (SECOND, 7)]);
     }
 
     #[test]
-    fn a_damaged_note_or_that_of_another_member_says_nothing() {
-        let count = |owner, bytes: &[u8]| note(owner).decode(bytes, 25).at(SECOND).count();
+    fn an_ages_file_that_is_corrupt_or_from_another_member_is_ignored() {
+        let count =
+            |owner, bytes: &[u8]| ages_file(owner).decode(bytes, 25).ages_at(SECOND).count();
         assert_eq!(
-            [[1, 2], [1, 3], [3, 2]].map(|owner| count(owner, &noted())),
+            [[1, 2], [1, 3], [3, 2]].map(|owner| count(owner, &encoded_ages())),
             [2, 0, 0]
         );
-        for at in 0..noted().len() {
-            let mut changed = noted();
-            changed[at] ^= 1;
-            assert_eq!(count([1, 2], &changed) + count([1, 2], &noted()[..at]), 0);
+        for offset in 0..encoded_ages().len() {
+            let mut changed = encoded_ages();
+            changed[offset] ^= 1;
+            assert_eq!(
+                count([1, 2], &changed) + count([1, 2], &encoded_ages()[..offset]),
+                0
+            );
         }
     }
 
     proptest! {
-        /// One revision is written in each second that the member runs. A start may find any earlier note.
+        /// One revision is written for each second that the member runs. A restart may find any earlier version of the
+        /// file.
         #[test]
-        fn no_revision_is_taken_for_older_than_it_is(runs in prop::collection::vec((1..400u32, any::<usize>()), 1..8)) {
-            let note = note([1, 2]);
-            let mut notes = vec![Vec::new()];
+        fn revision_ages_are_never_overestimated(runs in prop::collection::vec((1..400u32, any::<usize>()), 1..8)) {
+            let ages_file = ages_file([1, 2]);
+            let mut saved_files = vec![Vec::new()];
             let mut revision = 0;
-            for (seconds, found) in runs {
-                let mut ages = note.decode(&notes[found % notes.len()], revision);
+            for (seconds, file_index) in runs {
+                let mut ages = ages_file.decode(&saved_files[file_index % saved_files.len()], revision);
                 for now in (0..seconds).map(|second| second * SECOND) {
                     revision += 1;
-                    ages.record(now, revision, KEPT);
-                    prop_assert!(ages.at(now).all(|(age, old)| age <= (revision - old) as u32 * SECOND));
-                    prop_assert!(ages.at(now).count() <= SAMPLES as usize + 2);
+                    ages.record(now, revision, RETENTION);
+                    prop_assert!(ages.ages_at(now).all(|(age, old)| age <= (revision - old) as u32 * SECOND));
+                    prop_assert!(ages.ages_at(now).count() <= SAMPLES as usize + 2);
                 }
-                notes.push(note.encode((seconds - 1) * SECOND, &ages));
+                saved_files.push(ages_file.encode((seconds - 1) * SECOND, &ages));
             }
         }
     }

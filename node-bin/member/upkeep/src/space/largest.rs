@@ -9,19 +9,19 @@ use kvstore::{
 /// Per-row overhead in a database page: the revision key and the leaf element header.
 const ROW_BYTES: u64 = 17 + 16;
 /// Number of prefixes named in the log message.
-const NAMED: usize = 3;
+const TOP_PREFIXES: usize = 3;
 
 /// Returns the total size of all live keys, and a description of the prefixes that are largest by `rank`.
-pub(super) fn largest(
+pub(super) fn largest_prefixes(
     reader: &Reader,
     rank: fn(&Sizes) -> u64,
 ) -> Result<(u64, String), ApplyError> {
-    let report = usage::of_store_by(reader, b"", NAMED, rank)?;
-    let named = report.groups.iter().map(|group| {
+    let report = usage::report_store_by(reader, b"", TOP_PREFIXES, rank)?;
+    let descriptions = report.groups.iter().map(|group| {
         let prefix = escaped(&group.name);
         let sizes = group.sizes.unwrap_or_default();
-        let live = size(sizes.live_bytes);
-        let history = size(sizes.history_bytes);
+        let live = format_size(sizes.live_bytes);
+        let history = format_size(sizes.history_bytes);
         format!(
             "{prefix} {live} in {} keys and {history} of history",
             sizes.keys
@@ -30,12 +30,12 @@ pub(super) fn largest(
     let total = report.total.unwrap_or_default();
     Ok((
         total.live_bytes + total.keys * ROW_BYTES,
-        named.collect::<Vec<_>>().join(", "),
+        descriptions.collect::<Vec<_>>().join(", "),
     ))
 }
 
 /// Formats a size for log messages.
-pub(super) fn size(bytes: u64) -> String {
+pub(super) fn format_size(bytes: u64) -> String {
     match bytes as f64 {
         bytes if bytes >= 1e9 => format!("{:.1}GB", bytes / 1e9),
         bytes if bytes >= 1e6 => format!("{:.1}MB", bytes / 1e6),

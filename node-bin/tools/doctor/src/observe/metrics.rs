@@ -5,8 +5,8 @@ use std::{io, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use http::{HeaderMap, StatusCode, header};
 use jiff::fmt::rfc2822::DateTimeParser;
-use node_checks::{Extras, Reading, text::printable};
-use node_cli::client::SHORT;
+use node_checks::{ExtraMetrics, Reading, text::printable};
+use node_cli::client::SHORT_TIMEOUT;
 use transport_http::{
     client::Client as HttpClient,
     net::{BoxFuture, BoxIo, Connector, PeerUrl},
@@ -23,7 +23,7 @@ const METRICS_BYTES_MAX: usize = 16 << 20;
 #[derive(Default)]
 pub(super) struct Scrape {
     pub reading: Reading,
-    pub extras: Extras,
+    pub extras: ExtraMetrics,
     /// How far the member's clock is ahead of the local clock, in seconds.
     pub clock_ahead: Option<f64>,
 }
@@ -43,36 +43,36 @@ impl Observer<'_> {
             });
             match target {
                 Ok(target) => target.metrics = Some(url),
-                Err(why) => self
-                    .unused
-                    .push(format!("{url} in `--metrics-urls`: {why}")),
+                Err(reason) => self
+                    .unused_url_reasons
+                    .push(format!("{url} in `--metrics-urls`: {reason}")),
             }
         }
     }
 
     /// Scrapes the metrics of the member with this ID, or of any member if `id` is `None`.
     pub(super) async fn scrape_at(&self, url: &PeerUrl, id: Option<u64>) -> Result<Scrape, String> {
-        let client = HttpClient::over(
+        let client = HttpClient::with_connector(
             Arc::new(FixedConnector(self.connector.clone(), url.clone())),
-            SHORT,
+            SHORT_TIMEOUT,
         );
         // A Unix socket path cannot be part of a request URL.
         let base = url.socket().map_or(url.as_str(), |_| "http://localhost:0");
-        let asked = unix_time();
+        let sent_at = unix_time();
         let path = format!("{base}/metrics");
-        let answer = client
-            .get(&path, HeaderMap::new(), SHORT, METRICS_BYTES_MAX)
+        let response = client
+            .get(&path, HeaderMap::new(), SHORT_TIMEOUT, METRICS_BYTES_MAX)
             .await;
-        let answered = unix_time();
+        let received_at = unix_time();
         let (status, headers, body) =
-            answer.map_err(|error| printable(error.to_string(), REASON_CHARS_MAX))?;
+            response.map_err(|error| printable(error.to_string(), REASON_CHARS_MAX))?;
         if status != StatusCode::OK {
             return Err(format!("{url} returned {status}"));
         }
         let text = String::from_utf8_lossy(&body);
-        let reading = Reading::from_metrics(&text, answered).filter(|reading| {
+        let reading = Reading::from_metrics(&text, received_at).filter(|reading| {
             let ids = reading.id.as_ref().zip(id);
-            ids.is_none_or(|(own, id)| *own == format!("{id:x}"))
+            ids.is_none_or(|(reported_id, id)| *reported_id == format!("{id:x}"))
         });
         let reading =
             reading.ok_or_else(|| format!("{url} does not serve this member's metrics"))?;
@@ -80,10 +80,10 @@ impl Observer<'_> {
         let date =
             date.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
         // The `Date` header has a resolution of one second, and was generated at some point during the request.
-        let ahead = |date: f64| (date - answered).max(0.0) + (date + 1.0 - asked).min(0.0);
+        let ahead = |date: f64| (date - received_at).max(0.0) + (date + 1.0 - sent_at).min(0.0);
         Ok(Scrape {
             reading,
-            extras: Extras::from_metrics(&text),
+            extras: ExtraMetrics::from_metrics(&text),
             clock_ahead: date.map(|date| ahead(date.as_second() as f64)),
         })
     }

@@ -11,9 +11,9 @@ pub struct Roster {
     /// The cluster's members.
     pub members: Vec<RosterMember>,
     /// The endpoints that belong to another cluster.
-    pub strangers: Vec<String>,
+    pub foreign_endpoints: Vec<String>,
     /// Whether the credentials are a user name and a password.
-    pub logs_in: bool,
+    pub uses_password: bool,
 }
 
 /// A member and the ways to reach it.
@@ -31,7 +31,7 @@ impl Roster {
     pub async fn find(connection: &Connection) -> Result<Roster, ToolError> {
         let observer = Observer::find_members(connection, Vec::new()).await?;
         let members = observer.targets.into_iter().map(|target| {
-            let routes = target.given.into_iter().chain(target.own);
+            let routes = target.specified.into_iter().chain(target.advertised);
             RosterMember {
                 id: target.listed.id,
                 name: match &*target.listed.name {
@@ -45,8 +45,8 @@ impl Roster {
         });
         Ok(Roster {
             members: members.collect(),
-            strangers: observer.strangers,
-            logs_in: connection.has_user(),
+            foreign_endpoints: observer.foreign_endpoints,
+            uses_password: connection.has_user(),
         })
     }
 }

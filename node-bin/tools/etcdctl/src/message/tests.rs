@@ -20,8 +20,8 @@ const HEADER: ResponseHeader = ResponseHeader {
 
 // Output of etcdctl 3.6.16.
 #[test]
-fn a_range_has_the_fields_of_etcdctl() {
-    let found = RangeResponse {
+fn range_fields_output_matches_etcdctl() {
+    let response = RangeResponse {
         header: Some(HEADER),
         kvs: vec![KeyValue {
             key: "foo".into(),
@@ -37,23 +37,23 @@ fn a_range_has_the_fields_of_etcdctl() {
     let expected = "\"ClusterID\" : 8efb8ae156cd2d46\n\"MemberID\" : a6e7dad8478663ed\n\"Revision\" : 4\n\
          \"RaftTerm\" : 2\n\"Key\" : \"foo\"\n\"CreateRevision\" : 2\n\"ModRevision\" : 3\n\"Version\" : 2\n\
          \"Value\" : \"bar2\"\n\"Lease\" : 0000000000000000\n\"More\" : false\n\"Count\" : 1\n";
-    let lines = fields("/etcdserverpb.KV/Range", &found.encode_to_vec(), true);
+    let lines = fields("/etcdserverpb.KV/Range", &response.encode_to_vec(), true);
     assert_eq!(lines.as_deref(), Some(expected));
 }
 
 #[test]
-fn answers_have_the_json_of_gos_types() {
+fn response_json_matches_the_go_client_types() {
     let header = Some(ResponseHeader {
         revision: 6,
         ..ResponseHeader::default()
     });
-    let deleted = DeleteRangeResponse {
+    let delete_response = DeleteRangeResponse {
         header,
         ..DeleteRangeResponse::default()
     };
     let txn = TxnResponse {
         responses: vec![ResponseOp {
-            response: Some(Response::ResponseDeleteRange(deleted)),
+            response: Some(Response::ResponseDeleteRange(delete_response)),
         }],
         ..TxnResponse::default()
     };
@@ -99,7 +99,7 @@ fn answers_have_the_json_of_gos_types() {
 
 #[test]
 fn members_can_have_ids_in_hexadecimal() {
-    let listed = MemberListResponse {
+    let response = MemberListResponse {
         header: Some(HEADER),
         members: vec![Member {
             id: 0x1f,
@@ -110,39 +110,42 @@ fn members_can_have_ids_in_hexadecimal() {
         }],
     };
     let expected = r#"{"header":{"cluster_id":"8efb8ae156cd2d46","member_id":"a6e7dad8478663ed","raft_term":2},"members":[{"ID":"1f","name":"a\"b","peerURLs":["http://a?b\u0026c"],"clientURLs":null,"isLearner":true}]}"#;
-    let json = json(MemberListRequest::PATH, &listed.encode_to_vec(), true);
+    let json = json(MemberListRequest::PATH, &response.encode_to_vec(), true);
     assert_eq!(json.as_deref(), Some(expected));
 }
 
 #[test]
-fn membership_changes_have_the_hexadecimal_json_of_etcdctl_3_7() {
-    const START: &str = r#"{"header":{"cluster_id":"8efb8ae156cd2d46","member_id":"a6e7dad8478663ed","revision":4,"raft_term":2}"#;
+fn hex_json_of_membership_changes_matches_etcdctl_3_7() {
+    const HEADER_JSON: &str = r#"{"header":{"cluster_id":"8efb8ae156cd2d46","member_id":"a6e7dad8478663ed","revision":4,"raft_term":2}"#;
     let member = Member {
         id: 0x1f,
         is_learner: true,
         ..Member::default()
     };
-    let added = MemberAddResponse {
+    let add_response = MemberAddResponse {
         header: Some(HEADER),
         member: Some(member.clone()),
         members: vec![member],
     };
-    let shown = r#"{"ID":"1f","isLearner":true}"#;
+    let member_json = r#"{"ID":"1f","isLearner":true}"#;
     assert_eq!(
-        json(MemberAddRequest::PATH, &added.encode_to_vec(), true).unwrap(),
-        format!(r#"{START},"member":{shown},"members":[{shown}]}}"#)
+        json(MemberAddRequest::PATH, &add_response.encode_to_vec(), true).unwrap(),
+        format!(r#"{HEADER_JSON},"member":{member_json},"members":[{member_json}]}}"#)
     );
     // The other three responses have the same fields.
-    let changed = MemberRemoveResponse {
-        header: added.header,
-        members: added.members,
+    let remove_response = MemberRemoveResponse {
+        header: add_response.header,
+        members: add_response.members,
     };
     for path in [
         MemberPromoteRequest::PATH,
         MemberRemoveRequest::PATH,
         MemberUpdateRequest::PATH,
     ] {
-        let json = json(path, &changed.encode_to_vec(), true).unwrap();
-        assert_eq!(json, format!(r#"{START},"members":[{shown}]}}"#));
+        let json = json(path, &remove_response.encode_to_vec(), true).unwrap();
+        assert_eq!(
+            json,
+            format!(r#"{HEADER_JSON},"members":[{member_json}]}}"#)
+        );
     }
 }

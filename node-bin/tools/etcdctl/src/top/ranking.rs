@@ -29,7 +29,9 @@ impl Label {
     fn covers(&self, other: &Label) -> bool {
         match (&self.prefix, &other.prefix) {
             (None, _) => self.client == other.client,
-            (Some(own), Some(prefix)) => own == prefix || **own == *first_level(prefix, 0),
+            (Some(own_prefix), Some(prefix)) => {
+                own_prefix == prefix || **own_prefix == *first_level(prefix, 0)
+            }
             (Some(_), None) => false,
         }
     }
@@ -38,7 +40,7 @@ impl Label {
 pub(super) type Row = (Label, Counts);
 
 /// A combined row names a client, user, method or prefix that accounts for all but this fraction of its weight.
-const STRAY_DIVISOR: u64 = 20;
+const DOMINANCE_TOLERANCE_DIVISOR: u64 = 20;
 
 pub(super) struct Ranking {
     /// The heaviest sources, and the remaining load of heavy clients, prefixes and directories. Heaviest first.
@@ -53,7 +55,8 @@ pub(super) struct Ranking {
 impl Ranking {
     pub(super) fn new(loads: &[LoadResponse], window_ms: u64, limit: usize) -> Ranking {
         let mut total = Counts::default();
-        let [mut sources, mut clients, mut prefixes, mut directories] = <[Merged; 4]>::default();
+        let [mut sources, mut clients, mut prefixes, mut directories] =
+            <[MergedSketch; 4]>::default();
         let by_prefix = |row: LoadRow| Label {
             prefix: Some(row.prefix),
             ..Label::default()
@@ -114,21 +117,21 @@ fn choose_rows(
     threshold: u64,
     limit: usize,
 ) -> Vec<Row> {
-    let all_evicted = total - sum(&listed);
+    let evicted_total = total - sum(&listed);
     let evicted: Vec<Row> = heavy
         .iter()
-        .map(|(label, counts)| (label.clone(), *counts - covered(label, &listed)))
+        .map(|(label, counts)| (label.clone(), *counts - covered_counts(label, &listed)))
         .collect();
-    let large = listed.partition_point(|(_, counts)| counts.weight >= threshold);
-    let mut unlisted = listed.split_off(limit.clamp(large, listed.len()));
-    let mut small = listed.split_off(large);
+    let large_count = listed.partition_point(|(_, counts)| counts.weight >= threshold);
+    let mut unlisted = listed.split_off(limit.clamp(large_count, listed.len()));
+    let mut small = listed.split_off(large_count);
     let mut claims: Vec<Row> = Vec::new();
-    for (label, own) in &evicted {
-        let wanted = *own - covered(label, &claims);
-        let left = all_evicted - sum(&claims);
+    for (label, evicted_counts) in &evicted {
+        let wanted = *evicted_counts - covered_counts(label, &claims);
+        let unclaimed = evicted_total - sum(&claims);
         // Subtraction saturates, so this is the minimum of each field.
-        let claimed = wanted - (wanted - left);
-        let rest = claimed.weight + covered(label, &unlisted).weight;
+        let claimed = wanted - (wanted - unclaimed);
+        let rest = claimed.weight + covered_counts(label, &unlisted).weight;
         if rest <= threshold / 2 {
             continue;
         }
@@ -136,29 +139,29 @@ fn choose_rows(
             .extract_if(.., |row| label.covers(&row.0))
             .collect();
         // Small rows that show only a minority of this load would just lower its rank.
-        if rest >= covered(label, &small).weight {
+        if rest >= covered_counts(label, &small).weight {
             parts.extend(small.extract_if(.., |row| label.covers(&row.0)));
         }
         let mut counts = sum(&parts);
         counts += claimed;
 
-        let most = counts.weight - counts.weight / STRAY_DIVISOR;
+        let dominant_weight = counts.weight - counts.weight / DOMINANCE_TOLERANCE_DIVISOR;
         let mut label = label.clone();
-        for (other, others) in &evicted {
-            let overlap_min = (claimed - (all_evicted - *others)).weight;
-            if overlap_min + covered(other, &parts).weight >= most {
+        for (other, other_counts) in &evicted {
+            let overlap_min = (claimed - (evicted_total - *other_counts)).weight;
+            if overlap_min + covered_counts(other, &parts).weight >= dominant_weight {
                 label.client = label.client.or_else(|| other.client.clone());
                 label.prefix = label.prefix.or_else(|| other.prefix.clone());
             }
         }
         label.client = label
             .client
-            .or_else(|| dominant(&parts, most, |part| &part.client));
+            .or_else(|| dominant(&parts, dominant_weight, |part| &part.client));
         label.prefix = label
             .prefix
-            .or_else(|| dominant(&parts, most, |part| &part.prefix));
-        label.user = dominant(&parts, most, |part| &part.user);
-        label.method = dominant(&parts, most, |part| &part.method);
+            .or_else(|| dominant(&parts, dominant_weight, |part| &part.prefix));
+        label.user = dominant(&parts, dominant_weight, |part| &part.user);
+        label.method = dominant(&parts, dominant_weight, |part| &part.method);
         claims.push((label.clone(), claimed));
         listed.push((label, counts));
     }
@@ -166,7 +169,7 @@ fn choose_rows(
         small
             .into_iter()
             .chain(unlisted)
-            .take(limit.saturating_sub(large)),
+            .take(limit.saturating_sub(large_count)),
     );
     let mut rows = BTreeMap::<Label, Counts>::new();
     for (label, counts) in listed {
@@ -188,7 +191,7 @@ fn dominant<T: Clone + Ord>(
     sums.into_iter().find(|(_, sum)| *sum >= weight)?.0.clone()
 }
 
-fn covered(label: &Label, rows: &[Row]) -> Counts {
+fn covered_counts(label: &Label, rows: &[Row]) -> Counts {
     sum(rows.iter().filter(|row| label.covers(&row.0)))
 }
 
@@ -202,12 +205,12 @@ fn sum<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Counts {
 
 /// One sketch, summed over all members.
 #[derive(Default)]
-struct Merged {
+struct MergedSketch {
     rates: BTreeMap<Label, Counts>,
     error: u64,
 }
 
-impl Merged {
+impl MergedSketch {
     fn add(&mut self, sketch: &Option<HeavyHitters>, period_ms: u64, label: fn(LoadRow) -> Label) {
         let HeavyHitters { rows, error } = sketch.clone().unwrap_or_default();
         self.error = self.error.saturating_add(rate(error, period_ms));
@@ -256,17 +259,17 @@ mod tests {
     /// A client and a prefix.
     type Source = (u8, u8);
 
-    fn weighing(weight: u64) -> Option<Counts> {
+    fn counts_with_weight(weight: u64) -> Option<Counts> {
         Some(Counts {
             weight,
             ..Counts::default()
         })
     }
 
-    fn sums(requests: &[(Source, u64)], key_of: fn(Source) -> Source) -> BTreeMap<Source, u64> {
+    fn sums(requests: &[(Source, u64)], group_key: fn(Source) -> Source) -> BTreeMap<Source, u64> {
         let mut sums = BTreeMap::new();
         for (source, weight) in requests {
-            *sums.entry(key_of(*source)).or_default() += weight;
+            *sums.entry(group_key(*source)).or_default() += weight;
         }
         sums
     }
@@ -274,15 +277,15 @@ mod tests {
     /// The response of a member whose sketches lose `1 / divisor` of the total from every row.
     fn response(requests: &[(Source, u64)], divisor: u64) -> LoadResponse {
         let total = requests.iter().map(|(_, weight)| weight).sum();
-        let sketch = |key_of| {
+        let sketch = |group_key| {
             let error = total / divisor;
-            let kept = sums(requests, key_of)
+            let retained = sums(requests, group_key)
                 .into_iter()
                 .filter(|(_, weight)| *weight > error);
-            let rows = kept.map(|((client, prefix), weight)| LoadRow {
+            let rows = retained.map(|((client, prefix), weight)| LoadRow {
                 client: client.to_string(),
                 prefix: vec![prefix].into(),
-                counts: weighing(weight - error),
+                counts: counts_with_weight(weight - error),
                 ..LoadRow::default()
             });
             Some(HeavyHitters {
@@ -291,7 +294,7 @@ mod tests {
             })
         };
         LoadResponse {
-            total: weighing(total),
+            total: counts_with_weight(total),
             sources: sketch(|source| source),
             clients: sketch(|(client, _)| (client, 0)),
             prefixes: sketch(|(_, prefix)| (0, prefix)),
@@ -313,8 +316,8 @@ mod tests {
 
             let unnamed = ranking.unnamed();
             let labels = || ranking.rows.iter().chain(&unnamed).map(|(label, _)| label);
-            let heavy = |key_of| {
-                let sums = sums(&members.concat(), key_of).into_iter();
+            let heavy = |group_key| {
+                let sums = sums(&members.concat(), group_key).into_iter();
                 sums.filter(|(_, weight)| rate(*weight, 7000) * 50 >= ranking.total.weight)
             };
             for ((client, _), _) in heavy(|(client, _)| (client, 0)) {
@@ -332,7 +335,7 @@ mod tests {
         requests.extend((10..210).flat_map(|n| [((9, n), 10), ((n, 9), 5)]));
         for divisor in [200, u64::MAX] {
             let rows = Ranking::new(&[response(&requests, divisor)], 1000, 20).rows;
-            let found: Vec<_> = rows
+            let labels: Vec<_> = rows
                 .iter()
                 .map(|(label, _)| {
                     (
@@ -342,7 +345,7 @@ mod tests {
                 })
                 .collect();
             assert_eq!(
-                found,
+                labels,
                 [(Some("9"), None), (None, Some(9)), (Some("1"), Some(1))]
             );
             // The method is known only if the sources were not evicted.

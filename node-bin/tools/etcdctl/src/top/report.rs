@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use kvstore::pb::nodebinpb::{Counts, LoadResponse};
 use node_cli::{
-    columns::{paragraph, shortened, table},
+    columns::{paragraph, shorten, table},
     names::{KeyFormat, escaped},
-    output::{bytes, counted},
+    output::{bytes, pluralize},
 };
 use node_go::duration;
 use serde_json::{Value, json};
@@ -17,8 +17,8 @@ const HEADINGS: [&str; 9] = [
     "REQ/S", "IN/S", "OUT/S", "FAILED", "WATCHERS", "CLIENT", "USER", "METHOD", "PREFIX",
 ];
 /// The positions of the columns that are omitted from a terminal if they are empty.
-const WATCHERS: usize = 4;
-const USER: usize = 6;
+const WATCHERS_COLUMN: usize = 4;
+const USER_COLUMN: usize = 6;
 /// A user name takes at most this fraction of the terminal's width.
 const USER_WIDTH_DIVISOR: usize = 6;
 /// A smaller error, as a share of the total load, is not mentioned in the text.
@@ -35,7 +35,7 @@ pub(super) struct Report {
     /// The names of the members that responded.
     pub members: Vec<String>,
     /// Descriptions of the load that is not included.
-    pub unseen: Vec<String>,
+    pub omissions: Vec<String>,
 }
 
 impl Report {
@@ -80,21 +80,29 @@ impl Report {
     fn render(&self, ranking: &Ranking, width: usize, names_max: usize) -> String {
         let count = self.members.len();
         let period = period(self.window_ms);
-        let members = counted(count, "member");
-        let headline = format!("Last {period} on {members}: {}", in_words(ranking.total));
+        let members = pluralize(count, "member");
+        let headline = format!(
+            "Last {period} on {members}: {}",
+            format_summary(ranking.total)
+        );
 
         let mut rows = vec![HEADINGS.map(String::from).to_vec()];
         for (label, counts) in &ranking.rows {
-            let mut row = numbers(*counts).to_vec();
+            let mut row = numeric_cells(*counts).to_vec();
             row.extend(self.cells(label));
-            row[USER] = shortened(&row[USER], width / USER_WIDTH_DIVISOR);
+            row[USER_COLUMN] = shorten(&row[USER_COLUMN], width / USER_WIDTH_DIVISOR);
             rows.push(row);
         }
         if ranking.other().weight > 0 {
             let names = ["(other)", "", "", ""].map(String::from);
-            rows.push(numbers(ranking.other()).into_iter().chain(names).collect());
+            rows.push(
+                numeric_cells(ranking.other())
+                    .into_iter()
+                    .chain(names)
+                    .collect(),
+            );
         }
-        for column in [USER, WATCHERS] {
+        for column in [USER_COLUMN, WATCHERS_COLUMN] {
             if width < usize::MAX
                 && rows[1..]
                     .iter()
@@ -105,11 +113,11 @@ impl Report {
                 }
             }
         }
-        let numeric = rows[0]
+        let numeric_columns = rows[0]
             .iter()
             .take_while(|heading| *heading != "CLIENT")
             .count();
-        let mut text = paragraph(&headline, width) + &table(&rows, numeric, width);
+        let mut text = paragraph(&headline, width) + &table(&rows, numeric_columns, width);
         for note in self.notes(ranking, names_max) {
             text += &paragraph(&note, width);
         }
@@ -142,9 +150,9 @@ impl Report {
             notes.push(format!("Included above: {}.", names.join(", ")));
         }
         notes.extend(
-            self.unseen
+            self.omissions
                 .iter()
-                .map(|unseen| format!("Not included: {unseen}.")),
+                .map(|omission| format!("Not included: {omission}.")),
         );
         let error = share(ranking.error, ranking.total.weight);
         if error >= ERROR_SHARE_MIN {
@@ -187,7 +195,7 @@ impl Report {
             "other": rates(ranking.other()),
             "included_above": ranking.unnamed().iter().map(row).collect::<Value>(),
             "error_share": share(ranking.error, ranking.total.weight),
-            "not_included": self.unseen,
+            "not_included": self.omissions,
         })
     }
 }
@@ -206,7 +214,7 @@ fn names(label: &Label, format: KeyFormat) -> [Option<String>; 4] {
     ]
 }
 
-fn numbers(counts: Counts) -> [String; 5] {
+fn numeric_cells(counts: Counts) -> [String; 5] {
     [
         match per_second(counts.requests) {
             0.0 => "0".into(),
@@ -227,8 +235,8 @@ fn numbers(counts: Counts) -> [String; 5] {
     ]
 }
 
-fn in_words(counts: Counts) -> String {
-    let [requests, received, sent, failed, _] = numbers(counts);
+fn format_summary(counts: Counts) -> String {
+    let [requests, received, sent, failed, _] = numeric_cells(counts);
     let watchers = match counts.watchers {
         0 => String::new(),
         1 => ", 1 watcher".into(),
@@ -252,8 +260,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_screen_keeps_the_heaviest_row_and_says_what_is_missing() {
-        let weighing = |weight| {
+    fn a_small_screen_keeps_the_heaviest_row_and_reports_omissions() {
+        let counts_with_weight = |weight| {
             Some(Counts {
                 weight,
                 ..Counts::default()
@@ -262,14 +270,14 @@ mod tests {
         let rows = (1..=30).map(|n| LoadRow {
             client: format!("10.0.0.{n}"),
             prefix: "/long".repeat(12).into(),
-            counts: weighing(n),
+            counts: counts_with_weight(n),
             ..LoadRow::default()
         });
         let report = Report {
             format: KeyFormat::default(),
             window_ms: 1000,
             loads: vec![LoadResponse {
-                total: weighing(465),
+                total: counts_with_weight(465),
                 sources: Some(HeavyHitters {
                     rows: rows.collect(),
                     error: 0,
@@ -277,7 +285,7 @@ mod tests {
                 ..LoadResponse::default()
             }],
             members: vec!["n1".into()],
-            unseen: vec!["clients of n2".into()],
+            omissions: vec!["clients of n2".into()],
         };
         for height in [10, 11, 24] {
             let screen = report.screen(30, 80, height);

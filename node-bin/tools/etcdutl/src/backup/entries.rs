@@ -9,17 +9,17 @@ use kvstore::{
     pb::etcdserverpb::{
         AlarmType, DeleteRangeRequest, TxnRequest, alarm_request::AlarmAction, request_op,
     },
-    salvage::request_of,
+    salvage::decode_request,
 };
 use node_backup::{HistoryId, Record};
 use node_cli::{names::quoted_key, quotes::quoted};
 use serde_json::json;
 use transport_core::raftpb::{ConfChangeType, EntryType, decode_conf_change};
 
-use super::times::shown;
+use super::times::format_timestamp;
 
 /// Filter and format options for the listing.
-pub(super) struct Listing<'a> {
+pub(super) struct ListOptions<'a> {
     /// Show only changes that may affect keys with this prefix.
     pub prefix: Option<&'a [u8]>,
     pub only_deletes: bool,
@@ -29,23 +29,27 @@ pub(super) struct Listing<'a> {
 }
 
 /// Formats one line for each change in an entry.
-pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) -> String {
+pub(super) fn format_entry(
+    history: HistoryId,
+    record: &Record,
+    options: &ListOptions<'_>,
+) -> String {
     let outcome = record.outcome();
-    if outcome.is_refused {
+    if outcome.is_rejected {
         return String::new();
     }
     let mut changes = Changes {
-        listing,
+        options,
         has_deleted: outcome.deleted > 0,
-        found: Vec::new(),
+        descriptions: Vec::new(),
     };
-    let shows_all = listing.prefix.is_none() && !listing.only_deletes;
+    let shows_all = options.prefix.is_none() && !options.only_deletes;
     let mut user = None;
     if record.entry.kind() != Some(EntryType::Normal) {
         changes
-            .found
-            .extend(of_members(record).filter(|_| shows_all));
-    } else if let Some((identity, request)) = request_of(&record.entry) {
+            .descriptions
+            .extend(describe_conf_change(record).filter(|_| shows_all));
+    } else if let Some((identity, request)) = decode_request(&record.entry) {
         if !identity.username.is_empty() {
             user = Some(identity.username);
         }
@@ -56,11 +60,11 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
             // The entry does not record which keys were attached to the lease.
             Request::LeaseRevoke(revoke) if shows_all || changes.has_deleted => {
                 changes
-                    .found
+                    .descriptions
                     .push(format!("revoke lease {:016x}", revoke.id));
             }
             other => changes
-                .found
+                .descriptions
                 .extend(describe_non_key_request(other).filter(|_| shows_all)),
         }
     }
@@ -68,8 +72,8 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
     let revision = outcome.revision;
     let deleted = outcome.deleted;
     let line = |change: &String| {
-        let time = shown(record.time_ms);
-        if listing.is_json {
+        let time = format_timestamp(record.time_ms);
+        if options.is_json {
             let user = user.as_deref().map(String::from_utf8_lossy);
             let line = json!({
                 "time": time, "history": history.to_string(), "index": index, "revision": revision, "user": user,
@@ -77,7 +81,7 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
             });
             return format!("{line}\n");
         }
-        let history = match listing.shows_history {
+        let history = match options.shows_history {
             true => format!("  history {history}"),
             false => String::new(),
         };
@@ -90,37 +94,37 @@ pub(super) fn lines(history: HistoryId, record: &Record, listing: &Listing<'_>) 
             "{time}{history}  index {index}  revision {revision}  user {user}  {change}{deleted}\n"
         )
     };
-    changes.found.iter().map(line).collect()
+    changes.descriptions.iter().map(line).collect()
 }
 
 struct Changes<'a> {
-    listing: &'a Listing<'a>,
+    options: &'a ListOptions<'a>,
     has_deleted: bool,
-    found: Vec<String>,
+    descriptions: Vec<String>,
 }
 
 impl Changes<'_> {
     fn put(&mut self, key: &[u8]) {
-        if !self.listing.only_deletes && key.starts_with(self.listing.prefix.unwrap_or_default()) {
-            self.found.push(format!("put {}", quoted_key(key)));
+        if !self.options.only_deletes && key.starts_with(self.options.prefix.unwrap_or_default()) {
+            self.descriptions.push(format!("put {}", quoted_key(key)));
         }
     }
 
     fn delete(&mut self, request: &DeleteRangeRequest) {
         let key = &request.key[..];
         let end = &request.range_end[..];
-        let prefix = self.listing.prefix.unwrap_or_default();
+        let prefix = self.options.prefix.unwrap_or_default();
         // A key range that starts before the prefix can still contain matching keys, if it ends after the prefix.
-        let spans = key < prefix && (end == b"\0" || end > prefix);
-        let is_concerned = key.starts_with(prefix) || spans;
-        if !(self.has_deleted && is_concerned) {
+        let spans_prefix = key < prefix && (end == b"\0" || end > prefix);
+        let matches_prefix = key.starts_with(prefix) || spans_prefix;
+        if !(self.has_deleted && matches_prefix) {
             return;
         }
         let is_prefix = key
             .split_last()
             .zip(end.split_last())
             .is_some_and(|(key, end)| key.1 == end.1 && key.0.checked_add(1) == Some(*end.0));
-        self.found.push(match end {
+        self.descriptions.push(match end {
             [] => format!("delete {}", quoted_key(key)),
             [0] => format!("delete from {}", quoted_key(key)),
             _ if is_prefix => format!("delete prefix {}", quoted_key(key)),
@@ -145,7 +149,7 @@ impl Changes<'_> {
     }
 }
 
-fn of_members(record: &Record) -> Option<String> {
+fn describe_conf_change(record: &Record) -> Option<String> {
     let change = decode_conf_change(record.entry.data.clone()).ok()?;
     let verb = match change.kind()? {
         ConfChangeType::AddNode => "add or promote",
@@ -158,7 +162,7 @@ fn of_members(record: &Record) -> Option<String> {
 
 /// Describes a request that does not write keys. Returns `None` for reads, authentication and internal requests.
 fn describe_non_key_request(request: &Request) -> Option<String> {
-    let named = |change: &str, name: &[u8]| format!("{change} {}", quoted(name));
+    let describe = |change: &str, name: &[u8]| format!("{change} {}", quoted(name));
     Some(match request {
         Request::Compaction(compaction) => format!("compact at {}", compaction.revision),
         Request::LeaseGrant(grant) => format!("grant lease {:016x}", grant.id),
@@ -169,20 +173,23 @@ fn describe_non_key_request(request: &Request) -> Option<String> {
         }
         Request::AuthEnable(_) => "enable auth".into(),
         Request::AuthDisable(_) => "disable auth".into(),
-        Request::AuthUserAdd(add) => named("add user", &add.name),
-        Request::AuthUserDelete(delete) => named("delete user", &delete.name),
-        Request::AuthUserChangePassword(change) => named("change the password of", &change.name),
+        Request::AuthUserAdd(add) => describe("add user", &add.name),
+        Request::AuthUserDelete(delete) => describe("delete user", &delete.name),
+        Request::AuthUserChangePassword(change) => describe("change the password of", &change.name),
         Request::AuthUserGrantRole(grant) => {
-            named(&(named("grant role", &grant.role) + " to"), &grant.user)
+            describe(&(describe("grant role", &grant.role) + " to"), &grant.user)
         }
-        Request::AuthUserRevokeRole(revoke) => {
-            named(&(named("revoke role", &revoke.role) + " of"), &revoke.name)
+        Request::AuthUserRevokeRole(revoke) => describe(
+            &(describe("revoke role", &revoke.role) + " of"),
+            &revoke.name,
+        ),
+        Request::AuthRoleAdd(add) => describe("add role", &add.name),
+        Request::AuthRoleDelete(delete) => describe("delete role", &delete.role),
+        Request::AuthRoleGrantPermission(grant) => {
+            describe("grant a permission to role", &grant.name)
         }
-        Request::AuthRoleAdd(add) => named("add role", &add.name),
-        Request::AuthRoleDelete(delete) => named("delete role", &delete.role),
-        Request::AuthRoleGrantPermission(grant) => named("grant a permission to role", &grant.name),
         Request::AuthRoleRevokePermission(revoke) => {
-            named("revoke a permission of role", &revoke.role)
+            describe("revoke a permission of role", &revoke.role)
         }
         _ => return None,
     })

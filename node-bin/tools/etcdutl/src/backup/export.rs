@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use kvstore::{bolt::files::beside, pb::etcdserverpb::AlarmType};
+use kvstore::{bolt::files::with_suffix, pb::etcdserverpb::AlarmType};
 use node_backup::{Archive, BackupError, HistoryId, Target};
 use node_cli::{ToolError, cleanup::Cleanup, output, quotes::for_shell};
 use serde_json::json;
@@ -16,9 +16,9 @@ use serde_json::json;
 use super::{
     CommandError,
     report::Report,
-    times::{ago, past, shown},
+    times::{format_timestamp, parse_past_time, unix_ms_ago},
 };
-use crate::restore::BUMP;
+use crate::restore::SUGGESTED_REVISION_BUMP;
 
 #[derive(Args)]
 pub struct Export {
@@ -33,7 +33,7 @@ pub struct Export {
     #[arg(long)]
     revision: Option<i64>,
     /// Export the state at this time, given as a timestamp (2026-12-29T06:12:00Z) or an age (30m)
-    #[arg(long, value_name = "TIME", value_parser = past)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     at: Option<u64>,
     /// Export the latest state in the history
     #[arg(long)]
@@ -47,18 +47,18 @@ impl Export {
             (None, Some(revision), None, false) => Target::Revision(revision),
             (None, None, Some(time_ms), false) => Target::At(time_ms),
             (None, None, None, true) => Target::End,
-            _ => return Err(CommandError::NoState),
+            _ => return Err(CommandError::NoTarget),
         };
         let file = Path::new(".").join(&self.filename);
-        archive.scratch = file.parent().unwrap_or(&file).into();
-        let all = archive.some_histories()?;
-        let history = all.iter().find(|history| history.id == self.history);
+        archive.scratch_dir = file.parent().unwrap_or(&file).into();
+        let histories = archive.non_empty_histories()?;
+        let history = histories.iter().find(|history| history.id == self.history);
         let history = history.ok_or_else(|| BackupError::NoHistory(self.history.to_string()))?;
-        let unfinished = beside(&self.filename, ".part");
-        let is_own = archive.uses_part_file.clone();
+        let part_file = with_suffix(&self.filename, ".part");
+        let owns_part_file = archive.uses_part_file.clone();
         let cleanup = Cleanup::on_signal(move || {
-            if is_own.load(SeqCst) {
-                let _ = fs::remove_file(unfinished);
+            if owns_part_file.load(SeqCst) {
+                let _ = fs::remove_file(part_file);
             }
         });
         let _cleanup = cleanup.map_err(|error| ToolError::Start(error.to_string()))?;
@@ -66,7 +66,7 @@ impl Export {
         let end = history.end();
         let mut warnings = Vec::new();
         if self.at > Some(end.time_ms) {
-            let end = shown(end.time_ms);
+            let end = format_timestamp(end.time_ms);
             warnings.push(format!(
                 "The history ends at {end}. Any later writes are not in the file."
             ));
@@ -81,13 +81,13 @@ impl Export {
         // Always suggest the same revision bump. A bump computed from the histories would change between exports, and
         // members that are restored with different bumps diverge. The fixed bump can be too small if the cluster has
         // been restored before, so print a warning in that case.
-        let seen =
-            (all.iter().map(|history| history.end().revision)).fold(state.revision, i64::max);
-        let ahead = seen.abs_diff(state.revision);
-        if ahead > BUMP / 2 {
-            let bump = (ahead / BUMP + 2) * BUMP;
+        let max_revision =
+            (histories.iter().map(|history| history.end().revision)).fold(state.revision, i64::max);
+        let revisions_ahead = max_revision.abs_diff(state.revision);
+        if revisions_ahead > SUGGESTED_REVISION_BUMP / 2 {
+            let bump = (revisions_ahead / SUGGESTED_REVISION_BUMP + 2) * SUGGESTED_REVISION_BUMP;
             warnings.push(format!(
-                "The backup reaches revision {seen}. If clients have seen that revision, restore all members with \
+                "The backup reaches revision {max_revision}. If clients have seen that revision, restore all members with \
                  --bump-revision {bump} instead of the value in the suggested command."
             ));
         }
@@ -102,8 +102,8 @@ impl Export {
         let file = for_shell(&file.to_string_lossy());
         let restore = format!(
             "etcdutl snapshot restore {file} --data-dir NEW_DIR --initial-cluster-token restored-{} \
-             --bump-revision {BUMP} --mark-compacted",
-            ago(Duration::ZERO),
+             --bump-revision {SUGGESTED_REVISION_BUMP} --mark-compacted",
+            unix_ms_ago(Duration::ZERO),
         );
         text += &format!(
             "\nTo recover deleted keys while the cluster keeps running:\n  etcdctl undelete --prefix PREFIX --from {file}\n\n\

@@ -1,13 +1,13 @@
 //! The output of `list`, `verify` and `prune`.
 
 use node_backup::{
-    Agreement, Archive, BackupError, Comparison, History, HistoryId, Name, Progress, Removal,
-    Verdict,
+    Archive, BackupError, Comparison, ComparisonResult, History, HistoryId, Name, Progress,
+    Removal, Verdict,
 };
 use node_cli::{output, quotes::quoted};
 use serde_json::{Value, json};
 
-use super::times::shown;
+use super::times::format_timestamp;
 
 /// The result of a command, formatted both as text and as JSON.
 pub(super) struct Report {
@@ -17,7 +17,7 @@ pub(super) struct Report {
 
 impl Report {
     /// Combines reports by concatenating their text and collecting their JSON into an array.
-    pub(super) fn joined(parts: impl IntoIterator<Item = Report>) -> Report {
+    pub(super) fn concat(parts: impl IntoIterator<Item = Report>) -> Report {
         let parts = parts.into_iter().map(|part| (part.text, part.json));
         let (text, json): (String, Vec<Value>) = parts.unzip();
         let json = json.into();
@@ -33,7 +33,9 @@ pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
     histories.sort_by_key(|history| history.end().time_ms);
     let row = |history: &History| {
         let info = match archive.info(history) {
-            Err(error) if !error.concerns_one_history() && !error.is_gone() => return Err(error),
+            Err(error) if !error.affects_one_history() && !error.is_not_found() => {
+                return Err(error);
+            }
             // Report the error for this history, and continue with the others.
             Err(error) => {
                 (archive.progress)(Progress::Warning(&format!("{}: {error}", history.id)));
@@ -45,7 +47,8 @@ pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
         let member = info.map(|info| info.member_name);
         let first = history.bases.first().map(|(base, _)| *base);
         let end = Some(history.end()).filter(|end| end.index > 0);
-        let [from, to] = [first, end].map(|state| state.map(|state| shown(state.time_ms)));
+        let [from, to] =
+            [first, end].map(|state| state.map(|state| format_timestamp(state.time_ms)));
         let [first, end] = [first, end].map(|state| state.map(|state| state.revision));
         let json = json!({
             "history": history.id.to_string(), "cluster": cluster, "member": member, "from": from, "to": to,
@@ -71,36 +74,38 @@ pub(super) fn list(archive: &Archive) -> Result<Report, BackupError> {
 }
 
 /// Reports a verified history. `comparisons` holds the results of comparing it with other histories.
-pub(super) fn verified(
+pub(super) fn verification(
     id: HistoryId,
     verdict: &Result<Verdict, BackupError>,
     comparisons: &[Comparison],
 ) -> Report {
     let history = id.to_string();
     let (mut text, mut json) = match verdict {
-        Ok(Verdict::Whole(whole)) => {
-            let end = whole.end;
-            let bases = whole.bases;
-            let segments = whole.segments;
+        Ok(Verdict::Intact(intact)) => {
+            let end = intact.end;
+            let bases = intact.bases;
+            let segments = intact.segments;
             let index = end.index;
             let revision = end.revision;
-            let time = shown(end.time_ms);
+            let time = format_timestamp(end.time_ms);
             let mut text = format!(
                 "History {id} is intact and can be restored up to revision {revision} (entry {index}, {time}).\n  \
                  Base snapshots checked: {bases}. Log segments checked: {segments}.\n"
             );
             // A base snapshot also counts as checked if replaying an earlier history up to it produced the same state.
             let is_matched = |base: &Name| {
-                comparisons.iter().any(|own| match (&own.agreement, base) {
-                    (Agreement::SameState(entries), Name::Base(_, base)) => {
-                        entries.contains(&base.index) && own.later == id
-                    }
-                    _ => false,
-                })
+                comparisons
+                    .iter()
+                    .any(|comparison| match (&comparison.result, base) {
+                        (ComparisonResult::SameState(entries), Name::Base(_, base)) => {
+                            entries.contains(&base.index) && comparison.later == id
+                        }
+                        _ => false,
+                    })
             };
-            let uncompared = whole.uncompared.iter().filter(|base| !is_matched(base));
+            let uncompared = intact.uncompared.iter().filter(|base| !is_matched(base));
             // A history's first base has no entries before it, so only the later ones are worth a remark.
-            for base in whole
+            for base in intact
                 .uncompared
                 .iter()
                 .skip(1)
@@ -129,48 +134,55 @@ pub(super) fn verified(
             json!({"history": history, "status": "failed", "error": error.to_string()}),
         ),
     };
-    let compared = Report::joined(comparisons.iter().map(|own| compared(id, own)));
+    let compared = Report::concat(
+        comparisons
+            .iter()
+            .map(|comparison| comparison_report(id, comparison)),
+    );
     text += &compared.text;
     json["comparisons"] = compared.json;
     Report { text, json }
 }
 
-fn compared(id: HistoryId, comparison: &Comparison) -> Report {
+fn comparison_report(id: HistoryId, comparison: &Comparison) -> Report {
     let other = if comparison.later == id {
         comparison.earlier
     } else {
         comparison.later
     };
-    let (text, mut json) = match &comparison.agreement {
-        Agreement::SameState(entries) => {
-            let shown: Vec<_> = entries
+    let (text, mut json) = match &comparison.result {
+        ComparisonResult::SameState(entries) => {
+            let labels: Vec<_> = entries
                 .iter()
                 .map(|index| format!("entry {index}"))
                 .collect();
             (
-                format!("  It matches history {other} at {}.\n", shown.join(" and ")),
+                format!(
+                    "  It matches history {other} at {}.\n",
+                    labels.join(" and ")
+                ),
                 json!({"result": "same state", "entries": entries}),
             )
         }
-        Agreement::SameKeys(revision) => (
+        ComparisonResult::SameKeys(revision) => (
             format!(
                 "  Its keys match history {other} at revision {revision}. Only keys can be compared, because the log \
                  has a gap between the two, as it does after a crash.\n"
             ),
             json!({"result": "same keys", "revision": revision}),
         ),
-        Agreement::SameUnchangedKeys(keys) => (
+        ComparisonResult::SameUnchangedKeys(keys) => (
             format!(
                 "  Its unchanged keys ({keys}) match history {other}. Only those can be compared, because the log has a \
                  gap between the two that includes a compaction.\n"
             ),
             json!({"result": "same unchanged keys", "keys": keys}),
         ),
-        Agreement::Mismatch(error) => (
+        ComparisonResult::Mismatch(error) => (
             format!("  In addition, {error}.\n"),
             json!({"result": "mismatch", "reason": error.to_string()}),
         ),
-        Agreement::Unknown(reason) => (
+        ComparisonResult::Unknown(reason) => (
             format!("  It could not be compared with history {other}: {reason}.\n"),
             json!({"result": "not compared", "reason": reason}),
         ),
@@ -179,22 +191,22 @@ fn compared(id: HistoryId, comparison: &Comparison) -> Report {
     Report { text, json }
 }
 
-pub(super) fn pruned(removals: &[Removal], is_done: bool) -> Report {
-    let mut report = Report::joined(removals.iter().map(|removal| {
+pub(super) fn prune_report(removals: &[Removal], is_deleted: bool) -> Report {
+    let mut report = Report::concat(removals.iter().map(|removal| {
         let history = removal.history.to_string();
         let objects = removal.objects.len();
         let bytes = removal.objects.iter().map(|(_, bytes)| bytes).sum();
-        let verb = if is_done { "Deleted" } else { "Would delete" };
-        let part = if removal.is_whole { "all" } else { "the expired part" };
+        let verb = if is_deleted { "Deleted" } else { "Would delete" };
+        let part = if removal.is_entire_history { "all" } else { "the expired part" };
         let size = output::bytes(bytes);
         Report {
             text: format!("{verb} {part} of history {history}: {objects} objects, {size}.\n"),
             json: json!({
-                "history": history, "whole": removal.is_whole, "objects": objects, "bytes": bytes, "deleted": is_done,
+                "history": history, "whole": removal.is_entire_history, "objects": objects, "bytes": bytes, "deleted": is_deleted,
             }),
         }
     }));
-    report.text += match (removals.is_empty(), is_done) {
+    report.text += match (removals.is_empty(), is_deleted) {
         (true, _) => "Nothing can be deleted.\n",
         (false, false) => "Add --yes to delete them.\n",
         (false, true) => "",

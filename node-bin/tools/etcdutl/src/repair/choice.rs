@@ -13,7 +13,7 @@ use transport_core::raftpb::{Entry, EntryType};
 use super::evidence::{Base, Evidence};
 
 /// Number of entries applied per commit.
-const STEP_ENTRIES: usize = 10_000;
+const APPLY_BATCH_ENTRIES: usize = 10_000;
 
 /// A database state that was built by replaying WAL entries onto a base.
 pub(super) struct Candidate<'e> {
@@ -22,9 +22,9 @@ pub(super) struct Candidate<'e> {
     /// Number of applied entries that no Raft `HardState` record marks as committed.
     pub unmarked: usize,
     /// Whether this member was the only voter, in which case the unmarked entries also count as committed.
-    pub is_alone: bool,
+    pub is_sole_voter: bool,
     /// The other base that this state was cross-checked against, and the result.
-    pub witness: Option<(&'e Base, Comparison)>,
+    pub cross_check: Option<(&'e Base, Comparison)>,
     /// Bases and entries that could not be used.
     pub failures: Vec<String>,
 }
@@ -40,8 +40,8 @@ pub(super) enum Comparison {
 }
 
 impl Candidate<'_> {
-    pub(super) fn is_proved(&self) -> bool {
-        self.base.is_whole() && !matches!(self.witness, Some((_, Comparison::Differs(_))))
+    pub(super) fn is_verified(&self) -> bool {
+        self.base.is_intact() && !matches!(self.cross_check, Some((_, Comparison::Differs(_))))
     }
 
     fn revision(&self) -> i64 {
@@ -50,59 +50,66 @@ impl Candidate<'_> {
 }
 
 /// The inputs and options for choosing a state.
-pub(super) struct Choice<'e> {
+pub(super) struct CandidateSelector<'e> {
     pub evidence: &'e Evidence,
     pub salvage: bool,
     pub uncommitted: bool,
     pub scratch: Option<&'e Path>,
 }
 
-impl<'e> Choice<'e> {
+impl<'e> CandidateSelector<'e> {
     /// Returns the best database state, or `None` if no state has any content. This is normally the most recent intact
     /// state. An unverified state is chosen instead if it has more revisions, because it may well be correct. With
     /// `salvage`, a damaged state is also chosen if it is newer.
     pub(super) fn best(&self) -> Result<Option<Candidate<'e>>, OpenError> {
         let mut ranked: Vec<(u64, &Base)> = (self.evidence.bases.iter())
-            .map(|base| (self.evidence.reach(base), base))
-            .filter(|(reach, base)| *reach > 0 || base.may_have_keys())
+            .map(|base| (self.evidence.last_replayable_index(base), base))
+            .filter(|(last_index, base)| *last_index > 0 || base.may_have_keys())
             .collect();
         // The sort is stable, so in a tie the newest state from the `db` file stays first.
-        ranked.sort_by_key(|(reach, base)| Reverse((*reach, base.index())));
-        let (mut whole, mut damaged): (Vec<_>, Vec<_>) =
-            ranked.into_iter().partition(|(_, base)| base.is_whole());
+        ranked.sort_by_key(|(last_index, base)| Reverse((*last_index, base.index())));
+        let (mut intact, mut corrupt): (Vec<_>, Vec<_>) =
+            ranked.into_iter().partition(|(_, base)| base.is_intact());
         let mut errors = Vec::new();
-        let mut first_of = |bases: &[(u64, &'e Base)]| {
+        let mut build_first = |bases: &[(u64, &'e Base)]| {
             bases.iter().find_map(|(_, base)| {
-                let built = self.build(base);
-                built.map_err(|error| errors.push((*base, error))).ok()
+                let result = self.build(base);
+                result.map_err(|error| errors.push((*base, error))).ok()
             })
         };
-        let mut best = first_of(&whole);
+        let mut best = build_first(&intact);
         if let Some(first) = best.take() {
-            whole.retain(|(_, other)| {
-                other.index() < first.base.index() && other.detached.is_none()
+            intact.retain(|(_, other)| {
+                other.index() < first.base.index() && other.detached_reason.is_none()
             });
             // Prefer the oldest base for the cross-check. More of its data then comes from the WAL, where every record
             // has a checksum.
-            let end = self.evidence.log.committed.keys().last().copied();
-            whole.sort_by_key(|(reach, other)| (Reverse(end.min(Some(*reach))), other.index()));
-            best = Some(match first_of(&whole) {
-                Some(witness) => compare(first, witness)?,
+            let last_committed = self.evidence.log.committed.keys().last().copied();
+            intact.sort_by_key(|(last_index, other)| {
+                (
+                    Reverse(last_committed.min(Some(*last_index))),
+                    other.index(),
+                )
+            });
+            best = Some(match build_first(&intact) {
+                Some(reference) => choose_between(first, reference)?,
                 None => first,
             });
         }
-        // `reach` returns 0 for a base whose position in the WAL is unknown, but such a base may still be the newest.
-        let reach = best.as_ref().map(|best| self.evidence.reach(best.base));
+        // `best_index` returns 0 for a base whose position in the WAL is unknown, but such a base may still be the newest.
+        let best_index = best
+            .as_ref()
+            .map(|best| self.evidence.last_replayable_index(best.base));
         let revision = best.as_ref().map(Candidate::revision);
-        damaged.retain(|(its, base)| {
-            (base.has_sound_pages() && base.revision() > revision.unwrap_or(1))
-                || (self.salvage && (*its == 0 || reach < Some(*its)))
+        corrupt.retain(|(last_index, base)| {
+            (base.has_intact_pages() && base.revision() > revision.unwrap_or(1))
+                || (self.salvage && (*last_index == 0 || best_index < Some(*last_index)))
         });
         let is_newer = |salvaged: &Candidate<'_>| {
-            let has_index = !salvaged.base.has_sound_pages() || revision.is_none();
+            let has_index = !salvaged.base.has_intact_pages() || revision.is_none();
             (has_index && salvaged.base.index() > 0) || salvaged.revision() > revision.unwrap_or(1)
         };
-        let Some(mut best) = first_of(&damaged).filter(is_newer).or(best) else {
+        let Some(mut best) = build_first(&corrupt).filter(is_newer).or(best) else {
             return errors.pop().map_or(Ok(None), |(_, error)| Err(error));
         };
         let failure =
@@ -124,40 +131,43 @@ impl<'e> Choice<'e> {
                     ..self.build_before(base, index)?
                 })
             }
-            built => built,
+            result => result,
         }
     }
 
     fn build_before(&self, base: &'e Base, end: u64) -> Result<Candidate<'e>, OpenError> {
         let entries = self
             .evidence
-            .after(base)
+            .entries_after(base)
             .take_while(|entry| entry.index < end);
         let entries: Vec<Entry> = entries.cloned().collect();
         let bytes = |entries: &[Entry]| entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
-        let copied = base.survey.as_ref().map_or(0, |s| s.bytes_to_copy());
+        let copy_bytes = base.survey.as_ref().map_or(0, |s| s.bytes_to_copy());
         let name = format!("rebuilding the database from {}", base.name);
-        let mut store = progress::step(&name, copied + bytes(&entries), |done| {
-            let mut store = Rebuilt::open(base.survey.as_ref(), self.scratch, done)?;
-            for step in entries.chunks(STEP_ENTRIES) {
-                store.apply(step)?;
-                done(bytes(step));
+        let mut store = progress::step(&name, copy_bytes + bytes(&entries), |on_progress| {
+            let mut store = Rebuilt::open(base.survey.as_ref(), self.scratch, on_progress)?;
+            for batch in entries.chunks(APPLY_BATCH_ENTRIES) {
+                store.apply(batch)?;
+                on_progress(bytes(batch));
             }
             Ok::<_, OpenError>(store)
         })?;
-        let is_alone = is_only_voter(self.evidence, &store);
+        let is_sole_voter = is_only_voter(self.evidence, &store);
         let (index, term) = store.applied();
-        let counts = base.detached.is_none() && (is_alone || self.uncommitted);
-        let later = self
+        let applies_unmarked =
+            base.detached_reason.is_none() && (is_sole_voter || self.uncommitted);
+        let later_entries = self
             .evidence
             .log
             .uncommitted
             .iter()
             .filter(|entry| entry.index > index);
-        let next = later.zip(1..).take_while(|(entry, count)| {
+        let next = later_entries.zip(1..).take_while(|(entry, count)| {
             let is_next = entry.index - index == *count && entry.term >= term && entry.index < end;
             // After a membership change, the member may no longer have been the only voter.
-            counts && is_next && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
+            applies_unmarked
+                && is_next
+                && (self.uncommitted || entry.kind() == Some(EntryType::Normal))
         });
         let unmarked: Vec<Entry> = next.map(|(entry, _)| entry.clone()).collect();
         store.apply(&unmarked)?;
@@ -165,62 +175,67 @@ impl<'e> Choice<'e> {
             base,
             store,
             unmarked: unmarked.len(),
-            is_alone,
-            witness: None,
+            is_sole_voter,
+            cross_check: None,
             failures: Vec::new(),
         })
     }
 }
 
 /// Chooses between two candidates, and returns `first` if they agree. Otherwise returns the one with more revisions,
-/// because a database with stale pages is missing records. If both have equally many, returns `witness`.
-fn compare<'e>(first: Candidate<'e>, witness: Candidate<'e>) -> Result<Candidate<'e>, OpenError> {
-    let verdict = progress::step("comparing the rebuilt databases", 0, |_| {
-        verdict(&first, &witness)
+/// because a database with stale pages is missing records. If both have equally many, returns `reference`.
+fn choose_between<'e>(
+    first: Candidate<'e>,
+    reference: Candidate<'e>,
+) -> Result<Candidate<'e>, OpenError> {
+    let comparison = progress::step("comparing the rebuilt databases", 0, |_| {
+        compare_states(&first, &reference)
     })?;
-    let is_refuted =
-        matches!(verdict, Some(Comparison::Differs(_))) && first.revision() <= witness.revision();
-    let (kept, other) = if is_refuted {
-        (witness, first)
+    let is_refuted = matches!(comparison, Some(Comparison::Differs(_)))
+        && first.revision() <= reference.revision();
+    let (chosen, other) = if is_refuted {
+        (reference, first)
     } else {
-        (first, witness)
+        (first, reference)
     };
     Ok(Candidate {
-        witness: verdict.map(|verdict| (other.base, verdict)),
-        ..kept
+        cross_check: comparison.map(|comparison| (other.base, comparison)),
+        ..chosen
     })
 }
 
-/// Compares two candidates. Returns `None` if `first` was compacted after the point where `witness` ends.
-fn verdict(
+/// Compares two candidates. Returns `None` if `first` was compacted after the point where `reference` ends.
+fn compare_states(
     first: &Candidate<'_>,
-    witness: &Candidate<'_>,
+    reference: &Candidate<'_>,
 ) -> Result<Option<Comparison>, OpenError> {
-    let damaged = |reason| OpenError::Damaged {
+    let corruption_error = |reason| OpenError::Damaged {
         bucket: "key",
         reason,
     };
-    let own = first.store.reader();
-    let its = witness.store.reader();
-    let revision = witness.revision();
-    let ends_earlier = witness.store.applied().0 < first.store.applied().0;
+    let first_reader = first.store.reader();
+    let reference_reader = reference.store.reader();
+    let revision = reference.revision();
+    let ends_earlier = reference.store.applied().0 < first.store.applied().0;
     // In a database without checksums, the applied index can also be wrong.
     if revision > first.revision() || (!ends_earlier && revision < first.revision()) {
         return Ok(Some(Comparison::Differs("the revision")));
     }
-    if ends_earlier && own.compact_revision() != its.compact_revision() {
+    if ends_earlier && first_reader.compact_revision() != reference_reader.compact_revision() {
         return Ok(None);
     }
-    let [own, its] = [own, its].map(|reader| reader.hash_kv(revision));
-    let (its, _) = its.map_err(|error| damaged(error.to_string()))?;
-    if own.ok().map(|(hash, _)| hash) != Some(its) {
+    let [first_hash, reference_hash] =
+        [first_reader, reference_reader].map(|reader| reader.hash_kv(revision));
+    let (reference_hash, _) =
+        reference_hash.map_err(|error| corruption_error(error.to_string()))?;
+    if first_hash.ok().map(|(hash, _)| hash) != Some(reference_hash) {
         return Ok(Some(Comparison::Differs("keys or values")));
     }
     if ends_earlier {
         return Ok(Some(Comparison::SameKeysAt(revision)));
     }
-    let difference = first.store.difference_beside_keys(&witness.store);
-    let difference = difference.map_err(|error| damaged(error.to_string()))?;
+    let difference = first.store.non_key_difference(&reference.store);
+    let difference = difference.map_err(|error| corruption_error(error.to_string()))?;
     Ok(Some(
         difference.map_or(Comparison::Same, Comparison::Differs),
     ))
@@ -231,10 +246,10 @@ fn verdict(
 fn is_only_voter(evidence: &Evidence, store: &Rebuilt) -> bool {
     let reader = store.reader();
     let members = reader.members();
-    let own = evidence.log.owner.map(|own| own.node_id);
+    let local = evidence.log.owner.map(|local| local.node_id);
     let voters = members.iter().filter(|member| !member.is_learner);
     // Some versions of 3.5 store a promoted member as a learner.
-    own.is_some()
-        && voters.map(|voter| Some(voter.id)).eq([own])
+    local.is_some()
+        && voters.map(|voter| Some(voter.id)).eq([local])
         && (members.len() == 1 || reader.conf_state().voters.len() == 1)
 }

@@ -7,27 +7,27 @@ use std::{
 
 use kvstore::{
     Stored,
-    bolt::{BoltError, disk::DatabaseFile, salvage::Remains},
+    bolt::{BoltError, disk::DatabaseFile, salvage::SalvageFile},
     membership::Membership,
-    salvage::{Survey, survey},
+    salvage::{Inspection, inspect},
     v2store,
 };
 use node_cli::progress;
 use raft_node::{
     disk::RealDisk,
     snap::{self, SnapError},
-    wal::salvage::{self, Flaw, LogRemains},
+    wal::salvage::{self, Defect, SalvagedLog},
 };
 use transport_core::{
     MemberId,
     raftpb::{Entry, EntryType, Snapshot, decode_conf_change},
 };
 
-use super::{RepairError, proof};
+use super::{RepairError, verify};
 
 /// Everything that could be read from a member's files.
 pub(super) struct Evidence {
-    pub log: LogRemains,
+    pub log: SalvagedLog,
     /// The base states: first those in `db`, newest first, then databases received as snapshots, then the empty state.
     pub bases: Vec<Base>,
     /// The readable `.snap` files, oldest first.
@@ -42,13 +42,13 @@ pub(super) struct Base {
     pub name: String,
     /// Whether flaws in this state are expected and not a sign of damage. For example, etcd's commits overwrite the
     /// older state in a healthy database file.
-    pub is_spare: bool,
+    pub is_superseded: bool,
     /// The result of scanning the database, or `None` for the empty state before the first entry.
-    pub survey: Option<Survey>,
+    pub survey: Option<Inspection>,
     /// If set, the reason why the WAL must not be replayed onto this state.
-    pub detached: Option<String>,
+    pub detached_reason: Option<String>,
     /// If set, the reason why this state is unverified even though its pages are intact.
-    pub doubt: Option<proof::Doubt>,
+    pub verify_error: Option<verify::VerifyError>,
     /// The first WAL entry that this state was checked against.
     pub checked_from: Option<u64>,
 }
@@ -69,14 +69,14 @@ impl Base {
 
     /// Whether the state has keys, or might have some on pages that salvaging can recover.
     pub(super) fn may_have_keys(&self) -> bool {
-        self.revision() > 1 || !self.is_whole()
+        self.revision() > 1 || !self.is_intact()
     }
 
-    pub(super) fn is_whole(&self) -> bool {
-        self.doubt.is_none() && self.has_sound_pages()
+    pub(super) fn is_intact(&self) -> bool {
+        self.verify_error.is_none() && self.has_intact_pages()
     }
 
-    pub(super) fn has_sound_pages(&self) -> bool {
+    pub(super) fn has_intact_pages(&self) -> bool {
         self.survey.as_ref().is_none_or(|s| s.flaws.is_empty())
     }
 }
@@ -84,110 +84,113 @@ impl Base {
 impl Evidence {
     pub(super) fn gather(data_dir: &Path, wal_dir: Option<PathBuf>) -> Result<Self, RepairError> {
         let member = data_dir.join("member");
-        let is_apart = wal_dir.is_some();
+        let has_dedicated_wal_dir = wal_dir.is_some();
         let snap_dir = member.join("snap");
         let wal_dir = wal_dir.unwrap_or(member.join("wal"));
         let mut evidence = Evidence {
-            log: LogRemains::default(),
+            log: SalvagedLog::default(),
             bases: Vec::new(),
             snapshots: Vec::new(),
             findings: Vec::new(),
         };
         // Open the database first, because its file lock shows whether the member is still running.
-        let has_database = evidence.database(&snap_dir.join("db"))?;
+        let has_database = evidence.add_database(&snap_dir.join("db"))?;
         if salvage::is_in_use(&RealDisk, &wal_dir) {
             return Err(RepairError::Running(wal_dir));
         }
         // Keep only the newest state of a database that was restored from a backup. Its older state is the backup
         // itself, whose applied index refers to a different WAL.
-        let newest = evidence.bases.first().filter(|newest| newest.is_whole());
+        let newest = evidence.bases.first().filter(|newest| newest.is_intact());
         if (newest.and_then(Base::stored)).is_some_and(Stored::is_restored) {
             evidence.bases.truncate(1);
         }
-        let own_states = evidence.bases.len();
-        for file in files(&snap_dir, ".snap.db")?.iter().rev() {
-            evidence.database(file)?;
+        let db_state_count = evidence.bases.len();
+        for file in list_files(&snap_dir, ".snap.db")?.iter().rev() {
+            evidence.add_database(file)?;
         }
-        for file in files(&snap_dir, ".snap")? {
+        for file in list_files(&snap_dir, ".snap")? {
             match snap::read(&RealDisk, &file) {
                 Ok(snapshot) => evidence.snapshots.push(snapshot),
-                Err(SnapError::Broken { reason, .. }) => evidence.note(&file, reason),
-                Err(error) => evidence.note(&file, error),
+                Err(SnapError::Broken { reason, .. }) => evidence.add_finding(&file, reason),
+                Err(error) => evidence.add_finding(&file, error),
             }
         }
-        let bytes = files(&wal_dir, ".wal")?
+        let bytes = list_files(&wal_dir, ".wal")?
             .iter()
-            .map(|file| length(file))
+            .map(|file| file_size(file))
             .sum();
         let applied = evidence.bases.iter().map(Base::index).max().unwrap_or(0);
-        let read = |done: &mut dyn FnMut(u64)| {
-            salvage::read_with_applied(&RealDisk, &wal_dir, applied, done)
+        let read = |on_progress: &mut dyn FnMut(u64)| {
+            salvage::read_with_applied(&RealDisk, &wal_dir, applied, on_progress)
         };
         evidence.log = progress::step(&format!("reading {}", wal_dir.display()), bytes, read)?;
         if evidence.log.segments == 0 {
             if !has_database && evidence.bases.is_empty() {
                 return Err(RepairError::NoMember(data_dir.into()));
             }
-            evidence.note(&wal_dir, "no WAL files found");
+            evidence.add_finding(&wal_dir, "no WAL files found");
         }
         // Reject a WAL that belongs to another cluster. It could be intact, and replaying it would recover the wrong
         // data.
-        let sound = evidence.bases.first().filter(|base| base.has_sound_pages());
+        let intact_base = evidence
+            .bases
+            .first()
+            .filter(|base| base.has_intact_pages());
         let is_foreign = |stored: &Stored| !stored.is_restored() && evidence.is_foreign(stored);
-        if is_apart && sound.and_then(Base::stored).is_some_and(is_foreign) {
-            return Err(RepairError::OtherLog(wal_dir));
+        if has_dedicated_wal_dir && intact_base.and_then(Base::stored).is_some_and(is_foreign) {
+            return Err(RepairError::ForeignWal(wal_dir));
         }
         // An empty `db.started` file means that a restored database is running with the WAL that belongs to it.
         let started = fs::metadata(snap_dir.join("db.started"));
-        let is_own_log = started.map_or(!is_apart, |file| file.len() == 0);
+        let is_own_log = started.map_or(!has_dedicated_wal_dir, |file| file.len() == 0);
         let mut bases = std::mem::take(&mut evidence.bases);
         for base in &mut bases {
             let Some(survey) = &base.survey else { continue };
-            base.detached = evidence.difference(survey, is_own_log);
-            if !base.has_sound_pages() || (base.index() == 0 && !base.may_have_keys()) {
+            base.detached_reason = evidence.wal_mismatch(survey, is_own_log);
+            if !base.has_intact_pages() || (base.index() == 0 && !base.may_have_keys()) {
                 continue;
             }
             let name = format!("verifying {} against the WAL", base.name);
-            let proof = match base.detached {
-                Some(_) => Err(proof::Doubt::Detached),
-                None => progress::step(&name, 0, |_| proof::check(&evidence.log, survey)),
+            let result = match base.detached_reason {
+                Some(_) => Err(verify::VerifyError::Detached),
+                None => progress::step(&name, 0, |_| verify::check(&evidence.log, survey)),
             };
-            (base.checked_from, base.doubt) =
-                proof.map_or_else(|doubt| (None, Some(doubt)), |first| (first, None));
+            (base.checked_from, base.verify_error) =
+                result.map_or_else(|error| (None, Some(error)), |first| (first, None));
         }
         // An old database that was received as a snapshot may be unverifiable only because its entries have been purged
         // from the WAL. Do not report that as damage.
-        let whole = bases.iter().filter(|base| base.is_whole());
-        let newest = whole.map(Base::index).max();
-        for base in &mut bases[own_states..] {
-            base.is_spare |= base.doubt.is_some() && Some(base.index()) < newest;
+        let intact_bases = bases.iter().filter(|base| base.is_intact());
+        let newest = intact_bases.map(Base::index).max();
+        for base in &mut bases[db_state_count..] {
+            base.is_superseded |= base.verify_error.is_some() && Some(base.index()) < newest;
         }
         evidence.bases = bases;
         evidence.mark_applied_entries();
-        if evidence.begins_empty() {
+        if evidence.starts_empty() {
             evidence.bases.push(Base {
                 name: "an empty database".into(),
-                is_spare: false,
+                is_superseded: false,
                 survey: None,
-                detached: None,
-                doubt: None,
+                detached_reason: None,
+                verify_error: None,
                 checked_from: None,
             });
         }
         Ok(evidence)
     }
 
-    fn note(&mut self, file: &Path, finding: impl ToString) {
+    fn add_finding(&mut self, file: &Path, finding: impl ToString) {
         self.findings.push((file.into(), finding.to_string()));
     }
 
     /// Adds the states found in a database file. Returns whether the file exists.
-    fn database(&mut self, file: &Path) -> Result<bool, RepairError> {
-        let remains = match DatabaseFile::open_to_read(file).and_then(Remains::on) {
+    fn add_database(&mut self, file: &Path) -> Result<bool, RepairError> {
+        let remains = match DatabaseFile::open_read_only(file).and_then(SalvageFile::with_disk) {
             Ok(remains) => remains,
             Err(BoltError::Locked) => return Err(RepairError::Running(file.into())),
             Err(BoltError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-                self.note(file, "the file is missing");
+                self.add_finding(file, "the file is missing");
                 return Ok(false);
             }
             Err(BoltError::Io(source)) => {
@@ -195,32 +198,32 @@ impl Evidence {
                 return Err(RepairError::Open { path, source });
             }
             Err(_) => {
-                self.note(file, "the file contains no readable database page");
+                self.add_finding(file, "the file contains no readable database page");
                 return Ok(true);
             }
         };
-        match remains.lists().len() {
-            0 => self.note(file, "both meta pages are invalid"),
-            1 => self.note(file, "one of the two meta pages is invalid"),
+        match remains.bucket_list_roots().len() {
+            0 => self.add_finding(file, "both meta pages are invalid"),
+            1 => self.add_finding(file, "one of the two meta pages is invalid"),
             _ => {}
         }
-        let read = |done: &mut dyn FnMut(u64)| survey(&remains, done);
+        let read = |on_progress: &mut dyn FnMut(u64)| inspect(&remains, on_progress);
         let name = file.display();
-        let surveys = progress::step(&format!("reading {name}"), 2 * length(file), read);
-        let is_newest_whole = surveys
+        let surveys = progress::step(&format!("reading {name}"), 2 * file_size(file), read);
+        let is_newest_intact = surveys
             .first()
             .is_some_and(|newest| newest.flaws.is_empty());
-        for (place, survey) in surveys.into_iter().enumerate() {
+        for (position, survey) in surveys.into_iter().enumerate() {
             self.bases.push(Base {
-                name: match place {
+                name: match position {
                     0 => name.to_string(),
-                    _ if survey.is_unnamed() => format!("{name} (commit found by scanning)"),
+                    _ if survey.is_unreferenced() => format!("{name} (commit found by scanning)"),
                     _ => format!("{name} (previous commit)"),
                 },
-                is_spare: place > 0 && is_newest_whole,
+                is_superseded: position > 0 && is_newest_intact,
                 survey: Some(survey),
-                detached: None,
-                doubt: None,
+                detached_reason: None,
+                verify_error: None,
                 checked_from: None,
             });
         }
@@ -229,11 +232,14 @@ impl Evidence {
 
     /// Marks applied entries, and all earlier ones, as committed. The database may be ahead of the last hard state.
     fn mark_applied_entries(&mut self) {
-        let sound = self
+        let intact_bases = self
             .bases
             .iter()
-            .filter(|base| base.is_whole() && base.detached.is_none());
-        let applied: Vec<_> = sound.flat_map(Base::stored).map(Stored::applied).collect();
+            .filter(|base| base.is_intact() && base.detached_reason.is_none());
+        let applied: Vec<_> = intact_bases
+            .flat_map(Base::stored)
+            .map(Stored::applied)
+            .collect();
         let log = &mut self.log;
         let last = (log.uncommitted.iter())
             .rposition(|entry| applied.contains(&(entry.index, entry.term)));
@@ -245,11 +251,11 @@ impl Evidence {
     /// Whether the member had v2 API keys, which a snapshot file cannot hold.
     pub(super) fn has_v2_keys(&self) -> bool {
         let snapshot = self.snapshots.last();
-        let later = self
+        let later_entries = self
             .entries()
             .filter(|entry| entry.index > snapshot.map_or(0, Snapshot::index));
-        let later: Vec<Entry> = later.cloned().collect();
-        v2store::log_holds_client_keys(snapshot, &later).unwrap_or(false)
+        let later_entries: Vec<Entry> = later_entries.cloned().collect();
+        v2store::log_holds_client_keys(snapshot, &later_entries).unwrap_or(false)
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
@@ -259,14 +265,14 @@ impl Evidence {
     /// Whether replaying the WAL onto an empty database reproduces all of the member's data. This is not true for a
     /// member that was restored from a backup: its WAL starts at index 1, but the restored data exists only in the
     /// database. Such a member is recognized by a snapshot in term 1.
-    fn begins_empty(&self) -> bool {
+    fn starts_empty(&self) -> bool {
         let recorded = self.log.snapshots.iter().map(|s| (s.index, s.term));
         let saved = self.snapshots.iter().flat_map(|s| &s.metadata);
         let mut snapshots = recorded.chain(saved.map(|s| (s.index, s.term)));
         // If the first WAL segment is damaged, the record of a snapshot in term 1 may have been lost.
         let is_first = |file: &Path| file.ends_with(format!("{0:016x}-{0:016x}.wal", 0));
         let has_hole =
-            |(file, flaw): &(PathBuf, Flaw)| is_first(file) && !matches!(flaw, Flaw::End(_));
+            |(file, flaw): &(PathBuf, Defect)| is_first(file) && !matches!(flaw, Defect::End(_));
         self.log.committed.contains_key(&1)
             && !snapshots.any(|(index, term)| index > 0 && term == 1)
             && !self.log.flaws.iter().any(has_hole)
@@ -279,22 +285,22 @@ impl Evidence {
 
     /// Checks whether the WAL belongs to this database, using the same rules as server startup. Returns the reason if
     /// it does not.
-    fn difference(&self, survey: &Survey, is_own_log: bool) -> Option<String> {
+    fn wal_mismatch(&self, survey: &Inspection, is_own_log: bool) -> Option<String> {
         let stored = &survey.stored;
         let log = &self.log;
         let (index, term) = stored.applied();
         if index == 0 {
-            let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.begins_empty();
+            let has_data = survey.revision > 1 || !survey.flaws.is_empty() || !self.starts_empty();
             return has_data.then(|| "the database's applied index is unknown".into());
         }
-        let logged = log.committed.get(&index).map(|entry| entry.term);
+        let wal_term = log.committed.get(&index).map(|entry| entry.term);
         let is_restored_log = log
             .snapshots
             .iter()
             .any(|s| (s.index, s.term) == (index, 1));
-        if let Some(logged) = logged.filter(|logged| *logged < term && !is_restored_log) {
+        if let Some(wal_term) = wal_term.filter(|wal_term| *wal_term < term && !is_restored_log) {
             return Some(format!(
-                "entry {index} has term {term} in the database, but term {logged} in the WAL"
+                "entry {index} has term {term} in the database, but term {wal_term} in the WAL"
             ));
         }
         if stored.is_restored() && !(is_own_log && is_restored_log) {
@@ -317,33 +323,38 @@ impl Evidence {
             .entries()
             .filter(|entry| entry.kind() == Some(EntryType::ConfChange));
         let changed = changes.filter_map(|entry| decode_conf_change(entry.data.clone()).ok());
-        let mut named = (states.flat_map(|state| state.voters.iter().copied()))
+        let mut wal_member_ids = (states.flat_map(|state| state.voters.iter().copied()))
             .chain(changed.map(|change| change.node_id))
             .map(MemberId)
             .chain([owner.node_id]);
         let members = stored.membership();
         let is_known = |id| members.member(id).is_some() || members.is_removed(id);
-        members.members().len() > 0 && !named.any(is_known)
+        members.members().len() > 0 && !wal_member_ids.any(is_known)
     }
 
     /// The committed entries that follow a base without a gap.
-    pub(super) fn after<'e>(&'e self, base: &Base) -> impl Iterator<Item = &'e Entry> + use<'e> {
+    pub(super) fn entries_after<'e>(
+        &'e self,
+        base: &Base,
+    ) -> impl Iterator<Item = &'e Entry> + use<'e> {
         let index = base.index();
-        let is_attached = base.detached.is_none();
-        let later = self.log.committed.range(index.saturating_add(1)..).zip(1..);
-        let next = later.take_while(move |((at, _), count)| is_attached && **at - index == *count);
+        let is_attached = base.detached_reason.is_none();
+        let later_entries = self.log.committed.range(index.saturating_add(1)..).zip(1..);
+        let next = later_entries.take_while(move |((entry_index, _), count)| {
+            is_attached && **entry_index - index == *count
+        });
         next.map(|((_, entry), _)| entry)
     }
 
     /// Returns the index of the last committed entry that can be replayed onto a base.
-    pub(super) fn reach(&self, base: &Base) -> u64 {
-        base.index() + self.after(base).count() as u64
+    pub(super) fn last_replayable_index(&self, base: &Base) -> u64 {
+        base.index() + self.entries_after(base).count() as u64
     }
 
     /// Returns the highest index that any file shows as committed.
-    pub(super) fn commit(&self) -> u64 {
+    pub(super) fn commit_index(&self) -> u64 {
         // The index of an unverified state may be wrong.
-        let trusted = self.bases.iter().filter(|base| base.doubt.is_none());
+        let trusted = self.bases.iter().filter(|base| base.verify_error.is_none());
         let stored = trusted.map(Base::index);
         let saved = self.snapshots.iter().map(Snapshot::index);
         stored.chain(saved).fold(self.log.commit, u64::max)
@@ -357,17 +368,17 @@ impl Evidence {
         let saved = saved.filter_map(|s| Some((s.index(), v2store::parse(&s.data).ok()?)));
         let known = saved
             .chain(stored)
-            .filter(|(_, all)| all.members().len() > 0);
+            .filter(|(_, membership)| membership.members().len() > 0);
         known.max_by_key(|(index, _)| *index).unwrap_or_default().1
     }
 }
 
-fn length(file: &Path) -> u64 {
+fn file_size(file: &Path) -> u64 {
     fs::metadata(file).map_or(0, |file| file.len())
 }
 
 /// Lists the files in a directory that have this suffix, sorted by name. Skips temporary files.
-fn files(dir: &Path, ending: &str) -> Result<Vec<PathBuf>, RepairError> {
+fn list_files(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>, RepairError> {
     let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries.map_err(|source| RepairError::Open {
@@ -378,7 +389,7 @@ fn files(dir: &Path, ending: &str) -> Result<Vec<PathBuf>, RepairError> {
     let names = entries
         .iter()
         .filter_map(|entry| entry.file_name().into_string().ok());
-    let names = names.filter(|name| name.ends_with(ending) && !name.starts_with("tmp"));
+    let names = names.filter(|name| name.ends_with(suffix) && !name.starts_with("tmp"));
     let mut files: Vec<PathBuf> = names.map(|name| dir.join(name)).collect();
     files.sort();
     Ok(files)

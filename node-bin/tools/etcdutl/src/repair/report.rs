@@ -4,16 +4,16 @@ use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use kvstore::{
     membership::{Member, Membership},
-    salvage::keys_of,
+    salvage::modified_keys,
 };
 use node_cli::{names::quoted_key, output, quotes::for_shell};
-use raft_node::wal::salvage::Flaw;
+use raft_node::wal::salvage::Defect;
 
 use super::{
     choice::{Candidate, Comparison},
     evidence::{Base, Evidence},
 };
-use crate::restore::BUMP;
+use crate::restore::SUGGESTED_REVISION_BUMP;
 
 /// Maximum number of flaws listed for a state other than the chosen one.
 const FLAWS_MAX: usize = 10;
@@ -32,32 +32,32 @@ fn flaws(base: &Base) -> Vec<String> {
     let flaws = base.survey.iter().flat_map(|survey| &survey.flaws);
     let flaws = flaws.map(ToString::to_string);
     flaws
-        .chain(base.doubt.iter().map(ToString::to_string))
+        .chain(base.verify_error.iter().map(ToString::to_string))
         .collect()
 }
 
 /// Formats the section of the report that describes the damage.
 pub(super) fn findings(evidence: &Evidence) -> String {
-    section("Damage", &damage(evidence))
+    section("Damage", &corruption_lines(evidence))
 }
 
 /// Lists the damage in the member's files.
-pub(super) fn damage(evidence: &Evidence) -> Vec<String> {
-    let of_files = evidence.findings.iter().cloned();
-    let of_log = evidence
+pub(super) fn corruption_lines(evidence: &Evidence) -> Vec<String> {
+    let file_findings = evidence.findings.iter().cloned();
+    let wal_findings = evidence
         .log
         .flaws
         .iter()
         .map(|(file, flaw)| (file.clone(), flaw.to_string()));
-    let mut lines: Vec<String> = (of_files.chain(of_log))
+    let mut lines: Vec<String> = (file_findings.chain(wal_findings))
         .map(|(file, finding)| format!("{}: {finding}", file.display()))
         .collect();
-    let mut listed = Vec::new();
-    for base in evidence.bases.iter().filter(|base| !base.is_spare) {
+    let mut previous_flaws = Vec::new();
+    for base in evidence.bases.iter().filter(|base| !base.is_superseded) {
         let name = &base.name;
         let flaws = flaws(base);
         // The states in one database file share most of their pages, so avoid listing the same flaws twice.
-        if flaws != listed {
+        if flaws != previous_flaws {
             lines.extend(
                 flaws
                     .iter()
@@ -68,10 +68,14 @@ pub(super) fn damage(evidence: &Evidence) -> Vec<String> {
                 lines.push(format!("{name}: and {} more", flaws.len() - FLAWS_MAX));
             }
         }
-        if let Some(reason) = base.detached.as_ref().filter(|_| base.may_have_keys()) {
+        if let Some(reason) = base
+            .detached_reason
+            .as_ref()
+            .filter(|_| base.may_have_keys())
+        {
             lines.push(format!("{name}: cannot replay the WAL onto it: {reason}"));
         }
-        listed = flaws;
+        previous_flaws = flaws;
     }
     let log = &evidence.log;
     let last = log
@@ -83,33 +87,39 @@ pub(super) fn damage(evidence: &Evidence) -> Vec<String> {
     let last = last
         .chain(log.snapshots.iter().map(|snapshot| &snapshot.index))
         .max();
-    if let Some(last) = last.filter(|last| **last < evidence.commit()) {
+    if let Some(last) = last.filter(|last| **last < evidence.commit_index()) {
         lines.push(format!(
             "the WAL ends at entry {last}, but entry {} was committed",
-            evidence.commit()
+            evidence.commit_index()
         ));
     }
-    let newest = evidence.bases.iter().map(|base| evidence.reach(base)).max();
-    if let Some(reach) = newest.filter(|reach| log.committed.keys().last() > Some(reach)) {
+    let newest = evidence
+        .bases
+        .iter()
+        .map(|base| evidence.last_replayable_index(base))
+        .max();
+    if let Some(last_index) =
+        newest.filter(|last_index| log.committed.keys().last() > Some(last_index))
+    {
         lines.push(format!(
             "the WAL is missing entry {}, which the database must apply next",
-            reach + 1
+            last_index + 1
         ));
     }
     lines
 }
 
-fn members(evidence: &Evidence, membership: &Membership) -> String {
+fn members_section(evidence: &Evidence, membership: &Membership) -> String {
     let owner = evidence.log.owner;
     let line = |member: &Member| {
-        let is_own = owner.is_some_and(|owner| owner.node_id == member.id);
+        let is_local = owner.is_some_and(|owner| owner.node_id == member.id);
         format!(
             "{} {:?} at {}{}{}",
             member.id,
             member.name,
             member.peer_urls.join(",").escape_debug(),
             if member.is_learner { ", a learner" } else { "" },
-            if is_own { " (this member)" } else { "" },
+            if is_local { " (this member)" } else { "" },
         )
     };
     let mut lines: Vec<String> = membership.members().map(line).collect();
@@ -121,14 +131,14 @@ fn members(evidence: &Evidence, membership: &Membership) -> String {
 }
 
 /// Formats the member list for the case where no state could be built.
-pub(super) fn without_state(evidence: &Evidence) -> String {
-    members(evidence, &evidence.membership())
+pub(super) fn format_without_state(evidence: &Evidence) -> String {
+    members_section(evidence, &evidence.membership())
 }
 
 /// Returns the most recent known membership.
 pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membership {
     match best.store.reader().membership() {
-        known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit() => {
+        known if known.members().len() > 0 && best.store.applied().0 >= evidence.commit_index() => {
             (*known).clone()
         }
         known => Some(evidence.membership())
@@ -138,13 +148,13 @@ pub(super) fn membership(evidence: &Evidence, best: &Candidate<'_>) -> Membershi
 }
 
 /// Describes what is missing from the recovered state, how it was built, and the members.
-pub(super) fn state(evidence: &Evidence, best: &Candidate<'_>) -> String {
+pub(super) fn format_state(evidence: &Evidence, best: &Candidate<'_>) -> String {
     section("What would be lost", &losses(evidence, best))
-        + &section("How the data was checked", &data(best))
-        + &members(evidence, &membership(evidence, best))
+        + &section("How the data was checked", &verification_lines(best))
+        + &members_section(evidence, &membership(evidence, best))
 }
 
-fn data(best: &Candidate<'_>) -> Vec<String> {
+fn verification_lines(best: &Candidate<'_>) -> Vec<String> {
     let reader = best.store.reader();
     let base = best.base;
     let mut lines = Vec::new();
@@ -165,28 +175,28 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
         ));
     }
     if best.unmarked > 0 {
-        let why = match best.is_alone {
+        let reason = match best.is_sole_voter {
             true => "They are included, because this member was the only voter.",
             false => {
                 "They are included because of --uncommitted; the cluster may never have applied them."
             }
         };
         lines.push(format!(
-            "The last {} replayed entries are not marked as committed. {why}",
+            "The last {} replayed entries are not marked as committed. {reason}",
             best.unmarked
         ));
     }
-    lines.push(match best.witness.map(|(other, verdict)| (&other.name, verdict)) {
+    lines.push(match best.cross_check.map(|(other, verdict)| (&other.name, verdict)) {
         None => "Not cross-checked: the files offer no second way to rebuild this revision.".into(),
         Some((other, Comparison::Same)) => format!("Cross-checked: rebuilding from {other} gives the same keys, leases, users, roles and alarms."),
         Some((other, Comparison::SameKeysAt(revision))) => {
             format!("Partly cross-checked: rebuilding from {other} gives the same keys, but only reaches revision \
                 {revision}.")
         }
-        Some((other, Comparison::Differs(what))) => format!("Cross-check failed: rebuilding from {other} gives a \
-            result that differs in {what}. One of the two sources is corrupt."),
+        Some((other, Comparison::Differs(difference))) => format!("Cross-check failed: rebuilding from {other} gives a \
+            result that differs in {difference}. One of the two sources is corrupt."),
     });
-    if let Some((other, Comparison::Same | Comparison::SameKeysAt(_))) = best.witness
+    if let Some((other, Comparison::Same | Comparison::SameKeysAt(_))) = best.cross_check
         && other.index() > 0
     {
         lines.push(format!(
@@ -218,19 +228,20 @@ fn data(best: &Candidate<'_>) -> Vec<String> {
 /// Lists what the recovered state is, or may be, missing.
 pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
     let applied = best.store.applied().0;
-    let commit = evidence.commit();
+    let commit = evidence.commit_index();
     let mut lines = flaws(best.base);
     lines.extend(
         best.failures
             .iter()
             .map(|text| text.replace(char::is_control, " ")),
     );
-    if let Some((_, Comparison::Differs(what))) = best.witness {
+    if let Some((_, Comparison::Differs(difference))) = best.cross_check {
         lines.push(format!(
-            "The cross-check found a difference in {what}, so the recovered data may be wrong."
+            "The cross-check found a difference in {difference}, so the recovered data may be wrong."
         ));
     }
-    let hides_entries = |(_, flaw): &(_, Flaw)| !matches!(flaw, Flaw::Hole(_) | Flaw::Detached);
+    let hides_entries =
+        |(_, flaw): &(_, Defect)| !matches!(flaw, Defect::Hole(_) | Defect::Detached);
     if evidence.log.segments == 0 || evidence.log.flaws.iter().any(hides_entries) {
         lines.push("Any newer writes in the damaged or missing part of the WAL. Clients may have seen them succeed.".into());
     }
@@ -241,7 +252,7 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         .chain(&evidence.log.uncommitted);
     let end = logged
         .map(|entry| entry.index)
-        .chain(evidence.log.snapshots.iter().map(|saved| saved.index))
+        .chain(evidence.log.snapshots.iter().map(|snapshot| snapshot.index))
         .max();
     if let Some(end) = end.filter(|end| *end < best.base.index()) {
         lines.push(format!(
@@ -258,7 +269,7 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
             best.store.stray_rows
         ));
     }
-    if !best.base.is_whole() {
+    if !best.base.is_intact() {
         lines.push("Keys may be missing or have old values, and deleted keys may reappear.".into());
         if applied > best.base.index() {
             lines.push("The WAL was replayed onto incomplete data, so transaction results and revisions may differ \
@@ -279,16 +290,17 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         ));
     }
     let is_newer = |base: &Base| {
-        !base.has_sound_pages() && (evidence.reach(base) > applied || base.revision() > revision)
+        !base.has_intact_pages()
+            && (evidence.last_replayable_index(base) > applied || base.revision() > revision)
     };
     if evidence.bases.iter().any(is_newer) {
         lines.push("--salvage can recover newer data, but that data may be incomplete.".into());
     }
-    let later = evidence.log.uncommitted.iter();
-    let later: Vec<_> = later
+    let later_entries = evidence.log.uncommitted.iter();
+    let later_entries: Vec<_> = later_entries
         .filter(|entry| entry.index > applied.max(commit))
         .collect();
-    if !later.is_empty() {
+    if !later_entries.is_empty() {
         let option = if commit <= applied {
             " Add --uncommitted to include them."
         } else {
@@ -296,9 +308,9 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
         };
         lines.push(format!(
             "The last {} WAL entries, which are not marked as committed. Clients may have seen them succeed.{option}",
-            later.len()
+            later_entries.len()
         ));
-        let keys: BTreeSet<_> = later.into_iter().flat_map(keys_of).collect();
+        let keys: BTreeSet<_> = later_entries.into_iter().flat_map(modified_keys).collect();
         lines.extend(
             keys.iter()
                 .take(KEYS_MAX)
@@ -312,19 +324,24 @@ pub(super) fn losses(evidence: &Evidence, best: &Candidate<'_>) -> Vec<String> {
 }
 
 /// Formats the command that restores the output as a single-member cluster.
-pub(super) fn saved(evidence: &Evidence, best: &Candidate<'_>, file: &Path, bytes: u64) -> String {
+pub(super) fn format_restore_command(
+    evidence: &Evidence,
+    best: &Candidate<'_>,
+    file: &Path,
+    bytes: u64,
+) -> String {
     let id = evidence
         .log
         .owner
         .map(|owner| owner.node_id)
         .unwrap_or_default();
-    let own = best.store.reader().member(id);
-    let own = own.or_else(|| evidence.membership().member(id).cloned());
-    let own = own.unwrap_or_default();
-    let name = Some(&own.name[..])
+    let local_member = best.store.reader().member(id);
+    let local_member = local_member.or_else(|| evidence.membership().member(id).cloned());
+    let local_member = local_member.unwrap_or_default();
+    let name = Some(&local_member.name[..])
         .filter(|name| !name.is_empty())
         .unwrap_or("default");
-    let urls = match &own.peer_urls[..] {
+    let urls = match &local_member.peer_urls[..] {
         [] => vec!["http://localhost:2380".into()],
         urls => urls.to_vec(),
     };
@@ -332,7 +349,7 @@ pub(super) fn saved(evidence: &Evidence, best: &Candidate<'_>, file: &Path, byte
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let command = format!(
         "etcdutl snapshot restore {} --data-dir NEW_DIR --name {} --initial-cluster {} --initial-advertise-peer-urls {} \
-         --initial-cluster-token repaired-{} --bump-revision {BUMP} --mark-compacted",
+         --initial-cluster-token repaired-{} --bump-revision {SUGGESTED_REVISION_BUMP} --mark-compacted",
         for_shell(&Path::new(".").join(file).to_string_lossy()),
         for_shell(name),
         for_shell(&cluster.join(",")),

@@ -2,8 +2,8 @@
 //! command.
 
 use kvstore::{OpenError, membership::Membership, pb::etcdserverpb::RangeRequest};
-use node_cli::{columns::output_width, path, quotes::for_shell, wrap::hanging};
-use raft_node::{disk::RealDisk, wal::salvage::Flaw};
+use node_cli::{columns::output_width, optional_path, quotes::for_shell, wrap::hanging_indent};
+use raft_node::{disk::RealDisk, wal::salvage::Defect};
 use raft_node_runtime::marker::{Marker, MarkerKind};
 
 use super::{
@@ -12,21 +12,21 @@ use super::{
     evidence::{Base, Evidence},
     report,
 };
-use crate::restore::BUMP;
+use crate::restore::SUGGESTED_REVISION_BUMP;
 
 /// How much of the data can be recovered.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Outlook {
-    Undamaged,
+enum Recoverability {
+    Healthy,
     /// A verified state can be recovered from the damaged files.
     Intact,
     /// Only `--salvage` can produce a snapshot.
     Unverified,
-    Nothing,
+    Unrecoverable,
 }
 
 /// Formats the verdict. `best` is the result of choosing a state.
-pub(super) fn text(
+pub(super) fn render(
     options: &Repair,
     evidence: &Evidence,
     best: Result<Option<&Candidate<'_>>, &OpenError>,
@@ -37,26 +37,28 @@ pub(super) fn text(
             "unknown, because the database could not be rebuilt; see the error below",
         );
     };
-    let damage = report::damage(evidence);
-    let outlook = match best {
-        Some(best) if !best.is_proved() => Outlook::Unverified,
-        Some(best) if damage.is_empty() && best.failures.is_empty() => Outlook::Undamaged,
-        Some(_) => Outlook::Intact,
+    let corruption = report::corruption_lines(evidence);
+    let recoverability = match best {
+        Some(best) if !best.is_verified() => Recoverability::Unverified,
+        Some(best) if corruption.is_empty() && best.failures.is_empty() => Recoverability::Healthy,
+        Some(_) => Recoverability::Intact,
         None if !options.salvage && evidence.bases.iter().any(Base::may_have_keys) => {
-            Outlook::Unverified
+            Recoverability::Unverified
         }
-        None => Outlook::Nothing,
+        None => Recoverability::Unrecoverable,
     };
-    let verdict = match outlook {
-        Outlook::Undamaged => "no damage was found",
-        Outlook::Intact => {
+    let verdict = match recoverability {
+        Recoverability::Healthy => "no damage was found",
+        Recoverability::Intact => {
             "the data directory is damaged, but a consistent copy of the data can be saved"
         }
-        Outlook::Unverified => "the data directory is damaged, and its data cannot be verified",
-        Outlook::Nothing => "no data can be recovered from this directory",
+        Recoverability::Unverified => {
+            "the data directory is damaged, and its data cannot be verified"
+        }
+        Recoverability::Unrecoverable => "no data can be recovered from this directory",
     };
     let mut text = row("Verdict:", verdict);
-    match &damage[..] {
+    match &corruption[..] {
         [] => {}
         [only] => text += &row("Damaged:", only),
         [first, more @ ..] => {
@@ -67,8 +69,8 @@ pub(super) fn text(
         }
     }
     let (saved, lost) = match best {
-        Some(best) => (saved(best), lost(evidence, best)),
-        None if outlook == Outlook::Nothing => {
+        Some(best) => (describe_saved(best), describe_lost(evidence, best)),
+        None if recoverability == Recoverability::Unrecoverable => {
             ("nothing".into(), "all of this member's data".into())
         }
         None => (
@@ -84,13 +86,13 @@ pub(super) fn text(
         |best| report::membership(evidence, best),
     );
     let mut label = "Next:";
-    if outlook == Outlook::Undamaged && is_outdated(options, evidence) {
+    if recoverability == Recoverability::Healthy && is_outdated(options, evidence) {
         let step = "the files are intact, but the member has recorded that it is missing data that the cluster has. \
             Repair cannot recover that data; follow node-bin/docs/runbooks/lost-data.md";
         return text + &row(label, step);
     }
     let mut earlier_steps = 0;
-    if outlook != Outlook::Undamaged {
+    if recoverability != Recoverability::Healthy {
         for step in lossless_steps(options, evidence, &membership) {
             text += &step.text(label);
             label = "Otherwise:";
@@ -101,7 +103,7 @@ pub(super) fn text(
         text += &row("Finally:", "only if none of the steps above works,");
         label = "";
     }
-    text + &recovery(options, outlook).text(label)
+    text + &recovery_step(options, recoverability).text(label)
 }
 
 /// Whether the member has written the marker file that keeps it from starting after a data loss.
@@ -114,29 +116,29 @@ fn is_outdated(options: &Repair, evidence: &Evidence) -> bool {
 }
 
 fn row(label: &str, text: &str) -> String {
-    hanging(&format!("{label:<12}"), text, output_width()) + "\n"
+    hanging_indent(&format!("{label:<12}"), text, output_width()) + "\n"
 }
 
-fn saved(best: &Candidate<'_>) -> String {
+fn describe_saved(best: &Candidate<'_>) -> String {
     let reader = best.store.reader();
-    let all = RangeRequest {
+    let request = RangeRequest {
         key: vec![0].into(),
         range_end: vec![0].into(),
         count_only: true,
         ..RangeRequest::default()
     };
     let revision = reader.revision();
-    let keys = reader.range(&all).map_or(0, |all| all.count);
-    if best.is_proved() {
+    let keys = reader.range(&request).map_or(0, |response| response.count);
+    if best.is_verified() {
         format!("the data is intact up to revision {revision}, with {keys} key(s)")
     } else {
         format!("{keys} key(s) at revision {revision}, NOT verified")
     }
 }
 
-fn lost(evidence: &Evidence, best: &Candidate<'_>) -> String {
+fn describe_lost(evidence: &Evidence, best: &Candidate<'_>) -> String {
     let revision = best.store.reader().revision();
-    if !best.is_proved() {
+    if !best.is_verified() {
         format!("any writes after revision {revision}, and possibly earlier ones (details below)")
     } else if report::losses(evidence, best).is_empty() {
         "nothing, as far as these files show".into()
@@ -165,21 +167,25 @@ impl Step {
 fn lossless_steps(options: &Repair, evidence: &Evidence, membership: &Membership) -> Vec<Step> {
     let log = &evidence.log;
     let mut steps = Vec::new();
-    if log.segments == 0 && path(&options.wal_dir).is_none() {
+    if log.segments == 0 && optional_path(&options.wal_dir).is_none() {
         steps.push(Step(
             "if the member runs with --wal-dir, repeat this command with that option",
             None,
         ));
     }
-    if matches!(log.flaws[..], [(_, Flaw::End(_))]) && report::damage(evidence).len() == 1 {
+    if matches!(log.flaws[..], [(_, Defect::End(_))])
+        && report::corruption_lines(evidence).len() == 1
+    {
         steps.push(Step(
             "try to start the member, which discards a record that a crash left partially written",
             None,
         ));
     }
     if membership.members().len() > 1 {
-        let own = log.owner.map(|owner| owner.node_id);
-        let others = membership.members().filter(|member| Some(member.id) != own);
+        let local_id = log.owner.map(|owner| owner.node_id);
+        let others = membership
+            .members()
+            .filter(|member| Some(member.id) != local_id);
         let urls: Vec<_> = others
             .filter_map(|member| member.client_urls.first().cloned())
             .collect();
@@ -197,13 +203,13 @@ fn lossless_steps(options: &Repair, evidence: &Evidence, membership: &Membership
     steps
 }
 
-fn recovery(options: &Repair, outlook: Outlook) -> Step {
-    let output = path(&options.output);
-    let salvage = options.salvage || outlook == Outlook::Unverified;
-    let instruction = match outlook {
-        Outlook::Nothing => {
+fn recovery_step(options: &Repair, recoverability: Recoverability) -> Step {
+    let output = optional_path(&options.output);
+    let salvage = options.salvage || recoverability == Recoverability::Unverified;
+    let instruction = match recoverability {
+        Recoverability::Unrecoverable => {
             let command = format!(
-                "etcdutl snapshot restore BACKUP --data-dir NEW_DIR --bump-revision {BUMP} --mark-compacted"
+                "etcdutl snapshot restore BACKUP --data-dir NEW_DIR --bump-revision {SUGGESTED_REVISION_BUMP} --mark-compacted"
             );
             return Step(
                 "restore your latest backup (node-bin/docs/snapshots.md):",
@@ -216,19 +222,21 @@ fn recovery(options: &Repair, outlook: Outlook) -> Step {
                 None,
             );
         }
-        Outlook::Undamaged => {
+        Recoverability::Healthy => {
             return Step(
                 "no repair is needed; to export the data anyway, add --output FILE",
                 None,
             );
         }
-        Outlook::Intact => "save the data as a snapshot file:",
-        Outlook::Unverified => "save what can be read, and use it if you have no recent backup:",
+        Recoverability::Intact => "save the data as a snapshot file:",
+        Recoverability::Unverified => {
+            "save what can be read, and use it if you have no recent backup:"
+        }
     };
     let mut command = "etcdutl repair".to_owned();
     for (option, value) in [
         ("data-dir", Some(options.data_dir.clone())),
-        ("wal-dir", path(&options.wal_dir)),
+        ("wal-dir", optional_path(&options.wal_dir)),
         ("output", output.or_else(|| Some("repaired.db".into()))),
     ] {
         command.extend(

@@ -39,8 +39,8 @@ pub(crate) async fn are_running(cluster: &Client, registry: &Registry) -> Outcom
     note(&format!(
         "Checking for {wait_s} s that no kube-controller-manager renews its leader lease"
     ));
-    let end = Instant::now() + Duration::from_secs(wait_s);
-    while Instant::now() < end {
+    let deadline = Instant::now() + Duration::from_secs(wait_s);
+    while Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
         let current = cluster.get(key.clone()).await?;
         if current.is_some_and(|current| current.mod_revision != lease.mod_revision) {

@@ -22,7 +22,9 @@ pub(crate) struct Registry(String);
 impl Registry {
     /// Normalizes the value of `--etcd-prefix` as the API server does.
     pub(crate) fn new(etcd_prefix: &str) -> Registry {
-        let segments = etcd_prefix.split('/').filter(|it| !matches!(*it, "" | "."));
+        let segments = etcd_prefix
+            .split('/')
+            .filter(|segment| !matches!(*segment, "" | "."));
         Registry(segments.fold(String::from("/"), |path, segment| path + segment + "/"))
     }
 
@@ -117,10 +119,10 @@ mod tests {
         ];
         // Try every segment of every key as the name of a namespace.
         let registry = Registry::new("/registry");
-        let names = keys.map(|it| it.0).join("/");
+        let names = keys.map(|entry| entry.0).join("/");
         for namespace in names
             .split('/')
-            .flat_map(|it| Namespace::new(&registry, it))
+            .flat_map(|segment| Namespace::new(&registry, segment))
         {
             for (path, owner) in keys {
                 let is_in = |root| namespace.contains(format!("{root}/{path}").as_bytes());
@@ -133,13 +135,13 @@ mod tests {
 
     #[test]
     fn the_prefix_is_normalized() {
-        for (given, expected) in [
+        for (input, expected) in [
             ("/registry", "/registry/"),
             ("kubernetes.io/", "/kubernetes.io/"),
             ("//a/./b//", "/a/b/"),
             ("", "/"),
         ] {
-            assert_eq!(Registry::new(given).0, expected);
+            assert_eq!(Registry::new(input).0, expected);
         }
         let namespace = Namespace::new(&Registry::new("kubernetes.io"), "shop").unwrap();
         assert!(namespace.contains(b"/kubernetes.io/pods/shop/web"));

@@ -15,7 +15,7 @@ const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
 
 /// Whether an object has a `deletionTimestamp`, or `None` if it is unreadable.
 pub(crate) fn is_marked_for_deletion(value: &[u8]) -> Option<bool> {
-    Some(match Encoded::of(value)? {
+    Some(match Encoded::parse(value)? {
         Encoded::Protobuf(raw) => {
             let metadata = Object::decode(raw).ok()?.metadata?;
             // The zero time is encoded as an empty message.
@@ -30,7 +30,7 @@ pub(crate) fn is_marked_for_deletion(value: &[u8]) -> Option<bool> {
 
 /// Returns `spec.leaseDurationSeconds` of a Lease object.
 pub(super) fn lease_duration_s(value: &[u8]) -> Option<u64> {
-    match Encoded::of(value)? {
+    match Encoded::parse(value)? {
         Encoded::Protobuf(raw) => Lease::decode(raw).ok()?.spec?.duration_s,
         Encoded::Json(object) => object["spec"]["leaseDurationSeconds"].as_u64(),
         Encoded::Cbor(map) => {
@@ -48,7 +48,7 @@ enum Encoded<'a> {
 }
 
 impl Encoded<'_> {
-    fn of(value: &[u8]) -> Option<Encoded<'_>> {
+    fn parse(value: &[u8]) -> Option<Encoded<'_>> {
         if let Some(envelope) = value.strip_prefix(PROTOBUF_MAGIC) {
             Some(Encoded::Protobuf(Envelope::decode(envelope).ok()?.raw))
         } else if let Some(map) = value.strip_prefix(CBOR_MAGIC) {
@@ -130,8 +130,8 @@ mod tests {
             (b"", None),
         ];
         for (value, expected) in cases {
-            let shown = value.escape_ascii();
-            assert_eq!(is_marked_for_deletion(value), expected, "{shown}");
+            let escaped = value.escape_ascii();
+            assert_eq!(is_marked_for_deletion(value), expected, "{escaped}");
         }
     }
 

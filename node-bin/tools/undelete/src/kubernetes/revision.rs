@@ -18,7 +18,7 @@ use node_cli::{
 use node_client::{Client, Error};
 
 use super::{layout::Namespace, object::is_marked_for_deletion};
-use crate::{Context, history, refusal::backup_command, source::Source};
+use crate::{Context, errors::backup_command, history, source::Source};
 
 /// Maximum number of versions of the Namespace object to track. The oldest are dropped first.
 const VERSIONS_MAX: usize = 1 << 16;
@@ -36,14 +36,14 @@ pub(crate) async fn find(
     let name = &namespace.name;
     let oldest = versions.oldest;
     let newest = source.revision();
-    let ends_active = !file.is_empty() && versions.at(newest) == State::Active;
+    let ends_active = !file.is_empty() && versions.state_at(newest) == State::Active;
     let finding = match versions.last_deletion() {
         // A file that was saved or exported for this purpose ends before the deletion.
         Finding::NotDeleted | Finding::Unreadable if ends_active => Finding::Before(newest),
         finding => finding,
     };
     let deletions = || versions.before_changes(|old, new| old == State::Active && new.is_deleted());
-    let place = match file {
+    let location = match file {
         "" => format!("the cluster's history (revisions {oldest} to {newest})"),
         _ => format!(
             "{} (revisions {oldest} to {newest})",
@@ -53,7 +53,9 @@ pub(crate) async fn find(
     let dry_runs = |revisions: Vec<i64>| -> String {
         let command = undelete_command(cx, file);
         let last = &revisions[revisions.len().saturating_sub(SUGGESTED_MAX)..];
-        let lines = last.iter().map(|it| format!("\n  {command} --rev {it}"));
+        let lines = last
+            .iter()
+            .map(|revision| format!("\n  {command} --rev {revision}"));
         lines.collect()
     };
     let text = match finding {
@@ -64,14 +66,14 @@ pub(crate) async fn find(
             let mut candidates = deletions();
             candidates.push(newest);
             let mut text = format!(
-                "namespace {name} was deleted and then created again in {place}; pass --rev. The last of these \
+                "namespace {name} was deleted and then created again in {location}; pass --rev. The last of these \
                  commands lists the file's final state, and any others list the state before a deletion. Choose \
                  one, and add --yes:{}",
                 dry_runs(candidates)
             );
             if let Finding::Compacted { marked } = finding {
                 text += "\nThe file does not have the state before the deletion. ";
-                text += &export_advice(cx, namespace, Export::BeforeWrite(marked));
+                text += &export_advice(cx, namespace, ExportTarget::BeforeWrite(marked));
             }
             text
         }
@@ -91,7 +93,7 @@ pub(crate) async fn find(
         }
         Finding::Unreadable => {
             let mut candidates = versions.before_changes(|old, _| !old.is_deleted());
-            if !file.is_empty() && !versions.at(newest).is_deleted() {
+            if !file.is_empty() && !versions.state_at(newest).is_deleted() {
                 candidates.push(newest);
             }
             let mut text = format!(
@@ -105,25 +107,25 @@ pub(crate) async fn find(
             }
             let first = versions.first_revision();
             if first <= oldest {
-                let advice = export_advice(cx, namespace, Export::BeforeWrite(first));
-                text = format!("{text}\nThe deletion may have begun before {place}. {advice}");
+                let advice = export_advice(cx, namespace, ExportTarget::BeforeWrite(first));
+                text = format!("{text}\nThe deletion may have begun before {location}. {advice}");
             }
             text
         }
         Finding::Compacted { marked } => format!(
-            "namespace {name} was already being deleted at the start of {place}. {}",
-            export_advice(cx, namespace, Export::BeforeWrite(marked))
+            "namespace {name} was already being deleted at the start of {location}. {}",
+            export_advice(cx, namespace, ExportTarget::BeforeWrite(marked))
         ),
         Finding::NotDeleted => format!(
-            "namespace {name} exists, and was not deleted in {place}. To restore objects that were deleted from it, \
+            "namespace {name} exists, and was not deleted in {location}. To restore objects that were deleted from it, \
              pass --rev. {}",
-            export_advice(cx, namespace, Export::BeforeRemoval)
+            export_advice(cx, namespace, ExportTarget::BeforeRemoval)
         ),
         Finding::Missing => format!(
-            "{place} does not contain the key {}. Check the name of the namespace, and that --kubernetes-prefix \
+            "{location} does not contain the key {}. Check the name of the namespace, and that --kubernetes-prefix \
              matches the API server's --etcd-prefix. {}",
             bytes_for_shell(&namespace.key),
-            export_advice(cx, namespace, Export::BeforeRemoval)
+            export_advice(cx, namespace, ExportTarget::BeforeRemoval)
         ),
     };
     Err(Failure::new(1, text))
@@ -139,14 +141,16 @@ pub(crate) async fn check(
     let name = &namespace.name;
     let revision = source.revision();
     let state = match source {
-        Source::File(..) => Versions::read(cx, namespace, source).await?.at(revision),
+        Source::File(..) => Versions::read(cx, namespace, source)
+            .await?
+            .state_at(revision),
         Source::History(..) => match record_at(&cx.cluster, &namespace.key, revision).await {
             Err(error) if error.is_compacted() => {
-                let advice = export_advice(cx, namespace, Export::At(revision));
+                let advice = export_advice(cx, namespace, ExportTarget::At(revision));
                 let text = format!("revision {revision} has been compacted. {advice}");
                 return Err(Failure::new(1, text));
             }
-            record => State::of(record?.as_ref()),
+            record => State::from_record(record?.as_ref()),
         },
     };
     let problem = match state {
@@ -162,12 +166,16 @@ pub(crate) async fn check(
 }
 
 /// Returns the warning for a restore that has found nothing to write at this revision.
-pub(crate) fn nothing_missing(cx: &Context, namespace: &Namespace, revision: i64) -> String {
+pub(crate) fn nothing_restored_warning(
+    cx: &Context,
+    namespace: &Namespace,
+    revision: i64,
+) -> String {
     format!(
         "Warning: nothing was restored. Every object that namespace {} had at revision {revision} exists now. If \
          objects are still missing, the namespace was probably deleted and recreated before that revision. {}",
         namespace.name,
-        export_advice(cx, namespace, Export::BeforeRemoval)
+        export_advice(cx, namespace, ExportTarget::BeforeRemoval)
     )
 }
 
@@ -181,7 +189,7 @@ fn undelete_command(cx: &Context, file: &str) -> String {
 
 /// The state to export from the continuous backup.
 #[derive(Clone, Copy)]
-enum Export {
+enum ExportTarget {
     /// Before the Namespace object was written at this revision.
     BeforeWrite(i64),
     /// Before the Namespace object was deleted, at an unknown revision.
@@ -194,18 +202,18 @@ enum Export {
 ///
 /// The export includes the history that was retained at that time. If that does not reach back far enough either,
 /// the last command prints this advice again, with an earlier revision.
-fn export_advice(cx: &Context, namespace: &Namespace, export: Export) -> String {
+fn export_advice(cx: &Context, namespace: &Namespace, export: ExportTarget) -> String {
     let name = &namespace.name;
     let key = bytes_for_shell(&namespace.key);
     let mut filter = "";
     let mut state = r#"--before "$INDEX""#.to_owned();
     let mut rev = String::new();
     let (variables, file) = match export {
-        Export::BeforeWrite(revision) => (
+        ExportTarget::BeforeWrite(revision) => (
             format!("HISTORY and INDEX from the line with revision {revision}"),
             format!("{name}-before-{revision}.db"),
         ),
-        Export::BeforeRemoval => {
+        ExportTarget::BeforeRemoval => {
             filter = " --deletes";
             let line = format!("the latest line that deletes exactly {key}");
             (
@@ -213,7 +221,7 @@ fn export_advice(cx: &Context, namespace: &Namespace, export: Export) -> String 
                 format!("{name}.db"),
             )
         }
-        Export::At(revision) => {
+        ExportTarget::At(revision) => {
             state = format!("--revision {revision}");
             rev = format!(" --rev {revision}");
             let line = format!("the line whose revision is closest to {revision}");
@@ -259,7 +267,7 @@ enum State {
 }
 
 impl State {
-    fn of(record: Option<&KeyValue>) -> State {
+    fn from_record(record: Option<&KeyValue>) -> State {
         match record.map(|record| is_marked_for_deletion(&record.value)) {
             Some(Some(false)) => State::Active,
             Some(Some(true)) => State::Terminating,
@@ -305,7 +313,7 @@ impl Versions {
                 ..Versions::default()
             };
             let visit = |revision, record: Option<&KeyValue>| versions.add(revision, record);
-            let read = file.each_version(key, visit);
+            let read = file.for_each_version(key, visit);
             read.map_err(|error| Failure::new(1, error.to_string()))?;
             return Ok(versions);
         }
@@ -316,15 +324,15 @@ impl Versions {
             }
         };
         let ranges = [(key.clone(), Bytes::new())];
-        let mut tried = 0;
+        let mut last_tried = 0;
         loop {
             let (mut versions, oldest) = history::read(cx, &ranges, source.revision(), add).await?;
             let first = match record_at(&cx.cluster, key, oldest).await {
                 // Revision 1 is always empty.
                 _ if oldest == 1 => None,
                 // Another compaction has intervened, so start again from its revision.
-                Err(error) if error.is_compacted() && oldest > tried => {
-                    tried = oldest;
+                Err(error) if error.is_compacted() && oldest > last_tried => {
+                    last_tried = oldest;
                     continue;
                 }
                 first => first?,
@@ -339,7 +347,7 @@ impl Versions {
     }
 
     fn add(&mut self, revision: i64, record: Option<&KeyValue>) {
-        self.states.insert(revision, State::of(record));
+        self.states.insert(revision, State::from_record(record));
         if self.states.len() > VERSIONS_MAX {
             self.states.pop_first();
         }
@@ -349,16 +357,20 @@ impl Versions {
         self.states.keys().next().copied().unwrap_or(self.oldest)
     }
 
-    fn at(&self, revision: i64) -> State {
+    fn state_at(&self, revision: i64) -> State {
         let latest = self.states.range(..=revision).next_back();
         latest.map_or(State::Absent, |(_, state)| *state)
     }
 
     /// Returns the readable revisions just before the changes for which `is_wanted(old, new)` holds, oldest first.
     fn before_changes(&self, is_wanted: impl Fn(State, State) -> bool) -> Vec<i64> {
-        let changes = self.states.iter().filter(|(at, _)| **at > self.oldest);
-        let wanted = changes.filter(|(at, new)| is_wanted(self.at(**at - 1), **new));
-        wanted.map(|(at, _)| at - 1).collect()
+        let changes = self
+            .states
+            .iter()
+            .filter(|(revision, _)| **revision > self.oldest);
+        let wanted =
+            changes.filter(|(revision, new)| is_wanted(self.state_at(**revision - 1), **new));
+        wanted.map(|(revision, _)| revision - 1).collect()
     }
 
     fn last_deletion(&self) -> Finding {
@@ -400,13 +412,13 @@ mod tests {
 
     #[test]
     fn the_revision_precedes_the_most_recent_deletion() {
-        let gone = [Active, Active, Terminating, Terminating, Absent];
+        let deleted = [Active, Active, Terminating, Terminating, Absent];
         let cases: [(&[State], _, _); 12] = [
-            (&gone, 1, Before(29)),
-            (&gone, 29, Before(29)),
-            (&gone, 30, Compacted { marked: 30 }),
-            (&gone[..4], 1, Before(29)),
-            (&gone[2..], 15, Compacted { marked: 10 }),
+            (&deleted, 1, Before(29)),
+            (&deleted, 29, Before(29)),
+            (&deleted, 30, Compacted { marked: 30 }),
+            (&deleted[..4], 1, Before(29)),
+            (&deleted[2..], 15, Compacted { marked: 10 }),
             (&[Active, Absent], 1, Before(19)),
             (&[Active, Terminating, Absent, Active], 1, Before(19)),
             (&[Active, Absent, Active, Terminating], 1, Before(39)),
@@ -416,8 +428,8 @@ mod tests {
             (&[], 1, Missing),
         ];
         for (states, oldest, expected) in cases {
-            let found = versions(states, oldest).last_deletion();
-            assert_eq!(found, expected, "{states:?} from {oldest}");
+            let finding = versions(states, oldest).last_deletion();
+            assert_eq!(finding, expected, "{states:?} from {oldest}");
         }
     }
 

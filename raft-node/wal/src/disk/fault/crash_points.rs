@@ -4,8 +4,9 @@
 use std::{collections::BTreeMap, path::Path};
 
 use super::{
-    FaultDisk, ROOT, State, names,
+    FaultDisk, ROOT, State,
     nodes::{Dir, File, Node},
+    path_components,
 };
 
 /// Writes are cut at every multiple of this length. WAL records are aligned to it and longer than it, so that includes
@@ -16,13 +17,13 @@ const CUT_BYTES: usize = 8;
 #[derive(Clone)]
 pub struct CrashPoint {
     nodes: BTreeMap<u64, Node>,
-    next_node: u64,
+    next_inode: u64,
     /// The file, offset and data, if the operation is a write.
     pub(super) write: Option<(u64, usize, Vec<u8>)>,
 }
 
 impl CrashPoint {
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn capture(state: &State) -> Self {
         let mut nodes = state.nodes.clone();
         for node in nodes.values_mut() {
             if let Node::File(file) = node {
@@ -31,19 +32,19 @@ impl CrashPoint {
         }
         CrashPoint {
             nodes,
-            next_node: state.next_node,
+            next_inode: state.next_inode,
             write: None,
         }
     }
 
     /// Returns the disk after the process was killed before the operation.
     pub fn after_kill(&self) -> FaultDisk {
-        FaultDisk::of(self.nodes.clone(), self.next_node, 0)
+        FaultDisk::from_nodes(self.nodes.clone(), self.next_inode, 0)
     }
 
     /// Returns the disk after a power loss that has kept nothing that was unsynced.
     pub fn after_power_loss(&self) -> FaultDisk {
-        let synced = |(number, node): (&u64, &Node)| {
+        let synced = |(inode, node): (&u64, &Node)| {
             let node = match node {
                 Node::File(file) => Node::File(File {
                     content: file.durable.clone(),
@@ -56,23 +57,23 @@ impl CrashPoint {
                     changes: Vec::new(),
                 }),
             };
-            (*number, node)
+            (*inode, node)
         };
-        FaultDisk::of(self.nodes.iter().map(synced).collect(), self.next_node, 0)
+        FaultDisk::from_nodes(self.nodes.iter().map(synced).collect(), self.next_inode, 0)
     }
 
     /// Returns the disks after the process was killed during the write, each with the number of bytes written. Cuts that
     /// only add zeros to the previous one are left out.
     pub fn after_short_writes(&self) -> impl Iterator<Item = (usize, FaultDisk)> {
-        self.write.iter().flat_map(|(number, offset, data)| {
+        self.write.iter().flat_map(|(inode, offset, data)| {
             let lengths = (CUT_BYTES..data.len()).step_by(CUT_BYTES);
             let lengths = lengths.filter(|end| data[end - CUT_BYTES..*end] != [0; CUT_BYTES]);
             lengths.map(|length| {
                 let mut nodes = self.nodes.clone();
-                if let Some(Node::File(file)) = nodes.get_mut(number) {
+                if let Some(Node::File(file)) = nodes.get_mut(inode) {
                     file.write(&data[..length], *offset);
                 }
-                (length, FaultDisk::of(nodes, self.next_node, 0))
+                (length, FaultDisk::from_nodes(nodes, self.next_inode, 0))
             })
         })
     }
@@ -82,10 +83,10 @@ impl CrashPoint {
 impl FaultDisk {
     /// Returns the current state of the disk, which keeps running.
     pub fn crash_point(&self) -> CrashPoint {
-        CrashPoint::of(&self.state.lock())
+        CrashPoint::capture(&self.state.lock())
     }
 
-    /// Runs `action`, and returns a crash point for each operation that this disk has performed meanwhile.
+    /// Runs `action`, and returns a crash point for each operation that this disk performed during it.
     pub fn record(&self, action: impl FnOnce()) -> Vec<CrashPoint> {
         self.state.lock().crash_points = Some(Vec::new());
         action();
@@ -111,7 +112,7 @@ impl FaultDisk {
 impl State {
     fn synced_node(&self, path: &Path) -> Option<&Node> {
         let mut node = self.nodes.get(&ROOT)?;
-        for name in names(path) {
+        for name in path_components(path) {
             let Node::Dir(dir) = node else {
                 return None;
             };

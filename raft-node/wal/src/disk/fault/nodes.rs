@@ -62,10 +62,10 @@ impl File {
         change(&mut self.content);
         for index in from / SECTOR..to.div_ceil(SECTOR) {
             let before = sector(&self.durable, index);
-            let now = sector(&self.content, index);
+            let current = sector(&self.content, index);
             let versions = self.dirty.entry(index).or_insert_with(|| vec![before]);
-            if versions.last() != Some(&now) {
-                versions.push(now);
+            if versions.last() != Some(&current) {
+                versions.push(current);
             }
         }
     }
@@ -79,18 +79,18 @@ impl File {
         self.lengths.clear();
         for index in dirty.into_keys() {
             if choose() {
-                let now = sector(&self.content, index);
+                let current = sector(&self.content, index);
                 // A written block also extends the durable length.
                 let end = self.content.len().min((index + 1) * SECTOR);
                 if end > self.durable.len() {
                     self.durable.resize(end, 0);
                 }
-                store(&mut self.durable, index, &now);
+                store(&mut self.durable, index, &current);
             }
         }
     }
 
-    pub(super) fn survivor(&self, random: &mut Random) -> File {
+    pub(super) fn after_crash(&self, random: &mut Random) -> File {
         let lengths = self.lengths.len() as u64;
         let length = match random.below(lengths + 1) {
             0 => self.durable.len(),
@@ -113,25 +113,25 @@ impl File {
 /// A faster `Vec::resize`. Tests allocate entire segments, and `Vec::resize` writes one byte at a time in debug builds.
 fn resize(bytes: &mut Vec<u8>, length: usize) {
     match length.checked_sub(bytes.len()) {
-        Some(more) => bytes.extend_from_slice(&vec![0; more]),
+        Some(extra) => bytes.extend_from_slice(&vec![0; extra]),
         None => bytes.truncate(length),
     }
 }
 
 pub(super) fn sector(bytes: &[u8], index: usize) -> [u8; SECTOR] {
     let mut sector = [0; SECTOR];
-    if let Some(there) = bytes.get(index * SECTOR..) {
-        let there = &there[..there.len().min(SECTOR)];
-        sector[..there.len()].copy_from_slice(there);
+    if let Some(existing) = bytes.get(index * SECTOR..) {
+        let existing = &existing[..existing.len().min(SECTOR)];
+        sector[..existing.len()].copy_from_slice(existing);
     }
     sector
 }
 
 /// Writes the part of the sector that lies within `bytes`.
 pub(super) fn store(bytes: &mut [u8], index: usize, sector: &[u8; SECTOR]) {
-    if let Some(there) = bytes.get_mut(index * SECTOR..) {
-        let len = there.len().min(SECTOR);
-        there[..len].copy_from_slice(&sector[..len]);
+    if let Some(existing) = bytes.get_mut(index * SECTOR..) {
+        let len = existing.len().min(SECTOR);
+        existing[..len].copy_from_slice(&sector[..len]);
     }
 }
 
@@ -147,15 +147,15 @@ impl Dir {
     }
 
     /// Makes the first `count` changes durable.
-    pub(super) fn sync_some(&mut self, count: usize) {
+    pub(super) fn sync_first(&mut self, count: usize) {
         for change in self.changes.drain(..count) {
             change.apply(&mut self.durable);
         }
     }
 
-    pub(super) fn survivor(&self, random: &mut Random) -> Dir {
+    pub(super) fn after_crash(&self, random: &mut Random) -> Dir {
         let mut dir = self.clone();
-        dir.sync_some(random.below(dir.changes.len() as u64 + 1) as usize);
+        dir.sync_first(random.below(dir.changes.len() as u64 + 1) as usize);
         Dir {
             names: dir.durable.clone(),
             durable: dir.durable,
@@ -167,15 +167,15 @@ impl Dir {
 impl NameChange {
     pub(super) fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
-            NameChange::Set(name, number) => {
-                names.insert(name.clone(), *number);
+            NameChange::Set(name, inode) => {
+                names.insert(name.clone(), *inode);
             }
             NameChange::Unset(name) => {
                 names.remove(name);
             }
             NameChange::Rename(from, to) => {
-                if let Some(number) = names.remove(from) {
-                    names.insert(to.clone(), number);
+                if let Some(inode) = names.remove(from) {
+                    names.insert(to.clone(), inode);
                 }
             }
         }
@@ -198,7 +198,7 @@ impl Random {
         self.next() % bound.max(1)
     }
 
-    pub(super) fn coin(&mut self) -> bool {
+    pub(super) fn flip_coin(&mut self) -> bool {
         self.next() & 1 == 0
     }
 }

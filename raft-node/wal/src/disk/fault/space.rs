@@ -14,8 +14,8 @@ impl FaultDisk {
 
 impl State {
     /// Checks that there is enough space for a file to grow to `size` bytes.
-    pub(super) fn check_space(&self, number: u64, size: u64) -> io::Result<()> {
-        let growth = size.saturating_sub(self.size_of(number));
+    pub(super) fn check_space(&self, inode: u64, size: u64) -> io::Result<()> {
+        let growth = size.saturating_sub(self.file_size(inode));
         if self.free_bytes().is_some_and(|free| growth > free) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -30,13 +30,12 @@ impl State {
         });
         let used: u64 = dirs
             .flat_map(|dir| dir.names.values())
-            .map(|number| self.size_of(*number))
+            .map(|inode| self.file_size(*inode))
             .sum();
         Some(capacity.saturating_sub(used))
     }
 
-    fn size_of(&self, number: u64) -> u64 {
-        self.file(number)
-            .map_or(0, |file| file.content.len() as u64)
+    fn file_size(&self, inode: u64) -> u64 {
+        self.file(inode).map_or(0, |file| file.content.len() as u64)
     }
 }

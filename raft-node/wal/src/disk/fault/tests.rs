@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn survivors(prepare: impl Fn(&FaultDisk)) -> Vec<FaultDisk> {
+fn crashed_disks(prepare: impl Fn(&FaultDisk)) -> Vec<FaultDisk> {
     (0..200)
         .map(|seed| {
             let disk = FaultDisk::new(seed);
@@ -15,7 +15,7 @@ fn survivors(prepare: impl Fn(&FaultDisk)) -> Vec<FaultDisk> {
 #[test]
 fn synced_data_survives_and_other_data_may_not() {
     let path = Path::new("file");
-    let disks = survivors(|disk| {
+    let disks = crashed_disks(|disk| {
         let file = disk.create(path).expect("create");
         file.write_at(&[1; 1024], 0).expect("write");
         file.sync_data().expect("sync");
@@ -32,8 +32,8 @@ fn synced_data_survives_and_other_data_may_not() {
             .iter()
             .all(|c| c[..256] == [1; 256] && c[768..1024] == [1; 256])
     );
-    let seen = |bytes: [u8; 2]| contents.iter().any(|c| [c[256], c[512]] == bytes);
-    assert!(seen([1, 1]) && seen([1, 2]) && seen([2, 1]) && seen([2, 2]));
+    let occurs = |bytes: [u8; 2]| contents.iter().any(|c| [c[256], c[512]] == bytes);
+    assert!(occurs([1, 1]) && occurs([1, 2]) && occurs([2, 1]) && occurs([2, 2]));
     assert!(contents.iter().any(|c| c.len() == 1024));
     assert!(contents.iter().any(|c| c.len() == 1536 && c[1024] == 3));
     assert!(contents.iter().any(|c| c.len() == 1536 && c[1024] == 0));
@@ -41,14 +41,14 @@ fn synced_data_survives_and_other_data_may_not() {
 
 #[test]
 fn name_changes_survive_in_order() {
-    let disks = survivors(|disk| {
+    let disks = crashed_disks(|disk| {
         disk.create(Path::new("a")).expect("create");
         disk.rename(Path::new("a"), Path::new("b")).expect("rename");
     });
     let exists = |disk: &FaultDisk, name: &str| disk.exists(Path::new(name)).expect("exists");
     let count = |a, b| {
-        let same = |disk: &&FaultDisk| (exists(disk, "a"), exists(disk, "b")) == (a, b);
-        disks.iter().filter(same).count()
+        let is_match = |disk: &&FaultDisk| (exists(disk, "a"), exists(disk, "b")) == (a, b);
+        disks.iter().filter(is_match).count()
     };
     assert!(count(false, false) > 0 && count(true, false) > 0 && count(false, true) > 0);
     assert_eq!(count(true, true), 0);
@@ -79,7 +79,7 @@ fn a_later_sync_does_not_repair_a_failed_one() {
 }
 
 #[test]
-fn a_stopped_disk_answers_nothing() {
+fn a_stopped_disk_fails_every_operation() {
     let disk = FaultDisk::new(1);
     disk.plan(Plan {
         stop_at: Some(1),
@@ -92,7 +92,7 @@ fn a_stopped_disk_answers_nothing() {
 }
 
 #[test]
-fn one_handle_holds_the_lock_until_it_goes() {
+fn one_handle_holds_the_lock_until_it_is_dropped() {
     let disk = FaultDisk::new(1);
     let first = disk.create(Path::new("a")).expect("create");
     let second = disk.open(Path::new("a"), Access::ReadWrite).expect("open");
@@ -113,12 +113,12 @@ fn a_killed_process_leaves_its_writes_but_no_locks() {
         disk.sync_dir(Path::new(".")).expect("sync");
         assert!(file.try_lock().expect("lock"));
         file.write_at(&[7; 512], 0).expect("write");
-        let next = disk.kill();
+        let after_kill = disk.kill();
         assert!(file.write_at(&[8; 512], 0).is_err());
-        assert_eq!(next.content(path).expect("content"), [7; 512]);
-        let again = next.open(path, Access::ReadWrite).expect("open");
-        assert!(again.try_lock().expect("lock"));
-        lost += usize::from(next.crash().content(path).expect("content") != [7; 512]);
+        assert_eq!(after_kill.content(path).expect("content"), [7; 512]);
+        let reopened = after_kill.open(path, Access::ReadWrite).expect("open");
+        assert!(reopened.try_lock().expect("lock"));
+        lost += usize::from(after_kill.crash().content(path).expect("content") != [7; 512]);
     }
     assert!((10..45).contains(&lost), "{lost}");
 }

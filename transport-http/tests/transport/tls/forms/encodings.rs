@@ -5,7 +5,7 @@ use x509_cert::der::{Decode, Encode, asn1::Any};
 
 use super::{
     BOTH, Form, Forms, NEITHER, authority,
-    make::{Holder, Kind, Padding, Style, USUAL},
+    make::{CertAndKey, DEFAULT_OPTIONS, KeyKind, Padding, SigningOptions},
     member,
 };
 
@@ -14,7 +14,7 @@ const OCTET_STRING: u8 = 4;
 const NULL: &[u8] = &[5, 0];
 
 pub(super) fn add(forms: &mut Forms) {
-    let root = Holder::alone(authority("encodings"), USUAL);
+    let root = CertAndKey::self_signed(authority("encodings"), DEFAULT_OPTIONS);
     key_files(forms, &root);
     ec_keys(forms, &root);
     other_keys(forms, &root);
@@ -39,36 +39,36 @@ fn content(der: &[u8]) -> Vec<u8> {
     Any::from_der(der).unwrap().value().to_vec()
 }
 
-fn block(label: &str, der: &[u8]) -> String {
+fn pem_block(label: &str, der: &[u8]) -> String {
     pem::encode_string(label, LineEnding::LF, der).unwrap()
 }
 
-fn decoded(block: &str) -> Vec<u8> {
+fn decode_pem(block: &str) -> Vec<u8> {
     pem::decode_vec(block.as_bytes()).unwrap().1
 }
 
 /// Adds a valid certificate of `leaf` with another key file.
-fn add_key(forms: &mut Forms, name: &str, [leaf, root]: [&Holder; 2], key: String) {
+fn add_key(forms: &mut Forms, name: &str, [leaf, root]: [&CertAndKey; 2], key: String) {
     forms.add(name, BOTH, &[leaf], &[root]).key = key;
 }
 
-fn key_files(forms: &mut Forms, root: &Holder) {
-    let leaf = root.issue(member(), USUAL);
-    let key = leaf.key();
-    let pkcs8 = decoded(&leaf.key());
+fn key_files(forms: &mut Forms, root: &CertAndKey) {
+    let leaf = root.issue(member(), DEFAULT_OPTIONS);
+    let key = leaf.key_pem();
+    let pkcs8 = decode_pem(&leaf.key_pem());
     let curve = &fields(&fields(&pkcs8)[1])[1];
     for (name, file) in [
         (
             "PKCS #8 labelled as an EC key",
-            block("EC PRIVATE KEY", &pkcs8),
+            pem_block("EC PRIVATE KEY", &pkcs8),
         ),
         (
             "PKCS #8 labelled as an ECDSA key",
-            block("ECDSA PRIVATE KEY", &pkcs8),
+            pem_block("ECDSA PRIVATE KEY", &pkcs8),
         ),
         (
             "a key after its parameters",
-            block("EC PARAMETERS", curve) + &key,
+            pem_block("EC PARAMETERS", curve) + &key,
         ),
         (
             "a key after a comment",
@@ -80,17 +80,23 @@ fn key_files(forms: &mut Forms, root: &Holder) {
         ),
         (
             "a key with trailing bytes",
-            block("PRIVATE KEY", &[&pkcs8[..], &[0; 3]].concat()),
+            pem_block("PRIVATE KEY", &[&pkcs8[..], &[0; 3]].concat()),
         ),
     ] {
         add_key(forms, name, [&leaf, root], file);
     }
 }
 
-fn ec_keys(forms: &mut Forms, root: &Holder) {
-    for kind in [Kind::P256, Kind::P384, Kind::P521] {
-        let leaf = root.issue(member(), Style { kind, ..USUAL });
-        let outer = fields(&decoded(&leaf.key()));
+fn ec_keys(forms: &mut Forms, root: &CertAndKey) {
+    for kind in [KeyKind::P256, KeyKind::P384, KeyKind::P521] {
+        let leaf = root.issue(
+            member(),
+            SigningOptions {
+                kind,
+                ..DEFAULT_OPTIONS
+            },
+        );
+        let outer = fields(&decode_pem(&leaf.key_pem()));
         let inner = fields(&content(&outer[2]));
         let version = &inner[0];
         let scalar = content(&inner[1]);
@@ -128,26 +134,37 @@ fn ec_keys(forms: &mut Forms, root: &Holder) {
             ),
         ] {
             let name = format!("a {kind:?} key {name}");
-            add_key(forms, &name, [&leaf, root], block("PRIVATE KEY", &der));
+            add_key(forms, &name, [&leaf, root], pem_block("PRIVATE KEY", &der));
         }
     }
 }
 
-fn other_keys(forms: &mut Forms, root: &Holder) {
-    let issue = |kind| root.issue(member(), Style { kind, ..USUAL });
-    let leaf = issue(Kind::Rsa2048);
-    let pkcs8 = decoded(&leaf.key());
+fn other_keys(forms: &mut Forms, root: &CertAndKey) {
+    let issue = |kind| {
+        root.issue(
+            member(),
+            SigningOptions {
+                kind,
+                ..DEFAULT_OPTIONS
+            },
+        )
+    };
+    let leaf = issue(KeyKind::Rsa2048);
+    let pkcs8 = decode_pem(&leaf.key_pem());
     let pkcs1 = content(&fields(&pkcs8)[2]);
     let without_crt = element(SEQUENCE, &[&fields(&pkcs1)[..6].concat()]);
     for (name, file) in [
         (
             "PKCS #8 labelled as an RSA key",
-            block("RSA PRIVATE KEY", &pkcs8),
+            pem_block("RSA PRIVATE KEY", &pkcs8),
         ),
-        ("PKCS #1 labelled as PKCS #8", block("PRIVATE KEY", &pkcs1)),
+        (
+            "PKCS #1 labelled as PKCS #8",
+            pem_block("PRIVATE KEY", &pkcs1),
+        ),
         (
             "an RSA key without CRT values",
-            block("RSA PRIVATE KEY", &without_crt),
+            pem_block("RSA PRIVATE KEY", &without_crt),
         ),
     ] {
         add_key(forms, name, [&leaf, root], file);
@@ -159,19 +176,19 @@ fn other_keys(forms: &mut Forms, root: &Holder) {
         0xa0,
         &[&element(SEQUENCE, &[&[6, 3, 0x55, 29, 15], &usage])],
     );
-    for kind in [Kind::Rsa2048, Kind::P256, Kind::Ed25519] {
+    for kind in [KeyKind::Rsa2048, KeyKind::P256, KeyKind::Ed25519] {
         let leaf = issue(kind);
-        let outer = fields(&decoded(&leaf.key()));
+        let outer = fields(&decode_pem(&leaf.key_pem()));
         let der = element(SEQUENCE, &[&[2, 1, 0], &outer[1], &outer[2], &attributes]);
         let name = format!("a {kind:?} key with attributes");
-        add_key(forms, &name, [&leaf, root], block("PRIVATE KEY", &der));
+        add_key(forms, &name, [&leaf, root], pem_block("PRIVATE KEY", &der));
     }
 
     let key = include_str!("rsa-3-primes.pem");
-    let pkcs1 = fields(&content(&fields(&decoded(key))[2]));
+    let pkcs1 = fields(&content(&fields(&decode_pem(key))[2]));
     let public = element(3, &[&[0], &element(SEQUENCE, &[&pkcs1[1], &pkcs1[2]])]);
     let public = element(SEQUENCE, &[&fields(&pkcs8)[1], &public]);
-    let leaf = root.issue_changed(member(), |fields| {
+    let leaf = root.issue_modified(member(), |fields| {
         fields[6] = Any::from_der(&public).unwrap()
     });
     add_key(
@@ -183,11 +200,11 @@ fn other_keys(forms: &mut Forms, root: &Holder) {
 }
 
 fn certificate_files(forms: &mut Forms) {
-    const DAMAGED: &str = "-----BEGIN CERTIFICATE-----\nMIIB...\n-----END CERTIFICATE-----\n";
+    const CORRUPT: &str = "-----BEGIN CERTIFICATE-----\nMIIB...\n-----END CERTIFICATE-----\n";
     const UNFINISHED: &str = "-----BEGIN CERTIFICATE-----\nMIIB\n";
     type Change = fn(&str) -> String;
     let changes: [(&str, Change); 5] = [
-        ("after invalid base64", |file| format!("{DAMAGED}{file}")),
+        ("after invalid base64", |file| format!("{CORRUPT}{file}")),
         ("after an unfinished block", |file| {
             format!("{UNFINISHED}{file}")
         }),
@@ -202,9 +219,14 @@ fn certificate_files(forms: &mut Forms) {
         }),
     ];
     // Each form needs a CA of its own, because all of them are trusted together.
-    fn add<'a>(forms: &'a mut Forms, name: &str, expected: super::Answers) -> &'a mut Form {
-        let root = Holder::alone(authority(name), USUAL);
-        forms.add(name, expected, &[&root.issue(member(), USUAL)], &[&root])
+    fn add<'a>(forms: &'a mut Forms, name: &str, expected: super::Verdicts) -> &'a mut Form {
+        let root = CertAndKey::self_signed(authority(name), DEFAULT_OPTIONS);
+        forms.add(
+            name,
+            expected,
+            &[&root.issue(member(), DEFAULT_OPTIONS)],
+            &[&root],
+        )
     }
     for (name, change) in changes {
         let form = add(forms, &format!("certificates {name}"), BOTH);
@@ -213,7 +235,7 @@ fn certificate_files(forms: &mut Forms) {
     }
     for label in ["X509 CERTIFICATE", "TRUSTED CERTIFICATE"] {
         let form = add(forms, &format!("a CA labelled {label}"), BOTH);
-        form.trusted = block(label, &decoded(&form.trusted));
+        form.trusted = pem_block(label, &decode_pem(&form.trusted));
     }
     let ignored: [(&str, Change); 3] = [
         ("that is commented out", |file| format!("# {file}")),
@@ -230,7 +252,7 @@ fn certificate_files(forms: &mut Forms) {
     }
 }
 
-fn signature_algorithms(forms: &mut Forms, root: &Holder) {
+fn signature_algorithms(forms: &mut Forms, root: &CertAndKey) {
     const ECDSA_SHA256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
     const P256: &[u8] = &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     const ED25519: &[u8] = &[6, 3, 0x2b, 101, 112];
@@ -238,13 +260,17 @@ fn signature_algorithms(forms: &mut Forms, root: &Holder) {
     let rsa_sha256 = pkcs1_id(11);
     let mgf1 = pkcs1_id(8);
     let rsa_pss = pkcs1_id(10);
-    let of_kind = |kind| {
-        Holder::alone(
+    let root_with_key = |kind| {
+        CertAndKey::self_signed(
             authority(&format!("encodings {kind:?}")),
-            Style { kind, ..USUAL },
+            SigningOptions {
+                kind,
+                ..DEFAULT_OPTIONS
+            },
         )
     };
-    let [rsa, short, ed25519] = [Kind::Rsa2048, Kind::Rsa1024, Kind::Ed25519].map(of_kind);
+    let [rsa, short_rsa, ed25519] =
+        [KeyKind::Rsa2048, KeyKind::Rsa1024, KeyKind::Ed25519].map(root_with_key);
 
     for (name, expected, issuer, parts) in [
         (
@@ -275,7 +301,7 @@ fn signature_algorithms(forms: &mut Forms, root: &Holder) {
         (
             "short RSA without parameters",
             BOTH,
-            &short,
+            &short_rsa,
             [&rsa_sha256, &[]],
         ),
         (
@@ -285,7 +311,8 @@ fn signature_algorithms(forms: &mut Forms, root: &Holder) {
             [ED25519, NULL],
         ),
     ] {
-        let leaf = issuer.issue_as(member(), &element(SEQUENCE, &parts), Padding::Default);
+        let leaf =
+            issuer.issue_with_algorithm(member(), &element(SEQUENCE, &parts), Padding::Default);
         forms.add(name, expected, &[&leaf], &[issuer]);
     }
 
@@ -327,12 +354,12 @@ fn signature_algorithms(forms: &mut Forms, root: &Holder) {
             SEQUENCE,
             &[&rsa_pss, &element(SEQUENCE, &[&parameters.concat()])],
         );
-        let leaf = rsa.issue_as(member(), &algorithm, Padding::Pss);
+        let leaf = rsa.issue_with_algorithm(member(), &algorithm, Padding::Pss);
         forms.add(format!("RSA-PSS with {name}"), expected, &[&leaf], &[&rsa]);
     }
 }
 
-fn dates(forms: &mut Forms, root: &Holder) {
+fn dates(forms: &mut Forms, root: &CertAndKey) {
     const UTC: u8 = 0x17;
     const GENERALIZED: u8 = 0x18;
     for (expected, tag, text) in [
@@ -345,7 +372,7 @@ fn dates(forms: &mut Forms, root: &Holder) {
     ] {
         let end = element(GENERALIZED, &[b"99991231235959Z"]);
         let validity = element(SEQUENCE, &[&element(tag, &[text.as_bytes()]), &end]);
-        let leaf = root.issue_changed(member(), |fields| {
+        let leaf = root.issue_modified(member(), |fields| {
             fields[4] = Any::from_der(&validity).unwrap()
         });
         forms.add(format!("valid from {text}"), expected, &[&leaf], &[root]);
@@ -362,9 +389,9 @@ fn large_authority(forms: &mut Forms) {
     ] {
         forms.0.push(Form {
             name: format!("a CA with 16384 bits that is {name}"),
-            from_client: is_accepted,
-            from_member: is_accepted,
-            from_server: is_accepted,
+            accepted_from_client: is_accepted,
+            accepted_from_member: is_accepted,
+            accepted_from_server: is_accepted,
             chain,
             key: leaf.into(),
             trusted: root.into(),

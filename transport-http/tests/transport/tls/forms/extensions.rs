@@ -1,17 +1,17 @@
-//! Forms with limits and mistakes in their extensions.
+//! Forms with constraints and malformed values in their extensions.
 
 use rcgen::{CertificateParams, CustomExtension, KeyUsagePurpose};
 use x509_cert::der::{Decode, asn1::Any};
 
 use super::{
-    Answers, BOTH, Forms, NEITHER, authority, file,
-    make::{Holder, USUAL},
-    member, with,
+    BOTH, Forms, NEITHER, Verdicts, authority,
+    make::{CertAndKey, DEFAULT_OPTIONS},
+    member, modified, pem_file,
 };
 
 // The last arc of extensions below 2.5.29.
 const SUBJECT_KEY_ID: u64 = 14;
-const NAMES: u64 = 17;
+const SUBJECT_ALT_NAMES: u64 = 17;
 const NAME_CONSTRAINTS: u64 = 30;
 const CRL_POINTS: u64 = 31;
 const POLICIES: u64 = 32;
@@ -20,7 +20,7 @@ const POLICY_CONSTRAINTS: u64 = 36;
 const INHIBIT_ANY: u64 = 54;
 const UNKNOWN: u64 = 99;
 
-// The tags of kinds of names.
+// The tags of the `GeneralName` types.
 const EMAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
 const DIRECTORY: u8 = 0xa4;
@@ -29,14 +29,14 @@ const IP: u8 = 0x87;
 const REGISTERED_ID: u8 = 0x88;
 
 // Policies.
-const ANY: &[u8] = &[0x55, 29, 32, 0];
-const ONE: &[u8] = &[0x2a, 3, 1];
-const TWO: &[u8] = &[0x2a, 3, 2];
-/// As long as those of Active Directory.
-const LONG: &[u8] = &[0x2a; 45];
+const ANY_POLICY: &[u8] = &[0x55, 29, 32, 0];
+const POLICY_ONE: &[u8] = &[0x2a, 3, 1];
+const POLICY_TWO: &[u8] = &[0x2a, 3, 2];
+/// As long as the policy OIDs of Active Directory.
+const LONG_POLICY: &[u8] = &[0x2a; 45];
 
 pub(crate) fn add(forms: &mut Forms) {
-    let root = Holder::alone(authority("limits"), USUAL);
+    let root = CertAndKey::self_signed(authority("limits"), DEFAULT_OPTIONS);
     issuers(forms, &root);
     policies(forms, &root);
     constraints(forms, &root);
@@ -64,15 +64,16 @@ fn critical(mut extension: CustomExtension) -> CustomExtension {
 }
 
 /// The address of the member, and one more name.
-fn also_named(kind: u8, name: &[u8]) -> CustomExtension {
+fn alt_names_with(kind: u8, name: &[u8]) -> CustomExtension {
     let names = [element(IP, &[127, 0, 0, 1]), element(kind, name)];
-    extension(NAMES, sequence(&names))
+    extension(SUBJECT_ALT_NAMES, sequence(&names))
 }
 
-fn extended(params: CertificateParams, extensions: &[CustomExtension]) -> CertificateParams {
-    with(params, |params| {
-        let is_names = |added: &CustomExtension| added.oid_components().last() == Some(NAMES);
-        if extensions.iter().any(is_names) {
+fn with_extensions(params: CertificateParams, extensions: &[CustomExtension]) -> CertificateParams {
+    modified(params, |params| {
+        let is_alt_names =
+            |added: &CustomExtension| added.oid_components().last() == Some(SUBJECT_ALT_NAMES);
+        if extensions.iter().any(is_alt_names) {
             params.subject_alt_names.clear();
         }
         params.custom_extensions = extensions.to_vec();
@@ -80,26 +81,26 @@ fn extended(params: CertificateParams, extensions: &[CustomExtension]) -> Certif
 }
 
 /// Adds a chain below `root`. Each certificate has one list of `extensions`, and the last one is the member's.
-fn chain(
+fn add_chain(
     forms: &mut Forms,
-    root: &Holder,
-    (name, expected): (&str, Answers),
+    root: &CertAndKey,
+    (name, expected): (&str, Verdicts),
     extensions: &[Vec<CustomExtension>],
 ) {
-    let mut holders: Vec<Holder> = Vec::new();
-    for (depth, own) in extensions.iter().enumerate() {
+    let mut holders: Vec<CertAndKey> = Vec::new();
+    for (depth, cert_extensions) in extensions.iter().enumerate() {
         let params = match depth + 1 == extensions.len() {
             true => member(),
             false => authority(&format!("intermediate {depth}")),
         };
         let issuer = holders.last().unwrap_or(root);
-        holders.push(issuer.issue(extended(params, own), USUAL));
+        holders.push(issuer.issue(with_extensions(params, cert_extensions), DEFAULT_OPTIONS));
     }
     let holders: Vec<_> = holders.iter().rev().collect();
     forms.add(name, expected, &holders, &[root]);
 }
 
-fn issuers(forms: &mut Forms, root: &Holder) {
+fn issuers(forms: &mut Forms, root: &CertAndKey) {
     use KeyUsagePurpose::{CrlSign, DigitalSignature};
     for (name, expected, usages) in [
         (
@@ -109,25 +110,31 @@ fn issuers(forms: &mut Forms, root: &Holder) {
         ),
         ("without a key usage", BOTH, vec![]),
     ] {
-        let below = with(authority(name), |params| params.key_usages = usages);
-        let below = root.issue(below, USUAL);
-        let leaf = below.issue(member(), USUAL);
+        let intermediate = modified(authority(name), |params| params.key_usages = usages);
+        let intermediate = root.issue(intermediate, DEFAULT_OPTIONS);
+        let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
         let name = format!("an intermediate {name}");
-        forms.add(name, expected, &[&leaf, &below], &[root]);
+        forms.add(name, expected, &[&leaf, &intermediate], &[root]);
     }
-    let params = with(authority("renewed"), |params| {
+    let params = modified(authority("renewed"), |params| {
         params.subject_alt_names = member().subject_alt_names;
     });
-    let own = Holder::alone(params.clone(), USUAL);
-    forms.add("a copy of its trusted authority", NEITHER, &[&own], &[&own]);
-    let copy = with(params, |params| params.serial_number = Some(vec![1].into()));
-    forms.0.last_mut().unwrap().chain = file([&own.renew(copy)]);
+    let self_signed = CertAndKey::self_signed(params.clone(), DEFAULT_OPTIONS);
+    forms.add(
+        "a copy of its trusted authority",
+        NEITHER,
+        &[&self_signed],
+        &[&self_signed],
+    );
+    let copy = modified(params, |params| params.serial_number = Some(vec![1].into()));
+    forms.0.last_mut().unwrap().chain = pem_file([&self_signed.renew(copy)]);
 }
 
-fn policies(forms: &mut Forms, root: &Holder) {
+fn policies(forms: &mut Forms, root: &CertAndKey) {
     let asserts = |policy| extension(POLICIES, sequence(&[sequence(&[element(6, policy)])]));
-    let limit = |tag, after| extension(POLICY_CONSTRAINTS, sequence(&[element(tag, &[after])]));
-    let requires = |after| limit(0x80, after);
+    let limit =
+        |tag, skip_certs| extension(POLICY_CONSTRAINTS, sequence(&[element(tag, &[skip_certs])]));
+    let requires = |skip_certs| limit(0x80, skip_certs);
     let maps = |from, to| {
         let pair = sequence(&[element(6, from), element(6, to)]);
         extension(MAPPINGS, sequence(&[pair]))
@@ -135,71 +142,74 @@ fn policies(forms: &mut Forms, root: &Holder) {
     let strict = |policy| vec![asserts(policy), requires(0)];
     let no_any = extension(INHIBIT_ANY, element(2, &[0]));
     let both = sequence(&[element(0x80, &[0]), element(0x81, &[0])]);
-    let no_mapping = vec![asserts(ONE), extension(POLICY_CONSTRAINTS, both)];
-    let mapping = vec![asserts(ONE), maps(ONE, TWO)];
+    let no_mapping = vec![asserts(POLICY_ONE), extension(POLICY_CONSTRAINTS, both)];
+    let mapping = vec![asserts(POLICY_ONE), maps(POLICY_ONE, POLICY_TWO)];
     #[rustfmt::skip]
     let chains = [
-        ("the required policy", BOTH, vec![strict(ONE), vec![asserts(ONE)]]),
-        ("a long required policy", BOTH, vec![strict(LONG), vec![asserts(LONG)]]),
-        ("no policy, though one is required", NEITHER, vec![strict(ONE), vec![]]),
-        ("another policy than the required one", NEITHER, vec![strict(ONE), vec![asserts(TWO)]]),
-        ("another policy, and none is required", BOTH, vec![vec![asserts(ONE)], vec![asserts(TWO)]]),
-        ("a policy below any policy", BOTH, vec![strict(ANY), vec![asserts(TWO)]]),
-        ("any policy", BOTH, vec![strict(ONE), vec![asserts(ANY)]]),
-        ("any policy, which is inhibited", NEITHER, vec![vec![asserts(ONE), requires(0), no_any], vec![asserts(ANY)]]),
+        ("the required policy", BOTH, vec![strict(POLICY_ONE), vec![asserts(POLICY_ONE)]]),
+        ("a long required policy", BOTH, vec![strict(LONG_POLICY), vec![asserts(LONG_POLICY)]]),
+        ("no policy, though one is required", NEITHER, vec![strict(POLICY_ONE), vec![]]),
+        ("another policy than the required one", NEITHER, vec![strict(POLICY_ONE), vec![asserts(POLICY_TWO)]]),
+        ("another policy, and none is required", BOTH, vec![vec![asserts(POLICY_ONE)], vec![asserts(POLICY_TWO)]]),
+        ("a policy below any policy", BOTH, vec![strict(ANY_POLICY), vec![asserts(POLICY_TWO)]]),
+        ("any policy", BOTH, vec![strict(POLICY_ONE), vec![asserts(ANY_POLICY)]]),
+        ("any policy, which is inhibited", NEITHER, vec![vec![asserts(POLICY_ONE), requires(0), no_any], vec![asserts(ANY_POLICY)]]),
         ("a policy is required from the member on", NEITHER, vec![vec![requires(1)], vec![]]),
         ("a policy is required below the member", BOTH, vec![vec![requires(2)], vec![]]),
         ("a policy is required two levels below", NEITHER, vec![vec![requires(2)], vec![], vec![]]),
         ("no policy, though it requires one itself", NEITHER, vec![vec![requires(0)]]),
-        ("a mapped policy", BOTH, vec![strict(ONE), mapping.clone(), vec![asserts(TWO)]]),
-        ("a policy that is mapped away", NEITHER, vec![strict(ONE), mapping.clone(), vec![asserts(ONE)]]),
-        ("a mapping that is inhibited", NEITHER, vec![no_mapping, mapping, vec![asserts(TWO)]]),
-        ("a critical policy", BOTH, vec![vec![critical(asserts(ONE))], vec![critical(asserts(ONE))]]),
-        ("a critical demand for its policy", BOTH, vec![vec![asserts(ONE), critical(requires(0))], vec![asserts(ONE)]]),
-        ("a critical demand for another policy", NEITHER, vec![vec![asserts(ONE), critical(requires(0))], vec![asserts(TWO)]]),
-        ("a critical mapping", BOTH, vec![strict(ONE), vec![asserts(ONE), critical(maps(ONE, TWO))], vec![asserts(TWO)]]),
+        ("a mapped policy", BOTH, vec![strict(POLICY_ONE), mapping.clone(), vec![asserts(POLICY_TWO)]]),
+        ("a policy that is mapped away", NEITHER, vec![strict(POLICY_ONE), mapping.clone(), vec![asserts(POLICY_ONE)]]),
+        ("a mapping that is inhibited", NEITHER, vec![no_mapping, mapping, vec![asserts(POLICY_TWO)]]),
+        ("a critical policy", BOTH, vec![vec![critical(asserts(POLICY_ONE))], vec![critical(asserts(POLICY_ONE))]]),
+        ("a critical demand for its policy", BOTH, vec![vec![asserts(POLICY_ONE), critical(requires(0))], vec![asserts(POLICY_ONE)]]),
+        ("a critical demand for another policy", NEITHER, vec![vec![asserts(POLICY_ONE), critical(requires(0))], vec![asserts(POLICY_TWO)]]),
+        ("a critical mapping", BOTH, vec![strict(POLICY_ONE), vec![asserts(POLICY_ONE), critical(maps(POLICY_ONE, POLICY_TWO))], vec![asserts(POLICY_TWO)]]),
         ("twelve intermediates", BOTH, vec![vec![]; 13]),
-        ("a mapping to any policy", NEITHER, vec![vec![asserts(ONE), maps(ONE, ANY)], vec![]]),
+        ("a mapping to any policy", NEITHER, vec![vec![asserts(POLICY_ONE), maps(POLICY_ONE, ANY_POLICY)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
-        chain(forms, root, (name, expected), &extensions);
+        add_chain(forms, root, (name, expected), &extensions);
     }
 }
 
-fn constraints(forms: &mut Forms, root: &Holder) {
+fn constraints(forms: &mut Forms, root: &CertAndKey) {
     let excludes = |kind, name: &[u8]| {
         let trees = element(0xa1, &sequence(&[element(kind, name)]));
         extension(NAME_CONSTRAINTS, sequence(&[trees]))
     };
-    let usual = || excludes(DNS, b"a.example");
+    let dns_exclusion = || excludes(DNS, b"a.example");
     #[rustfmt::skip]
     let chains = [
-        ("a critical constraint of an unknown kind", NEITHER, critical(excludes(REGISTERED_ID, ONE)), None),
-        ("a constraint of an unknown kind", BOTH, excludes(REGISTERED_ID, ONE), None),
+        ("a critical constraint of an unknown kind", NEITHER, critical(excludes(REGISTERED_ID, POLICY_ONE)), None),
+        ("a constraint of an unknown kind", BOTH, excludes(REGISTERED_ID, POLICY_ONE), None),
         ("empty name constraints", NEITHER, extension(NAME_CONSTRAINTS, sequence(&[])), None),
         ("a constraint that is no domain", NEITHER, excludes(DNS, b"a..example"), None),
         ("a constraint with a gap in its mask", NEITHER, excludes(IP, &[10, 0, 0, 0, 255, 0, 255, 0]), None),
         ("a constraint for URIs that is an address", NEITHER, excludes(URI, b"10.0.0.1"), None),
-        ("a wildcard over an excluded name", NEITHER, usual(), Some(also_named(DNS, b"*.example"))),
-        ("a URI below constraints", BOTH, usual(), Some(also_named(URI, b"spiffe://example.org/a"))),
-        ("a URI without a host below constraints", NEITHER, usual(), Some(also_named(URI, b"urn:a"))),
-        ("a mailbox below constraints", BOTH, usual(), Some(also_named(EMAIL, b"a@example.org"))),
-        ("no mailbox below constraints", NEITHER, usual(), Some(also_named(EMAIL, b"a"))),
+        ("a wildcard over an excluded name", NEITHER, dns_exclusion(), Some(alt_names_with(DNS, b"*.example"))),
+        ("a URI below constraints", BOTH, dns_exclusion(), Some(alt_names_with(URI, b"spiffe://example.org/a"))),
+        ("a URI without a host below constraints", NEITHER, dns_exclusion(), Some(alt_names_with(URI, b"urn:a"))),
+        ("a mailbox below constraints", BOTH, dns_exclusion(), Some(alt_names_with(EMAIL, b"a@example.org"))),
+        ("no mailbox below constraints", NEITHER, dns_exclusion(), Some(alt_names_with(EMAIL, b"a"))),
     ];
-    for (name, expected, of_issuer, own) in chains {
-        let extensions = [vec![of_issuer], own.into_iter().collect()];
-        chain(forms, root, (name, expected), &extensions);
+    for (name, expected, issuer_extension, leaf_extension) in chains {
+        let extensions = [vec![issuer_extension], leaf_extension.into_iter().collect()];
+        add_chain(forms, root, (name, expected), &extensions);
     }
     let name = "a trusted authority with a critical constraint of an unknown kind";
-    let unknown = [critical(excludes(REGISTERED_ID, ONE))];
-    let limited = Holder::alone(extended(authority("unknown kind"), &unknown), USUAL);
-    chain(forms, &limited, (name, NEITHER), &[vec![]]);
+    let unknown = [critical(excludes(REGISTERED_ID, POLICY_ONE))];
+    let constrained_root = CertAndKey::self_signed(
+        with_extensions(authority("unknown kind"), &unknown),
+        DEFAULT_OPTIONS,
+    );
+    add_chain(forms, &constrained_root, (name, NEITHER), &[vec![]]);
 }
 
-fn constrained_names(forms: &mut Forms, root: &Holder) {
+fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
     const PERMITS: u8 = 0xa0;
     const EXCLUDES: u8 = 0xa1;
-    let limit = |list, kind, name: &[u8]| {
+    let constraint = |list, kind, name: &[u8]| {
         let trees = element(list, &sequence(&[element(kind, name)]));
         extension(NAME_CONSTRAINTS, sequence(&[trees]))
     };
@@ -230,40 +240,49 @@ fn constrained_names(forms: &mut Forms, root: &Holder) {
         ("an address of another version than the permitted ones", NEITHER, PERMITS, IP, &[0; 8], &mapped),
         ("an excluded address", NEITHER, EXCLUDES, IP, &[10, 0, 0, 0, 255, 0, 0, 0], &[10, 1, 2, 3]),
     ];
-    for (name, expected, list, kind, subtree, own) in chains {
-        let of_issuer = critical(limit(list, kind, subtree));
-        let extensions = [vec![of_issuer], vec![also_named(kind, own)]];
-        chain(forms, root, (name, expected), &extensions);
+    for (name, expected, list, kind, subtree, leaf_name) in chains {
+        let issuer_extension = critical(constraint(list, kind, subtree));
+        let extensions = [
+            vec![issuer_extension],
+            vec![alt_names_with(kind, leaf_name)],
+        ];
+        add_chain(forms, root, (name, expected), &extensions);
     }
 
-    let of_uris = || vec![limit(PERMITS, URI, b"b.example")];
-    let named = || vec![also_named(URI, spiffe)];
+    let uri_constraint = || vec![constraint(PERMITS, URI, b"b.example")];
+    let uri_name = || vec![alt_names_with(URI, spiffe)];
     let unit = sequence(&[element(6, &[0x55, 4, 10]), element(12, b"company")]);
-    let company = limit(PERMITS, DIRECTORY, &sequence(&[element(0x31, &unit)]));
+    let company = constraint(PERMITS, DIRECTORY, &sequence(&[element(0x31, &unit)]));
     #[rustfmt::skip]
     let chains = [
-        ("a URI that an authority further up does not permit", NEITHER, vec![of_uris(), vec![], named()]),
-        ("an intermediate with a URI that is not permitted", NEITHER, vec![of_uris(), named(), vec![]]),
-        ("an authority outside its own constraints", BOTH, vec![[of_uris(), named()].concat(), vec![]]),
+        ("a URI that an authority further up does not permit", NEITHER, vec![uri_constraint(), vec![], uri_name()]),
+        ("an intermediate with a URI that is not permitted", NEITHER, vec![uri_constraint(), uri_name(), vec![]]),
+        ("an authority outside its own constraints", BOTH, vec![[uri_constraint(), uri_name()].concat(), vec![]]),
         ("a constraint on directory names", BOTH, vec![vec![company.clone()], vec![]]),
         ("a critical constraint on directory names", NEITHER, vec![vec![critical(company)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
-        chain(forms, root, (name, expected), &extensions);
+        add_chain(forms, root, (name, expected), &extensions);
     }
-    let limited = Holder::alone(extended(authority("for URIs"), &of_uris()), USUAL);
+    let constrained_root = CertAndKey::self_signed(
+        with_extensions(authority("for URIs"), &uri_constraint()),
+        DEFAULT_OPTIONS,
+    );
     let name = "a URI that the trusted authority does not permit";
-    chain(forms, &limited, (name, NEITHER), &[named()]);
+    add_chain(forms, &constrained_root, (name, NEITHER), &[uri_name()]);
 }
 
-fn malformed(forms: &mut Forms, root: &Holder) {
+fn malformed(forms: &mut Forms, root: &CertAndKey) {
     let null = |arc| extension(arc, element(5, &[]));
-    let unknown_names = extension(NAMES, sequence(&[element(REGISTERED_ID, ONE)]));
+    let unknown_names = extension(
+        SUBJECT_ALT_NAMES,
+        sequence(&[element(REGISTERED_ID, POLICY_ONE)]),
+    );
     #[rustfmt::skip]
     let leaves = [
-        ("an address of three bytes", NEITHER, vec![also_named(IP, &[1, 2, 3])]),
-        ("a URI without a host", BOTH, vec![also_named(URI, b"urn:a")]),
-        ("a URI with an invalid host", NEITHER, vec![also_named(URI, b"spiffe://a..example/")]),
+        ("an address of three bytes", NEITHER, vec![alt_names_with(IP, &[1, 2, 3])]),
+        ("a URI without a host", BOTH, vec![alt_names_with(URI, b"urn:a")]),
+        ("a URI with an invalid host", NEITHER, vec![alt_names_with(URI, b"spiffe://a..example/")]),
         ("only critical names of an unknown kind", NEITHER, vec![critical(unknown_names)]),
         ("an unknown extension", BOTH, vec![null(UNKNOWN)]),
         ("an extension twice", NEITHER, vec![null(UNKNOWN), null(UNKNOWN)]),
@@ -272,13 +291,16 @@ fn malformed(forms: &mut Forms, root: &Holder) {
         ("malformed distribution points", NEITHER, vec![extension(CRL_POINTS, sequence(&[element(5, &[])]))]),
     ];
     for (name, expected, extensions) in leaves {
-        chain(forms, root, (name, expected), &[extensions]);
+        add_chain(forms, root, (name, expected), &[extensions]);
     }
-    let extensions = [vec![also_named(IP, &[1, 2, 3])], vec![]];
+    let extensions = [vec![alt_names_with(IP, &[1, 2, 3])], vec![]];
     let name = "an intermediate with an address of three bytes";
-    chain(forms, root, (name, NEITHER), &extensions);
-    let needless = root.issue(extended(authority("needless"), &[null(POLICIES)]), USUAL);
-    let sent = [&root.issue(member(), USUAL), &needless];
+    add_chain(forms, root, (name, NEITHER), &extensions);
+    let unused_intermediate = root.issue(
+        with_extensions(authority("needless"), &[null(POLICIES)]),
+        DEFAULT_OPTIONS,
+    );
+    let sent = [&root.issue(member(), DEFAULT_OPTIONS), &unused_intermediate];
     forms.add("a needless malformed certificate", NEITHER, &sent, &[root]);
 
     const SERIAL: usize = 1;
@@ -296,9 +318,9 @@ fn malformed(forms: &mut Forms, root: &Holder) {
         ("a name that is not printable", NEITHER, SUBJECT, subject(19, b"a_b")),
         ("a name that is no text", NEITHER, SUBJECT, subject(4, b"root")),
     ];
-    for (name, expected, at, value) in changes {
+    for (name, expected, field_index, value) in changes {
         let value = Any::from_der(&value).unwrap();
-        let leaf = root.issue_changed(member(), |fields| fields[at] = value);
+        let leaf = root.issue_modified(member(), |fields| fields[field_index] = value);
         forms.add(name, expected, &[&leaf], &[root]);
     }
 }

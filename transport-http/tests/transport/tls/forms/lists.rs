@@ -6,7 +6,7 @@ use x509_cert::der::{Decode, Encode, asn1::Any};
 use super::REVOKED;
 
 /// The contents of a CRL file.
-pub(crate) struct List {
+pub(crate) struct RevocationList {
     pub name: &'static str,
     /// In DER, unless it is unusable. `None` if the file is missing.
     pub file: Option<Vec<u8>>,
@@ -16,17 +16,20 @@ pub(crate) struct List {
     pub admits_revoked: bool,
 }
 
-/// The lists in the order in which they replace each other. Each has another effect than the one before it.
-pub(crate) fn all() -> Vec<List> {
+/// The lists in the order in which they replace each other. Each has a different effect from the previous one.
+pub(crate) fn all() -> Vec<RevocationList> {
     let authority = Authority::new("lists");
     let revoke = |serials: &[u8]| authority.revoke(serials).1;
-    let usual = revoke(&[REVOKED]);
+    let standard = revoke(&[REVOKED]);
     let empty = revoke(&[]);
-    let negative = with_serials(&usual, [vec![REVOKED.wrapping_neg()]]);
-    let long = |number: u32| [&[1; 20][..], &number.to_be_bytes()].concat();
-    let large = with_serials(&usual, (0..110_000).map(long).chain([vec![REVOKED]]));
+    let negative = with_serials(&standard, [vec![REVOKED.wrapping_neg()]]);
+    let long_serial = |number: u32| [&[1; 20][..], &number.to_be_bytes()].concat();
+    let large = with_serials(
+        &standard,
+        (0..110_000).map(long_serial).chain([vec![REVOKED]]),
+    );
     assert!(large.len() > 4 << 20);
-    let list = |name, file, admits_others, admits_revoked| List {
+    let list = |name, file, admits_others, admits_revoked| RevocationList {
         name,
         file,
         admits_others,
@@ -42,7 +45,7 @@ pub(crate) fn all() -> Vec<List> {
         ),
         list(
             "with a trailing line feed",
-            Some([&usual[..], b"\n"].concat()),
+            Some([&standard[..], b"\n"].concat()),
             true,
             false,
         ),

@@ -1,6 +1,6 @@
-//! Makes certificates of any form, also of those that rcgen does not make.
+//! Generates certificates of any form, including those that rcgen cannot generate.
 //!
-//! rcgen writes names, dates and extensions. Version, key and signature are then replaced.
+//! rcgen writes names, dates and extensions. The version, key and signature are then replaced.
 
 use p256::ecdsa::signature::hazmat::PrehashSigner;
 use rcgen::{CertificateParams, Issuer, KeyPair, PKCS_ED25519, PublicKeyData, SigningKey};
@@ -15,7 +15,7 @@ use x509_cert::der::{
 
 /// The kind of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum KeyKind {
     P256,
     P384,
     P521,
@@ -52,18 +52,20 @@ enum Key {
 }
 
 impl Key {
-    fn new(kind: Kind) -> Key {
-        // An own key for each holder, so that no certificate verifies by chance.
+    fn new(kind: KeyKind) -> Key {
+        // Each certificate gets its own key, so that none verifies by chance.
         let seed = rand::random::<[u8; 32]>();
         match kind {
-            Kind::P256 => Key::P256(p256::SecretKey::from_slice(&seed).unwrap()),
-            Kind::P384 => Key::P384(p384::SecretKey::from_slice(&padded::<48>(&seed)).unwrap()),
-            Kind::P521 => Key::P521(p521::SecretKey::from_slice(&padded::<66>(&seed)).unwrap()),
-            Kind::Ed25519 => Key::Ed25519(Box::new(KeyPair::generate_for(&PKCS_ED25519).unwrap())),
-            // These take seconds to make.
-            Kind::Rsa1024 => Key::rsa(include_str!("rsa-1024.pem")),
-            Kind::Rsa2048 => Key::rsa(include_str!("rsa-2048.pem")),
-            Kind::RsaLargeExponent => Key::rsa(include_str!("rsa-large-exponent.pem")),
+            KeyKind::P256 => Key::P256(p256::SecretKey::from_slice(&seed).unwrap()),
+            KeyKind::P384 => Key::P384(p384::SecretKey::from_slice(&padded::<48>(&seed)).unwrap()),
+            KeyKind::P521 => Key::P521(p521::SecretKey::from_slice(&padded::<66>(&seed)).unwrap()),
+            KeyKind::Ed25519 => {
+                Key::Ed25519(Box::new(KeyPair::generate_for(&PKCS_ED25519).unwrap()))
+            }
+            // These take seconds to generate.
+            KeyKind::Rsa1024 => Key::rsa(include_str!("rsa-1024.pem")),
+            KeyKind::Rsa2048 => Key::rsa(include_str!("rsa-2048.pem")),
+            KeyKind::RsaLargeExponent => Key::rsa(include_str!("rsa-large-exponent.pem")),
         }
     }
 
@@ -82,7 +84,7 @@ impl Key {
         pem.unwrap().to_string()
     }
 
-    fn public(&self) -> Vec<u8> {
+    fn public_key_der(&self) -> Vec<u8> {
         let public = match self {
             Key::P256(key) => key.public_key().to_public_key_der(),
             Key::P384(key) => key.public_key().to_public_key_der(),
@@ -134,11 +136,11 @@ impl Key {
             (_, Hash::Sha384) => "1.2.840.10045.4.3.3",
             (_, Hash::Sha512) => "1.2.840.10045.4.3.4",
         };
-        let mut parts = vec![any(&ObjectIdentifier::new_unwrap(id))];
+        let mut parts = vec![to_any(&ObjectIdentifier::new_unwrap(id))];
         if matches!(self, Key::Rsa(_)) {
-            parts.push(any(&Null));
+            parts.push(to_any(&Null));
         }
-        any(&parts)
+        to_any(&parts)
     }
 }
 
@@ -148,49 +150,49 @@ fn padded<const BYTES: usize>(seed: &[u8; 32]) -> [u8; BYTES] {
     bytes
 }
 
-fn any(part: &impl Encode) -> Any {
+fn to_any(part: &impl Encode) -> Any {
     Any::from_der(&part.to_der().unwrap()).unwrap()
 }
 
 /// How a certificate is signed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Style {
-    pub kind: Kind,
+pub(crate) struct SigningOptions {
+    pub kind: KeyKind,
     pub hash: Hash,
     pub version: u8,
 }
 
-pub(crate) const USUAL: Style = Style {
-    kind: Kind::P256,
+pub(crate) const DEFAULT_OPTIONS: SigningOptions = SigningOptions {
+    kind: KeyKind::P256,
     hash: Hash::Sha256,
     version: 3,
 };
 
 /// A certificate with its key.
-pub(crate) struct Holder {
+pub(crate) struct CertAndKey {
     params: CertificateParams,
     key: Key,
     /// The certificate in DER.
     pub certificate: Vec<u8>,
 }
 
-impl Holder {
-    /// Signs its own certificate.
-    pub(crate) fn alone(params: CertificateParams, style: Style) -> Holder {
-        let key = Key::new(style.kind);
-        let certificate = certificate(&params, &key, (&params, &key), style);
-        Holder {
+impl CertAndKey {
+    /// Creates a self-signed certificate.
+    pub(crate) fn self_signed(params: CertificateParams, options: SigningOptions) -> CertAndKey {
+        let key = Key::new(options.kind);
+        let certificate = certificate(&params, &key, (&params, &key), options);
+        CertAndKey {
             params,
             key,
             certificate,
         }
     }
 
-    /// Signs the certificate of another holder. `style.hash` is the hash of this signature.
-    pub(crate) fn issue(&self, params: CertificateParams, style: Style) -> Holder {
-        let key = Key::new(style.kind);
-        let certificate = certificate(&params, &key, (&self.params, &self.key), style);
-        Holder {
+    /// Issues a certificate for a new key. `options.hash` is the hash used for its signature.
+    pub(crate) fn issue(&self, params: CertificateParams, options: SigningOptions) -> CertAndKey {
+        let key = Key::new(options.kind);
+        let certificate = certificate(&params, &key, (&self.params, &self.key), options);
+        CertAndKey {
             params,
             key,
             certificate,
@@ -199,44 +201,49 @@ impl Holder {
 
     /// Signs another certificate for its own key.
     pub(crate) fn renew(&self, params: CertificateParams) -> Vec<u8> {
-        certificate(&params, &self.key, (&self.params, &self.key), USUAL)
+        certificate(
+            &params,
+            &self.key,
+            (&self.params, &self.key),
+            DEFAULT_OPTIONS,
+        )
     }
 
-    /// Signs the certificate of another holder after `change` has altered its fields, from the version on.
-    pub(crate) fn issue_changed(
+    /// Issues a certificate whose fields, starting with the version, `change` modifies before signing.
+    pub(crate) fn issue_modified(
         &self,
         params: CertificateParams,
         change: impl FnOnce(&mut [Any]),
-    ) -> Holder {
-        let mut holder = self.issue(params, USUAL);
-        let parts = Vec::<Any>::from_der(&holder.certificate).unwrap();
+    ) -> CertAndKey {
+        let mut issued = self.issue(params, DEFAULT_OPTIONS);
+        let parts = Vec::<Any>::from_der(&issued.certificate).unwrap();
         let mut fields = Vec::<Any>::from_der(&parts[0].to_der().unwrap()).unwrap();
         change(&mut fields);
-        holder.certificate = signed(fields, &self.key, USUAL.hash);
-        holder
+        issued.certificate = sign_fields(fields, &self.key, DEFAULT_OPTIONS.hash);
+        issued
     }
 
-    /// Signs the certificate of another holder with SHA-256, and labels the signature with any `AlgorithmIdentifier`.
-    pub(crate) fn issue_as(
+    /// Issues a certificate signed with SHA-256, and labels the signature with an arbitrary `AlgorithmIdentifier`.
+    pub(crate) fn issue_with_algorithm(
         &self,
         params: CertificateParams,
         algorithm: &[u8],
         padding: Padding,
-    ) -> Holder {
+    ) -> CertAndKey {
         let algorithm = Any::from_der(algorithm).unwrap();
-        let mut holder = self.issue_changed(params, |fields| fields[2] = algorithm.clone());
-        let mut parts = Vec::<Any>::from_der(&holder.certificate).unwrap();
+        let mut issued = self.issue_modified(params, |fields| fields[2] = algorithm.clone());
+        let mut parts = Vec::<Any>::from_der(&issued.certificate).unwrap();
         parts[1] = algorithm;
         if let (Padding::Pss, Key::Rsa(key)) = (padding, &self.key) {
             let signature = key.pss_sign::<Sha256>(&parts[0].to_der().unwrap()).unwrap();
-            parts[2] = any(&BitString::from_bytes(&signature).unwrap());
+            parts[2] = to_any(&BitString::from_bytes(&signature).unwrap());
         }
-        holder.certificate = parts.to_der().unwrap();
-        holder
+        issued.certificate = parts.to_der().unwrap();
+        issued
     }
 
     /// The key in PEM.
-    pub(crate) fn key(&self) -> String {
+    pub(crate) fn key_pem(&self) -> String {
         self.key.pem()
     }
 }
@@ -245,27 +252,27 @@ fn certificate(
     params: &CertificateParams,
     key: &Key,
     (issuer, issuer_key): (&CertificateParams, &Key),
-    style: Style,
+    options: SigningOptions,
 ) -> Vec<u8> {
     let placeholder = KeyPair::generate().unwrap();
     let issuer = Issuer::from_params(issuer, &placeholder);
-    let written = params.signed_by(&placeholder, &issuer).unwrap();
-    let parts = Vec::<Any>::from_der(written.der()).unwrap();
+    let template = params.signed_by(&placeholder, &issuer).unwrap();
+    let parts = Vec::<Any>::from_der(template.der()).unwrap();
     let mut fields = Vec::<Any>::from_der(&parts[0].to_der().unwrap()).unwrap();
-    fields[2] = issuer_key.algorithm(style.hash);
-    fields[6] = Any::from_der(&key.public()).unwrap();
-    if style.version == 1 {
+    fields[2] = issuer_key.algorithm(options.hash);
+    fields[6] = Any::from_der(&key.public_key_der()).unwrap();
+    if options.version == 1 {
         // Without the version and the extensions.
         fields.truncate(7);
         fields.remove(0);
     }
-    signed(fields, issuer_key, style.hash)
+    sign_fields(fields, issuer_key, options.hash)
 }
 
-fn signed(fields: Vec<Any>, key: &Key, hash: Hash) -> Vec<u8> {
+fn sign_fields(fields: Vec<Any>, key: &Key, hash: Hash) -> Vec<u8> {
     let signature = key.sign(hash, &fields.to_der().unwrap());
     let signature = BitString::from_bytes(&signature).unwrap();
-    vec![any(&fields), key.algorithm(hash), any(&signature)]
+    vec![to_any(&fields), key.algorithm(hash), to_any(&signature)]
         .to_der()
         .unwrap()
 }

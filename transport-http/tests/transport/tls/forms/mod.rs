@@ -1,6 +1,7 @@
-//! Certificates of many forms, with what Go's etcd says about each.
+//! Certificates of many forms, with etcd's verdict on each.
 //!
-//! `cargo xtask compare certificates` checks the answers against Go's programs, and a test checks ours without them.
+//! `cargo xtask compare certificates` checks the verdicts against the etcd binaries, and a test checks this crate
+//! against them without running etcd.
 
 mod encodings;
 mod extensions;
@@ -15,17 +16,17 @@ use rcgen::{
 
 use rsa::pkcs8::{LineEnding, der::pem};
 
-use self::make::{Hash, Holder, Kind, Style, USUAL};
+use self::make::{CertAndKey, DEFAULT_OPTIONS, Hash, KeyKind, SigningOptions};
 
 /// A certificate with its key and chain.
 pub(crate) struct Form {
     pub name: String,
-    /// Whether Go accepts it on its client port.
-    pub from_client: bool,
-    /// Whether Go accepts it on its peer port, where the address of the other side counts too.
-    pub from_member: bool,
-    /// Whether Go accepts it from a server.
-    pub from_server: bool,
+    /// Whether etcd accepts it on its client port.
+    pub accepted_from_client: bool,
+    /// Whether etcd accepts it on its peer port, where the remote address is checked too.
+    pub accepted_from_member: bool,
+    /// Whether etcd accepts it from a server.
+    pub accepted_from_server: bool,
     /// The certificate and the others that are sent with it, in PEM.
     pub chain: String,
     /// The key in PEM.
@@ -35,7 +36,7 @@ pub(crate) struct Form {
 }
 
 /// A file with these certificates.
-fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
+fn pem_file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
     let certificates = certificates.into_iter();
     certificates
         .map(|der| pem::encode_string("CERTIFICATE", LineEnding::LF, der).unwrap())
@@ -45,13 +46,13 @@ fn file<'a>(certificates: impl IntoIterator<Item = &'a Vec<u8>>) -> String {
 /// The serial number that the revocation list contains.
 pub(crate) const REVOKED: u8 = 99;
 
-/// The three answers of Go.
-type Answers = (bool, bool, bool);
+/// etcd's verdicts on a certificate from a client, from a member and from a server.
+type Verdicts = (bool, bool, bool);
 
-const BOTH: Answers = (true, true, true);
-const CLIENT: Answers = (true, true, false);
-const SERVER: Answers = (false, false, true);
-const NEITHER: Answers = (false, false, false);
+const BOTH: Verdicts = (true, true, true);
+const CLIENT: Verdicts = (true, true, false);
+const SERVER: Verdicts = (false, false, true);
+const NEITHER: Verdicts = (false, false, false);
 
 #[derive(Default)]
 struct Forms(Vec<Form>);
@@ -60,19 +61,20 @@ impl Forms {
     fn add(
         &mut self,
         name: impl Into<String>,
-        (from_client, from_member, from_server): Answers,
-        chain: &[&Holder],
-        trusted: &[&Holder],
+        (accepted_from_client, accepted_from_member, accepted_from_server): Verdicts,
+        chain: &[&CertAndKey],
+        trusted: &[&CertAndKey],
     ) -> &mut Form {
-        let certificates =
-            |holders: &[&Holder]| file(holders.iter().map(|holder| &holder.certificate));
+        let certificates = |chain_certs: &[&CertAndKey]| {
+            pem_file(chain_certs.iter().map(|cert| &cert.certificate))
+        };
         self.0.push(Form {
             name: name.into(),
-            from_client,
-            from_member,
-            from_server,
+            accepted_from_client,
+            accepted_from_member,
+            accepted_from_server,
             chain: certificates(chain),
-            key: chain[0].key(),
+            key: chain[0].key_pem(),
             trusted: certificates(trusted),
         });
         self.0.last_mut().unwrap()
@@ -116,8 +118,8 @@ fn member() -> CertificateParams {
     params
 }
 
-/// A changed copy.
-fn with(
+/// Returns `params` modified by `change`.
+fn modified(
     mut params: CertificateParams,
     change: impl FnOnce(&mut CertificateParams),
 ) -> CertificateParams {
@@ -126,46 +128,81 @@ fn with(
 }
 
 fn keys_and_hashes(forms: &mut Forms) {
-    const KINDS: [Kind; 6] = [
-        Kind::P256,
-        Kind::P384,
-        Kind::P521,
-        Kind::Ed25519,
-        Kind::Rsa1024,
-        Kind::Rsa2048,
+    const KINDS: [KeyKind; 6] = [
+        KeyKind::P256,
+        KeyKind::P384,
+        KeyKind::P521,
+        KeyKind::Ed25519,
+        KeyKind::Rsa1024,
+        KeyKind::Rsa2048,
     ];
-    let root = Holder::alone(authority("keys"), USUAL);
+    let root = CertAndKey::self_signed(authority("keys"), DEFAULT_OPTIONS);
     for kind in KINDS {
-        let leaf = root.issue(member(), Style { kind, ..USUAL });
+        let leaf = root.issue(
+            member(),
+            SigningOptions {
+                kind,
+                ..DEFAULT_OPTIONS
+            },
+        );
         forms.add(format!("a key of kind {kind:?}"), BOTH, &[&leaf], &[&root]);
     }
     for kind in KINDS {
-        let root = Holder::alone(authority(&format!("{kind:?}")), Style { kind, ..USUAL });
+        let root = CertAndKey::self_signed(
+            authority(&format!("{kind:?}")),
+            SigningOptions {
+                kind,
+                ..DEFAULT_OPTIONS
+            },
+        );
         for hash in [Hash::Sha256, Hash::Sha384, Hash::Sha512] {
-            let leaf = root.issue(member(), Style { hash, ..USUAL });
+            let leaf = root.issue(
+                member(),
+                SigningOptions {
+                    hash,
+                    ..DEFAULT_OPTIONS
+                },
+            );
             let name = format!("signed with {hash:?} by a key of kind {kind:?}");
             forms.add(name, BOTH, &[&leaf], &[&root]);
         }
     }
     let hash = Hash::Sha1;
-    let leaf = root.issue(member(), Style { hash, ..USUAL });
+    let leaf = root.issue(
+        member(),
+        SigningOptions {
+            hash,
+            ..DEFAULT_OPTIONS
+        },
+    );
     forms.add("signed with SHA-1", NEITHER, &[&leaf], &[&root]);
-    let kind = Kind::RsaLargeExponent;
-    let root = Holder::alone(authority("exponent"), Style { kind, ..USUAL });
-    let leaf = root.issue(member(), USUAL);
+    let kind = KeyKind::RsaLargeExponent;
+    let root = CertAndKey::self_signed(
+        authority("exponent"),
+        SigningOptions {
+            kind,
+            ..DEFAULT_OPTIONS
+        },
+    );
+    let leaf = root.issue(member(), DEFAULT_OPTIONS);
     forms.add("signed with a large exponent", NEITHER, &[&leaf], &[&root]);
 }
 
 fn versions_and_authorities(forms: &mut Forms) {
-    let old = Style {
+    let version_1 = SigningOptions {
         version: 1,
-        ..USUAL
+        ..DEFAULT_OPTIONS
     };
-    let root = Holder::alone(authority("versions"), USUAL);
-    // Version 1 has no place for the address, which a server's certificate needs.
-    forms.add("version 1", CLIENT, &[&root.issue(member(), old)], &[&root]);
-    let old_root = Holder::alone(named("version 1"), old);
-    let leaf = old_root.issue(member(), USUAL);
+    let root = CertAndKey::self_signed(authority("versions"), DEFAULT_OPTIONS);
+    // Version 1 has no field for the address, which a server's certificate needs.
+    forms.add(
+        "version 1",
+        CLIENT,
+        &[&root.issue(member(), version_1)],
+        &[&root],
+    );
+    let old_root = CertAndKey::self_signed(named("version 1"), version_1);
+    let leaf = old_root.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "signed by an authority in version 1",
         BOTH,
@@ -173,67 +210,84 @@ fn versions_and_authorities(forms: &mut Forms) {
         &[&old_root],
     );
 
-    let marked = |name| {
-        with(authority(name), |params| {
+    let authority_with_address = |name| {
+        modified(authority(name), |params| {
             params.subject_alt_names = member().subject_alt_names;
         })
     };
-    let own = Holder::alone(marked("own authority"), USUAL);
-    forms.add("its own trusted authority", BOTH, &[&own], &[&own]);
-    let stranger = Holder::alone(marked("stranger"), USUAL);
-    forms.add("its own authority, not trusted", NEITHER, &[&stranger], &[]);
-    let authority_below = root.issue(marked("authority below"), USUAL);
+    let trusted_self_signed =
+        CertAndKey::self_signed(authority_with_address("own authority"), DEFAULT_OPTIONS);
     forms.add(
-        "marked as an authority",
+        "its own trusted authority",
         BOTH,
-        &[&authority_below],
-        &[&root],
+        &[&trusted_self_signed],
+        &[&trusted_self_signed],
     );
-    let lone = Holder::alone(with(member(), |params| name(params, "lone")), USUAL);
-    forms.add("self-signed and trusted", BOTH, &[&lone], &[&lone]);
-    let elsewhere = Holder::alone(authority("elsewhere"), USUAL);
-    let pinned = elsewhere.issue(with(member(), |params| name(params, "pinned")), USUAL);
+    let untrusted = CertAndKey::self_signed(authority_with_address("stranger"), DEFAULT_OPTIONS);
+    forms.add(
+        "its own authority, not trusted",
+        NEITHER,
+        &[&untrusted],
+        &[],
+    );
+    let sub_authority = root.issue(authority_with_address("authority below"), DEFAULT_OPTIONS);
+    forms.add("marked as an authority", BOTH, &[&sub_authority], &[&root]);
+    let self_signed = CertAndKey::self_signed(
+        modified(member(), |params| set_common_name(params, "lone")),
+        DEFAULT_OPTIONS,
+    );
+    forms.add(
+        "self-signed and trusted",
+        BOTH,
+        &[&self_signed],
+        &[&self_signed],
+    );
+    let untrusted_root = CertAndKey::self_signed(authority("elsewhere"), DEFAULT_OPTIONS);
+    let pinned = untrusted_root.issue(
+        modified(member(), |params| set_common_name(params, "pinned")),
+        DEFAULT_OPTIONS,
+    );
     forms.add(
         "trusted, and its authority is not",
         BOTH,
         &[&pinned],
         &[&pinned],
     );
-    let child = pinned.issue(member(), USUAL);
+    let child = pinned.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "signed by a trusted certificate that is no authority",
         NEITHER,
         &[&child],
         &[&pinned],
     );
-    let twin = Holder::alone(authority("versions"), USUAL);
-    let leaf = twin.issue(member(), USUAL);
+    let same_name_root = CertAndKey::self_signed(authority("versions"), DEFAULT_OPTIONS);
+    let leaf = same_name_root.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "signed by another authority of the same name",
         NEITHER,
         &[&leaf],
         &[&root],
     );
-    let mute = with(authority("mute"), |params| {
+    let non_signing = modified(authority("mute"), |params| {
         params.key_usages = vec![KeyUsagePurpose::CrlSign];
     });
-    let mute = Holder::alone(mute, USUAL);
-    let leaf = mute.issue(member(), USUAL);
+    let non_signing = CertAndKey::self_signed(non_signing, DEFAULT_OPTIONS);
+    let leaf = non_signing.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "signed by an authority that may not sign",
         NEITHER,
         &[&leaf],
-        &[&mute],
+        &[&non_signing],
     );
 }
 
-fn name(params: &mut CertificateParams, name: &str) {
+fn set_common_name(params: &mut CertificateParams, name: &str) {
     params.distinguished_name.push(DnType::CommonName, name);
 }
 
 fn usages(forms: &mut Forms) {
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, CodeSigning, ServerAuth};
-    let root = Holder::alone(authority("usages"), USUAL);
+    let root = CertAndKey::self_signed(authority("usages"), DEFAULT_OPTIONS);
     for (name, expected, usages) in [
         ("any usage", BOTH, vec![Any]),
         ("no usage", BOTH, vec![]),
@@ -241,35 +295,45 @@ fn usages(forms: &mut Forms) {
         ("for servers", SERVER, vec![ServerAuth]),
         ("for code", NEITHER, vec![CodeSigning]),
     ] {
-        let leaf = with(member(), |params| params.extended_key_usages = usages);
-        forms.add(name, expected, &[&root.issue(leaf, USUAL)], &[&root]);
+        let leaf = modified(member(), |params| params.extended_key_usages = usages);
+        forms.add(
+            name,
+            expected,
+            &[&root.issue(leaf, DEFAULT_OPTIONS)],
+            &[&root],
+        );
     }
-    let leaf = with(member(), |params| {
+    let leaf = modified(member(), |params| {
         params.key_usages = vec![KeyUsagePurpose::KeyEncipherment];
     });
     forms.add(
         "for encryption only",
         BOTH,
-        &[&root.issue(leaf, USUAL)],
+        &[&root.issue(leaf, DEFAULT_OPTIONS)],
         &[&root],
     );
-    let limited = |name| {
-        with(authority(name), |params| {
+    let client_only_authority = |name| {
+        modified(authority(name), |params| {
             params.extended_key_usages = vec![ClientAuth]
         })
     };
-    let clients = Holder::alone(limited("clients"), USUAL);
-    let leaf = clients.issue(member(), USUAL);
-    forms.add("by an authority for clients", CLIENT, &[&leaf], &[&clients]);
-    let below = root.issue(limited("clients below"), USUAL);
-    let leaf = below.issue(member(), USUAL);
+    let client_root = CertAndKey::self_signed(client_only_authority("clients"), DEFAULT_OPTIONS);
+    let leaf = client_root.issue(member(), DEFAULT_OPTIONS);
+    forms.add(
+        "by an authority for clients",
+        CLIENT,
+        &[&leaf],
+        &[&client_root],
+    );
+    let intermediate = root.issue(client_only_authority("clients below"), DEFAULT_OPTIONS);
+    let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "by an intermediate for clients",
         CLIENT,
-        &[&leaf, &below],
+        &[&leaf, &intermediate],
         &[&root],
     );
-    let unknown = with(member(), |params| {
+    let unknown = modified(member(), |params| {
         let mut extension =
             CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 55555, 1], vec![5, 0]);
         extension.set_criticality(true);
@@ -278,20 +342,20 @@ fn usages(forms: &mut Forms) {
     forms.add(
         "an unknown critical extension",
         NEITHER,
-        &[&root.issue(unknown, USUAL)],
+        &[&root.issue(unknown, DEFAULT_OPTIONS)],
         &[&root],
     );
 }
 
-/// An authority for some names only.
-fn limits(name: &str, permitted: &[&str], excluded: &[&str]) -> CertificateParams {
+/// An authority with name constraints.
+fn constrained_authority(name: &str, permitted: &[&str], excluded: &[&str]) -> CertificateParams {
     let trees = |names: &[&str]| {
         let names = names.iter();
         names
             .map(|name| GeneralSubtree::DnsName(name.to_string()))
             .collect()
     };
-    with(authority(name), |params| {
+    modified(authority(name), |params| {
         params.name_constraints = Some(NameConstraints {
             permitted_subtrees: trees(permitted),
             excluded_subtrees: trees(excluded),
@@ -300,7 +364,7 @@ fn limits(name: &str, permitted: &[&str], excluded: &[&str]) -> CertificateParam
 }
 
 fn names(forms: &mut Forms) {
-    let root = Holder::alone(authority("names"), USUAL);
+    let root = CertAndKey::self_signed(authority("names"), DEFAULT_OPTIONS);
     for (name, expected, names) in [
         ("no name", CLIENT, &[][..]),
         ("another address", (true, false, false), &["192.0.2.1"]),
@@ -312,15 +376,20 @@ fn names(forms: &mut Forms) {
             &["elsewhere.invalid", "127.0.0.1"],
         ),
     ] {
-        let leaf = with(member(), |params| {
+        let leaf = modified(member(), |params| {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
             params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names;
         });
-        forms.add(name, expected, &[&root.issue(leaf, USUAL)], &[&root]);
+        forms.add(
+            name,
+            expected,
+            &[&root.issue(leaf, DEFAULT_OPTIONS)],
+            &[&root],
+        );
     }
     let leaf = || {
         let names = ["a.example".into(), "127.0.0.1".into()];
-        with(member(), |params| {
+        modified(member(), |params| {
             params.subject_alt_names = CertificateParams::new(names).unwrap().subject_alt_names;
         })
     };
@@ -329,73 +398,88 @@ fn names(forms: &mut Forms) {
         ("a name that is not permitted", NEITHER, &["other"], &[]),
         ("an excluded name", NEITHER, &[], &["example"]),
     ] {
-        let limited = Holder::alone(limits(name, permitted, excluded), USUAL);
+        let constrained_root = CertAndKey::self_signed(
+            constrained_authority(name, permitted, excluded),
+            DEFAULT_OPTIONS,
+        );
         forms.add(
             name,
             expected,
-            &[&limited.issue(leaf(), USUAL)],
-            &[&limited],
+            &[&constrained_root.issue(leaf(), DEFAULT_OPTIONS)],
+            &[&constrained_root],
         );
-        let below = root.issue(limits(&format!("{name} below"), permitted, excluded), USUAL);
-        let leaf = below.issue(leaf(), USUAL);
+        let intermediate = root.issue(
+            constrained_authority(&format!("{name} below"), permitted, excluded),
+            DEFAULT_OPTIONS,
+        );
+        let leaf = intermediate.issue(leaf(), DEFAULT_OPTIONS);
         forms.add(
             format!("{name}, by an intermediate"),
             expected,
-            &[&leaf, &below],
+            &[&leaf, &intermediate],
             &[&root],
         );
     }
 }
 
 fn chains(forms: &mut Forms) {
-    let root = Holder::alone(authority("chains"), USUAL);
-    let below = root.issue(authority("below"), USUAL);
-    let lowest = below.issue(authority("lowest"), USUAL);
-    let leaf = below.issue(member(), USUAL);
-    forms.add("an intermediate", BOTH, &[&leaf, &below], &[&root]);
+    let root = CertAndKey::self_signed(authority("chains"), DEFAULT_OPTIONS);
+    let intermediate = root.issue(authority("below"), DEFAULT_OPTIONS);
+    let second_intermediate = intermediate.issue(authority("lowest"), DEFAULT_OPTIONS);
+    let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
+    forms.add("an intermediate", BOTH, &[&leaf, &intermediate], &[&root]);
     forms.add("a missing intermediate", NEITHER, &[&leaf], &[&root]);
-    forms.add("the whole chain", BOTH, &[&leaf, &below, &root], &[&root]);
-    let deep = lowest.issue(member(), USUAL);
+    forms.add(
+        "the whole chain",
+        BOTH,
+        &[&leaf, &intermediate, &root],
+        &[&root],
+    );
+    let deep_leaf = second_intermediate.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "two intermediates",
         BOTH,
-        &[&deep, &lowest, &below],
+        &[&deep_leaf, &second_intermediate, &intermediate],
         &[&root],
     );
     forms.add(
         "two intermediates in the other order",
         BOTH,
-        &[&deep, &below, &lowest],
+        &[&deep_leaf, &intermediate, &second_intermediate],
         &[&root],
     );
-    let old = Style {
+    let version_1 = SigningOptions {
         version: 1,
-        ..USUAL
+        ..DEFAULT_OPTIONS
     };
     forms.add(
         "version 1 by an intermediate",
         CLIENT,
-        &[&below.issue(member(), old), &below],
+        &[&intermediate.issue(member(), version_1), &intermediate],
         &[&root],
     );
-    let below_old = root.issue(named("below in version 1"), old);
-    let leaf = below_old.issue(member(), USUAL);
+    let version_1_intermediate = root.issue(named("below in version 1"), version_1);
+    let leaf = version_1_intermediate.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "an intermediate in version 1",
         NEITHER,
-        &[&leaf, &below_old],
+        &[&leaf, &version_1_intermediate],
         &[&root],
     );
-    let no_authority = root.issue(with(member(), |params| name(params, "no authority")), USUAL);
-    let leaf = no_authority.issue(member(), USUAL);
+    let no_authority = root.issue(
+        modified(member(), |params| set_common_name(params, "no authority")),
+        DEFAULT_OPTIONS,
+    );
+    let leaf = no_authority.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "an intermediate that is no authority",
         NEITHER,
         &[&leaf, &no_authority],
         &[&root],
     );
-    let middle = Holder::alone(authority("top"), USUAL).issue(authority("middle"), USUAL);
-    let leaf = middle.issue(member(), USUAL);
+    let middle = CertAndKey::self_signed(authority("top"), DEFAULT_OPTIONS)
+        .issue(authority("middle"), DEFAULT_OPTIONS);
+    let leaf = middle.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "a trusted intermediate without its authority",
         BOTH,
@@ -403,30 +487,30 @@ fn chains(forms: &mut Forms) {
         &[&middle],
     );
 
-    let short = |name| {
-        with(authority(name), |params| {
+    let zero_path_length = |name| {
+        modified(authority(name), |params| {
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         })
     };
-    let last = Holder::alone(short("last"), USUAL);
+    let constrained_root = CertAndKey::self_signed(zero_path_length("last"), DEFAULT_OPTIONS);
     forms.add(
         "an authority for no others",
         BOTH,
-        &[&last.issue(member(), USUAL)],
-        &[&last],
+        &[&constrained_root.issue(member(), DEFAULT_OPTIONS)],
+        &[&constrained_root],
     );
-    let too_low = last.issue(authority("too low"), USUAL);
-    let leaf = too_low.issue(member(), USUAL);
+    let too_deep = constrained_root.issue(authority("too low"), DEFAULT_OPTIONS);
+    let leaf = too_deep.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "an authority below one for no others",
         NEITHER,
-        &[&leaf, &too_low],
-        &[&last],
+        &[&leaf, &too_deep],
+        &[&constrained_root],
     );
-    let last_below = root.issue(short("last below"), USUAL);
-    let too_low = last_below.issue(authority("too low below"), USUAL);
-    let leaf = too_low.issue(member(), USUAL);
-    let chain = [&leaf, &too_low, &last_below];
+    let constrained_intermediate = root.issue(zero_path_length("last below"), DEFAULT_OPTIONS);
+    let too_deep = constrained_intermediate.issue(authority("too low below"), DEFAULT_OPTIONS);
+    let leaf = too_deep.issue(member(), DEFAULT_OPTIONS);
+    let chain = [&leaf, &too_deep, &constrained_intermediate];
     forms.add(
         "an authority below an intermediate for no others",
         NEITHER,

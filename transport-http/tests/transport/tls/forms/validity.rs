@@ -4,40 +4,43 @@ use rcgen::{CertificateParams, date_time_ymd};
 
 use super::{
     BOTH, Forms, NEITHER, REVOKED, SERVER, authority,
-    make::{Holder, USUAL},
-    member, name, with,
+    make::{CertAndKey, DEFAULT_OPTIONS},
+    member, modified, set_common_name,
 };
 
 pub(super) fn add(forms: &mut Forms) {
     let expired = |params| {
-        with(params, |params| {
+        modified(params, |params| {
             params.not_after = date_time_ymd(2020, 1, 1)
         })
     };
-    let root = Holder::alone(authority("dates"), USUAL);
+    let root = CertAndKey::self_signed(authority("dates"), DEFAULT_OPTIONS);
     forms.add(
         "expired",
         NEITHER,
-        &[&root.issue(expired(member()), USUAL)],
+        &[&root.issue(expired(member()), DEFAULT_OPTIONS)],
         &[&root],
     );
-    let future = with(member(), |params| {
+    let future = modified(member(), |params| {
         params.not_before = date_time_ymd(4000, 1, 1)
     });
     forms.add(
         "not valid yet",
         NEITHER,
-        &[&root.issue(future, USUAL)],
+        &[&root.issue(future, DEFAULT_OPTIONS)],
         &[&root],
     );
     for year in [1, 1969] {
-        let since = |params| {
-            with(params, |params| {
+        let valid_since = |params| {
+            modified(params, |params| {
                 params.not_before = date_time_ymd(year, 1, 1)
             })
         };
-        let ancient = Holder::alone(since(authority(&format!("since {year}"))), USUAL);
-        let leaf = ancient.issue(since(member()), USUAL);
+        let ancient = CertAndKey::self_signed(
+            valid_since(authority(&format!("since {year}"))),
+            DEFAULT_OPTIONS,
+        );
+        let leaf = ancient.issue(valid_since(member()), DEFAULT_OPTIONS);
         forms.add(
             format!("valid since the year {year}"),
             BOTH,
@@ -45,27 +48,34 @@ pub(super) fn add(forms: &mut Forms) {
             &[&ancient],
         );
     }
-    let old = Holder::alone(expired(authority("expired")), USUAL);
+    let expired_root = CertAndKey::self_signed(expired(authority("expired")), DEFAULT_OPTIONS);
     forms.add(
         "an expired authority",
         NEITHER,
-        &[&old.issue(member(), USUAL)],
-        &[&old],
+        &[&expired_root.issue(member(), DEFAULT_OPTIONS)],
+        &[&expired_root],
     );
-    let old_below = root.issue(expired(authority("expired below")), USUAL);
-    let leaf = old_below.issue(member(), USUAL);
+    let expired_intermediate = root.issue(expired(authority("expired below")), DEFAULT_OPTIONS);
+    let leaf = expired_intermediate.issue(member(), DEFAULT_OPTIONS);
     forms.add(
         "an expired intermediate",
         NEITHER,
-        &[&leaf, &old_below],
+        &[&leaf, &expired_intermediate],
         &[&root],
     );
-    let lone = expired(with(member(), |params| name(params, "expired lone")));
-    let lone = Holder::alone(lone, USUAL);
-    forms.add("trusted and expired", NEITHER, &[&lone], &[&lone]);
+    let self_signed = expired(modified(member(), |params| {
+        set_common_name(params, "expired lone")
+    }));
+    let self_signed = CertAndKey::self_signed(self_signed, DEFAULT_OPTIONS);
+    forms.add(
+        "trusted and expired",
+        NEITHER,
+        &[&self_signed],
+        &[&self_signed],
+    );
 
     let revoked = |params| {
-        with(params, |params: &mut CertificateParams| {
+        modified(params, |params: &mut CertificateParams| {
             params.serial_number = Some(vec![REVOKED].into());
         })
     };
@@ -73,10 +83,15 @@ pub(super) fn add(forms: &mut Forms) {
     forms.add(
         "revoked",
         SERVER,
-        &[&root.issue(revoked(member()), USUAL)],
+        &[&root.issue(revoked(member()), DEFAULT_OPTIONS)],
         &[&root],
     );
-    let below = root.issue(revoked(authority("revoked below")), USUAL);
-    let leaf = below.issue(member(), USUAL);
-    forms.add("a revoked intermediate", SERVER, &[&leaf, &below], &[&root]);
+    let intermediate = root.issue(revoked(authority("revoked below")), DEFAULT_OPTIONS);
+    let leaf = intermediate.issue(member(), DEFAULT_OPTIONS);
+    forms.add(
+        "a revoked intermediate",
+        SERVER,
+        &[&leaf, &intermediate],
+        &[&root],
+    );
 }

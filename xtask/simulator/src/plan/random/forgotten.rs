@@ -2,24 +2,24 @@
 
 use rand::Rng;
 
-use super::{Draft, alone};
+use super::{PlanBuilder, on_leader};
 use crate::plan::Fault;
 
 /// By this time, the member has data and has outlasted the first seconds after its bootstrap.
 const ESTABLISHED_MS: u64 = 16_000;
 /// How long the forgotten machine runs.
-const POWERED_MS: u64 = 25_000;
+const POWERED_ON_MS: u64 = 25_000;
 
-impl Draft {
+impl PlanBuilder {
     /// Adds the machine, and restarts the member while it runs. The caller adds clients that write from the start.
     pub(super) fn forgotten_machine(&mut self) -> usize {
-        self.strike(ESTABLISHED_MS, POWERED_MS, alone(Fault::Forgotten));
-        for _ in 0..self.one_of(&[0, 2, 5]) {
-            let at_ms = ESTABLISHED_MS + self.random.random_range(POWERED_MS / 3..POWERED_MS);
-            let restart = alone(self.one_of(&[Fault::Kill, Fault::PowerLoss, Fault::Stop]));
-            self.strike(at_ms, 100, restart);
+        self.add_strike(ESTABLISHED_MS, POWERED_ON_MS, on_leader(Fault::Forgotten));
+        for _ in 0..self.choose(&[0, 2, 5]) {
+            let at_ms = ESTABLISHED_MS + self.rng.random_range(POWERED_ON_MS / 3..POWERED_ON_MS);
+            let restart = on_leader(self.choose(&[Fault::Kill, Fault::PowerLoss, Fault::Stop]));
+            self.add_strike(at_ms, 100, restart);
         }
-        if self.random.random_ratio(3, 4) {
+        if self.rng.random_ratio(3, 4) {
             // After its first snapshot, the member no longer watches for unknown peers.
             self.flags.push("--snapshot-count=100000");
         }

@@ -1,21 +1,24 @@
-//! The plans of `--heal`: members with `--self-heal` lose files, one at a time, beside other faults.
+//! Plans for `--heal`: members with `--self-heal` lose files, one at a time, alongside other faults.
 //!
-//! With `--heal`, the members have `--self-heal`, and the operator replaces none of them. One at a time is wiped or
-//! rolled back, loses its database or its WAL, has pages zeroed, or has its WAL cut. Other faults wait for the steps of
-//! the healing. All checks hold, and two more: the cluster gets all its voters back, and no sound member heals.
+//! With `--heal`, the members run with `--self-heal`, and the operator replaces none of them. One member at a time is
+//! wiped or rolled back, loses its database or its WAL, has pages zeroed, or has its WAL truncated. Other faults wait
+//! for the steps of self-healing. All the usual checks apply, plus two more: the cluster regains all its voters, and no
+//! healthy member self-heals.
 //!
-//! - The files do not prove an old copy, a cut WAL, or the loss of all that one of two disks had. So these come only in
-//!   a calm cluster, as without the flag. If the member ends, the operator wipes it.
-//! - A wiped first member that nobody reaches at its start is killed and started again. It would found a cluster.
-//! - Auth is off, and no member gets another URL.
+//! - A member cannot tell from its files that they are an old copy, that the WAL was truncated, or that one of its two
+//! disks lost everything. These faults therefore occur only while no other fault is active, as without the flag. If the
+//! member exits, the operator wipes it.
+//! - A wiped first member that no peer reaches during startup is killed and restarted, because it would bootstrap a
+//!   cluster.
+//! - Auth is disabled, and no member's URL changes.
 
 use rand::Rng;
 
-use super::{Draft, ELECTION, REQUESTS, SETTLED_MS, SNAPSHOT, alone};
+use super::{ELECTION_CUES, PlanBuilder, REQUESTS, SETTLED_MS, SNAPSHOT_CUES, on_leader};
 use crate::plan::{Fault, Part, Plan, Strike, Task};
 
-/// Cues at the steps of a healing.
-pub(super) const HEALING: [&str; 8] = [
+/// Cues for the steps of self-healing.
+pub(super) const HEALING_CUES: [&str; 8] = [
     "this member's data is damaged",
     "disk: rename /data/member",
     "disk: sync /data/member.healing",
@@ -25,7 +28,7 @@ pub(super) const HEALING: [&str; 8] = [
     "healing: joining as a learner",
     "promote member",
 ];
-const LOSSES: [Fault; 9] = [
+const DATA_LOSS_FAULTS: [Fault; 9] = [
     Fault::Wipe,
     Fault::Wipe,
     Fault::Wipe,
@@ -40,31 +43,31 @@ const LOSSES: [Fault; 9] = [
 const LOSS_INTERVAL_MS: u64 = 18_000;
 
 impl Plan {
-    /// The plan of a seed for members that heal.
-    pub fn of_healing(seed: u64) -> Plan {
-        let mut draft = Draft::new(seed);
-        draft.clients_beside_healing();
-        let members = match draft.random.random_range(0..11) {
-            0..2 => draft.last_witness(),
-            2..4 => draft.grown(),
-            4 => draft.forgotten_machine(),
+    /// Generates the plan for a seed, with self-healing members.
+    pub fn healing_from_seed(seed: u64) -> Plan {
+        let mut builder = PlanBuilder::new(seed);
+        builder.add_healing_clients();
+        let members = match builder.rng.random_range(0..11) {
+            0..2 => builder.only_current_follower_loses_data(),
+            2..4 => builder.grown_cluster(),
+            4 => builder.forgotten_machine(),
             _ => {
-                draft.losses(SETTLED_MS, 2);
-                draft.one_of(&[3, 3, 3, 4, 5])
+                builder.add_data_losses(SETTLED_MS, 2);
+                builder.choose(&[3, 3, 3, 4, 5])
             }
         };
-        let speed = draft.one_of(&[1, 3, 3]);
-        let mut plan = draft.finish(seed, members);
+        let speed = builder.choose(&[1, 3, 3]);
+        let mut plan = builder.finish(seed, members);
         plan.settings.heals = true;
         (plan.settings.flags).push(format!("--unsafe-upkeep-speed={speed}"));
         plan
     }
 }
 
-impl Draft {
-    fn clients_beside_healing(&mut self) {
+impl PlanBuilder {
+    fn add_healing_clients(&mut self) {
         for bytes in [200, 6000] {
-            self.client(Task::Keys { bytes }, REQUESTS / 8);
+            self.add_client(Task::Keys { bytes }, REQUESTS / 8);
         }
         for (task, times) in [
             (Task::Watch, [0, 3, 10]),
@@ -73,65 +76,78 @@ impl Draft {
             (Task::Hash, [3, 3, 10]),
             (Task::Alarm, [0, 0, 1]),
         ] {
-            let times = self.one_of(&times);
-            self.client(task, times);
+            let times = self.choose(&times);
+            self.add_client(task, times);
         }
-        if self.random.random_ratio(1, 4) {
-            self.witnesses(true);
+        if self.rng.random_ratio(1, 4) {
+            self.add_availability_clients(true);
         }
     }
 
-    /// Adds losses. Other faults wait for the steps of each healing.
-    fn losses(&mut self, first_ms: u64, count: u64) {
-        // A member whose flags have an old URL does not heal.
-        let kinds =
-            [Fault::PowerLoss, Fault::Kill, self.fault(), self.fault()].map(|fault| match fault {
-                Fault::Update => Fault::MoveLeader,
-                fault => fault,
-            });
-        for at_ms in (0..count).map(|turn| first_ms + turn * LOSS_INTERVAL_MS) {
+    /// Adds data losses, and other faults that wait for the steps of each self-healing.
+    fn add_data_losses(&mut self, first_ms: u64, count: u64) {
+        // A member whose flags contain an outdated URL does not self-heal.
+        let kinds = [
+            Fault::PowerLoss,
+            Fault::Kill,
+            self.random_fault(),
+            self.random_fault(),
+        ]
+        .map(|fault| match fault {
+            Fault::Update => Fault::MoveLeader,
+            fault => fault,
+        });
+        for at_ms in (0..count).map(|round| first_ms + round * LOSS_INTERVAL_MS) {
             let loss = Strike {
-                first: self.one_of(&[0, 1, 2]),
-                ..alone(self.one_of(&LOSSES))
+                first: self.choose(&[0, 1, 2]),
+                ..on_leader(self.choose(&DATA_LOSS_FAULTS))
             };
-            let for_ms = self.length() / 4;
-            self.strike(at_ms, for_ms, loss);
-            for _ in 0..self.one_of(&[0, 1, 2, 4]) {
-                let cue = self.one_of(&[&HEALING[..], &HEALING, &SNAPSHOT, &ELECTION].concat());
+            let for_ms = self.random_duration_ms() / 4;
+            self.add_strike(at_ms, for_ms, loss);
+            for _ in 0..self.choose(&[0, 1, 2, 4]) {
+                let cue = self.choose(
+                    &[
+                        &HEALING_CUES[..],
+                        &HEALING_CUES,
+                        &SNAPSHOT_CUES,
+                        &ELECTION_CUES,
+                    ]
+                    .concat(),
+                );
                 let strike = Strike {
-                    fault: self.one_of(&kinds),
-                    cue: Some((cue.into(), self.one_of(&[0, 0, 0, 2, 20]))),
-                    first: self.one_of(&[0, 0, 0, 1, 2]),
-                    members: self.one_of(&[1, 1, 1, 2, 5]),
-                    disk: self.volume(),
+                    fault: self.choose(&kinds),
+                    cue: Some((cue.into(), self.choose(&[0, 0, 0, 2, 20]))),
+                    first: self.choose(&[0, 0, 0, 1, 2]),
+                    members: self.choose(&[1, 1, 1, 2, 5]),
+                    disk: self.random_volume(),
                 };
-                let later_ms = self.length() / 2;
-                let for_ms = self.length() / 2;
-                self.strike(at_ms + later_ms, for_ms, strike);
+                let delay_ms = self.random_duration_ms() / 2;
+                let for_ms = self.random_duration_ms() / 2;
+                self.add_strike(at_ms + delay_ms, for_ms, strike);
             }
         }
     }
 
-    /// The cluster grows as kubeadm builds it, so the flags of the first member name only itself.
-    fn grown(&mut self) -> usize {
-        self.strike(3000, 0, alone(Fault::Learner));
-        self.strike(14_000, 0, alone(Fault::Learner));
-        self.losses(25_000, 1);
+    /// The cluster grows the way kubeadm builds it, so the first member's flags list only itself.
+    fn grown_cluster(&mut self) -> usize {
+        self.add_strike(3000, 0, on_leader(Fault::Learner));
+        self.add_strike(14_000, 0, on_leader(Fault::Learner));
+        self.add_data_losses(25_000, 1);
         1
     }
 
-    /// Only the leader and one follower have the last entries. That follower loses them just as the leader is cut off. It
-    /// must not help to elect the third member.
-    fn last_witness(&mut self) -> usize {
-        let of_follower = |first, fault| Strike {
+    /// Only the leader and one follower have the latest entries. That follower loses them just as the leader is
+    /// partitioned. It must not help to elect the third member.
+    fn only_current_follower_loses_data(&mut self) -> usize {
+        let on_follower = |first, fault| Strike {
             first,
-            ..alone(fault)
+            ..on_leader(fault)
         };
-        let loss = self.one_of(&[Fault::Wipe, Fault::Wipe, Fault::Damage(Part::Log)]);
-        self.client_in(SETTLED_MS, 2000, Task::Errand { writes: true }, 5);
-        self.strike(SETTLED_MS, 2500, of_follower(1, Fault::Cut));
-        self.strike(SETTLED_MS + 2300, 0, of_follower(2, loss));
-        self.strike(SETTLED_MS + 2400, 12_000, alone(Fault::Cut));
+        let loss = self.choose(&[Fault::Wipe, Fault::Wipe, Fault::Damage(Part::Log)]);
+        self.add_client_during(SETTLED_MS, 2000, Task::Errand { writes: true }, 5);
+        self.add_strike(SETTLED_MS, 2500, on_follower(1, Fault::Cut));
+        self.add_strike(SETTLED_MS + 2300, 0, on_follower(2, loss));
+        self.add_strike(SETTLED_MS + 2400, 12_000, on_leader(Fault::Cut));
         3
     }
 }

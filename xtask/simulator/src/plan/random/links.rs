@@ -1,41 +1,41 @@
-//! Themes for flow control, and for health beside slow and hanging disks.
+//! Themes for flow control, and for health checks with slow or hung disks.
 
 use rand::Rng;
 
-use super::{Draft, FAULT_MS, LONG_FAULT_MS, SETTLED_MS, alone};
+use super::{LONG_FAULT_MS, MAX_FAULT_MS, PlanBuilder, SETTLED_MS, on_leader};
 use crate::plan::{Fault, Strike, Task};
 
-/// Followers then catch up by entries.
+/// With this flag, followers catch up from log entries instead of snapshots.
 const NO_SNAPSHOTS: &str = "--snapshot-count=100000";
 
-impl Draft {
-    /// A follower lacks more than the queue of a stream holds, behind a narrow link.
+impl PlanBuilder {
+    /// A follower behind a low-bandwidth link is missing more entries than a stream's queue can hold.
     pub(super) fn narrow_link(&mut self) -> usize {
         self.flags.push(NO_SNAPSHOTS);
         for (fault, for_ms) in [
             (Fault::Kill, 8000),
             (Fault::Narrow { mb: 10 }, LONG_FAULT_MS),
         ] {
-            self.strike(
+            self.add_strike(
                 4000,
                 for_ms,
                 Strike {
                     first: 1,
-                    ..alone(fault)
+                    ..on_leader(fault)
                 },
             );
         }
-        self.client_in(5000, 5000, Task::Put { bytes: 1_000_000 }, 120);
+        self.add_client_during(5000, 5000, Task::Put { bytes: 1_000_000 }, 120);
         3
     }
 
-    /// A follower gets a snapshot over a narrow link, beside steady writes. Meanwhile the quorum needs it for a while, and its
-    /// link works in one direction only, so the leader is elected again.
+    /// A follower receives a snapshot over a low-bandwidth link, under steady writes. During the transfer, the quorum
+    /// depends on it for a while, and its link works in only one direction, so the leader is re-elected.
     pub(super) fn catching_up(&mut self) -> usize {
         self.flags
             .extend(["--snapshot-compression=false", "--pre-vote=true"]);
-        let one_way = self.one_of(&[Fault::Deaf, Fault::Mute]);
-        let at_ms = self.random.random_range(16_000..24_000);
+        let one_way = self.choose(&[Fault::Deaf, Fault::Mute]);
+        let at_ms = self.rng.random_range(16_000..24_000);
         let mut faults = vec![
             (1, Fault::Kill, 4000, 9000),
             (1, Fault::Narrow { mb: 1 }, 4000, 100_000),
@@ -43,38 +43,38 @@ impl Draft {
             (1, one_way, at_ms + 500, 3000),
         ];
         faults.extend(
-            self.random
+            self.rng
                 .random_bool(0.5)
                 .then_some((1, Fault::Firewall, 4000, 100_000)),
         );
         for (first, fault, at_ms, for_ms) in faults {
-            self.strike(
+            self.add_strike(
                 at_ms,
                 for_ms,
                 Strike {
                     first,
-                    ..alone(fault)
+                    ..on_leader(fault)
                 },
             );
         }
-        self.client_in(5000, 3000, Task::Put { bytes: 150_000 }, 160);
-        // Many, because a client of the follower waits.
+        self.add_client_during(5000, 3000, Task::Put { bytes: 150_000 }, 160);
+        // Use many clients, because those that are connected to the follower block.
         for _ in 0..20 {
-            self.client_in(13_000, 55_000, Task::Put { bytes: 100_000 }, 17);
+            self.add_client_during(13_000, 55_000, Task::Put { bytes: 100_000 }, 17);
         }
         3
     }
 
-    /// The disk of the leader hangs. Clients write a little at the next one, and then only read.
-    pub(super) fn reads_beside_a_hanging_disk(&mut self) -> usize {
+    /// The leader's disk hangs. Clients send a few writes to the next leader, and then only read.
+    pub(super) fn reads_during_hung_disk(&mut self) -> usize {
         self.flags.push(NO_SNAPSHOTS);
-        self.strike(
+        self.add_strike(
             SETTLED_MS,
             LONG_FAULT_MS,
-            alone(Fault::HungDisk { writes: false }),
+            on_leader(Fault::HungDisk { writes: false }),
         );
-        self.client_in(SETTLED_MS, 5000, Task::Put { bytes: 100_000 }, 20);
-        self.client_in(
+        self.add_client_during(SETTLED_MS, 5000, Task::Put { bytes: 100_000 }, 20);
+        self.add_client_during(
             SETTLED_MS,
             LONG_FAULT_MS,
             Task::Errand { writes: false },
@@ -83,16 +83,16 @@ impl Draft {
         3
     }
 
-    /// One follower is down, and the disk of the other one hangs.
+    /// One follower is down, and the other follower's disk hangs.
     pub(super) fn no_majority_of_disks(&mut self) -> usize {
-        self.witnesses(true);
+        self.add_availability_clients(true);
         for (first, fault) in [(1, Fault::Kill), (2, Fault::HungDisk { writes: false })] {
-            self.strike(
+            self.add_strike(
                 SETTLED_MS,
                 LONG_FAULT_MS,
                 Strike {
                     first,
-                    ..alone(fault)
+                    ..on_leader(fault)
                 },
             );
         }
@@ -101,15 +101,15 @@ impl Draft {
 
     /// All disks are slow, under a steady load.
     pub(super) fn slow_disks(&mut self) -> usize {
-        let members = self.one_of(&[1, 3, 3, 5]);
-        self.client(Task::Probe, 100);
+        let members = self.choose(&[1, 3, 3, 5]);
+        self.add_client(Task::Probe, 100);
         for _ in 0..4 {
-            self.client(Task::Keys { bytes: 200 }, 30);
+            self.add_client(Task::Keys { bytes: 200 }, 30);
         }
-        let slow = alone(Fault::SlowDisk { ms: 1500 });
-        self.strike(
+        let slow = on_leader(Fault::SlowDisk { ms: 1500 });
+        self.add_strike(
             SETTLED_MS,
-            LONG_FAULT_MS + FAULT_MS,
+            LONG_FAULT_MS + MAX_FAULT_MS,
             Strike { members, ..slow },
         );
         members

@@ -1,77 +1,83 @@
-//! The themes of plans: situations that chance alone seldom makes.
+//! Plan themes: situations that rarely arise by chance.
 
 use rand::Rng;
 
 use super::{
-    Draft, ELECTION, FAULT_MS, FULL, LENGTH_MS, LONG_FAULT_MS, MEMBERSHIP, REQUESTS, SETTLED_MS,
-    SNAPSHOT, STORAGE, alone,
+    ELECTION_CUES, FULL_DISK_FAULTS, LONG_FAULT_MS, MAX_FAULT_MS, MEMBERSHIP_CUES, PlanBuilder,
+    REQUESTS, RUN_DURATION_MS, SETTLED_MS, SNAPSHOT_CUES, STORAGE_CUES, on_leader,
 };
 use crate::plan::{Fault, Strike, Task, Volume};
 
-impl Draft {
+impl PlanBuilder {
     /// Chooses a theme, and returns it with its name.
-    pub(super) fn theme(&mut self) -> (&'static str, fn(&mut Draft) -> usize) {
-        match self.random.random_range(0..200) {
-            0 => ("large", Draft::large),
-            1..15 => ("handovers", Draft::handovers),
-            15..35 => ("elections", Draft::elections),
-            35..55 => ("only_voter", Draft::only_voter),
-            55..75 => ("one_or_two", Draft::one_or_two),
-            75..95 => ("snapshots", Draft::snapshots),
-            95..103 => ("overwritten_wals", Draft::overwritten_wals),
-            103..125 => ("one_unwell", Draft::one_unwell),
-            125..130 => ("full_data_disk", Draft::full_data_disk),
-            130..142 => ("lost_data", Draft::lost_data),
-            192..200 => ("refusals", Draft::refusals),
-            142 => ("narrow_link", Draft::narrow_link),
+    pub(super) fn choose_theme(&mut self) -> (&'static str, fn(&mut PlanBuilder) -> usize) {
+        match self.rng.random_range(0..200) {
+            0 => ("large", PlanBuilder::large_dataset),
+            1..15 => ("handovers", PlanBuilder::leadership_transfers),
+            15..35 => ("elections", PlanBuilder::elections),
+            35..55 => ("only_voter", PlanBuilder::only_voter),
+            55..75 => ("one_or_two", PlanBuilder::one_or_two_members),
+            75..95 => ("snapshots", PlanBuilder::snapshots),
+            95..103 => ("overwritten_wals", PlanBuilder::overwritten_wals),
+            103..125 => ("one_unwell", PlanBuilder::unhealthy_minority),
+            125..130 => ("full_data_disk", PlanBuilder::full_data_disk),
+            130..142 => ("lost_data", PlanBuilder::lost_data),
+            192..200 => ("refusals", PlanBuilder::refused_connections),
+            142 => ("narrow_link", PlanBuilder::narrow_link),
             143..146 => (
                 "reads_beside_a_hanging_disk",
-                Draft::reads_beside_a_hanging_disk,
+                PlanBuilder::reads_during_hung_disk,
             ),
-            146..149 => ("no_majority_of_disks", Draft::no_majority_of_disks),
-            149..152 => ("slow_disks", Draft::slow_disks),
-            152..156 => ("catching_up", Draft::catching_up),
-            156..164 => ("missed_changes", Draft::missed_changes),
-            164..168 => ("returning_leaders", Draft::returning_leaders),
-            168..172 => ("forgotten", Draft::forgotten),
-            _ => ("anything", Draft::anything),
+            146..149 => ("no_majority_of_disks", PlanBuilder::no_majority_of_disks),
+            149..152 => ("slow_disks", PlanBuilder::slow_disks),
+            152..156 => ("catching_up", PlanBuilder::catching_up),
+            156..164 => ("missed_changes", PlanBuilder::missed_changes),
+            164..168 => ("returning_leaders", PlanBuilder::returning_leaders),
+            168..172 => ("forgotten", PlanBuilder::forgotten),
+            _ => ("anything", PlanBuilder::random_mix),
         }
     }
 }
 
 /// Each theme adds its steps, and returns the number of members.
-impl Draft {
-    pub(super) fn anything(&mut self) -> usize {
-        self.usual();
-        let kinds: Vec<_> = (0..self.random.random_range(2..6))
-            .map(|_| self.fault())
+impl PlanBuilder {
+    pub(super) fn random_mix(&mut self) -> usize {
+        self.add_default_steps();
+        let kinds: Vec<_> = (0..self.rng.random_range(2..6))
+            .map(|_| self.random_fault())
             .collect();
-        let count = self.one_of(&[6, 10, 20]);
-        self.faults(
+        let count = self.choose(&[6, 10, 20]);
+        self.add_faults(
             count,
             &kinds,
-            &[&ELECTION[..], &SNAPSHOT, &MEMBERSHIP, &STORAGE].concat(),
+            &[
+                &ELECTION_CUES[..],
+                &SNAPSHOT_CUES,
+                &MEMBERSHIP_CUES,
+                &STORAGE_CUES,
+            ]
+            .concat(),
         );
-        if self.random.random_ratio(1, 4) {
+        if self.rng.random_ratio(1, 4) {
             // The default, with which a restarted leader prefers its WAL to a larger snapshot.
             self.flags.push("--snapshot-catchup-entries=0");
         }
-        self.one_of(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
+        self.choose(&[1, 1, 2, 2, 3, 3, 3, 3, 3, 3, 4, 5])
     }
 
     fn forgotten(&mut self) -> usize {
-        self.client(Task::Keys { bytes: 200 }, REQUESTS / 2);
+        self.add_client(Task::Keys { bytes: 200 }, REQUESTS / 2);
         self.forgotten_machine()
     }
 
-    /// More data than a member may keep in memory, beside a watcher that does not read. No fault ends the process.
-    pub(super) fn large(&mut self) -> usize {
+    /// More data than a member may hold in memory, plus a watcher that never reads. No fault terminates the process.
+    pub(super) fn large_dataset(&mut self) -> usize {
         for _ in 0..4 {
-            self.client(Task::Keys { bytes: 1_200_000 }, REQUESTS / 4);
+            self.add_client(Task::Keys { bytes: 1_200_000 }, REQUESTS / 4);
         }
-        self.client_in(1000, 0, Task::UnreadWatch, 1);
-        self.client(Task::Compact, 100);
-        self.faults(
+        self.add_client_during(1000, 0, Task::UnreadWatch, 1);
+        self.add_client(Task::Compact, 100);
+        self.add_faults(
             5,
             &[Fault::Pause, Fault::FullDisk, Fault::SlowDisk { ms: 50 }],
             &[],
@@ -79,104 +85,105 @@ impl Draft {
         1
     }
 
-    /// Leases end while the leadership moves over a slow network, and the last messages of former leaders come late.
-    pub(super) fn handovers(&mut self) -> usize {
-        self.usual();
-        self.client(Task::Lease, 800);
+    /// Leases expire while leadership is transferred over a slow network, and the last messages of former leaders
+    /// arrive late.
+    pub(super) fn leadership_transfers(&mut self) -> usize {
+        self.add_default_steps();
+        self.add_client(Task::Lease, 800);
         let slow = Fault::SlowNetwork {
-            ms: self.one_of(&[100, 200]),
+            ms: self.choose(&[100, 200]),
         };
-        self.strike(
+        self.add_strike(
             0,
-            LENGTH_MS - FAULT_MS,
+            RUN_DURATION_MS - MAX_FAULT_MS,
             Strike {
                 members: 3,
-                ..alone(slow)
+                ..on_leader(slow)
             },
         );
-        // Each former leader is mute for about as long as a lease lives.
-        for at_ms in (4000..LENGTH_MS - FAULT_MS).step_by(3000) {
+        // Each former leader is unable to send for about one lease TTL.
+        for at_ms in (4000..RUN_DURATION_MS - MAX_FAULT_MS).step_by(3000) {
             let cue = ("became follower".into(), 0);
-            let for_ms = self.one_of(&[700, 1500, 2200]);
+            let for_ms = self.choose(&[700, 1500, 2200]);
             let mute = Strike {
                 cue: Some(cue),
-                ..alone(Fault::Mute)
+                ..on_leader(Fault::Mute)
             };
-            self.strike(at_ms, for_ms, mute);
-            let hand_over = Strike {
+            self.add_strike(at_ms, for_ms, mute);
+            let transfer = Strike {
                 first: 1,
-                ..alone(Fault::MoveLeader)
+                ..on_leader(Fault::MoveLeader)
             };
-            self.strike(at_ms + 1, 0, hand_over);
+            self.add_strike(at_ms + 1, 0, transfer);
         }
         3
     }
 
-    /// One leader after another is replaced while proposals are on their way to it, and receives them when it returns.
+    /// One leader after another is replaced while proposals are in flight to it, and receives them when it returns.
     pub(super) fn returning_leaders(&mut self) -> usize {
         for _ in 0..4 {
-            self.client(Task::Keys { bytes: 200 }, REQUESTS / 2);
+            self.add_client(Task::Keys { bytes: 200 }, REQUESTS / 2);
         }
-        for at_ms in (5000..LENGTH_MS - FAULT_MS).step_by(6000) {
-            let fault = self.one_of(&[Fault::Pause, Fault::Pause, Fault::Deaf, Fault::Cut]);
-            self.strike(at_ms, 3000, alone(fault));
+        for at_ms in (5000..RUN_DURATION_MS - MAX_FAULT_MS).step_by(6000) {
+            let fault = self.choose(&[Fault::Pause, Fault::Pause, Fault::Deaf, Fault::Cut]);
+            self.add_strike(at_ms, 3000, on_leader(fault));
         }
-        self.one_of(&[3, 3, 5])
+        self.choose(&[3, 3, 5])
     }
 
-    /// Members lose power in elections.
+    /// Members lose power during elections.
     pub(super) fn elections(&mut self) -> usize {
-        self.usual();
+        self.add_default_steps();
         let kinds = [
             Fault::PowerLoss,
             Fault::PowerLoss,
             Fault::SlowDisk { ms: 400 },
             Fault::Split,
         ];
-        self.faults(18, &kinds, &ELECTION);
+        self.add_faults(18, &kinds, &ELECTION_CUES);
         for _ in 0..3 {
-            let all = Strike {
+            let power_loss = Strike {
                 members: 3,
-                ..alone(Fault::PowerLoss)
+                ..on_leader(Fault::PowerLoss)
             };
-            self.pair((Fault::Kill, 0), "became leader", all);
+            self.add_fault_pair((Fault::Kill, 0), "became leader", power_loss);
         }
         3
     }
 
     /// Members fail while they send, receive and install snapshots.
     pub(super) fn snapshots(&mut self) -> usize {
-        self.usual();
-        for turn in 0..6 {
-            self.strike(
-                turn * 8000,
+        self.add_default_steps();
+        for round in 0..6 {
+            self.add_strike(
+                round * 8000,
                 6000,
                 Strike {
                     first: 1,
-                    ..alone(Fault::Cut)
+                    ..on_leader(Fault::Cut)
                 },
             );
         }
         let kinds = [
             Fault::PowerLoss,
             Fault::SlowDisk { ms: 3000 },
-            self.fault(),
-            self.fault(),
+            self.random_fault(),
+            self.random_fault(),
         ];
-        self.faults(12, &kinds, &SNAPSHOT);
-        // Slow transfers of many blocks, which break.
-        if self.random.random() {
+        self.add_faults(12, &kinds, &SNAPSHOT_CUES);
+        // Slow transfers of many blocks, which get interrupted.
+        if self.rng.random() {
             self.flags.push("--snapshot-bytes-per-second=64KiB");
-            self.faults(6, &[Fault::Reset], &["receiving database snapshot"]);
+            self.add_faults(6, &[Fault::Reset], &["receiving database snapshot"]);
         }
         3
     }
 
     /// The only voter has a learner, as when kubeadm adds a node.
     pub(super) fn only_voter(&mut self) -> usize {
-        self.usual();
-        self.strike(0, LENGTH_MS - FAULT_MS, alone(Fault::Learner));
-        self.faults(
+        self.add_default_steps();
+        self.add_strike(0, RUN_DURATION_MS - MAX_FAULT_MS, on_leader(Fault::Learner));
+        self.add_faults(
             20,
             &[Fault::PowerLoss, Fault::SlowDisk { ms: 3000 }],
             &["became leader"],
@@ -184,97 +191,97 @@ impl Draft {
         1
     }
 
-    /// A cluster grows to two members and shrinks to one, where no third can help.
-    pub(super) fn one_or_two(&mut self) -> usize {
-        self.usual();
-        self.faults(6, &[Fault::Replace], &[]);
+    /// A cluster grows to two members and shrinks to one, so there is no third member to help.
+    pub(super) fn one_or_two_members(&mut self) -> usize {
+        self.add_default_steps();
+        self.add_faults(6, &[Fault::Replace], &[]);
         for (removed, first) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-            let one = Strike {
+            let power_loss = Strike {
                 first,
-                ..alone(Fault::PowerLoss)
+                ..on_leader(Fault::PowerLoss)
             };
-            self.pair((Fault::Replace, removed), "removed member", one);
+            self.add_fault_pair((Fault::Replace, removed), "removed member", power_loss);
         }
-        let kinds = [Fault::PowerLoss, self.fault()];
-        self.faults(6, &kinds, &MEMBERSHIP);
+        let kinds = [Fault::PowerLoss, self.random_fault()];
+        self.add_faults(6, &kinds, &MEMBERSHIP_CUES);
         2
     }
 
     /// A minority has one long fault, in a quiet or a busy cluster.
-    pub(super) fn one_unwell(&mut self) -> usize {
-        let is_quiet = self.random.random_bool(0.5);
-        let members = self.one_of(&[3, 3, 3, 5]);
-        self.witnesses(!is_quiet);
+    pub(super) fn unhealthy_minority(&mut self) -> usize {
+        let is_quiet = self.rng.random_bool(0.5);
+        let members = self.choose(&[3, 3, 3, 5]);
+        self.add_availability_clients(!is_quiet);
         let (clients, times, leases) = match is_quiet {
-            true => (1, self.one_of(&[2, 4, 8]), self.one_of(&[0, 0, 1])),
+            true => (1, self.choose(&[2, 4, 8]), self.choose(&[0, 0, 1])),
             false => (2, REQUESTS / 4, 10),
         };
         for _ in 0..clients {
-            self.client(Task::Keys { bytes: 3000 }, times);
+            self.add_client(Task::Keys { bytes: 3000 }, times);
         }
-        self.client(Task::Lease, leases);
+        self.add_client(Task::Lease, leases);
         let hung = Fault::HungDisk {
-            writes: self.random.random(),
+            writes: self.rng.random(),
         };
-        let any = self.fault();
-        let full = self.one_of(&FULL);
+        let any_fault = self.random_fault();
+        let full = self.choose(&FULL_DISK_FAULTS);
         let strike = Strike {
-            first: self.one_of(&[0, 0, 1]),
-            members: self.one_of(&[1, members / 2]),
-            disk: self.volume(),
-            ..alone(self.one_of(&[hung, hung, full, any, any]))
+            first: self.choose(&[0, 0, 1]),
+            members: self.choose(&[1, members / 2]),
+            disk: self.random_volume(),
+            ..on_leader(self.choose(&[hung, hung, full, any_fault, any_fault]))
         };
-        let at_ms = SETTLED_MS + self.length();
+        let at_ms = SETTLED_MS + self.random_duration_ms();
         // This lease is abandoned at about the start of the fault.
-        self.client_in(at_ms - 2000, 0, Task::Renewer { seconds: 0 }, 1);
-        self.strike(at_ms, LONG_FAULT_MS, strike);
+        self.add_client_during(at_ms - 2000, 0, Task::Renewer { seconds: 0 }, 1);
+        self.add_strike(at_ms, LONG_FAULT_MS, strike);
         members
     }
 
-    /// The disk of the database is full, but its file has free pages, and the log has room on a disk of its own.
+    /// The database's disk is full, but the database file has free pages, and the WAL has space on its own disk.
     pub(super) fn full_data_disk(&mut self) -> usize {
         self.log_disk = true;
-        self.witnesses(true);
-        self.client_in(0, 3000, Task::Keys { bytes: 100_000 }, 60);
-        self.client_in(4000, 2000, Task::Errand { writes: true }, 60);
-        self.client_in(7000, LENGTH_MS - 7000, Task::Compact, 30);
+        self.add_availability_clients(true);
+        self.add_client_during(0, 3000, Task::Keys { bytes: 100_000 }, 60);
+        self.add_client_during(4000, 2000, Task::Errand { writes: true }, 60);
+        self.add_client_during(7000, RUN_DURATION_MS - 7000, Task::Compact, 30);
         let strike = Strike {
-            first: self.one_of(&[0, 1]),
+            first: self.choose(&[0, 1]),
             disk: Some(Volume::Data),
-            ..alone(self.one_of(&FULL))
+            ..on_leader(self.choose(&FULL_DISK_FAULTS))
         };
-        self.strike(SETTLED_MS + 5000, LONG_FAULT_MS + FAULT_MS, strike);
-        self.one_of(&[1, 3])
+        self.add_strike(SETTLED_MS + 5000, LONG_FAULT_MS + MAX_FAULT_MS, strike);
+        self.choose(&[1, 3])
     }
 
-    /// A member loses its files. Half of these clusters have grown as kubeadm builds them: the flags of the first member
-    /// name only itself.
+    /// A member loses its files. Half of these clusters have grown the way kubeadm builds them: the first member's
+    /// flags list only itself.
     pub(super) fn lost_data(&mut self) -> usize {
-        let writes = self.random.random();
-        self.witnesses(writes);
-        let times = self.one_of(&[10, REQUESTS / 4]);
-        self.client(Task::Keys { bytes: 200 }, times);
-        self.client(Task::Hash, 3);
-        let loss = alone(self.one_of(&[Fault::Wipe, Fault::Wipe, Fault::Rollback]));
-        let for_ms = self.length();
-        if self.random.random() {
-            let first = self.one_of(&[0, 1]);
-            self.strike(SETTLED_MS, for_ms, Strike { first, ..loss });
-            return self.one_of(&[3, 3, 5]);
+        let writes = self.rng.random();
+        self.add_availability_clients(writes);
+        let times = self.choose(&[10, REQUESTS / 4]);
+        self.add_client(Task::Keys { bytes: 200 }, times);
+        self.add_client(Task::Hash, 3);
+        let loss = on_leader(self.choose(&[Fault::Wipe, Fault::Wipe, Fault::Rollback]));
+        let for_ms = self.random_duration_ms();
+        if self.rng.random() {
+            let first = self.choose(&[0, 1]);
+            self.add_strike(SETTLED_MS, for_ms, Strike { first, ..loss });
+            return self.choose(&[3, 3, 5]);
         }
-        self.strike(1000, 0, alone(Fault::Learner));
-        self.strike(12_000, 0, alone(Fault::Learner));
+        self.add_strike(1000, 0, on_leader(Fault::Learner));
+        self.add_strike(12_000, 0, on_leader(Fault::Learner));
         // The first member is the leader, or the third one after it.
-        let (to, first) = self.one_of(&[(0, 0), (1, 2)]);
-        self.strike(
+        let (transferee, first) = self.choose(&[(0, 0), (1, 2)]);
+        self.add_strike(
             20_000,
             0,
             Strike {
-                first: to,
-                ..alone(Fault::MoveLeader)
+                first: transferee,
+                ..on_leader(Fault::MoveLeader)
             },
         );
-        self.strike(21_000, for_ms, Strike { first, ..loss });
+        self.add_strike(21_000, for_ms, Strike { first, ..loss });
         1
     }
 }

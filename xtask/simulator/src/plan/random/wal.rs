@@ -2,35 +2,35 @@
 
 use rand::Rng;
 
-use super::{Draft, REQUESTS, alone};
+use super::{PlanBuilder, REQUESTS, on_leader};
 use crate::plan::{Fault, Strike, Task};
 
-const SENDING: &str = "sending entries from the WAL";
+const SENDING_FROM_WAL_CUE: &str = "sending entries from the WAL";
 
-impl Draft {
+impl PlanBuilder {
     /// A member is down while one leader after another is cut off, so that their WALs contain overwritten entries. The
     /// others restart before it returns, which leaves only the entries after their last snapshot in memory.
     pub(super) fn overwritten_wals(&mut self) -> usize {
         // With 0, the smaller of the entries and the snapshot is sent.
-        let limit = self.one_of(&[
+        let limit = self.choose(&[
             "--snapshot-catchup-entries=0",
             "--snapshot-catchup-entries=5000",
         ]);
-        let segments = self.one_of(&["--max-wals=0", "--max-wals=5"]);
+        let segments = self.choose(&["--max-wals=0", "--max-wals=5"]);
         self.flags.extend([limit, segments]);
-        self.client_in(0, 3000, Task::Put { bytes: 50_000 }, 10);
-        let bytes = self.one_of(&[0, 0, 200]);
+        self.add_client_during(0, 3000, Task::Put { bytes: 50_000 }, 10);
+        let bytes = self.choose(&[0, 0, 200]);
         for _ in 0..20 {
-            self.client(Task::Keys { bytes }, REQUESTS / 20);
+            self.add_client(Task::Keys { bytes }, REQUESTS / 20);
         }
-        self.client(Task::Hash, 10);
+        self.add_client(Task::Hash, 10);
         // A leader is cut off first, so the absent member may have a divergent tail too.
-        self.strike(5000, 39_000, alone(Fault::Cut));
+        self.add_strike(5000, 39_000, on_leader(Fault::Cut));
         for at_ms in (9000..36_000).step_by(4500) {
-            self.strike(at_ms, 3000, alone(Fault::Cut));
+            self.add_strike(at_ms, 3000, on_leader(Fault::Cut));
         }
-        let restart = alone(self.one_of(&[Fault::Kill, Fault::PowerLoss]));
-        self.strike(
+        let restart = on_leader(self.choose(&[Fault::Kill, Fault::PowerLoss]));
+        self.add_strike(
             38_000,
             100,
             Strike {
@@ -38,18 +38,18 @@ impl Draft {
                 ..restart
             },
         );
-        if self.random.random() {
-            let fault = self.fault();
-            let for_ms = self.length();
-            let cue = Some((SENDING.into(), self.one_of(&[0, 2, 20])));
-            let first = self.one_of(&[0, 0, 1, 2]);
-            self.strike(
+        if self.rng.random() {
+            let fault = self.random_fault();
+            let for_ms = self.random_duration_ms();
+            let cue = Some((SENDING_FROM_WAL_CUE.into(), self.choose(&[0, 2, 20])));
+            let first = self.choose(&[0, 0, 1, 2]);
+            self.add_strike(
                 44_000,
                 for_ms,
                 Strike {
                     cue,
                     first,
-                    ..alone(fault)
+                    ..on_leader(fault)
                 },
             );
         }

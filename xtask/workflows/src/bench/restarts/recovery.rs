@@ -19,12 +19,12 @@ use crate::{
             Figure,
             Kind::{NoisyCost, Plain},
         },
+        puts::{key_name, load},
         report::Report,
-        writing::{key_name, load},
     },
-    client::{CALL_DEADLINE, Client, block_on},
+    client::{Client, RPC_TIMEOUT, block_on},
     cluster::Cluster,
-    workers::spread,
+    workers::distribute,
 };
 
 /// The row names. All three cases share a cluster, so they always run together.
@@ -40,28 +40,32 @@ const MISSED_PUTS: [u64; 2] = [2000, 20_000];
 const PUTS_UNTIL_SNAPSHOT: u64 = 10_000;
 const KEYS: u64 = 200_000;
 const VALUE_BYTES: usize = 1000;
-const PUTTERS: usize = 64;
+const PUT_CLIENTS: usize = 64;
 const ROUNDS: usize = 3;
 const KILLS_PER_ROUND: usize = 3;
 /// Time for the members to reconnect and finish background work before one of them is stopped.
-const SETTLING: Duration = Duration::from_secs(2);
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
 /// The resolution of the failover time.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-const TIME: &str = "recovery time (ms)";
+const RECOVERY_TIME: &str = "recovery time (ms)";
 
 /// The figures of every measurement, for each of [`CASES`].
 type Samples = [Vec<Vec<Figure>>; 3];
 
 /// Measures both servers alternately.
 pub fn bench(server: &Path, baseline: &Path, report: &mut Report) -> Result<()> {
-    let mut ours = Samples::default();
-    let mut theirs = Samples::default();
+    let mut node_bin_samples = Samples::default();
+    let mut baseline_samples = Samples::default();
     for _ in 0..ROUNDS {
-        round(server, &mut ours)?;
-        round(baseline, &mut theirs)?;
+        round(server, &mut node_bin_samples)?;
+        round(baseline, &mut baseline_samples)?;
     }
-    for ((name, ours), theirs) in CASES.into_iter().zip(ours).zip(theirs) {
-        report.add(name, &ours, &theirs);
+    for ((name, node_bin_samples), baseline_samples) in CASES
+        .into_iter()
+        .zip(node_bin_samples)
+        .zip(baseline_samples)
+    {
+        report.add(name, &node_bin_samples, &baseline_samples);
     }
     Ok(())
 }
@@ -86,7 +90,7 @@ fn round(server: &Path, samples: &mut Samples) -> Result<()> {
 
 /// Measures the time from killing the leader until a surviving member acknowledges a new put.
 fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
-    sleep(SETTLING);
+    sleep(SETTLE_DELAY);
     let leader = cluster.leader()?;
     let survivor = Client::lazy(&cluster.members[(leader + 1) % 3].client_url)?;
     // Connect before the clock starts.
@@ -94,7 +98,7 @@ fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
     let started = Instant::now();
     cluster.members[leader].kill();
     block_on(probe_until_writable(&survivor))?;
-    let time = NoisyCost.of(TIME, started.elapsed().as_secs_f64() * 1e3);
+    let time = NoisyCost.figure(RECOVERY_TIME, started.elapsed().as_secs_f64() * 1e3);
     cluster.start_all()?;
     Ok(vec![time])
 }
@@ -104,7 +108,7 @@ fn fail_over(cluster: &mut Cluster) -> Result<Vec<Figure>> {
 async fn probe_until_writable(client: &Client) -> Result<()> {
     let started = Instant::now();
     let mut puts = JoinSet::new();
-    while started.elapsed() < CALL_DEADLINE {
+    while started.elapsed() < RPC_TIMEOUT {
         let client = client.clone();
         puts.spawn(async move { client.put("probe", "").await.is_ok() });
         tokio::time::sleep(PROBE_INTERVAL).await;
@@ -114,12 +118,12 @@ async fn probe_until_writable(client: &Client) -> Result<()> {
             }
         }
     }
-    bail!("no put succeeded within {CALL_DEADLINE:?} of killing the leader")
+    bail!("no put succeeded within {RPC_TIMEOUT:?} of killing the leader")
 }
 
 /// Measures the time from starting a follower that has missed some puts until it serves a linearizable read.
 fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
-    sleep(SETTLING);
+    sleep(SETTLE_DELAY);
     let leader = cluster.leader()?;
     let follower = (leader + 1) % 3;
     wait_caught_up(cluster, follower)?;
@@ -133,20 +137,20 @@ fn catch_up(cluster: &mut Cluster, missed_puts: u64) -> Result<Vec<Figure>> {
     let started = Instant::now();
     cluster.start(follower)?;
     wait_caught_up(cluster, follower)?;
-    let time = NoisyCost.of(TIME, started.elapsed().as_secs_f64() * 1e3);
+    let time = NoisyCost.figure(RECOVERY_TIME, started.elapsed().as_secs_f64() * 1e3);
     let snapshots = cluster.members[follower].metric("etcd_network_snapshot_receive_success");
-    let snapshots = Plain.of("snapshots received", snapshots.unwrap_or_default());
+    let snapshots = Plain.figure("snapshots received", snapshots.unwrap_or_default());
     Ok(vec![time, snapshots])
 }
 
 /// Overwrites this many keys, with one put each.
 fn overwrite(url: &str, keys: u64) -> Result<()> {
-    let clients = vec![Client::lazy(url)?; PUTTERS];
+    let clients = vec![Client::lazy(url)?; PUT_CLIENTS];
     let put = |client: Client, key: u64| async move {
         let value = [b'w'; VALUE_BYTES];
         client.put(key_name(key), value).await.map(drop)
     };
-    block_on(spread(clients, 0..keys, put))?;
+    block_on(distribute(clients, 0..keys, put))?;
     Ok(())
 }
 

@@ -1,4 +1,5 @@
-//! The memory limit of a container: a cgroup below that of this process, so the limits above it still hold.
+//! Emulates a container's memory limit with a child cgroup of this process's cgroup, so that the limits of its
+//! ancestors still apply.
 
 use std::{
     fs,
@@ -11,45 +12,50 @@ use anyhow::{Context, Result, bail};
 
 use crate::workspace;
 
-/// A cgroup. Dropping it removes it, if its processes have ended.
+/// A cgroup. Dropping it removes it, provided that its processes have exited.
 pub struct Container(PathBuf);
 
 impl Container {
     /// Creates a cgroup whose processes may use this much memory, and no swap.
     pub fn new(bytes: u64) -> Result<Container> {
-        static CREATED: AtomicU32 = AtomicU32::new(0);
-        let own = workspace::read(Path::new("/proc/self/cgroup"))?;
-        let (own, [limit, swap]) = own_group(&own).context("this process is in no cgroup")?;
-        let number = CREATED.fetch_add(1, Ordering::Relaxed);
-        let dir = own.join(format!("storm-{}-{number}", process::id()));
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let proc_cgroup = workspace::read(Path::new("/proc/self/cgroup"))?;
+        let (parent_dir, [limit, swap]) =
+            current_cgroup(&proc_cgroup).context("this process is in no cgroup")?;
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let dir = parent_dir.join(format!("storm-{}-{id}", process::id()));
         fs::create_dir(&dir)
             .with_context(|| format!("cannot create the cgroup {}", dir.display()))?;
         let container = Container(dir);
         if !container.0.join(limit).exists() {
-            bail!("the cgroups below {} cannot limit memory", own.display());
+            bail!(
+                "the cgroups below {} cannot limit memory",
+                parent_dir.display()
+            );
         }
         workspace::write(&container.0.join(limit), bytes.to_string())?;
-        // A kernel without swap lacks the file.
+        // The file does not exist on a kernel without swap.
         let _ = fs::write(container.0.join(swap), "0");
         Ok(container)
     }
 
-    /// A command that runs its arguments in the cgroup. A server reads its limit at the start, so it cannot move later.
+    /// Returns a command prefix that runs its arguments in the cgroup. A server reads its memory limit at startup, so
+    /// it cannot be moved there later.
     pub fn launcher(&self) -> [String; 4] {
-        let members = self.0.join("cgroup.procs").display().to_string();
-        ["sh", "-c", r#"echo $$ >"$0" && exec "$@""#, &members].map(Into::into)
+        let procs_file = self.0.join("cgroup.procs").display().to_string();
+        ["sh", "-c", r#"echo $$ >"$0" && exec "$@""#, &procs_file].map(Into::into)
     }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
-        // An empty cgroup that stays does no harm.
+        // A leftover empty cgroup is harmless.
         let _ = fs::remove_dir(&self.0);
     }
 }
 
-/// The folder of the cgroup for memory in the text of `/proc/self/cgroup`, and the files for its limit and its swap.
-fn own_group(groups: &str) -> Option<(PathBuf, [&'static str; 2])> {
+/// Parses `/proc/self/cgroup`. Returns the memory cgroup's directory, and the names of its limit and swap files.
+fn current_cgroup(groups: &str) -> Option<(PathBuf, [&'static str; 2])> {
     let path = |controller: &str| {
         groups.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -76,11 +82,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_own_group_is_found_in_both_versions_of_cgroups() {
-        let found = |text| own_group(text).map(|(dir, [limit, _])| dir.join(limit));
-        let first = "/sys/fs/cgroup/memory/a/memory.limit_in_bytes";
-        assert_eq!(found("5:cpu:/\n4:memory:/a\n0::/b\n"), Some(first.into()));
-        assert_eq!(found("0::/b\n"), Some("/sys/fs/cgroup/b/memory.max".into()));
-        assert_eq!(found("5:cpu:/\n"), None);
+    fn the_current_cgroup_is_found_with_cgroup_v1_and_v2() {
+        let limit_path = |text| current_cgroup(text).map(|(dir, [limit, _])| dir.join(limit));
+        let v1_path = "/sys/fs/cgroup/memory/a/memory.limit_in_bytes";
+        assert_eq!(
+            limit_path("5:cpu:/\n4:memory:/a\n0::/b\n"),
+            Some(v1_path.into())
+        );
+        assert_eq!(
+            limit_path("0::/b\n"),
+            Some("/sys/fs/cgroup/b/memory.max".into())
+        );
+        assert_eq!(limit_path("5:cpu:/\n"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The quiet client and the probes, which measure how a cluster answers during a storm.
+//! The quiet client and the probes, which measure how a cluster responds under overload.
 
 use std::{
     thread::{self, JoinHandle},
@@ -19,37 +19,37 @@ use crate::{
     http_client,
 };
 
-/// The quiet client's lease, the timeout of its calls, and its pause after each.
+/// The quiet client's lease TTL, its request timeout, and its delay after each request.
 const LEASE_SECONDS: i64 = 5;
-const QUIET_DEADLINE: Duration = Duration::from_secs(5);
-const QUIET_PAUSE: Duration = Duration::from_millis(10);
-/// Pause of a probe after each answer.
-const PROBE_PAUSE: Duration = Duration::from_millis(50);
+const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
+const QUIET_INTERVAL: Duration = Duration::from_millis(10);
+/// A probe's delay after each response.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The calls of one observer.
+/// The latencies and errors of one observer's requests.
 #[derive(Default)]
-pub struct Calls {
-    /// Of all calls, also failed ones.
-    pub times: Vec<Duration>,
+pub struct RequestStats {
+    /// The latencies of all requests, including failed ones.
+    pub latencies: Vec<Duration>,
     pub errors: usize,
     pub last_error: String,
 }
 
-/// What the observers have seen.
+/// The results of all observers.
 #[derive(Default)]
-pub struct Observed {
-    pub quiet: Calls,
-    /// Of all members.
-    pub peer_port: Calls,
-    pub livez: Calls,
+pub struct Observations {
+    pub quiet: RequestStats,
+    /// Combined over all members.
+    pub peer_port: RequestStats,
+    pub livez: RequestStats,
 }
 
 /// The running observers. Dropping them stops them.
 pub struct Observers {
     stop: DropGuard,
-    quiet: task::JoinHandle<Calls>,
-    peer_ports: Vec<JoinHandle<Calls>>,
-    livez: Vec<JoinHandle<Calls>>,
+    quiet: task::JoinHandle<RequestStats>,
+    peer_ports: Vec<JoinHandle<RequestStats>>,
+    livez: Vec<JoinHandle<RequestStats>>,
 }
 
 impl Observers {
@@ -62,9 +62,9 @@ impl Observers {
         let mut peer_ports = Vec::new();
         let mut livez = Vec::new();
         for member in &cluster.members {
-            // The members measure their round trips with this path.
-            let probing = format!("{}/raft/probing", member.peer_url);
-            peer_ports.push(probe(probing, "\"OK\":true", stop.clone()));
+            // Members use this path to measure their round-trip times.
+            let probing_url = format!("{}/raft/probing", member.peer_url);
+            peer_ports.push(probe(probing_url, "\"OK\":true", stop.clone()));
             livez.push(probe(
                 format!("{}/livez", member.client_url),
                 "ok",
@@ -72,72 +72,72 @@ impl Observers {
             ));
         }
         Ok(Observers {
-            quiet: tokio::spawn(call_quietly(client, lease, stop.clone())),
+            quiet: tokio::spawn(run_quiet_client(client, lease, stop.clone())),
             stop: stop.drop_guard(),
             peer_ports,
             livez,
         })
     }
 
-    /// Waits for the calls that have begun.
-    pub fn finish(self) -> Result<Observed> {
+    /// Stops the observers and waits for their in-flight requests.
+    pub fn finish(self) -> Result<Observations> {
         drop(self.stop);
-        let joined = |probes: Vec<JoinHandle<Calls>>| {
-            let mut all = Calls::default();
+        let join_probes = |probes: Vec<JoinHandle<RequestStats>>| {
+            let mut combined = RequestStats::default();
             for probe in probes {
-                let calls = probe.join().ok().context("a probe has panicked")?;
-                all.times.extend(calls.times);
-                all.errors += calls.errors;
-                all.last_error = all.last_error.max(calls.last_error);
+                let stats = probe.join().ok().context("a probe has panicked")?;
+                combined.latencies.extend(stats.latencies);
+                combined.errors += stats.errors;
+                combined.last_error = combined.last_error.max(stats.last_error);
             }
-            anyhow::Ok(all)
+            anyhow::Ok(combined)
         };
-        Ok(Observed {
+        Ok(Observations {
             quiet: block_on(self.quiet)?,
-            peer_port: joined(self.peer_ports)?,
-            livez: joined(self.livez)?,
+            peer_port: join_probes(self.peer_ports)?,
+            livez: join_probes(self.livez)?,
         })
     }
 }
 
-impl Calls {
-    /// A quantile of the times, in milliseconds.
-    pub fn ms(&self, part: f64) -> f64 {
-        percentile(&mut self.times.clone(), part) / 1e3
+impl RequestStats {
+    /// Returns a quantile of the latencies, in milliseconds.
+    pub fn quantile_ms(&self, quantile: f64) -> f64 {
+        percentile(&mut self.latencies.clone(), quantile) / 1e3
     }
 
-    fn record(&mut self, begun: Instant, answer: Result<()>) {
-        self.times.push(begun.elapsed());
-        if let Err(error) = answer {
+    fn record(&mut self, started: Instant, result: Result<()>) {
+        self.latencies.push(started.elapsed());
+        if let Err(error) = result {
             self.errors += 1;
             self.last_error = format!("{error:#}");
         }
     }
 }
 
-/// Asks again and again, each time on a new connection, for an answer that contains `expected`.
-fn probe(url: String, expected: &'static str, stop: CancellationToken) -> JoinHandle<Calls> {
+/// Polls `url`, with a new connection each time, and checks that the response contains `expected`.
+fn probe(url: String, expected: &'static str, stop: CancellationToken) -> JoinHandle<RequestStats> {
     thread::spawn(move || {
-        let mut calls = Calls::default();
+        let mut stats = RequestStats::default();
         while !stop.is_cancelled() {
-            let begun = Instant::now();
-            let answer = http_client::get(&url).and_then(|text| {
+            let started = Instant::now();
+            let result = http_client::get(&url).and_then(|text| {
                 ensure!(text.contains(expected), "{url} says {text:?}");
                 Ok(())
             });
-            calls.record(begun, answer);
-            thread::sleep(PROBE_PAUSE);
+            stats.record(started, result);
+            thread::sleep(PROBE_INTERVAL);
         }
-        calls
+        stats
     })
 }
 
-/// Does in turn what the holder of a lock does: it renews its lease, puts its key and reads it.
-async fn call_quietly(client: Client, lease: i64, stop: CancellationToken) -> Calls {
-    let mut calls = Calls::default();
+/// Acts like the holder of a lock: repeatedly renews its lease, puts its key and reads it.
+async fn run_quiet_client(client: Client, lease: i64, stop: CancellationToken) -> RequestStats {
+    let mut stats = RequestStats::default();
     while !stop.is_cancelled() {
-        let call = async {
-            match calls.times.len() % 3 {
+        let rpc = async {
+            match stats.latencies.len() % 3 {
                 0 => renew(&client, lease).await,
                 1 => {
                     let request = request::leased_put("quiet", "v", lease);
@@ -146,20 +146,23 @@ async fn call_quietly(client: Client, lease: i64, stop: CancellationToken) -> Ca
                 _ => Ok(client.get("quiet").await.map(drop)?),
             }
         };
-        let begun = Instant::now();
-        let answer = time::timeout(QUIET_DEADLINE, call).await;
-        calls.record(begun, answer.unwrap_or_else(|_| bail!("no answer in time")));
-        time::sleep(QUIET_PAUSE).await;
+        let started = Instant::now();
+        let result = time::timeout(QUIET_TIMEOUT, rpc).await;
+        stats.record(
+            started,
+            result.unwrap_or_else(|_| bail!("no answer in time")),
+        );
+        time::sleep(QUIET_INTERVAL).await;
     }
-    calls
+    stats
 }
 
 async fn renew(client: &Client, id: i64) -> Result<()> {
-    let mut answers = client
+    let mut responses = client
         .stream(stream::iter([LeaseKeepAliveRequest { id }]))
         .await?;
-    match answers.message().await? {
-        Some(answer) if answer.ttl > 0 => Ok(()),
+    match responses.message().await? {
+        Some(response) if response.ttl > 0 => Ok(()),
         _ => bail!("the lease has expired"),
     }
 }

@@ -1,4 +1,4 @@
-//! The figures of a storm, and the limits for them.
+//! The figures of an overload case, and the limits that they must meet.
 //!
 //! | limit | also with `--short` | also with `--container` |
 //! |---|---|---|
@@ -15,66 +15,66 @@ use std::fmt;
 
 use serde_json::Value;
 
-use super::observers::Observed;
-use crate::bench::figure::{Figure, Kind::Plain, PEAK};
+use super::observers::Observations;
+use crate::bench::figure::{Figure, Kind::Plain, PEAK_MEMORY};
 
-/// Largest memory of a member.
+/// The maximum memory usage of a member.
 const MEMORY_MB_MAX: f64 = 1000.0;
-/// Longest time for 99 % of the quiet client's calls.
+/// The maximum p99 latency of the quiet client's requests.
 const QUIET_MS_MAX: f64 = 500.0;
-/// Longest answer of a peer port, and that with `--short`.
+/// The maximum response time of a peer port, by default and with `--short`.
 const PEER_PORT_MS_MAX: f64 = 200.0;
 const SHORT_PEER_PORT_MS_MAX: f64 = 1000.0;
-/// Longest answer of `/livez`.
+/// The maximum response time of `/livez`.
 const LIVEZ_MS_MAX: f64 = 1000.0;
-/// The least that busy clients get, relative to what another build of ours gives them.
+/// The minimum throughput of the busy clients, relative to their throughput with another build of node-bin.
 const BUSY_SHARE_MIN: f64 = 0.8;
-/// Upper bounds for received bytes that are no data: those of all connections, and those of one error.
+/// Upper bounds on received bytes that are not data: for the handshakes of all connections, and for one error.
 const HANDSHAKES_BYTES: f64 = 100e3;
 const ERROR_BYTES: f64 = 1e3;
 
-/// Which limits count. Under each rule, no member ends and no election happens.
+/// Which limits apply. At every level, no member may exit and no election may happen.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
-    /// No other.
+pub enum Strictness {
+    /// No further limits.
     Survival,
-    /// The peer ports answer within a second. This holds for an unoptimised server on a busy machine, too.
+    /// The peer ports must respond within a second, which even an unoptimised server on a busy machine does.
     Short,
-    /// All.
+    /// All limits.
     Full,
 }
 
-/// How a cluster has come through a storm.
+/// The result of running one overload case against a cluster.
 #[derive(Default)]
-pub struct StormResult {
-    /// Of the member with the most memory.
+pub struct OverloadResult {
+    /// The highest peak memory usage of any member.
     pub peak_mb: f64,
-    /// What has happened, if a member was lost. The storm ends then.
-    pub lost: Option<String>,
+    /// The reason, if a member was lost. That stops the workload.
+    pub member_loss: Option<String>,
     pub elections: u64,
-    pub observed: Observed,
+    pub observations: Observations,
     /// The figures of the busy clients.
-    pub busy: Value,
-    /// What `etcdctl top` said, unless it named the busy clients first. It is judged only for our server.
-    pub wrong_top: Option<String>,
+    pub busy_stats: Value,
+    /// The output of `etcdctl top`, unless it listed the busy clients first. It is checked only for node-bin.
+    pub top_mismatch: Option<String>,
 }
 
-impl StormResult {
-    /// The limits that were missed.
-    pub fn misses(&self, rule: Rule) -> Vec<String> {
-        if let Some(lost) = &self.lost {
-            return vec![lost.clone()];
+impl OverloadResult {
+    /// Returns the limits that were violated.
+    pub fn violations(&self, strictness: Strictness) -> Vec<String> {
+        if let Some(member_loss) = &self.member_loss {
+            return vec![member_loss.clone()];
         }
-        let Observed {
+        let Observations {
             quiet,
             peer_port,
             livez,
-        } = &self.observed;
-        // Who calls, which part of the calls counts, and the longest time for them.
-        let timed = match rule {
-            Rule::Survival => vec![],
-            Rule::Short => vec![("a peer port", peer_port, 1.0, SHORT_PEER_PORT_MS_MAX)],
-            Rule::Full => vec![
+        } = &self.observations;
+        // Each entry has a label, the requests, the quantile to check, and its maximum latency.
+        let latency_limits = match strictness {
+            Strictness::Survival => vec![],
+            Strictness::Short => vec![("a peer port", peer_port, 1.0, SHORT_PEER_PORT_MS_MAX)],
+            Strictness::Full => vec![
                 (
                     "99 % of the quiet client's calls",
                     quiet,
@@ -85,117 +85,121 @@ impl StormResult {
                 ("/livez", livez, 1.0, LIVEZ_MS_MAX),
             ],
         };
-        let mut misses = Vec::new();
-        // An unoptimised server may need all of a short storm for its first answer.
-        if !self.has_served() && (rule != Rule::Short || self.busy("failed") > 0.0) {
-            misses.push("the busy clients were not served".into());
+        let mut violations = Vec::new();
+        // An unoptimised server may need the whole of a short run for its first response.
+        if !self.has_served()
+            && (strictness != Strictness::Short || self.busy_figure("failed") > 0.0)
+        {
+            violations.push("the busy clients were not served".into());
         }
-        if let Some(top) = &self.wrong_top
+        if let Some(top) = &self.top_mismatch
             && self.has_served()
         {
-            misses.push(format!("top does not name the busy clients first: {top}"));
+            violations.push(format!("top does not name the busy clients first: {top}"));
         }
         if self.elections > 0 {
-            misses.push(format!("{} elections", self.elections));
+            violations.push(format!("{} elections", self.elections));
         }
-        if rule == Rule::Full && self.peak_mb > MEMORY_MB_MAX {
-            misses.push(format!("{:.0} MB, more than {MEMORY_MB_MAX}", self.peak_mb));
+        if strictness == Strictness::Full && self.peak_mb > MEMORY_MB_MAX {
+            violations.push(format!("{:.0} MB, more than {MEMORY_MB_MAX}", self.peak_mb));
         }
-        for (what, calls, part, ms_max) in timed {
-            let ms = calls.ms(part);
+        for (label, stats, quantile, ms_max) in latency_limits {
+            let ms = stats.quantile_ms(quantile);
             if ms > ms_max {
-                misses.push(format!("{what} took {ms:.0} ms, more than {ms_max}"));
+                violations.push(format!("{label} took {ms:.0} ms, more than {ms_max}"));
             }
-            if calls.errors > 0 {
-                misses.push(format!(
+            if stats.errors > 0 {
+                violations.push(format!(
                     "{} errors, such as: {}",
-                    calls.errors, calls.last_error
+                    stats.errors, stats.last_error
                 ));
             }
         }
-        misses
+        violations
     }
 
-    /// Says so if the busy clients got clearly less than from another server that has survived.
-    pub fn is_behind(&self, other: &StormResult) -> Option<String> {
+    /// Returns a violation if the busy clients' throughput was clearly lower than with another server that survived.
+    pub fn throughput_regression(&self, other: &OverloadResult) -> Option<String> {
         let share = self.busy_mb_per_second() / other.busy_mb_per_second();
-        let is_comparable = self.lost.is_none() && other.lost.is_none();
+        let is_comparable = self.member_loss.is_none() && other.member_loss.is_none();
         (is_comparable && share < BUSY_SHARE_MIN)
             .then(|| format!("the busy clients got {share:.2} of what the other server gave them"))
     }
 
-    /// Whether the storm has made the member work. Slow readers finish no call, and the transaction's answer is too large.
+    /// Whether the workload made the member do any work. Slow readers complete no request, and the transaction's
+    /// response is too large.
     fn has_served(&self) -> bool {
-        let error = self.busy["last_error"].as_str().unwrap_or_default();
-        self.busy("done") > 0.0
-            || self.busy("bytes") > HANDSHAKES_BYTES + ERROR_BYTES * self.busy("failed")
+        let error = self.busy_stats["last_error"].as_str().unwrap_or_default();
+        self.busy_figure("done") > 0.0
+            || self.busy_figure("bytes")
+                > HANDSHAKES_BYTES + ERROR_BYTES * self.busy_figure("failed")
             || error
                 .replace("%20", " ")
                 .contains("send message larger than max")
     }
 
-    fn busy(&self, figure: &str) -> f64 {
-        self.busy[figure].as_f64().unwrap_or_default()
+    fn busy_figure(&self, figure: &str) -> f64 {
+        self.busy_stats[figure].as_f64().unwrap_or_default()
     }
 
-    /// What the busy clients have put or read.
+    /// The rate at which the busy clients wrote or read data.
     fn busy_mb_per_second(&self) -> f64 {
-        self.busy("bytes") / 1e6 / self.busy("seconds")
+        self.busy_figure("bytes") / 1e6 / self.busy_figure("seconds")
     }
 
     /// The figures for the page. They are infinite if a member was lost.
     pub fn figures(&self) -> Vec<Figure> {
         let figures = [
-            (PEAK, self.peak_mb),
+            (PEAK_MEMORY, self.peak_mb),
             (
                 "p99 latency of the quiet client (ms)",
-                self.observed.quiet.ms(0.99),
+                self.observations.quiet.quantile_ms(0.99),
             ),
             (
                 "maximum peer port latency (ms)",
-                self.observed.peer_port.ms(1.0),
+                self.observations.peer_port.quantile_ms(1.0),
             ),
-            // Rounded, because a few errors are not worth a figure.
+            // Rounded, so that the bytes of a few errors do not show up as throughput.
             (
                 "throughput of the busy clients (MB/s)",
                 (self.busy_mb_per_second() * 100.0).round() / 100.0,
             ),
         ];
-        let figure = |(name, value)| match self.lost {
-            Some(_) => Plain.of(name, f64::INFINITY),
-            None => Plain.of(name, value),
+        let figure = |(name, value)| match self.member_loss {
+            Some(_) => Plain.figure(name, f64::INFINITY),
+            None => Plain.figure(name, value),
         };
         figures.map(figure).into()
     }
 }
 
-impl fmt::Display for StormResult {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "peak {:4.0} MB; ", self.peak_mb)?;
-        if let Some(lost) = &self.lost {
-            return write!(out, "{lost}");
+impl fmt::Display for OverloadResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "peak {:4.0} MB; ", self.peak_mb)?;
+        if let Some(member_loss) = &self.member_loss {
+            return write!(f, "{member_loss}");
         }
-        let Observed {
+        let Observations {
             quiet,
             peer_port,
             livez,
-        } = &self.observed;
+        } = &self.observations;
         write!(
-            out,
+            f,
             "{} elections; quiet: {} errors, 99 % {:.0} ms; longest: peer port {:.0} ms, /livez {:.0} ms; \
              busy: {:.1} MB/s, {} done, {} failed",
             self.elections,
             quiet.errors,
-            quiet.ms(0.99),
-            peer_port.ms(1.0),
-            livez.ms(1.0),
+            quiet.quantile_ms(0.99),
+            peer_port.quantile_ms(1.0),
+            livez.quantile_ms(1.0),
             self.busy_mb_per_second(),
-            self.busy["done"],
-            self.busy["failed"],
+            self.busy_stats["done"],
+            self.busy_stats["failed"],
         )?;
-        match self.busy["last_error"].as_str() {
+        match self.busy_stats["last_error"].as_str() {
             None | Some("") => Ok(()),
-            Some(error) => write!(out, " ({:.120})", error.trim()),
+            Some(error) => write!(f, " ({:.120})", error.trim()),
         }
     }
 }
@@ -213,65 +217,89 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_counts_its_own_limits() {
-        type Change = fn(&mut StormResult);
-        // Whether it misses the rules `Survival`, `Short` and `Full`.
+    fn each_strictness_level_enforces_its_own_limits() {
+        type Change = fn(&mut OverloadResult);
+        // Whether the change violates a limit under `Survival`, `Short` and `Full`.
         let cases: [(Change, [bool; 3]); 13] = [
             (|_| {}, [false; 3]),
-            (|row| row.busy = json!({}), [true, false, true]),
+            (|result| result.busy_stats = json!({}), [true, false, true]),
             (
-                |row| row.busy = json!({ "failed": 9e3, "bytes": 2e6 }),
+                |result| result.busy_stats = json!({ "failed": 9e3, "bytes": 2e6 }),
                 [true; 3],
             ),
-            (|row| row.lost = Some("ended".into()), [true; 3]),
-            (|row| row.wrong_top = Some("quiet".into()), [true; 3]),
-            (|row| row.elections = 1, [true; 3]),
             (
-                |row| row.observed.peer_port.times = ms(1001),
+                |result| result.member_loss = Some("ended".into()),
+                [true; 3],
+            ),
+            (
+                |result| result.top_mismatch = Some("quiet".into()),
+                [true; 3],
+            ),
+            (|result| result.elections = 1, [true; 3]),
+            (
+                |result| result.observations.peer_port.latencies = ms(1001),
                 [false, true, true],
             ),
-            (|row| row.observed.peer_port.errors = 1, [false, true, true]),
             (
-                |row| row.observed.peer_port.times = ms(201),
+                |result| result.observations.peer_port.errors = 1,
+                [false, true, true],
+            ),
+            (
+                |result| result.observations.peer_port.latencies = ms(201),
                 [false, false, true],
             ),
             (
-                |row| row.observed.livez.times = ms(1001),
+                |result| result.observations.livez.latencies = ms(1001),
                 [false, false, true],
             ),
             (
-                |row| row.observed.quiet.times = ms(501),
+                |result| result.observations.quiet.latencies = ms(501),
                 [false, false, true],
             ),
-            (|row| row.observed.quiet.errors = 1, [false, false, true]),
-            (|row| row.peak_mb = 1001.0, [false, false, true]),
+            (
+                |result| result.observations.quiet.errors = 1,
+                [false, false, true],
+            ),
+            (|result| result.peak_mb = 1001.0, [false, false, true]),
         ];
-        for (number, (change, expected)) in cases.into_iter().enumerate() {
-            let mut row = StormResult::default();
-            row.busy["done"] = 1.into();
-            change(&mut row);
-            let rules = [Rule::Survival, Rule::Short, Rule::Full];
+        for (index, (change, expected)) in cases.into_iter().enumerate() {
+            let mut result = OverloadResult::default();
+            result.busy_stats["done"] = 1.into();
+            change(&mut result);
+            let levels = [Strictness::Survival, Strictness::Short, Strictness::Full];
             assert_eq!(
-                rules.map(|rule| !row.misses(rule).is_empty()),
+                levels.map(|strictness| !result.violations(strictness).is_empty()),
                 expected,
-                "{number}"
+                "{index}"
             );
         }
     }
 
     #[test]
     fn busy_clients_are_compared_only_with_a_server_that_survives() {
-        let gave = |bytes: u64| StormResult {
-            busy: json!({ "bytes": bytes, "seconds": 1 }),
-            ..StormResult::default()
+        let with_bytes = |bytes: u64| OverloadResult {
+            busy_stats: json!({ "bytes": bytes, "seconds": 1 }),
+            ..OverloadResult::default()
         };
-        assert!(gave(79).is_behind(&gave(100)).is_some());
-        assert!(gave(81).is_behind(&gave(100)).is_none());
-        assert!(gave(0).is_behind(&gave(0)).is_none());
-        let killed = StormResult {
-            lost: Some("killed".into()),
-            ..gave(100)
+        assert!(
+            with_bytes(79)
+                .throughput_regression(&with_bytes(100))
+                .is_some()
+        );
+        assert!(
+            with_bytes(81)
+                .throughput_regression(&with_bytes(100))
+                .is_none()
+        );
+        assert!(
+            with_bytes(0)
+                .throughput_regression(&with_bytes(0))
+                .is_none()
+        );
+        let killed = OverloadResult {
+            member_loss: Some("killed".into()),
+            ..with_bytes(100)
         };
-        assert!(gave(1).is_behind(&killed).is_none());
+        assert!(with_bytes(1).throughput_regression(&killed).is_none());
     }
 }

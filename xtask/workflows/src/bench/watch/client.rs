@@ -17,41 +17,47 @@ use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::{bench::reading::Reading, client::Client};
+use crate::{bench::raw_codec::RawCodec, client::Client};
 
-/// Longest time to open a stream with all its watchers.
-const OPEN_DEADLINE: Duration = Duration::from_secs(60);
+/// The timeout for opening a stream with all its watchers.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Field numbers of `WatchResponse`.
-const CREATED: u32 = 3;
-const EVENTS: u32 = 11;
+const CREATED_FIELD: u32 = 3;
+const EVENTS_FIELD: u32 = 11;
 
 /// A watch stream whose responses are counted.
-pub struct Counting {
+pub struct CountingStream {
     /// Keeps the sending half open.
     _requests: mpsc::Sender<WatchRequest>,
-    responses: Streaming<Counted>,
+    responses: Streaming<ResponseSummary>,
 }
 
-impl Counting {
+impl CountingStream {
     /// Opens a stream and waits until all these watchers exist.
-    pub async fn open(client: &Client, watchers: Vec<WatchCreateRequest>) -> Result<Counting> {
-        let (requests, sent) = mpsc::channel(16);
+    pub async fn open(
+        client: &Client,
+        watchers: Vec<WatchCreateRequest>,
+    ) -> Result<CountingStream> {
+        let (requests, request_rx) = mpsc::channel(16);
         let mut missing = watchers.len();
-        let asked = async {
+        let send_requests = async {
             for watcher in watchers {
-                let sent = requests.send(request::create(watcher)).await;
-                sent.ok().context("the watch stream has ended")?;
+                let result = requests.send(request::create_watch(watcher)).await;
+                result.ok().context("the watch stream has ended")?;
             }
             anyhow::Ok(())
         };
-        // Call and request run at the same time, because Go's server does not answer the call before the first request.
-        let answered = async {
-            let codec = Reading::new(|response| {
-                let counted = count(response);
-                counted.map_err(|error| Status::internal(format!("no response: {error}")))
+        // Open the stream and send the requests concurrently, because etcd does not respond to the RPC until it
+        // receives the first request.
+        let await_created = async {
+            let codec = RawCodec::new(|response| {
+                let summary = decode_summary(response);
+                summary.map_err(|error| Status::internal(format!("no response: {error}")))
             });
-            let responses = client.stream_with(ReceiverStream::new(sent), codec).await?;
-            let mut stream = Counting {
+            let responses = client
+                .stream_with(ReceiverStream::new(request_rx), codec)
+                .await?;
+            let mut stream = CountingStream {
                 _requests: requests.clone(),
                 responses,
             };
@@ -60,25 +66,25 @@ impl Counting {
             }
             Ok(stream)
         };
-        let opened = async { tokio::try_join!(asked, answered) };
-        let ((), stream) = timeout(OPEN_DEADLINE, opened)
+        let opened = async { tokio::try_join!(send_requests, await_created) };
+        let ((), stream) = timeout(OPEN_TIMEOUT, opened)
             .await
             .ok()
-            .with_context(|| format!("watchers are not created within {OPEN_DEADLINE:?}"))??;
+            .with_context(|| format!("watchers are not created within {OPEN_TIMEOUT:?}"))??;
         Ok(stream)
     }
 
     /// The next response.
-    pub async fn next(&mut self) -> Result<Counted> {
+    pub async fn next(&mut self) -> Result<ResponseSummary> {
         match self.responses.message().await {
-            Ok(Some(counted)) => Ok(counted),
+            Ok(Some(summary)) => Ok(summary),
             Ok(None) => bail!("the watch stream has ended"),
             Err(status) => bail!("the watch stream broke: {status}"),
         }
     }
 
     /// Adds the number of events to `events` until the task is aborted.
-    pub fn count(mut self, events: &Arc<AtomicU64>, tasks: &mut JoinSet<Result<()>>) {
+    pub fn spawn_counter(mut self, events: &Arc<AtomicU64>, tasks: &mut JoinSet<Result<()>>) {
         let events = events.clone();
         tasks.spawn(async move {
             loop {
@@ -90,26 +96,26 @@ impl Counting {
 
 /// The decoded part of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counted {
+pub struct ResponseSummary {
     /// Whether it confirms a new watcher.
     pub created: bool,
     /// Number of events.
     pub events: u64,
 }
 
-/// Decodes only the [`Counted`] part of a response.
-fn count(response: &mut impl Buf) -> Result<Counted, prost::DecodeError> {
-    let mut counted = Counted::default();
+/// Decodes only the [`ResponseSummary`] part of a response.
+fn decode_summary(response: &mut impl Buf) -> Result<ResponseSummary, prost::DecodeError> {
+    let mut summary = ResponseSummary::default();
     while response.has_remaining() {
         match decode_key(response)? {
-            (CREATED, WireType::Varint) => counted.created = decode_varint(response)? != 0,
+            (CREATED_FIELD, WireType::Varint) => summary.created = decode_varint(response)? != 0,
             (field, wire_type) => {
-                counted.events += u64::from(field == EVENTS);
+                summary.events += u64::from(field == EVENTS_FIELD);
                 skip_field(wire_type, field, response, DecodeContext::default())?;
             }
         }
     }
-    Ok(counted)
+    Ok(summary)
 }
 
 #[cfg(test)]
@@ -128,10 +134,13 @@ mod tests {
             events: vec![Default::default(); 5],
             ..Default::default()
         };
-        let counted = Counted {
+        let summary = ResponseSummary {
             created: true,
             events: 5,
         };
-        assert_eq!(count(&mut &response.encode_to_vec()[..]), Ok(counted));
+        assert_eq!(
+            decode_summary(&mut &response.encode_to_vec()[..]),
+            Ok(summary)
+        );
     }
 }

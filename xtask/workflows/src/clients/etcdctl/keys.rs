@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::etcdctl::{Etcdctl, revision_in};
+use crate::etcdctl::{Etcdctl, parse_revision};
 
 /// Puts, gets, deletions and transactions. The cluster must be new, so that the first put has revision 2.
 pub fn keys(ctl: &mut Etcdctl) -> Result<()> {
@@ -36,18 +36,18 @@ pub fn keys(ctl: &mut Etcdctl) -> Result<()> {
     ])?;
     ctl.run("get --prefix fruit/ -w json")?;
     ctl.run("get --prefix fruit/ --limit=2 -w fields")?;
-    ctl.refused(
+    ctl.expect_error(
         "get fruit/apple --rev=99",
         "required revision is a future revision",
     )?;
-    ctl.refused("put --ignore-value nothing", "key not found")?;
-    ctl.answer(
+    ctl.expect_error("put --ignore-value nothing", "key not found")?;
+    ctl.expect_with_input(
         "txn",
         "value(\"fruit/apple\") = \"red\"\nversion(\"fruit/cherry\") = \"2\"\n\n\
          put fruit/apple green\nget fruit/apple\ndel fruit/cherry\n\nget fruit/cherry\n\n",
         "SUCCESS\n\nOK\n\nfruit/apple\ngreen\n\n1\n",
     )?;
-    ctl.answer(
+    ctl.expect_with_input(
         "txn",
         "mod(\"fruit/apple\") < \"8\"\n\nput never put\n\nget --prefix fruit/\n\n",
         "FAILURE\n\nfruit/apple\ngreen\nfruit/banana\nyellow\n",
@@ -68,35 +68,46 @@ pub fn keys(ctl: &mut Etcdctl) -> Result<()> {
 /// Watches, and the history after a compaction.
 pub fn watches(ctl: &mut Etcdctl) -> Result<()> {
     let put = "put watched/a 1 -w json";
-    let printed = ctl.run(put)?;
-    let from = revision_in(&printed)?;
+    let output = ctl.run(put)?;
+    let start_revision = parse_revision(&output)?;
     ctl.expect("put watched/a 2", "OK\n")?;
-    let mut history = ctl.start(&format!("watch --rev={from} watched/a"))?;
+    let mut history = ctl.start(&format!("watch --rev={start_revision} watched/a"))?;
     history.expect("PUT\nwatched/a\n1\nPUT\nwatched/a\n2\n")?;
-    let mut prefix = ctl.start(&format!("watch --prefix --prev-kv --rev={from} watched/"))?;
+    let mut prefix = ctl.start(&format!(
+        "watch --prefix --prev-kv --rev={start_revision} watched/"
+    ))?;
     prefix.expect("PUT\nwatched/a\n1\nPUT\nwatched/a\n1\nwatched/a\n2\n")?;
-    let mut command = ctl.start(&format!("watch --rev={} watched/a -- echo seen", from + 1))?;
+    let mut command = ctl.start(&format!(
+        "watch --rev={} watched/a -- echo seen",
+        start_revision + 1
+    ))?;
     command.expect("PUT\nwatched/a\n2\nseen\n")?;
     let mut interactive = ctl.start("watch --interactive")?;
-    interactive.say(&format!("watch --rev {from} watched/a"))?;
+    interactive.write_line(&format!("watch --rev {start_revision} watched/a"))?;
     interactive.expect("PUT\nwatched/a\n1\nPUT\nwatched/a\n2\n")?;
     ctl.expect("del watched/a", "1\n")?;
     history.expect("DELETE\nwatched/a\n\n")?;
     prefix.expect("DELETE\nwatched/a\n2\nwatched/a\n\n")?;
     interactive.expect("DELETE\nwatched/a\n\n")?;
-    interactive.say("progress")?;
-    interactive.expect(&format!("progress notify: {}", from + 2))?;
+    interactive.write_line("progress")?;
+    interactive.expect(&format!("progress notify: {}", start_revision + 2))?;
 
-    let compact = from + 2;
-    let compacted = "required revision has been compacted";
+    let compact_revision = start_revision + 2;
+    let compacted_error = "required revision has been compacted";
     ctl.expect(
-        &format!("compaction --physical {compact}"),
-        &format!("compacted revision {compact}\n"),
+        &format!("compaction --physical {compact_revision}"),
+        &format!("compacted revision {compact_revision}\n"),
     )?;
-    ctl.refused(&format!("compaction {compact}"), compacted)?;
-    ctl.refused(&format!("get watched/a --rev={from}"), compacted)?;
-    ctl.refused(&format!("watch --rev={from} watched/a"), compacted)?;
-    ctl.refused("compaction 9999", "required revision is a future revision")
+    ctl.expect_error(&format!("compaction {compact_revision}"), compacted_error)?;
+    ctl.expect_error(
+        &format!("get watched/a --rev={start_revision}"),
+        compacted_error,
+    )?;
+    ctl.expect_error(
+        &format!("watch --rev={start_revision} watched/a"),
+        compacted_error,
+    )?;
+    ctl.expect_error("compaction 9999", "required revision is a future revision")
 }
 
 /// Mirrors one prefix to another.
@@ -106,12 +117,12 @@ pub fn mirror(ctl: &mut Etcdctl) -> Result<()> {
     let mirror = ctl.start(&format!(
         "make-mirror --prefix=original/ --dest-prefix=copy/ {destination}"
     ))?;
-    let copies = "get --prefix copy/";
-    ctl.until(copies, |printed| printed == "copy/old\n1\n")?;
+    let get_copies = "get --prefix copy/";
+    ctl.retry_until(get_copies, |output| output == "copy/old\n1\n")?;
     ctl.expect("put original/new 2", "OK\n")?;
-    ctl.until(copies, |printed| printed == "copy/new\n2\ncopy/old\n1\n")?;
+    ctl.retry_until(get_copies, |output| output == "copy/new\n2\ncopy/old\n1\n")?;
     ctl.expect("del original/old", "1\n")?;
-    ctl.until(copies, |printed| printed == "copy/new\n2\n")?;
+    ctl.retry_until(get_copies, |output| output == "copy/new\n2\n")?;
     drop(mirror);
     Ok(())
 }

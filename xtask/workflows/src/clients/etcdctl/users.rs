@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use crate::etcdctl::{Etcdctl, revision_in};
+use crate::etcdctl::{Etcdctl, parse_revision};
 
 const ROOT: Option<&str> = Some("root:toor");
 const ANN: Option<&str> = Some("ann:new");
@@ -10,7 +10,7 @@ const DENIED: &str = "permission denied";
 
 /// Adds users and roles, turns authentication on, checks the permissions, and removes everything.
 pub fn users(ctl: &mut Etcdctl) -> Result<()> {
-    // With several members, one might not have applied yet what another has confirmed.
+    // Use a single endpoint, because one member might not yet have applied what another has acknowledged.
     ctl.endpoints.truncate(1);
     ctl.expect_all(&[
         ("role add gardener", "Role gardener created\n"),
@@ -47,17 +47,17 @@ pub fn users(ctl: &mut Etcdctl) -> Result<()> {
         ),
         ("user get ann", "User: ann\nRoles: gardener\n"),
     ])?;
-    ctl.answer(
+    ctl.expect_with_input(
         "user passwd ann --interactive=false",
         "new\n",
         "Password updated\n",
     )?;
-    ctl.refused("user add ann:again", "user name already exists")?;
-    ctl.refused("user grant-role ann nobody", "role name not found")?;
-    ctl.refused("role get nobody", "role name not found")?;
+    ctl.expect_error("user add ann:again", "user name already exists")?;
+    ctl.expect_error("user grant-role ann nobody", "role name not found")?;
+    ctl.expect_error("role get nobody", "role name not found")?;
     ctl.run("user get ann --detail")?;
     ctl.run("auth enable")?;
-    rights(ctl)?;
+    check_permissions(ctl)?;
     ctl.user = ROOT;
     ctl.expect_all(&[
         (
@@ -67,7 +67,7 @@ pub fn users(ctl: &mut Etcdctl) -> Result<()> {
         ("user delete bob", "User bob deleted\n"),
     ])?;
     ctl.user = ANN;
-    ctl.refused("get shed", DENIED)?;
+    ctl.expect_error("get shed", DENIED)?;
     ctl.user = ROOT;
     ctl.expect("auth disable", "Authentication Disabled\n")?;
     ctl.user = None;
@@ -75,21 +75,21 @@ pub fn users(ctl: &mut Etcdctl) -> Result<()> {
 }
 
 /// Checks the permissions without a user, with a wrong password, as a user and as root.
-fn rights(ctl: &mut Etcdctl) -> Result<()> {
+fn check_permissions(ctl: &mut Etcdctl) -> Result<()> {
     ctl.user = None;
-    ctl.refused("get fruit/a", "user name is empty")?;
+    ctl.expect_error("get fruit/a", "user name is empty")?;
     ctl.user = Some("ann:old");
-    ctl.refused("get fruit/a", "invalid user ID or password")?;
+    ctl.expect_error("get fruit/a", "invalid user ID or password")?;
     ctl.user = ANN;
     ctl.expect("get --prefix fruit/", "")?;
-    let put = revision_in(&ctl.run("put shed tools -w json")?)?;
-    ctl.refused("put fruit/a red", DENIED)?;
-    ctl.refused("get --prefix f", DENIED)?;
-    ctl.refused("user add eve:e", DENIED)?;
-    ctl.refused("compaction 1", DENIED)?;
-    let mut watch = ctl.start(&format!("watch --rev={} --prefix fruit/", put + 1))?;
+    let put_revision = parse_revision(&ctl.run("put shed tools -w json")?)?;
+    ctl.expect_error("put fruit/a red", DENIED)?;
+    ctl.expect_error("get --prefix f", DENIED)?;
+    ctl.expect_error("user add eve:e", DENIED)?;
+    ctl.expect_error("compaction 1", DENIED)?;
+    let mut watch = ctl.start(&format!("watch --rev={} --prefix fruit/", put_revision + 1))?;
     ctl.user = ROOT;
-    if ctl.knows("auth status")? {
+    if ctl.has_command("auth status")? {
         ctl.run("auth status")?;
     }
     ctl.expect("put fruit/a red", "OK\n")?;

@@ -15,12 +15,12 @@ use crate::{
     workspace,
 };
 
-/// Longest time for a server to become healthy, before or after the mix.
-const HEALTHY_DEADLINE: Duration = Duration::from_secs(20);
+/// How long to wait for a server to become healthy, before or after the mix.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How a server is limited to [`LIMIT_BYTES`].
 #[derive(Clone, Copy, PartialEq)]
-pub enum Limit {
+pub enum MemoryLimit {
     None,
     Cgroup,
     /// The member gets the budget that it would choose in the cgroup. The proxy has no limit.
@@ -33,38 +33,41 @@ pub struct Proxy {
     pub address: String,
 }
 
-/// Runs the mix. A server that it kills is a finding, not an error.
-pub fn run(program: &Path, limit: Limit, mix: &Mix) -> Result<MixResult> {
-    let container = || (limit == Limit::Cgroup).then(|| Container::new(LIMIT_BYTES));
-    // Declared first, so that the servers end before their containers are removed.
-    let of_member = container().transpose()?;
-    let of_proxy = container().transpose()?;
-    let mut cluster = Cluster::new(&[program], &[])?;
+/// Runs the mix. A server crash is reported in the result, not as an error.
+pub fn run(binary: &Path, limit: MemoryLimit, mix: &Mix) -> Result<MixResult> {
+    let container = || (limit == MemoryLimit::Cgroup).then(|| Container::new(LIMIT_BYTES));
+    // Declared first, so that the servers stop before their containers are removed.
+    let member_container = container().transpose()?;
+    let proxy_container = container().transpose()?;
+    let mut cluster = Cluster::new(&[binary], &[])?;
     let member = &mut cluster.members[0];
-    member.launcher = of_member.iter().flat_map(Container::launcher).collect();
-    if limit == Limit::Flag {
-        member.extra = vec![format!("--max-in-flight-bytes={}", LIMIT_BYTES / 4)];
+    member.launcher = member_container
+        .iter()
+        .flat_map(Container::launcher)
+        .collect();
+    if limit == MemoryLimit::Flag {
+        member.extra_flags = vec![format!("--max-in-flight-bytes={}", LIMIT_BYTES / 4)];
     }
     cluster.run(|cluster| {
         let member = &mut cluster.members[0];
         let proxy = mix
             .uses_proxy
-            .then(|| Proxy::start(member, of_proxy.as_ref()));
+            .then(|| Proxy::start(member, proxy_container.as_ref()));
         let mut proxy = proxy.transpose()?;
-        let clients = mix.play(address(member), proxy.as_ref().map(|proxy| &*proxy.address));
-        let survived = member
-            .wait_healthy(HEALTHY_DEADLINE)
+        let clients = mix.run(address(member), proxy.as_ref().map(|proxy| &*proxy.address));
+        let health = member
+            .wait_healthy(HEALTH_TIMEOUT)
             .and_then(|()| proxy.as_mut().map_or(Ok(()), Proxy::wait_healthy));
-        // A process that has ended has no peak.
+        // A process that has exited has no peak memory usage to read.
         let peak_mb = |process| usage::process_peak_mb(process).unwrap_or_default();
         Ok(MixResult {
             member_mb: peak_mb(member.process()?),
             proxy_mb: proxy.as_ref().map_or(0.0, |proxy| peak_mb(&proxy.process)),
-            clients: match survived {
+            clients: match health {
                 Ok(()) => clients?,
                 Err(_) => clients.unwrap_or_default(),
             },
-            lost: survived.err().map(|why| format!("{why:#}")),
+            health_error: health.err().map(|error| format!("{error:#}")),
         })
     })
 }
@@ -74,20 +77,25 @@ fn address(member: &Member) -> &str {
 }
 
 impl Proxy {
-    /// Starts the program of the member as its proxy, and waits until it is healthy.
+    /// Starts the member's binary as a proxy for that member, and waits until it is healthy.
     pub fn start(member: &Member, container: Option<&Container>) -> Result<Proxy> {
-        let own = format!("127.0.0.1:{}", free_ports(1)?[0]);
+        let listen_addr = format!("127.0.0.1:{}", free_ports(1)?[0]);
         let log = member.log.with_file_name("proxy.log");
         let log = workspace::create(&log)?;
-        let mut words: Vec<String> = container
+        let mut args: Vec<String> = container
             .into_iter()
             .flat_map(Container::launcher)
             .collect();
-        words.push(member.program.display().to_string());
-        let mut command = workspace::program(&words[0]);
-        command.args(&words[1..]).args(["grpc-proxy", "start"]);
+        args.push(member.binary.display().to_string());
+        let mut command = workspace::new_command(&args[0]);
+        command.args(&args[1..]).args(["grpc-proxy", "start"]);
         command.args(["--endpoints", address(member)]);
-        command.args(["--listen-addr", &own, "--advertise-client-url", &own]);
+        command.args([
+            "--listen-addr",
+            &listen_addr,
+            "--advertise-client-url",
+            &listen_addr,
+        ]);
         let mut proxy = Proxy {
             process: Process::start(
                 command
@@ -95,13 +103,13 @@ impl Proxy {
                     .stdout(Stdio::null())
                     .stderr(log),
             )?,
-            address: own,
+            address: listen_addr,
         };
         proxy.wait_healthy().map(|()| proxy)
     }
 
     fn wait_healthy(&mut self) -> Result<()> {
         let url = format!("http://{}/health", self.address);
-        wait_healthy(&url, HEALTHY_DEADLINE, || self.process.is_running()).context("the proxy")
+        wait_healthy(&url, HEALTH_TIMEOUT, || self.process.is_running()).context("the proxy")
     }
 }

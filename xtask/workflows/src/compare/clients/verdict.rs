@@ -1,64 +1,74 @@
-//! Judges what the healthy clients of a mix saw at our server, with Go's as the oracle.
+//! Evaluates what the well-behaved clients of a mix observed against node-bin, using etcd as the oracle.
 
 use std::{collections::BTreeMap, fmt};
 
 /// The memory limit of a limited mix. The member and the proxy have one each.
 pub const LIMIT_BYTES: u64 = 256 << 20;
-/// A mix is judged if Go's member and proxy each stay below this: with a limit, and without one.
-const JUDGED_LIMITED_MB: f64 = (LIMIT_BYTES / 2) as f64 / 1e6;
-const JUDGED_MB: f64 = 1000.0;
-/// A client may wait twice as long as at Go's server, plus this.
+/// A mix is evaluated only if etcd's member and proxy each stay below this much memory, with and without a limit
+/// respectively.
+const MAX_ETCD_MB_WITH_LIMIT: f64 = (LIMIT_BYTES / 2) as f64 / 1e6;
+const MAX_ETCD_MB_WITHOUT_LIMIT: f64 = 1000.0;
+/// A client may wait twice as long as it does with etcd, plus this margin.
 const SLACK_SECONDS: f64 = 1.0;
-/// The same for `--short`, whose server may be unoptimised and whose machine may be busy.
+/// The margin for `--short`, where the server may be unoptimised and the machine may be busy.
 const SHORT_SLACK_SECONDS: f64 = 10.0;
 
 /// The result of a mix at one server.
 #[derive(Default)]
 pub struct MixResult {
-    /// The healthy clients, by their names.
-    pub clients: BTreeMap<String, Figures>,
-    /// Peaks of memory.
+    /// Statistics of the well-behaved clients, keyed by name.
+    pub clients: BTreeMap<String, ClientStats>,
+    /// Peak memory usage.
     pub member_mb: f64,
     pub proxy_mb: f64,
     /// Why the member or the proxy is not healthy after the mix.
-    pub lost: Option<String>,
+    pub health_error: Option<String>,
 }
 
-/// What one healthy client saw.
-pub struct Figures {
+/// Statistics of one well-behaved client.
+pub struct ClientStats {
     pub errors: u64,
     pub first_error: String,
-    /// Its longest wait.
-    pub seconds: f64,
+    /// The client's longest wait.
+    pub max_wait_seconds: f64,
 }
 
-/// The result of one run of a mix at both servers, with its reason.
+/// The outcome of running a mix once against both servers, with the reason.
 #[derive(Debug)]
 pub enum MixVerdict {
     Passed(String),
-    /// Go's server needed too much memory to be the oracle. Ours has survived.
-    NotJudged(String),
-    /// Failed on time alone.
+    /// etcd needed too much memory to serve as the oracle. node-bin survived.
+    Inconclusive(String),
+    /// Failed only because of latency.
     Slower(String),
     Failed(String),
 }
 
-pub fn judge(ours: &MixResult, go: &MixResult, is_limited: bool, is_short: bool) -> MixVerdict {
-    if let Some(why) = &ours.lost {
-        return MixVerdict::Failed(format!("ours has not survived: {why}"));
+pub fn evaluate(
+    node_bin: &MixResult,
+    etcd: &MixResult,
+    is_limited: bool,
+    is_short: bool,
+) -> MixVerdict {
+    if let Some(reason) = &node_bin.health_error {
+        return MixVerdict::Failed(format!("ours has not survived: {reason}"));
     }
-    if let Some(why) = &go.lost {
-        return MixVerdict::NotJudged(format!("Go's has not survived: {why}"));
+    if let Some(reason) = &etcd.health_error {
+        return MixVerdict::Inconclusive(format!("Go's has not survived: {reason}"));
     }
-    let memory = format!("{:.0} MB, Go's {:.0} MB", ours.peak_mb(), go.peak_mb());
-    if go.peak_mb()
+    let memory = format!(
+        "{:.0} MB, Go's {:.0} MB",
+        node_bin.peak_mb(),
+        etcd.peak_mb()
+    );
+    if etcd.peak_mb()
         >= if is_limited {
-            JUDGED_LIMITED_MB
+            MAX_ETCD_MB_WITH_LIMIT
         } else {
-            JUDGED_MB
+            MAX_ETCD_MB_WITHOUT_LIMIT
         }
     {
-        return MixVerdict::NotJudged(memory);
+        return MixVerdict::Inconclusive(memory);
     }
     let slack = if is_short {
         SHORT_SLACK_SECONDS
@@ -67,19 +77,19 @@ pub fn judge(ours: &MixResult, go: &MixResult, is_limited: bool, is_short: bool)
     };
     let mut failing = Vec::new();
     let mut slower = Vec::new();
-    let mut closest = 0.0_f64;
-    for (name, own, theirs) in pairs(ours, go) {
-        let allowed = 2.0 * theirs.seconds + slack;
-        if own.errors > theirs.errors {
+    let mut max_wait_ratio = 0.0_f64;
+    for (name, node_bin_stats, etcd_stats) in paired_clients(node_bin, etcd) {
+        let allowed_wait = 2.0 * etcd_stats.max_wait_seconds + slack;
+        if node_bin_stats.errors > etcd_stats.errors {
             failing.push(name);
-        } else if own.errors == theirs.errors {
-            // With more errors, Go's client may have given up early.
-            closest = closest.max(own.seconds / allowed);
-            slower.extend((own.seconds > allowed).then_some(name));
+        } else if node_bin_stats.errors == etcd_stats.errors {
+            // If etcd's client had more errors, it may have given up early.
+            max_wait_ratio = max_wait_ratio.max(node_bin_stats.max_wait_seconds / allowed_wait);
+            slower.extend((node_bin_stats.max_wait_seconds > allowed_wait).then_some(name));
         }
     }
-    // A client that fails at Go's server is a weak oracle, so the user should know.
-    let go_errors = match go.clients.values().map(|figures| figures.errors).sum() {
+    // A client that fails against etcd is a weak oracle, so tell the user.
+    let etcd_errors = match etcd.clients.values().map(|stats| stats.errors).sum() {
         0_u64 => String::new(),
         errors => format!(" and {errors} errors"),
     };
@@ -89,31 +99,38 @@ pub fn judge(ours: &MixResult, go: &MixResult, is_limited: bool, is_short: bool)
         MixVerdict::Slower(format!("longer waits for {}", slower.join(", ")))
     } else {
         MixVerdict::Passed(format!(
-            "{:.0} % of the allowed wait, {memory}{go_errors}",
-            closest * 100.0
+            "{:.0} % of the allowed wait, {memory}{etcd_errors}",
+            max_wait_ratio * 100.0
         ))
     }
 }
 
-/// The figures of both servers, with a line for each client.
-pub fn table(ours: &MixResult, go: &MixResult) -> String {
-    let line = |name: &str, own: String, theirs: String| format!("  {name:<48} {own:<22} {theirs}");
-    let memory = |seen: &MixResult| format!("{:.0} MB, {:.0} MB", seen.member_mb, seen.proxy_mb);
+/// Formats the statistics of both servers, with one line per client.
+pub fn table(node_bin: &MixResult, etcd: &MixResult) -> String {
+    let line = |name: &str, node_bin_cell: String, etcd_cell: String| {
+        format!("  {name:<48} {node_bin_cell:<22} {etcd_cell}")
+    };
+    let memory =
+        |result: &MixResult| format!("{:.0} MB, {:.0} MB", result.member_mb, result.proxy_mb);
     let mut lines = vec![
         line("", "ours".into(), "Go's".into()),
         line(
             "peak of the member and of the proxy",
-            memory(ours),
-            memory(go),
+            memory(node_bin),
+            memory(etcd),
         ),
     ];
-    for (name, own, theirs) in pairs(ours, go) {
-        lines.push(line(name, own.to_string(), theirs.to_string()));
-        for (server, figures) in [("ours", own), ("Go's", theirs)] {
-            if figures.errors > 0 {
+    for (name, node_bin_stats, etcd_stats) in paired_clients(node_bin, etcd) {
+        lines.push(line(
+            name,
+            node_bin_stats.to_string(),
+            etcd_stats.to_string(),
+        ));
+        for (server, stats) in [("ours", node_bin_stats), ("Go's", etcd_stats)] {
+            if stats.errors > 0 {
                 lines.push(format!(
                     "    first error at {server}: {}",
-                    figures.first_error
+                    stats.first_error
                 ));
             }
         }
@@ -121,13 +138,15 @@ pub fn table(ours: &MixResult, go: &MixResult) -> String {
     lines.join("\n")
 }
 
-/// The clients that ran at both servers. A client is missing only after an error of another one.
-fn pairs<'a>(
-    ours: &'a MixResult,
-    go: &'a MixResult,
-) -> impl Iterator<Item = (&'a str, &'a Figures, &'a Figures)> {
-    let clients = ours.clients.iter();
-    clients.filter_map(|(name, own)| Some((&**name, own, go.clients.get(name)?)))
+/// The clients that ran against both servers. A client is missing only if another client failed.
+fn paired_clients<'a>(
+    node_bin: &'a MixResult,
+    etcd: &'a MixResult,
+) -> impl Iterator<Item = (&'a str, &'a ClientStats, &'a ClientStats)> {
+    let clients = node_bin.clients.iter();
+    clients.filter_map(|(name, node_bin_stats)| {
+        Some((&**name, node_bin_stats, etcd.clients.get(name)?))
+    })
 }
 
 impl MixResult {
@@ -136,12 +155,12 @@ impl MixResult {
     }
 }
 
-impl fmt::Display for Figures {
-    fn fmt(&self, out: &mut fmt::Formatter) -> fmt::Result {
-        write!(out, "{:.2} s", self.seconds)?;
+impl fmt::Display for ClientStats {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        write!(f, "{:.2} s", self.max_wait_seconds)?;
         match self.errors {
             0 => Ok(()),
-            errors => write!(out, ", errors: {errors}"),
+            errors => write!(f, ", errors: {errors}"),
         }
     }
 }
@@ -150,16 +169,16 @@ impl fmt::Display for Figures {
 mod tests {
     use super::{MixVerdict::*, *};
 
-    /// A run whose clients have these errors and waits.
-    fn seen(clients: &[(u64, f64)]) -> MixResult {
-        let client = |(at, &(errors, seconds)): (usize, _)| {
+    /// A result whose clients have the given error counts and waits.
+    fn result_with(clients: &[(u64, f64)]) -> MixResult {
+        let client = |(index, &(errors, seconds)): (usize, _)| {
             let first_error = String::new();
             (
-                at.to_string(),
-                Figures {
+                index.to_string(),
+                ClientStats {
                     errors,
                     first_error,
-                    seconds,
+                    max_wait_seconds: seconds,
                 },
             )
         };
@@ -169,65 +188,76 @@ mod tests {
         }
     }
 
-    fn verdict(ours: &[(u64, f64)], go: &[(u64, f64)]) -> MixVerdict {
-        judge(&seen(ours), &seen(go), false, false)
+    fn verdict(node_bin: &[(u64, f64)], etcd: &[(u64, f64)]) -> MixVerdict {
+        evaluate(&result_with(node_bin), &result_with(etcd), false, false)
     }
 
     #[test]
     fn each_client_may_wait_twice_as_long_plus_a_second() {
         assert!(matches!(verdict(&[(0, 5.0)], &[(0, 2.0)]), Passed(_)));
         assert!(matches!(verdict(&[(0, 5.1)], &[(0, 2.0)]), Slower(_)));
-        let go = [(0, 2.0), (0, 0.1)];
-        assert!(matches!(verdict(&[(0, 2.0), (0, 2.0)], &go), Slower(_)));
+        let etcd = [(0, 2.0), (0, 0.1)];
+        assert!(matches!(verdict(&[(0, 2.0), (0, 2.0)], &etcd), Slower(_)));
     }
 
     #[test]
-    fn more_errors_fail_whatever_the_waits_are() {
-        let go = [(0, 1.0), (1, 1.0)];
-        assert!(matches!(verdict(&[(0, 1.0), (1, 1.0)], &go), Passed(_)));
-        assert!(matches!(verdict(&[(1, 1.0), (0, 1.0)], &go), Failed(_)));
-        assert!(matches!(verdict(&[(0, 9.0), (2, 1.0)], &go), Failed(_)));
+    fn more_errors_fail_regardless_of_latency() {
+        let etcd = [(0, 1.0), (1, 1.0)];
+        assert!(matches!(verdict(&[(0, 1.0), (1, 1.0)], &etcd), Passed(_)));
+        assert!(matches!(verdict(&[(1, 1.0), (0, 1.0)], &etcd), Failed(_)));
+        assert!(matches!(verdict(&[(0, 9.0), (2, 1.0)], &etcd), Failed(_)));
     }
 
     #[test]
-    fn a_success_is_not_timed_against_an_error() {
+    fn latency_is_not_compared_when_etcd_has_more_errors() {
         assert!(matches!(verdict(&[(0, 3.0)], &[(1, 0.1)]), Passed(_)));
     }
 
     #[test]
-    fn a_short_run_judges_errors_and_only_long_waits() {
-        let short = |own| judge(&seen(&[own]), &seen(&[(0, 1.0)]), false, true);
-        assert!(matches!(short((0, 12.0)), Passed(_)));
-        assert!(matches!(short((0, 12.1)), Slower(_)));
-        assert!(matches!(short((1, 1.0)), Failed(_)));
+    fn a_short_run_fails_only_on_errors_and_long_waits() {
+        let short_verdict = |client| {
+            evaluate(
+                &result_with(&[client]),
+                &result_with(&[(0, 1.0)]),
+                false,
+                true,
+            )
+        };
+        assert!(matches!(short_verdict((0, 12.0)), Passed(_)));
+        assert!(matches!(short_verdict((0, 12.1)), Slower(_)));
+        assert!(matches!(short_verdict((1, 1.0)), Failed(_)));
     }
 
     #[test]
-    fn the_memory_of_gos_member_and_proxy_decides_what_is_judged() {
-        for (member_mb, proxy_mb, is_limited, is_judged) in [
+    fn high_etcd_memory_usage_makes_a_mix_inconclusive() {
+        for (member_mb, proxy_mb, is_limited, is_conclusive) in [
             (134.0, 134.0, true, true),
             (135.0, 0.0, true, false),
             (50.0, 135.0, true, false),
             (999.0, 0.0, false, true),
             (1000.0, 0.0, false, false),
         ] {
-            let go = MixResult {
+            let etcd = MixResult {
                 member_mb,
                 proxy_mb,
-                ..seen(&[(0, 1.0)])
+                ..result_with(&[(0, 1.0)])
             };
-            let verdict = judge(&seen(&[(1, 1.0)]), &go, is_limited, false);
-            assert_eq!(matches!(verdict, Failed(_)), is_judged, "{verdict:?}");
-            assert_eq!(matches!(verdict, NotJudged(_)), !is_judged, "{verdict:?}");
+            let verdict = evaluate(&result_with(&[(1, 1.0)]), &etcd, is_limited, false);
+            assert_eq!(matches!(verdict, Failed(_)), is_conclusive, "{verdict:?}");
+            assert_eq!(
+                matches!(verdict, Inconclusive(_)),
+                !is_conclusive,
+                "{verdict:?}"
+            );
         }
     }
 
     #[test]
-    fn ours_must_survive_a_mix_that_is_not_judged() {
-        let mut ours = seen(&[]);
-        let mut go = seen(&[]);
-        ours.lost = Some("n0 has ended".into());
-        go.member_mb = 2000.0;
-        assert!(matches!(judge(&ours, &go, true, false), Failed(_)));
+    fn node_bin_must_survive_an_inconclusive_mix() {
+        let mut node_bin = result_with(&[]);
+        let mut etcd = result_with(&[]);
+        node_bin.health_error = Some("n0 has ended".into());
+        etcd.member_mb = 2000.0;
+        assert!(matches!(evaluate(&node_bin, &etcd, true, false), Failed(_)));
     }
 }

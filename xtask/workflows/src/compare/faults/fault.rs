@@ -1,4 +1,4 @@
-//! Makes a fault at the first of three members, and heals it. It works only inside the [`crate::sandbox`].
+//! Injects a fault into the first of three members, and heals it. Works only inside the [`crate::sandbox`].
 
 use std::{
     fs::{self, File},
@@ -18,65 +18,66 @@ use crate::{
     process::{Process, eventually},
     relay::{Cut, Relays},
     sandbox::Volume,
-    steps::{CHANGE_DEADLINE, move_leader, rejoin},
+    steps::{CHANGE_TIMEOUT, move_leader, rejoin},
     workspace,
 };
 
-/// Position of the member with the fault.
+/// Index of the faulty member.
 pub const FAULTY: usize = 0;
-/// Position of a follower without a fault.
-pub const WELL: usize = 1;
-/// Size of the disk that gets full. It has room for the ballast in the log, the database and a snapshot.
+/// Index of a healthy follower.
+pub const HEALTHY: usize = 1;
+/// Size of the volume that is filled up. It is large enough for the ballast in the WAL, the database and a snapshot.
 const VOLUME_SIZE: &str = "512m";
-/// Megabytes that are put after the disk is full: more than the 64 that a log has reserved.
+/// Megabytes written after the disk is full: more than the 64 MB that the WAL preallocates.
 const BALLAST_MB: usize = 80;
-/// Timeout of one put of the ballast. A leader that ends loses the put.
+/// Timeout of each ballast put. The put is lost if the leader exits.
 const BALLAST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time of a sync on a slow disk: two heartbeats are late, but no election is due.
-const SLOW_SYNC: &str = "250ms";
-/// Time of a sync on a hanging disk.
-const HANGING_SYNC: &str = "3600s";
-/// Longest time for a step of a fault, and for the recovery.
-const DEADLINE: Duration = Duration::from_secs(40);
+/// Sync latency of a slow disk: long enough to delay two heartbeats, but not to trigger an election.
+const SLOW_SYNC_DELAY: &str = "250ms";
+/// Sync latency of a hung disk.
+const HUNG_SYNC_DELAY: &str = "3600s";
+/// Timeout for each step of a fault, and for the recovery.
+const STEP_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Another file takes all free space, and puts use up what the member has reserved.
+    /// Another file takes all free space, and puts use up the space that the member has preallocated.
     Full,
-    /// Each sync takes [`SLOW_SYNC`].
+    /// Each sync takes [`SLOW_SYNC_DELAY`].
     Slow,
     /// No sync returns.
     Hang,
-    /// No sync returns for a few seconds, several times. It has only one row; see [`super::stalls`].
+    /// Syncs block for a few seconds, several times. This fault has only one row; see [`super::stalls`].
     Stall,
-    /// The process stands still, as in a paused machine.
+    /// The process is suspended, as in a paused virtual machine.
     Pause,
-    /// The member and its peers do not reach each other. Clients reach all members.
+    /// The member is partitioned from its peers. Clients can still reach all members.
     Cut,
-    /// The member comes back with an empty directory. Its flags name only itself, because the cluster grew from it.
+    /// The member restarts with an empty data directory. Its flags list only itself, because it bootstrapped the
+    /// cluster.
     Wipe,
 }
 
-/// The role of the faulty member when the fault begins.
+/// The role of the faulty member when the fault is injected.
 #[derive(Clone, Copy, Debug)]
 pub enum Role {
     Leader,
     Follower,
 }
 
-/// A cluster for one fault. Call `make_fault`, `heal` and `recover` in this order.
+/// A cluster that is subjected to one fault. Call `inject_fault`, `heal` and `recover` in that order.
 pub struct FaultyCluster {
-    /// It is dropped first: a killed member does not end while a tracer holds one of its syncs.
+    /// Dropped first: a killed member does not exit while the tracer is blocking one of its syncs.
     tracer: Option<Process>,
     cluster: Cluster,
     fault: Fault,
     leader: usize,
-    /// The ports at which the members listen for peers.
+    /// The ports on which the members listen for peers.
     peer_ports: Vec<u16>,
     relays: Relays,
     volume: Option<Volume>,
     /// The file in which the tracer lists the syncs that it has delayed.
-    trace: PathBuf,
+    trace_file: PathBuf,
 }
 
 impl Fault {
@@ -90,35 +91,35 @@ impl Fault {
         Fault::Wipe,
     ];
 
-    /// Says what is missing, if this system cannot make the fault.
-    pub fn check(self) -> Result<()> {
+    /// Returns an error that names the missing tool if this system cannot inject the fault.
+    pub fn check_supported(self) -> Result<()> {
         if !matches!(self, Fault::Slow | Fault::Hang | Fault::Stall) {
             return Ok(());
         }
-        let tried = workspace::output_of(&mut workspace::command("strace -e trace=none true"));
-        tried.map(drop).context("this fault needs `strace`")
+        let result = workspace::output_of(&mut workspace::command("strace -e trace=none true"));
+        result.map(drop).context("this fault needs `strace`")
     }
 }
 
 impl FaultyCluster {
-    /// Starts three healthy members. Their logs replace those in the folder `logs`.
-    pub fn start(program: &Path, fault: Fault, role: Role, logs: &Path) -> Result<FaultyCluster> {
-        let mut cluster = Cluster::new(&[program; 3], &[])?;
+    /// Starts three healthy members. Their logs replace those in `log_dir`.
+    pub fn start(binary: &Path, fault: Fault, role: Role, log_dir: &Path) -> Result<FaultyCluster> {
+        let mut cluster = Cluster::new(&[binary; 3], &[])?;
         let mut relays = Relays::default();
         let mut peer_ports = Vec::new();
         let mut volume = None;
         let url = |port| format!("http://127.0.0.1:{port}");
         for member in &mut cluster.members {
-            member.log = logs.join(format!("{}.log", member.name));
+            member.log = log_dir.join(format!("{}.log", member.name));
             workspace::write(&member.log, "")?;
             let peer_port = free_port()?;
             member.peer_url = url(peer_port);
             peer_ports.push(peer_port);
             if fault == Fault::Cut {
-                let through = free_port()?;
-                relays.add(through, peer_port)?;
-                member.peer_url = url(through);
-                member.extra = vec![format!("--listen-peer-urls={}", url(peer_port))];
+                let relay_port = free_port()?;
+                relays.add(relay_port, peer_port)?;
+                member.peer_url = url(relay_port);
+                member.extra_flags = vec![format!("--listen-peer-urls={}", url(peer_port))];
             }
         }
         if fault == Fault::Full {
@@ -127,12 +128,12 @@ impl FaultyCluster {
             cluster.members[FAULTY].data_dir = volume.path.join("data");
         }
         match fault {
-            Fault::Wipe => grow(&mut cluster)?,
+            Fault::Wipe => grow_cluster(&mut cluster)?,
             _ => cluster.start_all()?,
         }
         let leader = match role {
             Role::Leader => FAULTY,
-            Role::Follower => WELL + 1,
+            Role::Follower => HEALTHY + 1,
         };
         move_leader(&mut cluster, leader)?;
         Ok(FaultyCluster {
@@ -143,7 +144,7 @@ impl FaultyCluster {
             relays,
             volume,
             tracer: None,
-            trace: logs.join("syncs.log"),
+            trace_file: log_dir.join("syncs.log"),
         })
     }
 
@@ -152,69 +153,69 @@ impl FaultyCluster {
         self.cluster.endpoints()
     }
 
-    /// Returns when the fault is in effect.
-    pub fn make_fault(&mut self) -> Result<()> {
+    /// Injects the fault, and returns once it is in effect.
+    pub fn inject_fault(&mut self) -> Result<()> {
         if self.cluster.leader()? != self.leader {
             bail!("the leader changed before the fault");
         }
         match self.fault {
             Fault::Full => {
-                fill(&self.filler()?)?;
-                put_ballast(&self.cluster.members[WELL].client_url)
+                fill_disk(&self.filler_path()?)?;
+                put_ballast(&self.cluster.members[HEALTHY].client_url)
             }
-            Fault::Slow => self.delay_syncs(SLOW_SYNC),
-            Fault::Hang | Fault::Stall => self.delay_syncs(HANGING_SYNC),
-            Fault::Pause => self.faulty().process()?.signal("STOP"),
+            Fault::Slow => self.delay_syncs(SLOW_SYNC_DELAY),
+            Fault::Hang | Fault::Stall => self.delay_syncs(HUNG_SYNC_DELAY),
+            Fault::Pause => self.faulty_member().process()?.signal("STOP"),
             Fault::Cut => {
-                let well = self.cluster.members[WELL..].iter();
-                let processes = well.map(|member| Ok(member.process()?.child.id()));
+                let healthy_members = self.cluster.members[HEALTHY..].iter();
+                let processes = healthy_members.map(|member| Ok(member.process()?.child.id()));
                 self.relays.cut(Cut {
-                    ports: self.peer_ports[WELL..].to_vec(),
+                    ports: self.peer_ports[HEALTHY..].to_vec(),
                     processes: processes.collect::<Result<_>>()?,
                 });
                 Ok(())
             }
             Fault::Wipe => {
-                self.faulty().kill();
-                // It takes longer to replace a disk than to elect a leader.
+                self.faulty_member().kill();
+                // Replacing a disk takes longer than electing a leader.
                 self.cluster.leader()?;
-                let dir = &self.faulty().data_dir;
+                let dir = &self.faulty_member().data_dir;
                 workspace::remove_dir(dir)?;
                 self.cluster.start(FAULTY)
             }
         }
     }
 
-    /// Starts the faulty member again if it has ended, as systemd does. Returns whether it had.
-    pub fn restart_if_ended(&mut self) -> Result<bool> {
-        let has_ended = !self.faulty().is_running();
-        if has_ended {
+    /// Restarts the faulty member if it has exited, as systemd would. Returns whether it had exited.
+    pub fn restart_if_exited(&mut self) -> Result<bool> {
+        let has_exited = !self.faulty_member().is_running();
+        if has_exited {
             self.cluster.start(FAULTY)?;
         }
-        Ok(has_ended)
+        Ok(has_exited)
     }
 
-    /// Ends the fault. A wiped member is removed and added again.
+    /// Heals the fault. A wiped member is removed from the cluster and added again.
     pub fn heal(&mut self) -> Result<()> {
         match self.fault {
-            Fault::Full => fs::remove_file(self.filler()?).context("cannot free the disk"),
+            Fault::Full => fs::remove_file(self.filler_path()?).context("cannot free the disk"),
             Fault::Slow | Fault::Hang | Fault::Stall => {
-                // The kernel lets a process go on when its tracer is killed.
+                // The kernel resumes a process when its tracer is killed.
                 self.tracer = None;
                 ensure!(
-                    workspace::read(&self.trace)?.contains("sync("),
+                    workspace::read(&self.trace_file)?.contains("sync("),
                     "the member made no sync, so it had no fault"
                 );
                 Ok(())
             }
-            Fault::Pause => self.faulty().process()?.signal("CONT"),
+            Fault::Pause => self.faulty_member().process()?.signal("CONT"),
             Fault::Cut => {
                 self.relays.heal();
                 Ok(())
             }
             Fault::Wipe => {
-                self.faulty().kill();
-                self.faulty().extra.clear();
+                self.faulty_member().kill();
+                self.faulty_member().extra_flags.clear();
                 rejoin(&mut self.cluster, FAULTY, false)
             }
         }
@@ -222,9 +223,9 @@ impl FaultyCluster {
 
     /// Waits until all members are healthy, and returns how long that took. Only the faulty one may need a restart.
     pub fn recover(&mut self) -> Result<Duration> {
-        let begun = Instant::now();
-        let recovered = eventually(DEADLINE, || {
-            self.restart_if_ended()?;
+        let started = Instant::now();
+        let result = eventually(STEP_TIMEOUT, || {
+            self.restart_if_exited()?;
             let mut members = self.cluster.members.iter_mut();
             members.try_for_each(|member| {
                 // The error would repeat the log.
@@ -234,38 +235,43 @@ impl FaultyCluster {
                     .with_context(|| format!("{} is not healthy after the fault", member.name))
             })
         });
-        recovered.map(|()| begun.elapsed())
+        result.map(|()| started.elapsed())
     }
 
-    fn faulty(&mut self) -> &mut Member {
+    fn faulty_member(&mut self) -> &mut Member {
         &mut self.cluster.members[FAULTY]
     }
 
-    fn filler(&self) -> Result<PathBuf> {
+    fn filler_path(&self) -> Result<PathBuf> {
         let volume = self.volume.as_ref().context("the member has no volume")?;
         Ok(volume.path.join("filler"))
     }
 
     fn delay_syncs(&mut self, delay: &str) -> Result<()> {
-        let id = self.faulty().process()?.child.id();
-        self.tracer = Some(delay_syncs(id, delay, None, &self.trace)?);
+        let pid = self.faulty_member().process()?.child.id();
+        self.tracer = Some(delay_syncs(pid, delay, None, &self.trace_file)?);
         Ok(())
     }
 }
 
-/// Delays the syncs of a process until the returned tracer is dropped: all of them, or those of one file. The tracer
-/// lists them in the file `trace`.
-pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> Result<Process> {
+/// Delays a process's syncs, either all of them or those of one file, until the returned tracer is dropped. The tracer
+/// logs them to `trace_file`.
+pub fn delay_syncs(
+    pid: u32,
+    delay: &str,
+    file: Option<&Path>,
+    trace_file: &Path,
+) -> Result<Process> {
     let mut strace = workspace::command(&format!(
-        "strace -f -qq -p {id} -e signal=none -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={delay} -o"
+        "strace -f -qq -p {pid} -e signal=none -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_enter={delay} -o"
     ));
-    strace.arg(trace).stdin(Stdio::null());
+    strace.arg(trace_file).stdin(Stdio::null());
     if let Some(file) = file {
         strace.arg("-P").arg(file);
     }
     let tracer = Process::start(&mut strace)?;
-    eventually(DEADLINE, || {
-        let threads = fs::read_dir(format!("/proc/{id}/task"));
+    eventually(STEP_TIMEOUT, || {
+        let threads = fs::read_dir(format!("/proc/{pid}/task"));
         let threads = threads.context("the member has ended")?;
         for thread in threads.flatten() {
             if workspace::read(&thread.path().join("status"))?.contains("TracerPid:\t0\n") {
@@ -278,36 +284,38 @@ pub fn delay_syncs(id: u32, delay: &str, file: Option<&Path>, trace: &Path) -> R
 }
 
 /// Starts the first member alone and adds the others one by one, as kubeadm does.
-fn grow(cluster: &mut Cluster) -> Result<()> {
+fn grow_cluster(cluster: &mut Cluster) -> Result<()> {
     let first = Client::lazy(&cluster.members[0].client_url)?;
-    let mut listed = Vec::new();
-    for at in 0..cluster.members.len() {
-        let member = &mut cluster.members[at];
-        listed.push(format!("{}={}", member.name, member.peer_url));
-        member.extra = vec![format!("--initial-cluster={}", listed.join(","))];
-        if at > 0 {
-            member.extra.push("--initial-cluster-state=existing".into());
+    let mut initial_cluster = Vec::new();
+    for index in 0..cluster.members.len() {
+        let member = &mut cluster.members[index];
+        initial_cluster.push(format!("{}={}", member.name, member.peer_url));
+        member.extra_flags = vec![format!("--initial-cluster={}", initial_cluster.join(","))];
+        if index > 0 {
+            member
+                .extra_flags
+                .push("--initial-cluster-state=existing".into());
             let request = request::add_voter(&member.peer_url);
-            eventually(CHANGE_DEADLINE, || {
+            eventually(CHANGE_TIMEOUT, || {
                 Ok(block_on(first.call(request.clone()))?)
             })?;
         }
-        cluster.start(at)?;
+        cluster.start(index)?;
         cluster.wait_healthy()?;
     }
     Ok(())
 }
 
 /// Writes a file until its disk is full.
-fn fill(path: &Path) -> Result<()> {
-    let failed = || format!("cannot write {}", path.display());
-    let mut file = File::create(path).with_context(failed)?;
+fn fill_disk(path: &Path) -> Result<()> {
+    let error_context = || format!("cannot write {}", path.display());
+    let mut file = File::create(path).with_context(error_context)?;
     let zeros = vec![0; 1 << 20];
     loop {
         match file.write_all(&zeros) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
-            Err(error) => return Err(error).with_context(failed),
+            Err(error) => return Err(error).with_context(error_context),
         }
     }
 }
@@ -316,7 +324,7 @@ fn put_ballast(endpoint: &str) -> Result<()> {
     let client = Client::with_timeout(endpoint, BALLAST_TIMEOUT)?;
     let value = vec![b'x'; 1_000_000];
     (0..BALLAST_MB).try_for_each(|_| {
-        eventually(DEADLINE, || {
+        eventually(STEP_TIMEOUT, || {
             block_on(client.put("ballast", &value)).map(drop)
         })
     })

@@ -1,7 +1,7 @@
-//! The clients of a cluster with a fault: putters, a reader, a watcher, a lease holder and a caller of probes.
+//! The clients that run during a fault: writers, a reader, a watcher, a lease holder and a health prober.
 //!
-//! They do not know the fault. As real clients do, they begin at the faulty member, time out, and move on after an
-//! error. Now and then they try that member again.
+//! They are unaware of the fault. Like real clients, they start on the faulty member, time out, and fail over after an
+//! error. They periodically retry that member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,45 +21,46 @@ use tokio::{
 };
 
 use super::{
-    fault::{FAULTY, WELL},
+    fault::{FAULTY, HEALTHY},
     probes,
     verdict::{ABANDONED_TTL, ClientRecord, TIMEOUT},
 };
 use crate::{
     client::{Client, block_on, clients},
     process::eventually,
-    watching::Watching,
+    watch_stream::WatchStream,
 };
 
-/// Pause before the next member is tried.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// Time after which a client tries the faulty member again, as a balancer does.
-const RETURN: Duration = Duration::from_secs(5);
-/// Time before the fault, in which the load begins, or a quiet member writes the leases to its database.
-const SETTLE: Duration = Duration::from_millis(1500);
-/// Number of putters in a busy cluster.
-const PUTTERS: usize = 4;
-/// Pause between two puts of one of them.
-const PUT_PAUSE: Duration = Duration::from_millis(100);
-/// The puts in a quiet cluster: the time after the fault, and the member. The first goes to a well member, where it
-/// needs no retry: a second entry could make a leader notice its fault. The second comes after the leases are due.
+/// Delay before trying the next member.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long until a client tries the faulty member again, as a load balancer would.
+const FAILBACK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time before the fault, during which the load starts or an idle member commits the leases to its database.
+const SETTLE_TIME: Duration = Duration::from_millis(1500);
+/// Number of writers in a busy cluster.
+const WRITERS: usize = 4;
+/// Interval between one writer's puts.
+const PUT_INTERVAL: Duration = Duration::from_millis(100);
+/// The puts in a quiet cluster, as (delay after the fault, member). The first goes to a healthy member, where it needs
+/// no retry: a second entry could make a leader notice its fault. The second is sent after the leases' TTLs have
+/// elapsed.
 const QUIET_PUTS: [(Duration, usize); 2] = [
-    (Duration::from_secs(1), WELL),
+    (Duration::from_secs(1), HEALTHY),
     (Duration::from_secs(11), FAULTY),
 ];
-/// Pause between two reads, and between two rounds of probes.
-const READ_PAUSE: Duration = Duration::from_millis(250);
-/// Pause between two renewals.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(1);
-/// Time to live of the renewed lease. It outlasts two calls that time out.
+/// Interval between reads, and between rounds of probes.
+const READ_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between lease renewals.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// TTL of the renewed lease. It is longer than two request timeouts.
 const RENEWED_TTL: Duration = Duration::from_secs(5);
-/// Longest time for the watcher to begin, and to catch up at the end.
-const WATCH_DEADLINE: Duration = Duration::from_secs(10);
-/// The range with the keys of the putters.
-const PUTS: (&str, &str) = ("put/", "put0");
+/// How long to wait for the watcher to start, and to catch up at the end.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The key range that the writers use.
+const PUT_RANGE: (&str, &str) = ("put/", "put0");
 /// The id and the key of each lease.
-const RENEWED: (i64, &str) = (1, "renewed");
-const ABANDONED: (i64, &str) = (2, "abandoned");
+const RENEWED_LEASE: (i64, &str) = (1, "renewed");
+const ABANDONED_LEASE: (i64, &str) = (2, "abandoned");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
@@ -73,78 +74,79 @@ pub enum Load {
 pub struct Observers {
     shared: Arc<Shared>,
     load: Load,
-    putters: JoinSet<()>,
+    writers: JoinSet<()>,
     probes: JoinSet<()>,
-    others: JoinSet<()>,
+    other_tasks: JoinSet<()>,
 }
 
 struct Shared {
     clients: Vec<Client>,
-    notes: Mutex<Notes>,
+    observations: Mutex<Observations>,
 }
 
 #[derive(Default)]
-struct Notes {
-    seen: ClientRecord,
+struct Observations {
+    record: ClientRecord,
     /// When the put of each key was acknowledged, and when the watcher first reported it.
     acknowledged: BTreeMap<Vec<u8>, Instant>,
     reported: BTreeMap<Vec<u8>, Instant>,
-    /// The highest acknowledged revision. A read that begins later must not be older.
+    /// The highest acknowledged revision. A read that starts later must not return an older one.
     revision: i64,
     stale_reads: usize,
     is_watching: bool,
 }
 
-/// A client's choice of a member.
-struct Caller {
+/// A client that fails over from one member to the next.
+struct FailoverClient {
     shared: Arc<Shared>,
-    at: usize,
-    returned: Instant,
-    /// Where its longest wait is noted.
-    longest: fn(&mut ClientRecord) -> &mut Duration,
+    member_index: usize,
+    last_failback: Instant,
+    /// Selects the field in which this client's longest wait is recorded.
+    max_wait_field: fn(&mut ClientRecord) -> &mut Duration,
 }
 
 impl Observers {
-    /// Grants the leases and starts the clients. Make the fault right after this.
+    /// Grants the leases and starts the clients. Inject the fault right after this.
     pub fn start(endpoints: &[String], load: Load) -> Result<Observers> {
         let shared = Arc::new(Shared {
             clients: clients(endpoints)?,
-            notes: Mutex::default(),
+            observations: Mutex::default(),
         });
-        let mut putters = JoinSet::new();
+        let mut writers = JoinSet::new();
         let mut probes = JoinSet::new();
-        let mut others = JoinSet::new();
-        others.spawn(watch(shared.clone()));
-        eventually(WATCH_DEADLINE, || {
-            let is_watching = shared.notes().is_watching;
+        let mut other_tasks = JoinSet::new();
+        other_tasks.spawn(watch(shared.clone()));
+        eventually(WATCH_TIMEOUT, || {
+            let is_watching = shared.observations().is_watching;
             ensure!(is_watching, "the watch does not begin");
             Ok(())
         })?;
-        block_on(shared.grant(RENEWED, RENEWED_TTL))?;
-        block_on(shared.grant(ABANDONED, ABANDONED_TTL))?;
-        others.spawn(renew(shared.clone()));
-        others.spawn(await_expiry(shared.clone()));
-        others.spawn(read(shared.clone()));
+        block_on(shared.grant(RENEWED_LEASE, RENEWED_TTL))?;
+        block_on(shared.grant(ABANDONED_LEASE, ABANDONED_TTL))?;
+        other_tasks.spawn(renew(shared.clone()));
+        other_tasks.spawn(await_expiry(shared.clone()));
+        other_tasks.spawn(read(shared.clone()));
         probes.spawn(probe(shared.clone()));
         if load == Load::Busy {
-            for putter in 0..PUTTERS {
-                putters.spawn(put_steadily(shared.clone(), putter));
+            for writer in 0..WRITERS {
+                writers.spawn(put_continuously(shared.clone(), writer));
             }
         }
-        block_on(sleep(SETTLE));
+        block_on(sleep(SETTLE_TIME));
         Ok(Observers {
             shared,
             load,
-            putters,
+            writers,
             probes,
-            others,
+            other_tasks,
         })
     }
 
-    pub fn fault_is_made(&mut self) {
+    pub fn on_fault_injected(&mut self) {
         if self.load == Load::Quiet {
-            for (after, at) in QUIET_PUTS {
-                self.putters.spawn(put_once(self.shared.clone(), after, at));
+            for (delay, member_index) in QUIET_PUTS {
+                self.writers
+                    .spawn(put_once(self.shared.clone(), delay, member_index));
             }
         }
     }
@@ -154,15 +156,16 @@ impl Observers {
         block_on(self.probes.shutdown());
     }
 
-    /// Stops the clients, and looks for every acknowledged put: at all members if they have recovered, else at one.
+    /// Stops the clients and checks that every acknowledged put is stored: on all members if they have recovered,
+    /// otherwise on one.
     pub fn finish(mut self, has_recovered: bool) -> Result<ClientRecord> {
-        block_on(self.putters.shutdown());
+        block_on(self.writers.shutdown());
         let shared = &self.shared;
-        let caught_up = eventually(WATCH_DEADLINE, || {
-            let notes = shared.notes();
-            let keys = notes.acknowledged.keys();
+        let caught_up = eventually(WATCH_TIMEOUT, || {
+            let observations = shared.observations();
+            let keys = observations.acknowledged.keys();
             match keys
-                .filter(|key| !notes.reported.contains_key(*key))
+                .filter(|key| !observations.reported.contains_key(*key))
                 .count()
             {
                 0 => Ok(()),
@@ -170,216 +173,241 @@ impl Observers {
             }
         });
         let mut lost = BTreeSet::new();
-        for (at, client) in shared.clients.iter().enumerate() {
-            if has_recovered || at == WELL {
-                lost.extend(shared.missing_at(client)?);
+        for (member_index, client) in shared.clients.iter().enumerate() {
+            if has_recovered || member_index == HEALTHY {
+                lost.extend(shared.missing_keys(client)?);
             }
         }
-        let is_held = block_on(shared.clients[WELL].get(RENEWED.1))?.is_some();
-        block_on(self.others.shutdown());
+        let lease_key_exists = block_on(shared.clients[HEALTHY].get(RENEWED_LEASE.1))?.is_some();
+        block_on(self.other_tasks.shutdown());
 
-        let notes = shared.notes();
-        let mut seen = notes.seen.clone();
-        seen.puts = notes.acknowledged.len();
-        seen.lost_lease |= !is_held;
-        let delays = notes.acknowledged.iter().filter_map(|(key, acknowledged)| {
-            Some(notes.reported.get(key)?.duration_since(*acknowledged))
-        });
-        seen.event = delays.max().unwrap_or_default();
+        let observations = shared.observations();
+        let mut record = observations.record.clone();
+        record.puts = observations.acknowledged.len();
+        record.lost_lease |= !lease_key_exists;
+        let delays = observations
+            .acknowledged
+            .iter()
+            .filter_map(|(key, acknowledged_at)| {
+                Some(
+                    observations
+                        .reported
+                        .get(key)?
+                        .duration_since(*acknowledged_at),
+                )
+            });
+        record.max_event_delay = delays.max().unwrap_or_default();
         if !lost.is_empty() {
-            seen.wrong
+            record
+                .violations
                 .push(format!("{} acknowledged puts are lost", lost.len()));
         }
-        if notes.stale_reads > 0 {
-            seen.wrong.push(format!(
+        if observations.stale_reads > 0 {
+            record.violations.push(format!(
                 "{} linearizable reads were stale",
-                notes.stale_reads
+                observations.stale_reads
             ));
         }
-        seen.wrong
-            .extend(caught_up.err().map(|why| format!("{why:#}")));
-        Ok(seen)
+        record
+            .violations
+            .extend(caught_up.err().map(|error| format!("{error:#}")));
+        Ok(record)
     }
 }
 
 impl Shared {
-    fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn grant(&self, (id, key): (i64, &str), ttl: Duration) -> Result<()> {
-        let client = &self.clients[WELL];
+        let client = &self.clients[HEALTHY];
         let ttl = ttl.as_secs() as i64;
         client.call(LeaseGrantRequest { id, ttl }).await?;
         let header = client.call(request::leased_put(key, "", id)).await?.header;
-        self.notes().revision = header.unwrap_or_default().revision;
+        self.observations().revision = header.unwrap_or_default().revision;
         Ok(())
     }
 
     /// The acknowledged keys that a member does not have.
-    fn missing_at(&self, client: &Client) -> Result<Vec<Vec<u8>>> {
-        let request = request::keys_only(request::range(PUTS.0, PUTS.1));
+    fn missing_keys(&self, client: &Client) -> Result<Vec<Vec<u8>>> {
+        let request = request::keys_only(request::range(PUT_RANGE.0, PUT_RANGE.1));
         let stored = block_on(client.call(request))?.kvs;
         let stored: BTreeSet<&[u8]> = stored.iter().map(|kv| &kv.key[..]).collect();
-        let notes = self.notes();
-        let keys = notes.acknowledged.keys();
+        let observations = self.observations();
+        let keys = observations.acknowledged.keys();
         Ok(keys
             .filter(|key| !stored.contains(&key[..]))
             .cloned()
             .collect())
     }
 
-    /// Whether a read has the revision that was acknowledged before it began. Counts it otherwise.
-    fn is_fresh(&self, response: RangeResponse, acknowledged: i64) -> bool {
-        let is_fresh = response.header.unwrap_or_default().revision >= acknowledged;
-        self.notes().stale_reads += usize::from(!is_fresh);
+    /// Whether a read reflects the revision that was acknowledged before it started. If not, counts it as stale.
+    fn is_fresh(&self, response: RangeResponse, acknowledged_revision: i64) -> bool {
+        let is_fresh = response.header.unwrap_or_default().revision >= acknowledged_revision;
+        self.observations().stale_reads += usize::from(!is_fresh);
         is_fresh
     }
 }
 
-impl Caller {
-    fn new(shared: &Arc<Shared>, longest: fn(&mut ClientRecord) -> &mut Duration) -> Caller {
-        Caller {
+impl FailoverClient {
+    fn new(
+        shared: &Arc<Shared>,
+        max_wait_field: fn(&mut ClientRecord) -> &mut Duration,
+    ) -> FailoverClient {
+        FailoverClient {
             shared: shared.clone(),
-            at: FAULTY,
-            returned: Instant::now(),
-            longest,
+            member_index: FAULTY,
+            last_failback: Instant::now(),
+            max_wait_field,
         }
     }
 
-    /// Sends a request to one member after the other until one answers.
+    /// Sends a request to each member in turn until one responds.
     async fn call<R: Method>(&mut self, request: R) -> R::Response {
-        let begun = Instant::now();
-        if self.returned.elapsed() > RETURN {
-            self.at = FAULTY;
-            self.returned = begun;
+        let started = Instant::now();
+        if self.last_failback.elapsed() > FAILBACK_INTERVAL {
+            self.member_index = FAULTY;
+            self.last_failback = started;
         }
         loop {
-            let client = &self.shared.clients[self.at];
-            let answer = timeout(TIMEOUT, client.call(request.clone())).await;
-            // Also after an error: the call may never succeed.
-            self.note_wait(begun.elapsed());
-            if let Ok(Ok(response)) = answer {
+            let client = &self.shared.clients[self.member_index];
+            let result = timeout(TIMEOUT, client.call(request.clone())).await;
+            // Record the wait after an error too, because the request may never succeed.
+            self.record_wait(started.elapsed());
+            if let Ok(Ok(response)) = result {
                 return response;
             }
-            self.at = (self.at + 1) % self.shared.clients.len();
-            sleep(RETRY_PAUSE).await;
+            self.member_index = (self.member_index + 1) % self.shared.clients.len();
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Puts a new key, and notes that it is acknowledged.
+    /// Puts a new key and records the acknowledgement.
     async fn put(&mut self, name: &str) {
-        let key = format!("{}{name}", PUTS.0);
+        let key = format!("{}{name}", PUT_RANGE.0);
         let header = self.call(put(&key, [b'x'; 256])).await.header;
-        let mut notes = self.shared.notes();
-        notes.revision = notes.revision.max(header.unwrap_or_default().revision);
-        notes.acknowledged.insert(key.into(), Instant::now());
+        let mut observations = self.shared.observations();
+        observations.revision = observations
+            .revision
+            .max(header.unwrap_or_default().revision);
+        observations.acknowledged.insert(key.into(), Instant::now());
     }
 
-    fn note_wait(&self, wait: Duration) {
-        let mut notes = self.shared.notes();
-        let longest = (self.longest)(&mut notes.seen);
-        *longest = wait.max(*longest);
+    fn record_wait(&self, wait: Duration) {
+        let mut observations = self.shared.observations();
+        let max_wait = (self.max_wait_field)(&mut observations.record);
+        *max_wait = wait.max(*max_wait);
     }
 }
 
-async fn put_steadily(shared: Arc<Shared>, putter: usize) {
-    let mut caller = Caller::new(&shared, |seen| &mut seen.put);
+async fn put_continuously(shared: Arc<Shared>, writer: usize) {
+    let mut client = FailoverClient::new(&shared, |record| &mut record.max_put_latency);
     for number in 0u64.. {
-        sleep(PUT_PAUSE).await;
-        caller.put(&format!("{putter}/{number}")).await;
+        sleep(PUT_INTERVAL).await;
+        client.put(&format!("{writer}/{number}")).await;
     }
 }
 
-async fn put_once(shared: Arc<Shared>, after: Duration, at: usize) {
-    sleep(after).await;
-    let mut caller = Caller::new(&shared, |seen| &mut seen.put);
-    caller.at = at;
-    caller.put(&at.to_string()).await;
+async fn put_once(shared: Arc<Shared>, delay: Duration, member_index: usize) {
+    sleep(delay).await;
+    let mut client = FailoverClient::new(&shared, |record| &mut record.max_put_latency);
+    client.member_index = member_index;
+    client.put(&member_index.to_string()).await;
 }
 
 async fn read(shared: Arc<Shared>) {
-    let mut caller = Caller::new(&shared, |seen| &mut seen.read);
+    let mut client = FailoverClient::new(&shared, |record| &mut record.max_read_latency);
     loop {
-        let acknowledged = shared.notes().revision;
-        shared.is_fresh(caller.call(request::get(RENEWED.1)).await, acknowledged);
-        sleep(READ_PAUSE).await;
+        let acknowledged_revision = shared.observations().revision;
+        shared.is_fresh(
+            client.call(request::get(RENEWED_LEASE.1)).await,
+            acknowledged_revision,
+        );
+        sleep(READ_INTERVAL).await;
     }
 }
 
-/// Watches as Kubernetes does: it requires a leader, and stays at a member until the stream ends.
+/// Watches like Kubernetes does: requires a leader, and stays on one member until the stream closes.
 async fn watch(shared: Arc<Shared>) {
-    let mut at = FAULTY;
-    let mut next = 1;
+    let mut member_index = FAULTY;
+    let mut next_revision = 1;
     loop {
-        let mut stream = Watching::open(&shared.clients[at].requiring_leader());
-        let created = stream.create(request::watch(PUTS.0, PUTS.1, next)).await;
-        let mut time_max = TIMEOUT;
+        let mut stream = WatchStream::open(&shared.clients[member_index].requiring_leader());
+        let created = stream
+            .create(request::watch(PUT_RANGE.0, PUT_RANGE.1, next_revision))
+            .await;
+        let mut response_timeout = TIMEOUT;
         while created.is_ok()
-            && let Ok(Some(response)) = stream.next_within(time_max).await
+            && let Ok(Some(response)) = stream.next_within(response_timeout).await
             && !response.canceled
         {
-            // Once the watcher exists, silence is no error.
-            time_max = Duration::MAX;
-            let mut notes = shared.notes();
-            notes.is_watching = true;
+            // Once the watcher is created, an idle stream is not an error.
+            response_timeout = Duration::MAX;
+            let mut observations = shared.observations();
+            observations.is_watching = true;
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
-                next = kv.mod_revision + 1;
-                let reported = notes.reported.entry(kv.key.into());
+                next_revision = kv.mod_revision + 1;
+                let reported = observations.reported.entry(kv.key.into());
                 reported.or_insert_with(Instant::now);
             }
         }
-        // The fault must find the watcher at the faulty member.
-        if shared.notes().is_watching {
-            at = (at + 1) % shared.clients.len();
+        // The watcher must be on the faulty member when the fault is injected.
+        if shared.observations().is_watching {
+            member_index = (member_index + 1) % shared.clients.len();
         }
-        sleep(RETRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
 async fn renew(shared: Arc<Shared>) {
-    let mut caller = Caller::new(&shared, |seen| &mut seen.renewal);
-    while caller
-        .call(LeaseKeepAliveRequest { id: RENEWED.0 })
+    let mut client = FailoverClient::new(&shared, |record| &mut record.max_renewal_latency);
+    while client
+        .call(LeaseKeepAliveRequest {
+            id: RENEWED_LEASE.0,
+        })
         .await
         .ttl
         > 0
     {
-        sleep(RENEWAL_PAUSE).await;
+        sleep(RENEWAL_INTERVAL).await;
     }
-    shared.notes().seen.lost_lease = true;
+    shared.observations().record.lost_lease = true;
 }
 
-/// Notes how long a well member has the key of the abandoned lease.
+/// Records how long the abandoned lease's key remains on a healthy member.
 async fn await_expiry(shared: Arc<Shared>) {
-    let granted = Instant::now();
-    let request = request::serializable(request::get(ABANDONED.1));
+    let granted_at = Instant::now();
+    let request = request::serializable(request::get(ABANDONED_LEASE.1));
     loop {
-        let answer = shared.clients[WELL].call(request.clone()).await;
-        shared.notes().seen.abandoned = granted.elapsed();
-        if answer.is_ok_and(|answer| answer.kvs.is_empty()) {
+        let response = shared.clients[HEALTHY].call(request.clone()).await;
+        shared.observations().record.abandoned_lease_lifetime = granted_at.elapsed();
+        if response.is_ok_and(|response| response.kvs.is_empty()) {
             return;
         }
-        sleep(READ_PAUSE).await;
+        sleep(READ_INTERVAL).await;
     }
 }
 
-/// Asks the probes of the faulty member, and reads there at the same time to learn whether they tell the truth.
+/// Polls the faulty member's health probes, and concurrently reads from it to check whether they are accurate.
 async fn probe(shared: Arc<Shared>) {
     let client = &shared.clients[FAULTY];
     loop {
-        let begun = Instant::now();
-        let acknowledged = shared.notes().revision;
-        let (passes, answer, ()) = tokio::join!(
-            probes::ask(&client.endpoint, TIMEOUT),
-            timeout(TIMEOUT, client.call(request::get(RENEWED.1))),
-            sleep(READ_PAUSE)
+        let started = Instant::now();
+        let acknowledged_revision = shared.observations().revision;
+        let (probe_results, response, ()) = tokio::join!(
+            probes::check_all(&client.endpoint, TIMEOUT),
+            timeout(TIMEOUT, client.call(request::get(RENEWED_LEASE.1))),
+            sleep(READ_INTERVAL)
         );
-        let answer = answer.ok().and_then(Result::ok);
-        let serves = answer.is_some_and(|answer| shared.is_fresh(answer, acknowledged));
+        let response = response.ok().and_then(Result::ok);
+        let is_serving =
+            response.is_some_and(|response| shared.is_fresh(response, acknowledged_revision));
         shared
-            .notes()
-            .seen
-            .add_probes(passes, serves, begun.elapsed());
+            .observations()
+            .record
+            .add_probes(probe_results, is_serving, started.elapsed());
     }
 }

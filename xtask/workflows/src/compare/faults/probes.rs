@@ -1,4 +1,4 @@
-//! Asks the probes of a member, as a kubelet or a load balancer does.
+//! Queries a member's health probes, as a kubelet or a load balancer does.
 
 use std::time::Duration;
 
@@ -20,18 +20,18 @@ pub struct Probes<T> {
     pub grpc: T,
 }
 
-/// Which probes pass in time. Each has a new connection.
-pub async fn ask(endpoint: &str, time_max: Duration) -> Probes<bool> {
-    let http = async |path| {
+/// Returns which probes pass within the timeout. Each probe uses a new connection.
+pub async fn check_all(endpoint: &str, probe_timeout: Duration) -> Probes<bool> {
+    let check_http = async |path| {
         let url = format!("{endpoint}{path}");
-        let response = spawn_blocking(move || fetch("GET", &url, "", time_max));
-        matches!(timeout(time_max, response).await, Ok(Ok(Ok((200, _)))))
+        let response = spawn_blocking(move || fetch("GET", &url, "", probe_timeout));
+        matches!(timeout(probe_timeout, response).await, Ok(Ok(Ok((200, _)))))
     };
     let (health, readyz, livez, grpc) = tokio::join!(
-        http("/health"),
-        http("/readyz"),
-        http("/livez"),
-        timeout(time_max, grpc_status(endpoint))
+        check_http("/health"),
+        check_http("/readyz"),
+        check_http("/livez"),
+        timeout(probe_timeout, grpc_status(endpoint))
     );
     Probes {
         health,

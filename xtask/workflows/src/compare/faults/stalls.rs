@@ -1,6 +1,6 @@
-//! Short stalls of a follower's disk, with clients that know only that member, as kubeadm's API server does.
+//! Short stalls of a follower's disk, with clients that connect only to that member, like kubeadm's API server.
 //!
-//! They wait for each answer and repeat no call, so each error reaches their user.
+//! The clients wait for each response and never retry, so every error is visible to their user.
 
 use std::{collections::BTreeSet, thread, time::Duration};
 
@@ -11,15 +11,15 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    fault::{FAULTY, FaultyCluster, WELL},
+    fault::{FAULTY, FaultyCluster, HEALTHY},
     verdict::ClientRecord,
 };
 use crate::{
     client::{Client, block_on},
-    watching::Watching,
+    watch_stream::WatchStream,
 };
 
-/// All are longer than an election timeout, and shorter than the request timeout.
+/// Each stall is longer than the election timeout and shorter than the request timeout.
 const STALLS: [Duration; 3] = [
     Duration::from_millis(1500),
     Duration::from_secs(3),
@@ -27,74 +27,74 @@ const STALLS: [Duration; 3] = [
 ];
 /// Time before the first stall, and after each.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-const CALL_PAUSE: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a client has seen of its calls.
+/// Statistics of one client's requests.
 #[derive(Default)]
-struct Calls {
-    answered: usize,
-    longest: Duration,
+struct RequestStats {
+    successes: usize,
+    max_latency: Duration,
     errors: BTreeSet<String>,
 }
 
 pub fn run(mut cluster: FaultyCluster) -> Result<ClientRecord> {
     let endpoints = cluster.endpoints();
-    let client = |at: usize| Client::with_timeout(&endpoints[at], CALL_TIMEOUT);
-    let mut watch = Watching::open(&client(FAULTY)?.requiring_leader());
+    let client = |index: usize| Client::with_timeout(&endpoints[index], REQUEST_TIMEOUT);
+    let mut watch = WatchStream::open(&client(FAULTY)?.requiring_leader());
     block_on(watch.create(request::watch("end", "", 0)))?;
     block_on(watch.next())?;
     let stop = CancellationToken::new();
-    let stopping = stop.clone().drop_guard();
+    let stop_guard = stop.clone().drop_guard();
     let puts = tokio::spawn(repeat(
         client(FAULTY)?,
         request::put("k", "v"),
         stop.clone(),
     ));
     let reads = tokio::spawn(repeat(client(FAULTY)?, request::get("k"), stop.clone()));
-    // The member falls behind only if others write.
-    let others = tokio::spawn(repeat(client(WELL)?, request::put("other", "v"), stop));
+    // The member falls behind only if other clients write.
+    let other_puts = tokio::spawn(repeat(client(HEALTHY)?, request::put("other", "v"), stop));
     thread::sleep(SETTLE_TIME);
     for stall in STALLS {
-        cluster.make_fault()?;
+        cluster.inject_fault()?;
         thread::sleep(stall);
         cluster.heal()?;
         thread::sleep(SETTLE_TIME);
     }
-    drop(stopping);
+    drop(stop_guard);
     let puts = block_on(puts)?;
     let reads = block_on(reads)?;
-    let others = block_on(others)?;
-    block_on(client(WELL)?.put("end", ""))?;
-    let ended = block_on(watch.next()).err();
-    let errors = [puts.errors, reads.errors, others.errors]
+    let other_puts = block_on(other_puts)?;
+    block_on(client(HEALTHY)?.put("end", ""))?;
+    let watch_error = block_on(watch.next()).err();
+    let errors = [puts.errors, reads.errors, other_puts.errors]
         .into_iter()
         .flatten();
     Ok(ClientRecord {
-        puts: puts.answered,
-        put: puts.longest,
-        read: reads.longest,
+        puts: puts.successes,
+        max_put_latency: puts.max_latency,
+        max_read_latency: reads.max_latency,
         errors: errors
-            .chain(ended.map(|why| format!("the watch: {why:#}")))
+            .chain(watch_error.map(|error| format!("the watch: {error:#}")))
             .collect(),
         ..ClientRecord::default()
     })
 }
 
-async fn repeat<R: Method>(client: Client, request: R, stop: CancellationToken) -> Calls {
-    let mut calls = Calls::default();
+async fn repeat<R: Method>(client: Client, request: R, stop: CancellationToken) -> RequestStats {
+    let mut stats = RequestStats::default();
     while !stop.is_cancelled() {
-        let begun = Instant::now();
+        let started = Instant::now();
         match client.call(request.clone()).await {
-            Ok(_) => calls.answered += 1,
+            Ok(_) => stats.successes += 1,
             Err(error) => drop(
-                calls
+                stats
                     .errors
                     .insert(format!("{}: {:?}", R::PATH, error.code())),
             ),
         }
-        calls.longest = calls.longest.max(begun.elapsed());
-        sleep(CALL_PAUSE).await;
+        stats.max_latency = stats.max_latency.max(started.elapsed());
+        sleep(REQUEST_INTERVAL).await;
     }
-    calls
+    stats
 }

@@ -1,187 +1,225 @@
-//! What the clients saw during a fault, and the rule for "ours is worse than Go's".
+//! What the clients observed during a fault, and the rules that decide whether node-bin is worse than etcd.
 //!
-//! Our cluster is worse than Go's in three cases:
+//! node-bin is worse than etcd in three cases:
 //!
-//! - It loses a write or answers wrongly, even if Go's does too.
-//! - It loses a lease that Go's keeps, or its clients get an error that Go's do not get.
-//! - It takes longer than Go's by more than the noise of a run.
+//! - It loses a write or returns a wrong response, even if etcd does too.
+//! - It loses a lease that etcd retains, or its clients get an error that etcd's clients do not get.
+//! - It is slower than etcd by more than the run-to-run noise.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use super::probes::Probes;
 
-/// Timeout of a call and of a probe.
+/// Timeout of a request and of a probe.
 pub const TIMEOUT: Duration = Duration::from_millis(1500);
-/// Time to live of the lease that nobody renews.
+/// TTL of the lease that is never renewed.
 pub const ABANDONED_TTL: Duration = Duration::from_secs(4);
-/// What chance adds to a wait. An election takes one to two seconds, a split vote repeats it, and a client notices its
-/// end only after a timeout.
-const CHANCE: Duration = Duration::from_secs(3);
+/// Random variation in a wait. An election takes one to two seconds, a split vote repeats it, and a client notices the
+/// result only after a timeout.
+const NOISE_MARGIN: Duration = Duration::from_secs(3);
 
-/// What the clients of one cluster saw.
+/// What the clients of one cluster observed.
 #[derive(Clone, Debug, Default)]
 pub struct ClientRecord {
     /// Number of acknowledged puts.
     pub puts: usize,
-    /// The longest put, read and renewal, with all retries.
-    pub put: Duration,
-    pub read: Duration,
-    pub renewal: Duration,
-    /// The longest time from the acknowledgement of a put to its event.
-    pub event: Duration,
-    /// Whether the renewed lease ended.
+    /// The maximum latency of a put, a read and a lease renewal, including retries.
+    pub max_put_latency: Duration,
+    pub max_read_latency: Duration,
+    pub max_renewal_latency: Duration,
+    /// The maximum delay between the acknowledgement of a put and its watch event.
+    pub max_event_delay: Duration,
+    /// Whether the renewed lease expired.
     pub lost_lease: bool,
     /// How long the abandoned lease lived.
-    pub abandoned: Duration,
-    /// How long the faulty member answered no linearizable read.
-    pub unserved: Duration,
+    pub abandoned_lease_lifetime: Duration,
+    /// How long the faulty member served no linearizable reads.
+    pub read_downtime: Duration,
     /// How long each of its probes failed.
     pub failing: Probes<Duration>,
-    /// How long each probe misled. `/livez` misleads if it fails while the member serves, because the member is then
-    /// killed. The others mislead if they pass while it does not serve, because it then gets clients.
+    /// How long each probe was misleading. `/livez` is misleading if it fails while the member is serving, because the
+    /// member is then killed. The others are misleading if they pass while it is not serving, because clients are then
+    /// routed to it.
     pub misleading: Probes<Duration>,
-    /// Whether the faulty member ended in the first half of the fault.
-    pub ended: bool,
+    /// Whether the faulty member exited during the first half of the fault.
+    pub exited: bool,
     /// Time from the end of the fault until all members were healthy.
-    pub recovery: Duration,
-    /// The errors of clients that know only one member, and repeat no call.
+    pub recovery_time: Duration,
+    /// The errors seen by clients that connect to only one member and never retry.
     pub errors: BTreeSet<String>,
-    /// What must never happen: lost writes, stale reads, missed events, no recovery.
-    pub wrong: Vec<String>,
+    /// Correctness violations: lost writes, stale reads, missed events, or a failure to recover.
+    pub violations: Vec<String>,
 }
 
-/// A line of the table.
-struct Time {
+/// A duration that is shown as one line of the table.
+struct Timing {
     name: &'static str,
-    of: fn(&ClientRecord) -> Duration,
-    /// By how much ours may be longer; `None` if longer is not worse.
+    extract: fn(&ClientRecord) -> Duration,
+    /// How much longer node-bin may take than etcd, or `None` if a longer time is not worse.
     tolerance: Option<Duration>,
 }
 
-const TIMES: [Time; 15] = [
-    judged("longest put", |seen| seen.put),
-    judged("longest read", |seen| seen.read),
-    judged("latest event", |seen| seen.event),
-    judged("longest renewal", |seen| seen.renewal),
-    Time {
-        // A new leader gives each lease its whole time again, and a handover is no fault.
-        tolerance: Some(CHANCE.saturating_add(ABANDONED_TTL)),
-        ..judged("life of the abandoned lease", |seen| seen.abandoned)
+const TIMINGS: [Timing; 15] = [
+    checked("longest put", |record| record.max_put_latency),
+    checked("longest read", |record| record.max_read_latency),
+    checked("latest event", |record| record.max_event_delay),
+    checked("longest renewal", |record| record.max_renewal_latency),
+    Timing {
+        // A new leader resets each lease to its full TTL, and a leadership transfer is not a failure.
+        tolerance: Some(NOISE_MARGIN.saturating_add(ABANDONED_TTL)),
+        ..checked("life of the abandoned lease", |record| {
+            record.abandoned_lease_lifetime
+        })
     },
-    // A member may send its clients away. The lines above show what that costs them.
-    shown("faulty member answers no read", |seen| seen.unserved),
-    shown("/health fails", |seen| seen.failing.health),
-    shown("/readyz fails", |seen| seen.failing.readyz),
-    shown("/livez fails", |seen| seen.failing.livez),
-    shown("gRPC health fails", |seen| seen.failing.grpc),
-    judged("/health passes, reads fail", |seen| seen.misleading.health),
-    judged("/readyz passes, reads fail", |seen| seen.misleading.readyz),
-    judged("gRPC health passes, reads fail", |seen| {
-        seen.misleading.grpc
+    // A member may reject its clients. The lines above show what that costs them.
+    informational("faulty member answers no read", |record| {
+        record.read_downtime
     }),
-    judged("/livez fails, reads work", |seen| seen.misleading.livez),
-    judged("recovery", |seen| seen.recovery),
+    informational("/health fails", |record| record.failing.health),
+    informational("/readyz fails", |record| record.failing.readyz),
+    informational("/livez fails", |record| record.failing.livez),
+    informational("gRPC health fails", |record| record.failing.grpc),
+    checked("/health passes, reads fail", |record| {
+        record.misleading.health
+    }),
+    checked("/readyz passes, reads fail", |record| {
+        record.misleading.readyz
+    }),
+    checked("gRPC health passes, reads fail", |record| {
+        record.misleading.grpc
+    }),
+    checked("/livez fails, reads work", |record| record.misleading.livez),
+    checked("recovery", |record| record.recovery_time),
 ];
 
-const fn judged(name: &'static str, of: fn(&ClientRecord) -> Duration) -> Time {
-    Time {
+const fn checked(name: &'static str, extract: fn(&ClientRecord) -> Duration) -> Timing {
+    Timing {
         name,
-        of,
-        tolerance: Some(CHANCE),
+        extract,
+        tolerance: Some(NOISE_MARGIN),
     }
 }
 
-const fn shown(name: &'static str, of: fn(&ClientRecord) -> Duration) -> Time {
-    Time {
+const fn informational(name: &'static str, extract: fn(&ClientRecord) -> Duration) -> Timing {
+    Timing {
         name,
-        of,
+        extract,
         tolerance: None,
     }
 }
 
 impl ClientRecord {
-    /// Adds a round of probes that stands for this much time. `serves` says whether the member answered a read.
-    pub fn add_probes(&mut self, passes: Probes<bool>, serves: bool, time: Duration) {
-        let add = |sum: &mut Duration, counts: bool| *sum += time * u32::from(counts);
-        add(&mut self.unserved, !serves);
-        add(&mut self.failing.health, !passes.health);
-        add(&mut self.failing.readyz, !passes.readyz);
-        add(&mut self.failing.livez, !passes.livez);
-        add(&mut self.failing.grpc, !passes.grpc);
-        add(&mut self.misleading.health, passes.health && !serves);
-        add(&mut self.misleading.readyz, passes.readyz && !serves);
-        add(&mut self.misleading.livez, !passes.livez && serves);
-        add(&mut self.misleading.grpc, passes.grpc && !serves);
+    /// Records a round of probes that covers `elapsed`. `is_serving` is whether the member responded to a read.
+    pub fn add_probes(&mut self, probe_results: Probes<bool>, is_serving: bool, elapsed: Duration) {
+        let add = |sum: &mut Duration, applies: bool| *sum += elapsed * u32::from(applies);
+        add(&mut self.read_downtime, !is_serving);
+        add(&mut self.failing.health, !probe_results.health);
+        add(&mut self.failing.readyz, !probe_results.readyz);
+        add(&mut self.failing.livez, !probe_results.livez);
+        add(&mut self.failing.grpc, !probe_results.grpc);
+        add(
+            &mut self.misleading.health,
+            probe_results.health && !is_serving,
+        );
+        add(
+            &mut self.misleading.readyz,
+            probe_results.readyz && !is_serving,
+        );
+        add(
+            &mut self.misleading.livez,
+            !probe_results.livez && is_serving,
+        );
+        add(&mut self.misleading.grpc, probe_results.grpc && !is_serving);
     }
 }
 
-impl Time {
-    fn is_worse(&self, ours: &ClientRecord, go: &ClientRecord) -> bool {
-        let excess = (self.of)(ours).saturating_sub((self.of)(go));
+impl Timing {
+    fn is_worse(&self, node_bin: &ClientRecord, etcd: &ClientRecord) -> bool {
+        let excess = (self.extract)(node_bin).saturating_sub((self.extract)(etcd));
         self.tolerance.is_some_and(|tolerance| excess > tolerance)
     }
 
-    fn text(&self, seen: &ClientRecord) -> String {
-        format!("{:.1} s", (self.of)(seen).as_secs_f64())
+    fn format_value(&self, record: &ClientRecord) -> String {
+        format!("{:.1} s", (self.extract)(record).as_secs_f64())
     }
 }
 
-/// Everything but timings in which ours is worse.
-pub fn losses(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
-    let mut worse = ours.wrong.clone();
-    worse.extend(ours.errors.difference(&go.errors).cloned());
-    if loses_lease_alone(ours, go) {
-        worse.push("the renewed lease ended".into());
+/// Every way in which node-bin is worse than etcd, ignoring timings.
+pub fn non_timing_regressions(node_bin: &ClientRecord, etcd: &ClientRecord) -> Vec<String> {
+    let mut findings = node_bin.violations.clone();
+    findings.extend(node_bin.errors.difference(&etcd.errors).cloned());
+    if loses_lease_alone(node_bin, etcd) {
+        findings.push("the renewed lease ended".into());
     }
-    worse
+    findings
 }
 
-/// Everything in which ours is worse.
-pub fn worse(ours: &ClientRecord, go: &ClientRecord) -> Vec<String> {
-    let mut worse = losses(ours, go);
-    for time in TIMES.iter().filter(|time| time.is_worse(ours, go)) {
-        let ours = time.text(ours);
-        let go = time.text(go);
-        worse.push(format!("{}: {ours}, Go {go}", time.name));
+/// Every way in which node-bin is worse than etcd.
+pub fn regressions(node_bin: &ClientRecord, etcd: &ClientRecord) -> Vec<String> {
+    let mut findings = non_timing_regressions(node_bin, etcd);
+    for timing in TIMINGS
+        .iter()
+        .filter(|timing| timing.is_worse(node_bin, etcd))
+    {
+        let node_bin = timing.format_value(node_bin);
+        let etcd = timing.format_value(etcd);
+        findings.push(format!("{}: {node_bin}, Go {etcd}", timing.name));
     }
-    worse
+    findings
 }
 
-fn loses_lease_alone(ours: &ClientRecord, go: &ClientRecord) -> bool {
-    ours.lost_lease && !go.lost_lease
+fn loses_lease_alone(node_bin: &ClientRecord, etcd: &ClientRecord) -> bool {
+    node_bin.lost_lease && !etcd.lost_lease
 }
 
-/// Ours beside Go's, with a mark where ours is worse.
-pub fn table(title: &str, ours: &ClientRecord, go: &ClientRecord) -> String {
+/// Formats node-bin and etcd side by side, and marks the lines where node-bin is worse.
+pub fn table(title: &str, node_bin: &ClientRecord, etcd: &ClientRecord) -> String {
     let mut lines = vec![format!("== {title:<31} {:>8} {:>8}", "ours", "Go")];
     let mut add = |name: &str, text: &dyn Fn(&ClientRecord) -> String, is_worse: bool| {
         let mark = if is_worse { "  WORSE" } else { "" };
         lines.push(format!(
             "   {name:<31} {:>8} {:>8}{mark}",
-            text(ours),
-            text(go)
+            text(node_bin),
+            text(etcd)
         ));
     };
-    let yes = |holds: bool| if holds { "yes" } else { "no" }.to_string();
-    add("acknowledged puts", &|seen| seen.puts.to_string(), false);
-    let is_worse = !ours.errors.is_subset(&go.errors);
+    let yes_no = |value: bool| if value { "yes" } else { "no" }.to_string();
+    add(
+        "acknowledged puts",
+        &|record| record.puts.to_string(),
+        false,
+    );
+    let is_worse = !node_bin.errors.is_subset(&etcd.errors);
     add(
         "kinds of errors for users",
-        &|seen| seen.errors.len().to_string(),
+        &|record| record.errors.len().to_string(),
         is_worse,
     );
-    add("faulty member ends", &|seen| yes(seen.ended), false);
-    let is_worse = loses_lease_alone(ours, go);
-    add("renewed lease ends", &|seen| yes(seen.lost_lease), is_worse);
-    for time in &TIMES {
-        add(time.name, &|seen| time.text(seen), time.is_worse(ours, go));
+    add("faulty member ends", &|record| yes_no(record.exited), false);
+    let is_worse = loses_lease_alone(node_bin, etcd);
+    add(
+        "renewed lease ends",
+        &|record| yes_no(record.lost_lease),
+        is_worse,
+    );
+    for timing in &TIMINGS {
+        add(
+            timing.name,
+            &|record| timing.format_value(record),
+            timing.is_worse(node_bin, etcd),
+        );
     }
     lines.extend(
-        ours.wrong
+        node_bin
+            .violations
             .iter()
-            .map(|what| format!("   ours: {what}  WRONG")),
+            .map(|violation| format!("   ours: {violation}  WRONG")),
     );
-    lines.extend(go.wrong.iter().map(|what| format!("   Go: {what}")));
+    lines.extend(
+        etcd.violations
+            .iter()
+            .map(|violation| format!("   Go: {violation}")),
+    );
     lines.join("\n")
 }
 
@@ -189,88 +227,100 @@ pub fn table(title: &str, ours: &ClientRecord, go: &ClientRecord) -> String {
 mod tests {
     use super::*;
 
-    fn seen(change: impl FnOnce(&mut ClientRecord)) -> ClientRecord {
-        let mut seen = ClientRecord::default();
-        change(&mut seen);
-        seen
+    fn record_with(change: impl FnOnce(&mut ClientRecord)) -> ClientRecord {
+        let mut record = ClientRecord::default();
+        change(&mut record);
+        record
     }
 
-    /// Ten seconds in which all probes give one answer.
-    fn probed(pass: bool, serves: bool) -> ClientRecord {
-        let passes = Probes {
-            health: pass,
-            readyz: pass,
-            livez: pass,
-            grpc: pass,
+    /// A record of ten seconds during which all probes return the same result.
+    fn record_with_probes(probes_pass: bool, is_serving: bool) -> ClientRecord {
+        let probe_results = Probes {
+            health: probes_pass,
+            readyz: probes_pass,
+            livez: probes_pass,
+            grpc: probes_pass,
         };
-        seen(|seen| seen.add_probes(passes, serves, Duration::from_secs(10)))
+        record_with(|record| record.add_probes(probe_results, is_serving, Duration::from_secs(10)))
     }
 
     #[test]
-    fn a_wait_is_worse_only_beyond_chance() {
+    fn latency_is_a_regression_only_beyond_the_noise_margin() {
         let waits: [fn(&mut ClientRecord) -> &mut Duration; 5] = [
-            |seen| &mut seen.put,
-            |seen| &mut seen.read,
-            |seen| &mut seen.event,
-            |seen| &mut seen.renewal,
-            |seen| &mut seen.recovery,
+            |record| &mut record.max_put_latency,
+            |record| &mut record.max_read_latency,
+            |record| &mut record.max_event_delay,
+            |record| &mut record.max_renewal_latency,
+            |record| &mut record.recovery_time,
         ];
         for wait in waits {
-            let of = |ms| seen(|seen| *wait(seen) = Duration::from_millis(ms));
-            assert!(worse(&of(4500), &of(1500)).is_empty());
-            assert!(worse(&of(0), &of(16_000)).is_empty());
-            let found = worse(&of(4600), &of(1500));
-            assert!(found.len() == 1 && found[0].ends_with(": 4.6 s, Go 1.5 s"));
+            let with_wait = |ms| record_with(|record| *wait(record) = Duration::from_millis(ms));
+            assert!(regressions(&with_wait(4500), &with_wait(1500)).is_empty());
+            assert!(regressions(&with_wait(0), &with_wait(16_000)).is_empty());
+            let findings = regressions(&with_wait(4600), &with_wait(1500));
+            assert!(findings.len() == 1 && findings[0].ends_with(": 4.6 s, Go 1.5 s"));
         }
     }
 
     #[test]
-    fn a_lost_write_is_worse_even_if_go_loses_it_too() {
-        let lost = seen(|seen| seen.wrong.push("lost".into()));
-        assert_eq!(worse(&lost, &lost), ["lost"]);
-        assert!(worse(&ClientRecord::default(), &lost).is_empty());
+    fn a_lost_write_is_a_regression_even_if_etcd_loses_it_too() {
+        let lost = record_with(|record| record.violations.push("lost".into()));
+        assert_eq!(regressions(&lost, &lost), ["lost"]);
+        assert!(regressions(&ClientRecord::default(), &lost).is_empty());
     }
 
     #[test]
-    fn an_error_is_worse_unless_go_has_it_too() {
-        let failed = seen(|seen| seen.errors = ["a put: Unavailable".into()].into());
-        let well = ClientRecord::default();
-        assert_eq!(losses(&failed, &well), ["a put: Unavailable"]);
-        assert!(losses(&failed, &failed).is_empty() && losses(&well, &failed).is_empty());
-    }
-
-    #[test]
-    fn a_renewed_lease_must_live_where_gos_does() {
-        let lost = seen(|seen| seen.lost_lease = true);
-        let kept = ClientRecord::default();
-        assert_eq!(worse(&lost, &kept), ["the renewed lease ended"]);
-        assert!(worse(&lost, &lost).is_empty() && worse(&kept, &lost).is_empty());
-    }
-
-    #[test]
-    fn an_abandoned_lease_may_outlive_a_handover_but_not_the_fault() {
-        let lives = |seconds| seen(|seen| seen.abandoned = Duration::from_secs(seconds));
-        assert!(worse(&lives(8), &lives(3)).is_empty());
-        assert_eq!(worse(&lives(16), &lives(7)).len(), 1);
-    }
-
-    #[test]
-    fn a_probe_is_worse_if_it_misleads_not_if_it_fails() {
-        let well = probed(true, true);
-        let down = probed(false, false);
-        assert!(worse(&down, &well).is_empty() && worse(&well, &down).is_empty());
-        let silent = probed(true, false);
-        assert_eq!(worse(&silent, &down).len(), 3);
-        assert!(worse(&silent, &silent).is_empty());
+    fn an_error_is_a_regression_unless_etcd_has_it_too() {
+        let failed = record_with(|record| record.errors = ["a put: Unavailable".into()].into());
+        let healthy = ClientRecord::default();
         assert_eq!(
-            worse(&probed(false, true), &well),
+            non_timing_regressions(&failed, &healthy),
+            ["a put: Unavailable"]
+        );
+        assert!(
+            non_timing_regressions(&failed, &failed).is_empty()
+                && non_timing_regressions(&healthy, &failed).is_empty()
+        );
+    }
+
+    #[test]
+    fn a_renewed_lease_must_survive_if_it_does_in_etcd() {
+        let lost = record_with(|record| record.lost_lease = true);
+        let retained = ClientRecord::default();
+        assert_eq!(regressions(&lost, &retained), ["the renewed lease ended"]);
+        assert!(regressions(&lost, &lost).is_empty() && regressions(&retained, &lost).is_empty());
+    }
+
+    #[test]
+    fn an_abandoned_lease_may_outlive_a_leadership_transfer_but_not_the_fault() {
+        let with_lifetime = |seconds| {
+            record_with(|record| record.abandoned_lease_lifetime = Duration::from_secs(seconds))
+        };
+        assert!(regressions(&with_lifetime(8), &with_lifetime(3)).is_empty());
+        assert_eq!(regressions(&with_lifetime(16), &with_lifetime(7)).len(), 1);
+    }
+
+    #[test]
+    fn a_misleading_probe_is_a_regression_but_a_failing_one_is_not() {
+        let healthy = record_with_probes(true, true);
+        let down = record_with_probes(false, false);
+        assert!(regressions(&down, &healthy).is_empty() && regressions(&healthy, &down).is_empty());
+        let falsely_healthy = record_with_probes(true, false);
+        assert_eq!(regressions(&falsely_healthy, &down).len(), 3);
+        assert!(regressions(&falsely_healthy, &falsely_healthy).is_empty());
+        assert_eq!(
+            regressions(&record_with_probes(false, true), &healthy),
             ["/livez fails, reads work: 10.0 s, Go 0.0 s"]
         );
     }
 
     #[test]
-    fn the_table_marks_what_is_worse() {
-        let table = table("row", &probed(false, true), &probed(true, true));
+    fn the_table_marks_regressions() {
+        let table = table(
+            "row",
+            &record_with_probes(false, true),
+            &record_with_probes(true, true),
+        );
         let marked: Vec<_> = table
             .lines()
             .filter(|line| line.ends_with("WORSE"))

@@ -20,37 +20,37 @@ const ROOT: (&str, &str) = ("authorization", "$TOKEN");
 
 /// The scenarios for the methods of etcd 3.6.
 pub fn scenarios(protocol: Protocol) -> Vec<Scenario> {
-    let mut all = [
+    let mut scenarios = [
         load(),
         unary(),
         streams(protocol),
         auth(),
         membership(),
-        stops(),
+        graceful_stops(),
     ]
     .concat();
-    all.splice(0..0, methods().map(|method| rejected(method, protocol)));
+    scenarios.splice(0..0, methods().map(|method| rejected(method, protocol)));
     if protocol == Protocol::Grpc {
-        all.extend(only_grpc());
-        return all;
+        scenarios.extend(grpc_only());
+        return scenarios;
     }
-    all.retain_mut(|scenario| {
+    scenarios.retain_mut(|scenario| {
         let target = gateway_target(&scenario.target);
         target.map(|target| scenario.target = target).is_some()
     });
-    all.extend(only_http1());
-    all
+    scenarios.extend(http1_only());
+    scenarios
 }
 
 /// The scenarios for `RangeStream`.
 pub fn added_in_3_7() -> Vec<Scenario> {
-    let future = json!({"key": bytes("a"), "revision": "1000"});
-    let late = [Send(large_range()), HalfClose, Receive(1), ReadLate, End];
+    let future = json!({"key": to_base64("a"), "revision": "1000"});
+    let late_read_steps = [Send(large_range()), HalfClose, Receive(1), ReadLate, End];
     let streams = vec![
         rejected(RANGE_STREAM, Protocol::Grpc),
-        call(RANGE_STREAM, "error", future),
+        single_request(RANGE_STREAM, "error", future),
         success(RANGE_STREAM, large_range()),
-        scenario(RANGE_STREAM, "timeout after a message", late).with(TIMEOUT),
+        scenario(RANGE_STREAM, "timeout after a message", late_read_steps).with_header(TIMEOUT),
     ];
     [load(), streams].concat()
 }
@@ -63,24 +63,24 @@ fn methods() -> impl Iterator<Item = &'static str> {
     paths.filter_map(|path| path.rsplit('.').next())
 }
 
-fn scenario(method: &str, what: &str, steps: impl Into<Vec<Step>>) -> Scenario {
+fn scenario(method: &str, description: &str, steps: impl Into<Vec<Step>>) -> Scenario {
     let mut paths = METHODS.iter().map(|(path, _)| *path);
     let path = paths.find(|path| path.ends_with(&format!(".{method}")));
     Scenario {
-        name: format!("{method}, {what}"),
+        name: format!("{method}, {description}"),
         target: path.unwrap_or(method).into(),
         headers: Vec::new(),
         steps: steps.into(),
-        succeeds: false,
+        expects_success: false,
     }
 }
 
-fn call(method: &str, what: &str, request: Value) -> Scenario {
-    scenario(method, what, [Send(request), HalfClose, End])
+fn single_request(method: &str, description: &str, request: Value) -> Scenario {
+    scenario(method, description, [Send(request), HalfClose, End])
 }
 
 fn success(method: &str, request: Value) -> Scenario {
-    call(method, "success", request).succeeding()
+    single_request(method, "success", request).expect_success()
 }
 
 /// An error that every method returns before its first message.
@@ -91,12 +91,12 @@ fn rejected(method: &str, protocol: Protocol) -> Scenario {
     } else {
         End
     };
-    let what = if is_bidirectional(method) {
+    let description = if is_bidirectional(method) {
         "invalid request in a stream"
     } else {
         "invalid request"
     };
-    scenario(method, what, [SendInvalid, HalfClose, end])
+    scenario(method, description, [SendInvalid, HalfClose, end])
 }
 
 fn is_bidirectional(method: &str) -> bool {
@@ -104,36 +104,36 @@ fn is_bidirectional(method: &str) -> bool {
 }
 
 impl Scenario {
-    fn with(mut self, header: (&'static str, &'static str)) -> Scenario {
+    fn with_header(mut self, header: (&'static str, &'static str)) -> Scenario {
         self.headers.push(header);
         self
     }
 
-    fn after(mut self, steps: impl IntoIterator<Item = Step>) -> Scenario {
+    fn preceded_by(mut self, steps: impl IntoIterator<Item = Step>) -> Scenario {
         self.steps.splice(0..0, steps);
         self
     }
 
-    fn succeeding(mut self) -> Scenario {
-        self.succeeds = true;
+    fn expect_success(mut self) -> Scenario {
+        self.expects_success = true;
         self
     }
 }
 
-fn bytes(text: &str) -> String {
+fn to_base64(text: &str) -> String {
     STANDARD.encode(text)
 }
 
 fn put(key: &str) -> Value {
-    json!({"key": bytes(key), "value": bytes("1")})
+    json!({"key": to_base64(key), "value": to_base64("1")})
 }
 
 fn large_range() -> Value {
-    json!({"key": bytes("large/"), "range_end": bytes("large0")})
+    json!({"key": to_base64("large/"), "range_end": to_base64("large0")})
 }
 
 fn watch(key: &str) -> Step {
-    Send(json!({"create_request": {"key": bytes(key)}}))
+    Send(json!({"create_request": {"key": to_base64(key)}}))
 }
 
 fn renewal() -> Step {
@@ -142,21 +142,24 @@ fn renewal() -> Step {
 
 /// Stores 6 MB, which the servers send in many frames and messages.
 fn load() -> Vec<Scenario> {
-    let value = bytes(&"v".repeat(100_000));
-    let put = |number| json!({"key": bytes(&format!("large/{number}")), "value": value});
+    let value = to_base64(&"v".repeat(100_000));
+    let put = |number| json!({"key": to_base64(&format!("large/{number}")), "value": value});
     let puts = (0..60).map(|number| Post("kv/put", put(number)));
-    let few = json!({"key": bytes("large/0")});
+    let single_key = json!({"key": to_base64("large/0")});
     vec![
-        call("KV/Range", "100 kB", few).after(puts).succeeding(),
-        call("KV/Range", "6 MB", large_range()).succeeding(),
+        single_request("KV/Range", "100 kB", single_key)
+            .preceded_by(puts)
+            .expect_success(),
+        single_request("KV/Range", "6 MB", large_range()).expect_success(),
     ]
 }
 
 fn unary() -> Vec<Scenario> {
-    let key = json!({"key": bytes("a")});
-    let election = json!({"name": bytes("e")});
-    let leader = json!({"name": bytes("e"), "key": bytes("e/7"), "rev": "$REVISION", "lease": "7"});
-    let campaign = json!({"name": bytes("e"), "lease": "7"});
+    let key = json!({"key": to_base64("a")});
+    let election = json!({"name": to_base64("e")});
+    let leader =
+        json!({"name": to_base64("e"), "key": to_base64("e/7"), "rev": "$REVISION", "lease": "7"});
+    let campaign = json!({"name": to_base64("e"), "lease": "7"});
     vec![
         success("KV/Put", put("a")),
         success("KV/Range", key.clone()),
@@ -166,25 +169,25 @@ fn unary() -> Vec<Scenario> {
             "KV/Compact",
             json!({"revision": "$REVISION", "physical": true}),
         ),
-        call(
+        single_request(
             "KV/Range",
             "compacted",
-            json!({"key": bytes("a"), "revision": "2"}),
+            json!({"key": to_base64("a"), "revision": "2"}),
         ),
         success("Lease/LeaseGrant", json!({"ID": "7", "TTL": "3600"})),
         success("Lease/LeaseGrant", json!({"ID": "8", "TTL": "3600"})),
         success("Lease/LeaseTimeToLive", json!({"ID": "7"})),
         success("Lease/LeaseLeases", json!({})),
         success("Lease/LeaseRevoke", json!({"ID": "8"})),
-        success("Lock/Lock", json!({"name": bytes("l"), "lease": "7"})),
-        success("Lock/Unlock", json!({"key": bytes("l/7")})),
-        call("Election/Leader", "no leader", election.clone()),
-        call("Election/Resign", "no key", json!({})),
+        success("Lock/Lock", json!({"name": to_base64("l"), "lease": "7"})),
+        success("Lock/Unlock", json!({"key": to_base64("l/7")})),
+        single_request("Election/Leader", "no leader", election.clone()),
+        single_request("Election/Resign", "no key", json!({})),
         success("Election/Campaign", campaign.clone()),
         success("Election/Proclaim", json!({"leader": leader})),
         success("Election/Leader", election),
         success("Election/Resign", json!({"leader": leader})),
-        call("Election/Campaign", "again", campaign).succeeding(),
+        single_request("Election/Campaign", "again", campaign).expect_success(),
         success("Maintenance/Alarm", json!({})),
         success("Maintenance/Status", json!({})),
         success("Maintenance/Hash", json!({})),
@@ -197,18 +200,18 @@ fn unary() -> Vec<Scenario> {
     ]
 }
 
-/// The first request of each stream that has no end, and that gets a response immediately.
+/// For each unbounded stream, a first request that gets an immediate response.
 fn open_ended() -> [(&'static str, Step); 4] {
     [
         (WATCH, watch("w")),
         (KEEP_ALIVE, renewal()),
-        (OBSERVE, Send(json!({"name": bytes("e")}))),
+        (OBSERVE, Send(json!({"name": to_base64("e")}))),
         (HEALTH_WATCH, Send(json!({}))),
     ]
 }
 
 /// Opens a stream from [`open_ended`] and waits for its first message.
-fn opened(method: &str, request: Step) -> Vec<Step> {
+fn opening_steps(method: &str, request: Step) -> Vec<Step> {
     if is_bidirectional(method) {
         vec![request, Receive(1)]
     } else {
@@ -218,7 +221,7 @@ fn opened(method: &str, request: Step) -> Vec<Step> {
 
 fn streams(protocol: Protocol) -> Vec<Scenario> {
     // Go discards the unread part of an HTTP/1 request when the response starts, and its first read is 512 bytes.
-    let many = if protocol == Protocol::Grpc { 100 } else { 10 };
+    let watcher_count = if protocol == Protocol::Grpc { 100 } else { 10 };
     let watchers = |count: usize, key: &str, value: Value| {
         let mut steps = vec![watch(key); count];
         steps.extend([
@@ -229,22 +232,27 @@ fn streams(protocol: Protocol) -> Vec<Scenario> {
         ]);
         steps
     };
-    let sized = |size| json!({"key": bytes("w"), "value": bytes(&"v".repeat(size))});
-    let compacted = Send(json!({"create_request": {"key": bytes("a"), "start_revision": "2"}}));
+    let put_of_size = |size| json!({"key": to_base64("w"), "value": to_base64(&"v".repeat(size))});
+    let compacted = Send(json!({"create_request": {"key": to_base64("a"), "start_revision": "2"}}));
     let cancel = Send(json!({"cancel_request": {}}));
     let progress = Send(json!({"progress_request": {}}));
-    let nobody = Send(json!({"name": bytes("nobody")}));
+    let unknown_election = Send(json!({"name": to_base64("nobody")}));
     let mut renewals = vec![renewal(); 20];
     renewals.extend([HalfClose, End]);
-    let mut all = vec![
-        call(SNAPSHOT, "large messages", json!({})).succeeding(),
+    let mut scenarios = vec![
+        single_request(SNAPSHOT, "large messages", json!({})).expect_success(),
         scenario(
             WATCH,
             "events for many watchers",
-            watchers(many, "w", sized(700)),
+            watchers(watcher_count, "w", put_of_size(700)),
         )
-        .succeeding(),
-        scenario(WATCH, "large events", watchers(2, "w", sized(400_000))).succeeding(),
+        .expect_success(),
+        scenario(
+            WATCH,
+            "large events",
+            watchers(2, "w", put_of_size(400_000)),
+        )
+        .expect_success(),
         scenario(WATCH, "compacted", [compacted, HalfClose, Receive(2), Idle]),
         scenario(
             WATCH,
@@ -265,31 +273,32 @@ fn streams(protocol: Protocol) -> Vec<Scenario> {
                 Idle,
             ],
         ),
-        scenario(KEEP_ALIVE, "20 renewals", renewals).succeeding(),
+        scenario(KEEP_ALIVE, "20 renewals", renewals).expect_success(),
         scenario(
             KEEP_ALIVE,
             "half-closed without a request",
             [HalfClose, End],
         ),
-        scenario(OBSERVE, "no leader", [nobody, HalfClose, Idle]),
+        scenario(OBSERVE, "no leader", [unknown_election, HalfClose, Idle]),
     ];
     for (method, request) in open_ended() {
-        let opened = opened(method, request);
-        let then = |what, step| scenario(method, what, [step]).after(opened.clone());
-        all.push(then("success", Idle).succeeding());
-        all.push(then("timeout after a message", End).with(TIMEOUT));
-        let mut half_closed = then("socket half-closed", HalfCloseSocket);
+        let opening = opening_steps(method, request);
+        let after_opening =
+            |description, step| scenario(method, description, [step]).preceded_by(opening.clone());
+        scenarios.push(after_opening("success", Idle).expect_success());
+        scenarios.push(after_opening("timeout after a message", End).with_header(TIMEOUT));
+        let mut half_closed = after_opening("socket half-closed", HalfCloseSocket);
         half_closed.steps.push(Closed);
-        all.push(half_closed);
+        scenarios.push(half_closed);
     }
-    all
+    scenarios
 }
 
 fn auth() -> Vec<Scenario> {
     let user = json!({"name": "u", "password": "p"});
     let root = json!({"name": "root", "password": "secret"});
-    let permission = json!({"name": "r", "perm": {"key": bytes("a")}});
-    let mut all = vec![
+    let permission = json!({"name": "r", "perm": {"key": to_base64("a")}});
+    let mut scenarios = vec![
         success("Auth/UserAdd", user.clone()),
         success("Auth/UserGet", json!({"name": "u"})),
         success("Auth/UserList", json!({})),
@@ -300,7 +309,7 @@ fn auth() -> Vec<Scenario> {
         success("Auth/RoleGrantPermission", permission),
         success(
             "Auth/RoleRevokePermission",
-            json!({"role": "r", "key": bytes("a")}),
+            json!({"role": "r", "key": to_base64("a")}),
         ),
         success("Auth/UserGrantRole", json!({"user": "u", "role": "r"})),
         success("Auth/UserRevokeRole", json!({"name": "u", "role": "r"})),
@@ -316,9 +325,9 @@ fn auth() -> Vec<Scenario> {
         success("Auth/Authenticate", root),
     ];
     let expired = [
-        call("KV/Put", "expired token", put("a")),
-        call(SNAPSHOT, "expired token", json!({})),
-        call(OBSERVE, "expired token", json!({"name": bytes("e")})),
+        single_request("KV/Put", "expired token", put("a")),
+        single_request(SNAPSHOT, "expired token", json!({})),
+        single_request(OBSERVE, "expired token", json!({"name": to_base64("e")})),
         scenario(KEEP_ALIVE, "expired token", [renewal(), End]),
         scenario(
             WATCH,
@@ -326,9 +335,9 @@ fn auth() -> Vec<Scenario> {
             [watch("w"), HalfClose, Receive(1), Idle],
         ),
     ];
-    all.extend(expired.map(|scenario| scenario.with(("authorization", "expired.1"))));
-    all.push(success("Auth/AuthDisable", json!({})).with(ROOT));
-    all
+    scenarios.extend(expired.map(|scenario| scenario.with_header(("authorization", "expired.1"))));
+    scenarios.push(success("Auth/AuthDisable", json!({})).with_header(ROOT));
+    scenarios
 }
 
 fn membership() -> Vec<Scenario> {
@@ -339,7 +348,7 @@ fn membership() -> Vec<Scenario> {
             "Cluster/MemberAdd",
             json!({"peerURLs": ["$PEER_URL"], "isLearner": true}),
         ),
-        success("Cluster/MemberPromote", learner.clone()).after([StartLearner]),
+        success("Cluster/MemberPromote", learner.clone()).preceded_by([StartLearner]),
         success(
             "Cluster/MemberUpdate",
             json!({"ID": "$LEARNER", "peerURLs": ["$PEER_URL"]}),
@@ -348,13 +357,16 @@ fn membership() -> Vec<Scenario> {
     ]
 }
 
-fn stops() -> Vec<Scenario> {
+fn graceful_stops() -> Vec<Scenario> {
     let stop = |(method, request)| {
-        scenario(method, "graceful stop", [Terminate, Closed]).after(opened(method, request))
+        scenario(method, "graceful stop", [Terminate, Closed])
+            .preceded_by(opening_steps(method, request))
     };
-    let mut all: Vec<_> = open_ended().map(stop).into();
-    all.push(scenario("Lock/Lock", "graceful stop", [Terminate, Closed]).after(waiting_lock("9")));
-    all
+    let mut scenarios: Vec<_> = open_ended().map(stop).into();
+    scenarios.push(
+        scenario("Lock/Lock", "graceful stop", [Terminate, Closed]).preceded_by(waiting_lock("9")),
+    );
+    scenarios
 }
 
 /// Requests a lock that the election's leader holds.
@@ -362,26 +374,26 @@ fn waiting_lock(lease: &str) -> [Step; 4] {
     let grant = Post("lease/grant", json!({"ID": lease, "TTL": "3600"}));
     [
         grant,
-        Send(json!({"name": bytes("e"), "lease": lease})),
+        Send(json!({"name": to_base64("e"), "lease": lease})),
         HalfClose,
         Idle,
     ]
 }
 
-fn only_grpc() -> Vec<Scenario> {
+fn grpc_only() -> Vec<Scenario> {
     let subtype = ("content-type", "application/grpc+proto");
-    let late = [Send(json!({})), HalfClose, Receive(1), ReadLate, End];
-    let mut all = vec![
-        call("Health/Check", "settings", json!({})).after([Settings]),
-        call("/etcdserverpb.KV/Unknown", "unknown method", json!({})),
-        call("/unknown.Service/Method", "unknown service", json!({})),
-        call("KV/Put", "content subtype", put("a")).with(subtype),
-        call("KV/Put", "content subtype and error", json!({})).with(subtype),
-        scenario(WATCH, "content subtype", [watch("w"), Receive(1)]).with(subtype),
-        scenario(SNAPSHOT, "timeout after a message", late).with(TIMEOUT),
+    let late_read_steps = [Send(json!({})), HalfClose, Receive(1), ReadLate, End];
+    let mut scenarios = vec![
+        single_request("Health/Check", "settings", json!({})).preceded_by([Settings]),
+        single_request("/etcdserverpb.KV/Unknown", "unknown method", json!({})),
+        single_request("/unknown.Service/Method", "unknown service", json!({})),
+        single_request("KV/Put", "content subtype", put("a")).with_header(subtype),
+        single_request("KV/Put", "content subtype and error", json!({})).with_header(subtype),
+        scenario(WATCH, "content subtype", [watch("w"), Receive(1)]).with_header(subtype),
+        scenario(SNAPSHOT, "timeout after a message", late_read_steps).with_header(TIMEOUT),
     ];
     for (method, request) in [(WATCH, watch("w")), (KEEP_ALIVE, renewal())] {
-        all.extend([
+        scenarios.extend([
             scenario(
                 method,
                 "late first request",
@@ -395,10 +407,10 @@ fn only_grpc() -> Vec<Scenario> {
             ),
         ]);
     }
-    all
+    scenarios
 }
 
-fn only_http1() -> Vec<Scenario> {
+fn http1_only() -> Vec<Scenario> {
     let targets = [
         "GET /health",
         "GET /livez",
@@ -420,10 +432,10 @@ fn only_http1() -> Vec<Scenario> {
         "POST /v3//maintenance/status",
         "OPTIONS //health",
     ];
-    let mut all: Vec<_> = targets
+    let mut scenarios: Vec<_> = targets
         .map(|target| scenario(target, "no body", [End]))
         .into();
-    all.extend([
+    scenarios.extend([
         scenario(
             "GET /version",
             "probe that half-closes its socket",
@@ -434,7 +446,7 @@ fn only_http1() -> Vec<Scenario> {
             "socket half-closed",
             [HalfCloseSocket, Closed],
         )
-        .after(waiting_lock("10")),
+        .preceded_by(waiting_lock("10")),
         scenario(
             "POST /v3/watch",
             "invalid request in a stream",
@@ -446,7 +458,7 @@ fn only_http1() -> Vec<Scenario> {
             [renewal(), SendInvalid, End],
         ),
     ]);
-    all
+    scenarios
 }
 
 #[cfg(test)]
@@ -454,18 +466,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_of_etcd_has_a_success_and_an_error() {
-        let all = [scenarios(Protocol::Grpc), added_in_3_7()].concat();
+    fn every_etcd_method_has_a_success_and_an_error_scenario() {
+        let scenarios = [scenarios(Protocol::Grpc), added_in_3_7()].concat();
         for (path, _) in METHODS
             .iter()
             .filter(|(path, _)| !path.starts_with("/nodebinpb."))
         {
-            let has = |wanted: fn(&Scenario) -> bool| {
-                all.iter().any(|it| it.target == *path && wanted(it))
+            let has_scenario = |predicate: fn(&Scenario) -> bool| {
+                scenarios
+                    .iter()
+                    .any(|scenario| scenario.target == *path && predicate(scenario))
             };
-            assert!(has(|scenario| scenario.succeeds), "{path}");
+            assert!(has_scenario(|scenario| scenario.expects_success), "{path}");
             assert!(
-                has(|scenario| scenario.steps.contains(&SendInvalid)),
+                has_scenario(|scenario| scenario.steps.contains(&SendInvalid)),
                 "{path}"
             );
         }

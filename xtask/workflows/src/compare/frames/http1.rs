@@ -39,7 +39,7 @@ impl Exchange {
         let mut reader = JoinSet::new();
         reader.spawn(async move {
             let mut response = BufReader::new(from_server);
-            if read(&mut response, &recorder).await.is_ok() {
+            if read_response(&mut response, &recorder).await.is_ok() {
                 recorder.line("(complete)");
                 recorder.push(Event::End);
                 let _ = tokio::io::copy(&mut response, &mut tokio::io::sink()).await;
@@ -58,12 +58,15 @@ impl Exchange {
     }
 }
 
-async fn read(response: &mut (impl AsyncBufRead + Unpin), recorder: &Recorder) -> Result<()> {
-    let first = line(response).await?;
-    let status = first.split(' ').nth(1).context("no status")?;
+async fn read_response(
+    response: &mut (impl AsyncBufRead + Unpin),
+    recorder: &Recorder,
+) -> Result<()> {
+    let status_line = read_line(response).await?;
+    let status = status_line.split(' ').nth(1).context("no status")?;
     recorder.line(format!("status: {status}"));
     let mut length = None;
-    while let Some((name, value)) = line(response).await?.split_once(": ") {
+    while let Some((name, value)) = read_line(response).await?.split_once(": ") {
         match &*name.to_lowercase() {
             "location" => recorder.line(format!("location: {value}")),
             "content-length" => length = Some(value.parse()?),
@@ -71,14 +74,14 @@ async fn read(response: &mut (impl AsyncBufRead + Unpin), recorder: &Recorder) -
         }
     }
     if let Some(length) = length {
-        exactly(response, length).await?;
+        read_exact(response, length).await?;
         recorder.line("body with Content-Length");
         return Ok(());
     }
     loop {
-        let length = u64::from_str_radix(&line(response).await?, 16)?;
-        let chunk = exactly(response, length).await?;
-        line(response).await?;
+        let length = u64::from_str_radix(&read_line(response).await?, 16)?;
+        let chunk = read_exact(response, length).await?;
+        read_line(response).await?;
         if length == 0 {
             return Ok(());
         }
@@ -102,7 +105,7 @@ fn describe(chunk: &[u8]) -> Event {
     Event::Message(format!("chunk: {kind}{end}"))
 }
 
-async fn line(response: &mut (impl AsyncBufRead + Unpin)) -> Result<String> {
+async fn read_line(response: &mut (impl AsyncBufRead + Unpin)) -> Result<String> {
     let mut line = String::new();
     response.take(BYTES_MAX).read_line(&mut line).await?;
     Ok(line
@@ -111,7 +114,7 @@ async fn line(response: &mut (impl AsyncBufRead + Unpin)) -> Result<String> {
         .into())
 }
 
-async fn exactly(response: &mut (impl AsyncBufRead + Unpin), length: u64) -> Result<Vec<u8>> {
+async fn read_exact(response: &mut (impl AsyncBufRead + Unpin), length: u64) -> Result<Vec<u8>> {
     ensure!(length <= BYTES_MAX, "the body is too large");
     let mut bytes = vec![0; length as usize];
     response.read_exact(&mut bytes).await?;

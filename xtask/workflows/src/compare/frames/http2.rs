@@ -21,7 +21,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use transport_http::net::BoxIo;
 
-use super::scenario::{DEADLINE, Event, Recorder, Step};
+use super::scenario::{Event, Recorder, STEP_TIMEOUT, Step};
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -45,26 +45,26 @@ const SETTING_NAMES: [&str; 6] = [
 ];
 
 /// One RPC on its own connection.
-pub struct Call {
+pub struct Rpc {
     requests: SendStream<Bytes>,
-    widen: Arc<Notify>,
-    shut_down: CancellationToken,
+    widen_signal: Arc<Notify>,
+    shutdown: CancellationToken,
     _tasks: JoinSet<()>,
 }
 
-impl Call {
+impl Rpc {
     pub async fn open(
         socket: BoxIo,
         request: Request<()>,
         steps: &[Step],
         recorder: Recorder,
-    ) -> Result<Call> {
+    ) -> Result<Rpc> {
         let mut tasks = JoinSet::new();
-        let (near, far) = duplex(FRAME_BYTES_MAX);
-        let (mut from_h2, to_h2) = split(far);
+        let (h2_io, tap_io) = duplex(FRAME_BYTES_MAX);
+        let (mut from_h2, to_h2) = split(tap_io);
         let (from_server, mut to_server) = split(socket);
-        let shut_down = CancellationToken::new();
-        let stop = shut_down.clone();
+        let shutdown = CancellationToken::new();
+        let stop = shutdown.clone();
         tasks.spawn(async move {
             let copy = tokio::io::copy(&mut from_h2, &mut to_server);
             // If h2 closes its side first, the socket stays open, so that the transcript shows what the server does.
@@ -81,37 +81,37 @@ impl Call {
                 WIDE_WINDOW
             })
             .initial_connection_window_size(WIDE_WINDOW)
-            .handshake::<_, Bytes>(near)
+            .handshake::<_, Bytes>(h2_io)
             .await?;
         let (response, requests) = client.send_request(request, false)?;
-        let widen = Arc::new(Notify::new());
-        let widened = Arc::clone(&widen);
+        let widen_signal = Arc::new(Notify::new());
+        let widen_requested = Arc::clone(&widen_signal);
         tasks.spawn(async move {
             let _client = client;
             tokio::select! {
                 _ = &mut connection => return,
-                () = widened.notified() => drop(connection.set_initial_window_size(WIDE_WINDOW)),
+                () = widen_requested.notified() => drop(connection.set_initial_window_size(WIDE_WINDOW)),
             }
             let _ = connection.await;
         });
-        let (decoded, blocks) = mpsc::channel(2);
-        tasks.spawn(async move { drop(decode_headers(response, decoded).await) });
+        let (blocks_tx, header_blocks) = mpsc::channel(2);
+        tasks.spawn(async move { drop(decode_headers(response, blocks_tx).await) });
         let mut tap = Tap {
             from_server,
             to_h2,
-            blocks,
-            messages: Messages::default(),
+            header_blocks,
+            messages: MessageParser::default(),
             is_half_closed: steps.contains(&Step::HalfClose),
             recorder,
         };
         tasks.spawn(async move {
-            while tap.frame().await.is_ok() {}
+            while tap.forward_frame().await.is_ok() {}
             tap.recorder.push(Event::Closed);
         });
-        Ok(Call {
+        Ok(Rpc {
             requests,
-            widen,
-            shut_down,
+            widen_signal,
+            shutdown,
             _tasks: tasks,
         })
     }
@@ -122,17 +122,20 @@ impl Call {
     }
 
     pub fn half_close_socket(&self) {
-        self.shut_down.cancel();
+        self.shutdown.cancel();
     }
 
     pub fn widen_window(&self) {
-        self.widen.notify_one();
+        self.widen_signal.notify_one();
     }
 }
 
 /// Reports the headers and then the trailers, with their raw values.
-async fn decode_headers(response: ResponseFuture, blocks: mpsc::Sender<String>) -> Result<()> {
-    let show = |headers: &HeaderMap| {
+async fn decode_headers(
+    response: ResponseFuture,
+    header_blocks: mpsc::Sender<String>,
+) -> Result<()> {
+    let format_headers = |headers: &HeaderMap| {
         let fields = headers
             .iter()
             .map(|(name, value)| format!("[{name}: {}]", value.as_bytes().escape_ascii()));
@@ -140,27 +143,30 @@ async fn decode_headers(response: ResponseFuture, blocks: mpsc::Sender<String>) 
     };
     let (head, mut body) = response.await?.into_parts();
     let status = head.status.as_u16();
-    blocks
-        .send(format!("[:status: {status}]{}", show(&head.headers)))
+    header_blocks
+        .send(format!(
+            "[:status: {status}]{}",
+            format_headers(&head.headers)
+        ))
         .await?;
     while body.data().await.transpose()?.is_some() {}
     let trailers = body.trailers().await?.context("no trailers")?;
-    Ok(blocks.send(show(&trailers)).await?)
+    Ok(header_blocks.send(format_headers(&trailers)).await?)
 }
 
 /// Records the frames on their way from the server to h2.
 struct Tap {
     from_server: ReadHalf<BoxIo>,
     to_h2: WriteHalf<DuplexStream>,
-    blocks: mpsc::Receiver<String>,
-    messages: Messages,
+    header_blocks: mpsc::Receiver<String>,
+    messages: MessageParser,
     /// Whether the client ends its side of the stream. If not, the stream is open until the server resets it.
     is_half_closed: bool,
     recorder: Recorder,
 }
 
 impl Tap {
-    async fn frame(&mut self) -> Result<()> {
+    async fn forward_frame(&mut self) -> Result<()> {
         let mut header = [0; 9];
         self.from_server.read_exact(&mut header).await?;
         let [a, b, c, kind, flags, ..] = header;
@@ -173,16 +179,23 @@ impl Tap {
             .await;
 
         let recorder = &self.recorder;
-        let reason = |at: usize| -> Result<Reason> {
-            Ok(payload.get(at..).unwrap_or_default().try_get_u32()?.into())
+        let reason_at = |offset: usize| -> Result<Reason> {
+            Ok(payload
+                .get(offset..)
+                .unwrap_or_default()
+                .try_get_u32()?
+                .into())
         };
         match kind {
             DATA => {
-                let messages = self.messages.frame(&payload).into_iter();
+                let messages = self.messages.push_frame(&payload).into_iter();
                 messages.for_each(|line| recorder.push(Event::Message(line.into())));
             }
             HEADERS => {
-                let block = timeout(DEADLINE, self.blocks.recv()).await.ok().flatten();
+                let block = timeout(STEP_TIMEOUT, self.header_blocks.recv())
+                    .await
+                    .ok()
+                    .flatten();
                 let block = block.unwrap_or("(rejected by h2)".into());
                 let end = if flags & END_STREAM == 0 {
                     ""
@@ -192,10 +205,10 @@ impl Tap {
                 recorder.line(format!("HEADERS {block}{end}"));
             }
             RST_STREAM => {
-                recorder.line(format!("RST_STREAM {:?}", reason(0)?));
+                recorder.line(format!("RST_STREAM {:?}", reason_at(0)?));
                 recorder.push(Event::End);
             }
-            GOAWAY => recorder.line(format!("GOAWAY {:?}", reason(4)?)),
+            GOAWAY => recorder.line(format!("GOAWAY {:?}", reason_at(4)?)),
             SETTINGS => {
                 let mut settings: Vec<_> = payload.chunks_exact(6).collect();
                 settings.sort();
@@ -220,15 +233,15 @@ impl Tap {
 
 /// Finds the gRPC messages in a stream's DATA frames.
 #[derive(Default)]
-struct Messages {
+struct MessageParser {
     incomplete: Vec<u8>,
     /// Whether the incomplete message started in the middle of a frame.
-    started_late: bool,
+    started_mid_frame: bool,
 }
 
-impl Messages {
+impl MessageParser {
     /// Describes the framing of each message that ends in this frame.
-    fn frame(&mut self, payload: &[u8]) -> Vec<&'static str> {
+    fn push_frame(&mut self, payload: &[u8]) -> Vec<&'static str> {
         if payload.is_empty() {
             return vec!["DATA: an empty frame"];
         }
@@ -240,15 +253,15 @@ impl Messages {
             && length <= self.incomplete.len()
         {
             self.incomplete.drain(..length);
-            let ends_early = !self.incomplete.is_empty();
-            lines.push(if self.started_late || ends_early {
+            let ends_mid_frame = !self.incomplete.is_empty();
+            lines.push(if self.started_mid_frame || ends_mid_frame {
                 "DATA: a message that shares a frame"
             } else if is_continued && length <= FRAME_BYTES_MAX {
                 "DATA: a small message in several frames"
             } else {
                 "DATA: a message"
             });
-            self.started_late = ends_early;
+            self.started_mid_frame = ends_mid_frame;
             is_continued = false;
         }
         lines
@@ -260,14 +273,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_and_divided_frames_are_told_from_regular_ones() {
+    fn shared_frames_and_split_messages_are_detected() {
         let message = [0, 0, 0, 0, 1, 7];
-        let mut messages = Messages::default();
-        assert_eq!(messages.frame(&message), ["DATA: a message"]);
+        let mut messages = MessageParser::default();
+        assert_eq!(messages.push_frame(&message), ["DATA: a message"]);
         let shared = ["DATA: a message that shares a frame"; 2];
-        assert_eq!(messages.frame(&message.repeat(2)), shared);
-        assert!(messages.frame(&message[..2]).is_empty());
-        let divided = ["DATA: a small message in several frames"];
-        assert_eq!(messages.frame(&message[2..]), divided);
+        assert_eq!(messages.push_frame(&message.repeat(2)), shared);
+        assert!(messages.push_frame(&message[..2]).is_empty());
+        let fragmented = ["DATA: a small message in several frames"];
+        assert_eq!(messages.push_frame(&message[2..]), fragmented);
     }
 }

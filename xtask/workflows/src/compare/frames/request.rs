@@ -20,12 +20,14 @@ kvstore::pb::with_method_table!(routes);
 
 /// Returns the start of the gateway's request line for a gRPC method, if the gateway has that method.
 pub fn gateway_target(path: &str) -> Option<String> {
-    let (_, routes) = METHODS.iter().find(|(known, _)| *known == path)?;
+    let (_, routes) = METHODS
+        .iter()
+        .find(|(method_path, _)| *method_path == path)?;
     Some(format!("POST /v3/{}", routes.first()?))
 }
 
 /// Encodes a request with its gRPC prefix. A method without a schema, such as a health check, gets an empty message.
-pub fn framed(path: &str, request: &Value) -> Result<Vec<u8>> {
+pub fn encode_framed(path: &str, request: &Value) -> Result<Vec<u8>> {
     let method = api::METHODS.iter().find(|method| method.path == path);
     let message = encode(
         method.map_or(&Message(&[]), |method| method.request),
@@ -78,7 +80,7 @@ mod tests {
     #[test]
     fn a_json_request_is_encoded_as_protobuf() {
         let request = json!({"key": "YQ==", "lease": "7", "prev_kv": true});
-        let framed = framed(PutRequest::PATH, &request).unwrap();
+        let framed = encode_framed(PutRequest::PATH, &request).unwrap();
         let expected = PutRequest {
             key: "a".into(),
             lease: 7,

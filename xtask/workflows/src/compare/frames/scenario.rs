@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio::{sync::watch, time::timeout};
 
 /// Timeout for something that a scenario expects to happen.
-pub const DEADLINE: Duration = Duration::from_secs(20);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
@@ -16,8 +16,8 @@ pub enum Protocol {
 }
 
 impl fmt::Display for Protocol {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
             Protocol::Grpc => "gRPC",
             Protocol::Http1 => "HTTP/1",
         })
@@ -32,7 +32,7 @@ pub struct Scenario {
     pub headers: Vec<(&'static str, &'static str)>,
     pub steps: Vec<Step>,
     /// Whether etcd must respond without an error. This keeps a mistake in the request from passing unnoticed.
-    pub succeeds: bool,
+    pub expects_success: bool,
 }
 
 /// One action of the client. Over HTTP/1, all requests are sent at the start, as one body.
@@ -92,7 +92,7 @@ impl Recorder {
 
     /// Waits for the event that `step` expects. A timeout becomes part of the transcript.
     pub async fn wait(&self, step: &Step) {
-        let is_over = |events: &Vec<Event>| {
+        let is_done = |events: &Vec<Event>| {
             let mut messages = 0;
             events.iter().any(|event| match event {
                 Event::Closed => true,
@@ -105,7 +105,10 @@ impl Recorder {
             })
         };
         let mut events = self.0.subscribe();
-        if timeout(DEADLINE, events.wait_for(is_over)).await.is_err() {
+        if timeout(STEP_TIMEOUT, events.wait_for(is_done))
+            .await
+            .is_err()
+        {
             self.line("(timed out)");
         }
     }
@@ -136,22 +139,22 @@ impl Transcript {
         Transcript(lines)
     }
 
-    /// Leaves out the lines that contain one of these texts.
-    pub fn without(&self, texts: &[&str]) -> Transcript {
-        let is_kept = |line: &&String| !texts.iter().any(|text| line.contains(text));
-        Transcript::new(self.0.iter().filter(is_kept).cloned().collect())
+    /// Removes the lines that contain one of these substrings.
+    pub fn without(&self, patterns: &[&str]) -> Transcript {
+        let should_retain = |line: &&String| !patterns.iter().any(|pattern| line.contains(pattern));
+        Transcript::new(self.0.iter().filter(should_retain).cloned().collect())
     }
 
     pub fn is_success(&self) -> bool {
-        let has = |text| self.0.iter().any(|line| line.contains(text));
-        has("status: 200") && !has("an error") && (has("grpc-status: 0") || !has("grpc-status"))
+        let contains = |text| self.0.iter().any(|line| line.contains(text));
+        contains("status: 200")
+            && !contains("an error")
+            && (contains("grpc-status: 0") || !contains("grpc-status"))
     }
 }
 
 impl fmt::Display for Transcript {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0
-            .iter()
-            .try_for_each(|line| writeln!(out, "    {line}"))
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|line| writeln!(f, "    {line}"))
     }
 }

@@ -1,11 +1,11 @@
-//! A single-member cluster, and the client that plays scenarios against it.
+//! A single-member cluster, and the client that runs scenarios against it.
 
 use std::{fmt, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use http::Request;
 use serde_json::{Value, json};
-use testkit::authority::{Authority, Files, LEAF};
+use testkit::authority::{Authority, LEAF, TlsFiles};
 use tokio::time::{sleep, timeout};
 use transport_http::{
     SharedRecorder,
@@ -15,9 +15,9 @@ use transport_http::{
 
 use super::{
     http1::Exchange,
-    http2::Call,
+    http2::Rpc,
     request,
-    scenario::{DEADLINE, Protocol, Recorder, Scenario, Step, Transcript},
+    scenario::{Protocol, Recorder, STEP_TIMEOUT, Scenario, Step, Transcript},
 };
 use crate::{
     client::block_on,
@@ -27,8 +27,8 @@ use crate::{
     process::eventually,
 };
 
-/// The flags make the servers quick, let a new cluster change its membership immediately, and raise the limit on a gRPC
-/// message to the proxy's 32 MiB.
+/// These flags speed up the servers, let a new cluster change its membership immediately, and raise the gRPC message
+/// limit to the proxy's 32 MiB.
 const FLAGS: &[&str] = &[
     "--bcrypt-cost=4",
     "--unsafe-no-fsync",
@@ -36,11 +36,11 @@ const FLAGS: &[&str] = &[
     "--max-request-bytes=33030144",
 ];
 /// How long a connection is observed to show that nothing arrives.
-const IDLE: Duration = Duration::from_millis(400);
+const IDLE_WAIT: Duration = Duration::from_millis(400);
 /// How long a late reader waits. This exceeds the timeout of its request.
-const LATE: Duration = Duration::from_secs(3);
+const LATE_READ_DELAY: Duration = Duration::from_secs(3);
 /// The prefix of a gRPC message of 1 GiB.
-const OVERSIZED: [u8; 5] = [0, 0x40, 0, 0, 0];
+const OVERSIZED_PREFIX: [u8; 5] = [0, 0x40, 0, 0, 0];
 
 /// How the client reaches the member.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,8 +51,8 @@ pub enum Route {
 }
 
 impl fmt::Display for Route {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
             Route::Plain => "without TLS",
             Route::Tls => "with TLS",
             Route::Proxy => "through the proxy",
@@ -70,26 +70,26 @@ pub struct Server<'a> {
 }
 
 enum Client {
-    Grpc(Call),
+    Grpc(Rpc),
     Http1(Exchange),
 }
 
 impl Server<'_> {
     pub fn run<T>(
-        program: &Path,
+        binary: &Path,
         route: Route,
         work: impl FnOnce(&mut Server<'_>) -> Result<T>,
     ) -> Result<T> {
-        let files = Files::new(&Authority::new("frames"), LEAF);
-        let mut cluster = Cluster::new(&[program], FLAGS)?;
+        let files = TlsFiles::new(&Authority::new("frames"), LEAF);
+        let mut cluster = Cluster::new(&[binary], FLAGS)?;
         if route == Route::Tls {
-            cluster.secure_clients(&files.path("cert.pem"), &files.path("key.pem"))?;
+            cluster.enable_client_tls(&files.path("cert.pem"), &files.path("key.pem"))?;
             // etcd's gateway is a TLS client of its own member.
-            let trust = format!("SSL_CERT_FILE={}", files.path("ca.pem").display());
-            cluster.members[0].launcher = vec!["env".into(), trust];
+            let ca_env_var = format!("SSL_CERT_FILE={}", files.path("ca.pem").display());
+            cluster.members[0].launcher = vec!["env".into(), ca_env_var];
         }
         let ports = free_ports(2)?;
-        cluster.add(program, ports[0], ports[1], FLAGS);
+        cluster.add(binary, ports[0], ports[1], FLAGS);
         let learner = cluster.members.pop().context("no learner")?;
         cluster.run(|cluster| {
             let member = &cluster.members[0];
@@ -113,15 +113,19 @@ impl Server<'_> {
         })
     }
 
-    /// Returns `None` for a graceful stop through the proxy, which hides that from its clients.
-    pub fn play(&mut self, protocol: Protocol, scenario: &Scenario) -> Result<Option<Transcript>> {
-        let has = |step| scenario.steps.contains(&step);
-        if has(Step::Terminate) && self.proxy.is_some() {
+    /// Runs a scenario. Returns `None` for a graceful stop through the proxy, which hides the stop from its clients.
+    pub fn run_scenario(
+        &mut self,
+        protocol: Protocol,
+        scenario: &Scenario,
+    ) -> Result<Option<Transcript>> {
+        let has_step = |step| scenario.steps.contains(&step);
+        if has_step(Step::Terminate) && self.proxy.is_some() {
             return Ok(None);
         }
         let mut attempt = || self.attempt(protocol, scenario);
-        let transcript = if has(Step::StartLearner) {
-            eventually(DEADLINE, || {
+        let transcript = if has_step(Step::StartLearner) {
+            eventually(STEP_TIMEOUT, || {
                 let transcript = attempt()?;
                 ensure!(transcript.is_success(), "{transcript}");
                 Ok(transcript)
@@ -130,10 +134,10 @@ impl Server<'_> {
             attempt()
         };
         let transcript = transcript.with_context(|| scenario.name.clone())?;
-        if has(Step::Terminate) {
+        if has_step(Step::Terminate) {
             self.cluster.members[0].terminate()?;
             self.cluster.start(0)?;
-            self.cluster.members[0].wait_healthy(DEADLINE)?;
+            self.cluster.members[0].wait_healthy(STEP_TIMEOUT)?;
         }
         Ok(Some(transcript))
     }
@@ -142,52 +146,54 @@ impl Server<'_> {
         let mut steps = &scenario.steps[..];
         // Prepare the server before connecting, because an HTTP/1 request is sent immediately.
         while let [step @ (Step::Post(..) | Step::StartLearner), rest @ ..] = steps {
-            self.act(step)?;
+            self.run_server_step(step)?;
             steps = rest;
         }
         let recorder = Recorder::default();
         let mut client = self.open(protocol, scenario, recorder.clone())?;
-        for (at, step) in steps.iter().enumerate() {
+        for (index, step) in steps.iter().enumerate() {
             // Like most libraries, end the stream with the last message rather than with an empty frame.
-            let is_last = steps.get(at + 1) == Some(&Step::HalfClose);
+            let is_last = steps.get(index + 1) == Some(&Step::HalfClose);
             let follows_request =
-                at > 0 && matches!(steps[at - 1], Step::Send(_) | Step::SendInvalid);
+                index > 0 && matches!(steps[index - 1], Step::Send(_) | Step::SendInvalid);
             match (step, &mut client) {
-                (Step::Send(json), Client::Grpc(call)) => {
-                    let json = serde_json::from_str(&self.fill(json.to_string())?)?;
-                    call.send(request::framed(&scenario.target, &json)?, is_last);
+                (Step::Send(json), Client::Grpc(rpc)) => {
+                    let json = serde_json::from_str(&self.fill_placeholders(json.to_string())?)?;
+                    rpc.send(request::encode_framed(&scenario.target, &json)?, is_last);
                 }
-                (Step::SendInvalid, Client::Grpc(call)) => call.send(OVERSIZED.into(), is_last),
-                (Step::HalfClose, Client::Grpc(call)) if !follows_request => {
-                    call.send(Vec::new(), true)
+                (Step::SendInvalid, Client::Grpc(rpc)) => {
+                    rpc.send(OVERSIZED_PREFIX.into(), is_last)
                 }
-                (Step::ReadLate, Client::Grpc(call)) => {
-                    block_on(async { sleep(LATE).await });
-                    call.widen_window();
+                (Step::HalfClose, Client::Grpc(rpc)) if !follows_request => {
+                    rpc.send(Vec::new(), true)
                 }
-                (Step::HalfCloseSocket, Client::Grpc(call)) => call.half_close_socket(),
+                (Step::ReadLate, Client::Grpc(rpc)) => {
+                    block_on(async { sleep(LATE_READ_DELAY).await });
+                    rpc.widen_window();
+                }
+                (Step::HalfCloseSocket, Client::Grpc(rpc)) => rpc.half_close_socket(),
                 (Step::HalfCloseSocket, Client::Http1(exchange)) => {
                     block_on(exchange.half_close_socket())
                 }
                 (Step::Receive(_) | Step::End | Step::Closed, _) => block_on(recorder.wait(step)),
                 (Step::Idle, _) => {
-                    block_on(async { sleep(IDLE).await });
+                    block_on(async { sleep(IDLE_WAIT).await });
                     recorder.line("(idle)");
                 }
-                _ => self.act(step)?,
+                _ => self.run_server_step(step)?,
             }
         }
         Ok(recorder.transcript(&scenario.steps))
     }
 
-    /// Takes a step if it concerns the server rather than the connection.
-    fn act(&mut self, step: &Step) -> Result<()> {
+    /// Performs a step if it acts on the server rather than on the connection.
+    fn run_server_step(&mut self, step: &Step) -> Result<()> {
         match step {
             Step::Post(path, json) => self.post(path, json).map(drop),
             Step::StartLearner => self
                 .learner
                 .take()
-                .map_or(Ok(()), |it| self.cluster.join(it)),
+                .map_or(Ok(()), |learner| self.cluster.join(learner)),
             Step::Terminate => self.cluster.members[0].process()?.signal("TERM"),
             _ => Ok(()),
         }
@@ -196,13 +202,13 @@ impl Server<'_> {
     fn open(&self, protocol: Protocol, scenario: &Scenario, recorder: Recorder) -> Result<Client> {
         let mut headers = Vec::new();
         for (name, value) in &scenario.headers {
-            headers.push((*name, self.fill(value.to_string())?));
+            headers.push((*name, self.fill_placeholders(value.to_string())?));
         }
         if protocol == Protocol::Http1 {
             let mut body = String::new();
             for step in &scenario.steps {
                 match step {
-                    Step::Send(json) => body += &self.fill(json.to_string())?,
+                    Step::Send(json) => body += &self.fill_placeholders(json.to_string())?,
                     Step::SendInvalid => body += "not JSON",
                     _ => {}
                 }
@@ -218,8 +224,8 @@ impl Server<'_> {
         for (name, value) in headers {
             request.headers_mut().insert(name, value.parse()?);
         }
-        let call = Call::open(self.connect("h2")?, request, &scenario.steps, recorder);
-        block_on(call).map(Client::Grpc)
+        let rpc = Rpc::open(self.connect("h2")?, request, &scenario.steps, recorder);
+        block_on(rpc).map(Client::Grpc)
     }
 
     fn connect(&self, alpn: &str) -> Result<BoxIo> {
@@ -231,12 +237,12 @@ impl Server<'_> {
         let connector = TlsConnector::new(Tls::load(settings, &SharedRecorder::default())?);
         let url = PeerUrl::parse(&self.url)?;
         Ok(block_on(async {
-            timeout(DEADLINE, connector.connect(&url, DEADLINE)).await
+            timeout(STEP_TIMEOUT, connector.connect(&url, STEP_TIMEOUT)).await
         })??)
     }
 
     /// Replaces the placeholders for values that differ between servers.
-    fn fill(&self, mut text: String) -> Result<String> {
+    fn fill_placeholders(&self, mut text: String) -> Result<String> {
         let login = json!({"name": "root", "password": "secret"});
         let status = ("maintenance/status", &json!({}));
         for (placeholder, (path, request), pointer) in [
@@ -261,8 +267,8 @@ impl Server<'_> {
     }
 
     fn post(&self, path: &str, request: &Value) -> Result<Value> {
-        let url = self.cluster.members[0].page(&format!("v3/{path}"));
-        let (status, body) = http_client::fetch("POST", &url, &request.to_string(), DEADLINE)?;
+        let url = self.cluster.members[0].endpoint_url(&format!("v3/{path}"));
+        let (status, body) = http_client::fetch("POST", &url, &request.to_string(), STEP_TIMEOUT)?;
         ensure!(status == 200, "{path}: {body}");
         Ok(serde_json::from_str(&body)?)
     }

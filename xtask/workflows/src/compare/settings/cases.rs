@@ -1,17 +1,18 @@
-//! The configurations that both servers get: command lines, environments and files as people and templates write them.
+//! The configurations that both servers are started with: command lines, environments and files as people and templates
+//! write them.
 //!
-//! `{client}`, `{peer}` and `{metrics}` stand for URLs on loopback, `{c}`, `{p}` and `{m}` for their ports.
+//! `{client}`, `{peer}` and `{metrics}` are placeholders for loopback URLs, and `{c}`, `{p}` and `{m}` for their ports.
 
 mod files;
 mod flags;
 mod variables;
 
-/// How a file is stored.
+/// The encoding of a configuration file.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Encoding {
     #[default]
     Utf8,
-    /// UTF-8 with a byte order mark and Windows' line ends.
+    /// UTF-8 with a byte order mark and Windows line endings.
     Windows,
     /// UTF-16 with a byte order mark.
     Utf16 { big_endian: bool },
@@ -22,31 +23,31 @@ pub enum Encoding {
 pub struct Case {
     /// The settings that this case adds to those of an ordinary member.
     pub name: String,
-    /// Whether the data directory has a member already.
-    pub restarts: bool,
+    /// Whether the data directory already contains a member.
+    pub is_restart: bool,
     source: Source,
 }
 
 /// Where the settings come from.
 #[derive(Default)]
 enum Source {
-    /// The usual flags.
+    /// The base flags.
     #[default]
-    Usual,
-    /// The usual flags and these.
+    Base,
+    /// The base flags plus these.
     Flags(Vec<String>),
     /// Only these flags.
     OnlyFlags(Vec<String>),
-    /// The usual variables and these.
+    /// The base environment variables plus these.
     Variables(Vec<(String, String)>),
-    /// The usual file with these lines.
+    /// The base configuration file plus these lines.
     File(String, Encoding),
     /// Only this file.
     OnlyFile(String),
 }
 
-/// The usual settings of one member.
-const USUAL: [(&str, &str); 6] = [
+/// The base settings of a single member.
+const BASE_SETTINGS: [(&str, &str); 6] = [
     ("name", "n1"),
     ("data-dir", "data"),
     ("listen-client-urls", "{client}"),
@@ -67,36 +68,38 @@ impl Case {
     fn new(name: impl Into<String>, source: Source) -> Case {
         Case {
             name: name.into(),
-            restarts: false,
+            is_restart: false,
             source,
         }
     }
 
     /// The arguments of the server.
     pub fn arguments(&self, ports: &[u16]) -> Vec<String> {
-        let usual = USUAL.map(|(name, value)| format!("--{name}={value}"));
-        let words = match &self.source {
-            Source::Usual => usual.to_vec(),
-            Source::Flags(words) => [&usual, words.as_slice()].concat(),
-            Source::OnlyFlags(words) => words.clone(),
+        let base = BASE_SETTINGS.map(|(name, value)| format!("--{name}={value}"));
+        let args = match &self.source {
+            Source::Base => base.to_vec(),
+            Source::Flags(flags) => [&base, flags.as_slice()].concat(),
+            Source::OnlyFlags(flags) => flags.clone(),
             Source::Variables(_) => Vec::new(),
             Source::File(..) | Source::OnlyFile(_) => vec!["--config-file=etcd.conf.yml".into()],
         };
-        words.iter().map(|word| fill(word, ports)).collect()
+        args.iter()
+            .map(|arg| fill_placeholders(arg, ports))
+            .collect()
     }
 
     /// The environment of the server.
     pub fn variables(&self, ports: &[u16]) -> Vec<(String, String)> {
-        let Source::Variables(more) = &self.source else {
+        let Source::Variables(extra) = &self.source else {
             return Vec::new();
         };
-        let usual = USUAL.map(|(name, value)| {
+        let base = BASE_SETTINGS.map(|(name, value)| {
             let name = name.to_uppercase().replace('-', "_");
             (format!("ETCD_{name}"), value.to_owned())
         });
-        let pairs = usual.iter().chain(more);
+        let pairs = base.iter().chain(extra);
         pairs
-            .map(|(name, value)| (name.clone(), fill(value, ports)))
+            .map(|(name, value)| (name.clone(), fill_placeholders(value, ports)))
             .collect()
     }
 
@@ -104,16 +107,16 @@ impl Case {
     pub fn files(&self, ports: &[u16]) -> Vec<(&'static str, Vec<u8>)> {
         let (text, encoding) = match &self.source {
             Source::File(lines, encoding) => {
-                let usual = USUAL.map(|(name, value)| format!("{name}: {value}\n"));
+                let base = BASE_SETTINGS.map(|(name, value)| format!("{name}: {value}\n"));
                 (
-                    usual.concat() + "initial-cluster: n1={peer}\n" + lines,
+                    base.concat() + "initial-cluster: n1={peer}\n" + lines,
                     *encoding,
                 )
             }
             Source::OnlyFile(text) => (text.clone(), Encoding::Utf8),
             _ => return Vec::new(),
         };
-        let text = fill(&text, ports);
+        let text = fill_placeholders(&text, ports);
         let bytes = match encoding {
             Encoding::Utf8 => text.into_bytes(),
             Encoding::Windows => format!("\u{feff}{text}").replace('\n', "\r\n").into_bytes(),
@@ -134,26 +137,26 @@ impl Case {
     }
 }
 
-fn fill(text: &str, ports: &[u16]) -> String {
-    let names = [("{client}", "{c}"), ("{peer}", "{p}"), ("{metrics}", "{m}")];
+fn fill_placeholders(text: &str, ports: &[u16]) -> String {
+    let placeholders = [("{client}", "{c}"), ("{peer}", "{p}"), ("{metrics}", "{m}")];
     let mut text = text.to_owned();
-    for ((url, number), port) in names.iter().zip(ports) {
-        text = text.replace(url, &format!("http://127.0.0.1:{port}"));
-        text = text.replace(number, &port.to_string());
+    for ((url_placeholder, port_placeholder), port) in placeholders.iter().zip(ports) {
+        text = text.replace(url_placeholder, &format!("http://127.0.0.1:{port}"));
+        text = text.replace(port_placeholder, &port.to_string());
     }
     text
 }
 
 /// Splits a line into words at spaces outside of single quotes, as a shell does.
-fn words(line: &str) -> Vec<String> {
+fn split_words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut is_quoted = false;
-    for letter in line.chars() {
-        match letter {
+    for ch in line.chars() {
+        match ch {
             '\'' => is_quoted = !is_quoted,
             ' ' if !is_quoted => words.push(std::mem::take(&mut word)),
-            _ => word.push(letter),
+            _ => word.push(ch),
         }
     }
     words.push(word);

@@ -32,19 +32,19 @@ use crate::{process::Process, sandbox, workspace};
 /// Number of concurrent trials. They mostly wait for elections.
 const CONCURRENCY: usize = 6;
 /// Timeout of one trial.
-const DEADLINE: Duration = Duration::from_secs(300);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The variable that tells the process in a sandbox which trial to run.
-const TRIAL: &str = "COMPARE_SETTINGS_TRIAL";
+const TRIAL_ENV_VAR: &str = "COMPARE_SETTINGS_TRIAL";
 
-/// Runs the invocations and recipes whose names contain `part`, and prints every failure.
-pub fn compare(server: &Path, part: &str) -> Result<()> {
+/// Runs the invocations and recipes whose names contain `filter`, and prints every failure.
+pub fn compare(server: &Path, filter: &str) -> Result<()> {
     let manual = Manual::read()?;
     let mut invocations = invocations(&manual)?;
-    invocations.retain(|invocation| invocation.name.contains(part));
+    invocations.retain(|invocation| invocation.name.contains(filter));
     let mut recipes = Recipe::all()?;
-    recipes.retain(|recipe| recipe.name.contains(part));
+    recipes.retain(|recipe| recipe.name.contains(filter));
     let is_empty = invocations.is_empty() && recipes.is_empty();
-    if is_empty || workspace::or_skip(host::check())?.is_none() {
+    if is_empty || workspace::or_skip(host::check_supported())?.is_none() {
         return Ok(());
     }
     println!(
@@ -54,21 +54,25 @@ pub fn compare(server: &Path, part: &str) -> Result<()> {
     );
     let started = Instant::now();
     let expected = in_parallel(&invocations, CONCURRENCY, |invocation| {
-        let effects = effects_of(invocation, None, server);
+        let effects = collect_effects(invocation, None, server);
         report(effects.with_context(|| format!("{}, with etcd", invocation.name)))
     });
     let expected: Option<Vec<_>> = expected.into_iter().collect();
     let expected = expected.context("an invocation does not work with etcd itself")?;
     let mut starts = Vec::new();
     for (invocation, expected) in invocations.iter().zip(&expected) {
-        let fronts = 0..invocation.arguments().len().max(1);
-        starts.extend(fronts.map(|front| (invocation, expected, front)));
+        let first_args = 0..invocation.arguments().len().max(1);
+        starts.extend(first_args.map(|first_arg| (invocation, expected, first_arg)));
     }
-    let mut outcomes = in_parallel(&starts, CONCURRENCY, |&(invocation, expected, front)| {
-        let actual = effects_of(invocation, Some(front), server);
-        let outcome = actual.and_then(|actual| same_effects(expected, &actual));
-        report(outcome.with_context(|| invocation.describe(front)))
-    });
+    let mut outcomes = in_parallel(
+        &starts,
+        CONCURRENCY,
+        |&(invocation, expected, first_arg)| {
+            let actual = collect_effects(invocation, Some(first_arg), server);
+            let outcome = actual.and_then(|actual| ensure_same_effects(expected, &actual));
+            report(outcome.with_context(|| invocation.describe(first_arg)))
+        },
+    );
     outcomes.extend(in_parallel(&recipes, CONCURRENCY, |recipe| {
         let outcome = spawn_trial(&json!({"name": recipe.name, "server": server}));
         report(outcome.map(drop).with_context(|| recipe.name.clone()))
@@ -85,18 +89,21 @@ pub fn compare(server: &Path, part: &str) -> Result<()> {
 }
 
 /// Runs the trial of this sandbox, prints its result as JSON, and exits.
-pub fn run_trial(upstream: &Path) -> Result<()> {
-    let trial = workspace::parsed(&env::var(TRIAL).context(TRIAL)?)?;
+pub fn run_trial(etcd: &Path) -> Result<()> {
+    let trial = workspace::parse_json(&env::var(TRIAL_ENV_VAR).context(TRIAL_ENV_VAR)?)?;
     let manual = Manual::read()?;
     let recipes = Recipe::all()?;
     let invocations = invocations(&manual)?;
     let server = trial["server"].as_str().context("no server is named")?;
-    host::enter(Path::new(server), upstream)?;
-    if let Some(invocation) = invocations.iter().find(|it| trial["name"] == it.name) {
-        let front = trial["front"].as_u64().map(|front| front as usize);
-        println!("{}", json!(effects::observe(invocation, front)?));
+    host::enter(Path::new(server), etcd)?;
+    if let Some(invocation) = invocations
+        .iter()
+        .find(|invocation| trial["name"] == invocation.name)
+    {
+        let first_arg = trial["front"].as_u64().map(|first_arg| first_arg as usize);
+        println!("{}", json!(effects::observe(invocation, first_arg)?));
     } else {
-        let recipe = recipes.iter().find(|it| trial["name"] == it.name);
+        let recipe = recipes.iter().find(|recipe| trial["name"] == recipe.name);
         recipe.context("no such trial")?.run(&manual)?;
     }
     process::exit(0)
@@ -108,10 +115,15 @@ fn invocations(manual: &Manual) -> Result<Vec<Invocation>> {
     Ok(all)
 }
 
-/// The effects of node-bin with the argument `front` first, or without `front` those of etcd.
-fn effects_of(invocation: &Invocation, front: Option<usize>, server: &Path) -> Result<Effects> {
-    let printed = spawn_trial(&json!({"name": invocation.name, "front": front, "server": server}))?;
-    serde_json::from_str(&printed).with_context(|| format!("the trial printed {printed:?}"))
+/// The effects of node-bin with the argument at index `first_arg` moved to the front, or those of etcd if it is `None`.
+fn collect_effects(
+    invocation: &Invocation,
+    first_arg: Option<usize>,
+    server: &Path,
+) -> Result<Effects> {
+    let output =
+        spawn_trial(&json!({"name": invocation.name, "front": first_arg, "server": server}))?;
+    serde_json::from_str(&output).with_context(|| format!("the trial printed {output:?}"))
 }
 
 /// Runs a trial in a new sandbox, and returns its standard output.
@@ -120,14 +132,14 @@ fn spawn_trial(trial: &serde_json::Value) -> Result<String> {
     let mut command = sandbox::command()?;
     command
         .args(["compare", "settings"])
-        .env(TRIAL, trial.to_string())
+        .env(TRIAL_ENV_VAR, trial.to_string())
         // The trial names its server, so the sandbox must not run cargo to build one.
         .envs([("SERVER_PROFILE", "dev"), ("XTASK_BUILT", "1")])
         // The sandbox exits when this pipe closes.
         .stdin(Stdio::piped())
         .stdout(outputs[0].try_clone()?)
         .stderr(outputs[1].try_clone()?);
-    let status = Process::start(&mut command)?.wait(DEADLINE)?;
+    let status = Process::start(&mut command)?.wait(TRIAL_TIMEOUT)?;
     let output = &mut outputs[usize::from(!status.success())];
     let mut text = String::new();
     output.rewind()?;
@@ -136,12 +148,12 @@ fn spawn_trial(trial: &serde_json::Value) -> Result<String> {
     Ok(text)
 }
 
-fn same_effects(expected: &Effects, actual: &Effects) -> Result<()> {
+fn ensure_same_effects(expected: &Effects, actual: &Effects) -> Result<()> {
     let mut differences = String::new();
     let subjects: BTreeSet<_> = expected.keys().chain(actual.keys()).collect();
     for subject in subjects {
         let [expected, actual] =
-            [expected, actual].map(|it| it.get(subject).map_or("absent", String::as_str));
+            [expected, actual].map(|effects| effects.get(subject).map_or("absent", String::as_str));
         if expected != actual && !effects::may_differ(subject) {
             differences += &format!("\n  {subject}: {expected} with etcd, {actual} with node-bin");
         }

@@ -1,34 +1,39 @@
-//! Differences between the servers that are meant.
+//! Intentional differences between node-bin and etcd.
 
 use std::fmt;
 
-/// A difference, and why it stays.
+/// A difference, and the reason for keeping it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct KnownDifference {
     /// The case's name; empty for all cases.
     case: &'static str,
-    /// `verdict`, or the beginning of the fields of the log line.
-    what: &'static str,
-    /// Why our server does not follow Go's.
+    /// `verdict`, or a prefix of the names of the log fields that differ.
+    field: &'static str,
+    /// Why node-bin does not follow etcd.
     reason: &'static str,
 }
 
-const fn known(case: &'static str, what: &'static str, reason: &'static str) -> Known {
-    Known { case, what, reason }
+const fn known(case: &'static str, field: &'static str, reason: &'static str) -> KnownDifference {
+    KnownDifference {
+        case,
+        field,
+        reason,
+    }
 }
 
-/// Why etcd's form of a list or a time is not the only one in a file.
-const AS_FLAGS: &str =
+/// Why a configuration file also accepts lists and durations in flag syntax.
+const FLAG_SYNTAX: &str =
     "A file may write times and lists as the flags do. Go's takes nanoseconds and YAML lists only.";
 /// Why a string that looks like a number needs no quotes.
-const NUMBER: &str = "Configuration tools write such values without quotes. etcd rejects them.";
-/// Why some URLs are refused.
-const URL: &str = "Such a URL is a mistake: no client can use it.";
+const UNQUOTED_NUMBER: &str =
+    "Configuration tools write such values without quotes. etcd rejects them.";
+/// Why some URLs are rejected.
+const UNUSABLE_URL: &str = "Such a URL is a mistake: no client can use it.";
 /// Why an empty value is accepted.
-const EMPTY: &str = "An empty value means the default, as for other settings.";
+const EMPTY_VALUE: &str = "An empty value means the default, as for other settings.";
 
 /// Every known difference.
-pub const ALL: &[Known] = &[
+pub const ALL: &[KnownDifference] = &[
     known("", "initial-corrupt-check", "Go's always prints false."),
     known("--corrupt-check-time=-1h", "verdict", "Go's panics."),
     known(
@@ -41,12 +46,12 @@ pub const ALL: &[Known] = &[
         "verdict",
         "Go's listens on a random port.",
     ),
-    known("--listen-client-urls={client}?x=1", "verdict", URL),
-    known("--listen-client-urls={client}#x", "verdict", URL),
+    known("--listen-client-urls={client}?x=1", "verdict", UNUSABLE_URL),
+    known("--listen-client-urls={client}#x", "verdict", UNUSABLE_URL),
     known(
         "--listen-client-urls=http://user@127.0.0.1:{c}",
         "verdict",
-        URL,
+        UNUSABLE_URL,
     ),
     known(
         "--advertise-client-urls=unix:///etcd.sock",
@@ -63,27 +68,31 @@ pub const ALL: &[Known] = &[
         "verdict",
         "Go's starts, and asks no client for a certificate.",
     ),
-    known("--cipher-suites=", "verdict", EMPTY),
-    known("file peer-transport-security:", "verdict", EMPTY),
-    known("file corrupt-check-time: 1m", "verdict", AS_FLAGS),
-    known("file log-outputs: stderr", "verdict", AS_FLAGS),
-    known("file name: 5", "verdict", NUMBER),
-    known("file initial-cluster-token: 5", "verdict", NUMBER),
-    known("file auto-compaction-retention: 1", "verdict", NUMBER),
+    known("--cipher-suites=", "verdict", EMPTY_VALUE),
+    known("file peer-transport-security:", "verdict", EMPTY_VALUE),
+    known("file corrupt-check-time: 1m", "verdict", FLAG_SYNTAX),
+    known("file log-outputs: stderr", "verdict", FLAG_SYNTAX),
+    known("file name: 5", "verdict", UNQUOTED_NUMBER),
+    known("file initial-cluster-token: 5", "verdict", UNQUOTED_NUMBER),
+    known(
+        "file auto-compaction-retention: 1",
+        "verdict",
+        UNQUOTED_NUMBER,
+    ),
     known(
         "file auto-compaction-mode: periodic\nauto-compaction-retention: 0",
         "verdict",
-        NUMBER,
+        UNQUOTED_NUMBER,
     ),
     known(
         "file cipher-suites: TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         "verdict",
-        AS_FLAGS,
+        FLAG_SYNTAX,
     ),
     known(
         "file client-transport-security:\n  allowed-cn: a",
         "verdict",
-        AS_FLAGS,
+        FLAG_SYNTAX,
     ),
     known(
         "file experimental-snapshot-catchup-entries: 100",
@@ -92,15 +101,16 @@ pub const ALL: &[Known] = &[
     ),
 ];
 
-/// The known difference that covers this one.
-pub fn find(case: &str, what: &str) -> Option<&'static Known> {
-    let is_case = |known: &&Known| known.case.is_empty() || known.case == case.trim_end();
-    let mut known = ALL.iter().filter(is_case);
-    known.find(|known| what.starts_with(known.what))
+/// Finds the known difference that covers `field` in `case`.
+pub fn find(case: &str, field: &str) -> Option<&'static KnownDifference> {
+    let matches_case =
+        |known: &&KnownDifference| known.case.is_empty() || known.case == case.trim_end();
+    let mut known = ALL.iter().filter(matches_case);
+    known.find(|known| field.starts_with(known.field))
 }
 
-impl fmt::Display for Known {
+impl fmt::Display for KnownDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}: {}", self.case, self.what, self.reason)
+        write!(f, "{}: {}: {}", self.case, self.field, self.reason)
     }
 }

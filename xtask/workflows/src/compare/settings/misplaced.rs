@@ -1,6 +1,7 @@
-//! Moves each key of a file with TLS to each wrong place, and leaves a lax copy of each in each wrong place.
+//! Moves each key of a TLS configuration file into each wrong section, and also puts a permissive copy of it there.
 //!
-//! Our server must name the line in a warning, let in no caller that Go's refuses, and force no new cluster.
+//! node-bin must report the line in a warning, must not accept a client that etcd rejects, and must not force a new
+//! cluster.
 
 use std::{
     path::Path,
@@ -25,14 +26,14 @@ use crate::{
     workspace,
 };
 
-const DEADLINE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-const TOP: &str = "";
-const CLIENTS: &str = "client-transport-security";
-const PEERS: &str = "peer-transport-security";
+const TOP_LEVEL: &str = "";
+const CLIENT_SECTION: &str = "client-transport-security";
+const PEER_SECTION: &str = "peer-transport-security";
 
-/// A key: its place, its name there, its flag, its value in a strict file, and a lax one.
-type Key = (
+/// A configuration key: its section, its name in that section, its flag, a strict value, and a permissive value.
+type ConfigKey = (
     &'static str,
     &'static str,
     &'static str,
@@ -41,45 +42,47 @@ type Key = (
 );
 
 #[rustfmt::skip]
-const KEYS: [Key; 15] = [
-    (TOP, "data-dir", "data-dir", "data", "other"),
-    (TOP, "force-new-cluster", "force-new-cluster", "false", "true"),
-    (CLIENTS, "cert-file", "cert-file", "../member.crt", "../former.crt"),
-    (CLIENTS, "key-file", "key-file", "../member.key", "../former.key"),
-    (CLIENTS, "trusted-ca-file", "trusted-ca-file", "../ca.crt", "../old.crt"),
-    (CLIENTS, "client-cert-auth", "client-cert-auth", "true", "false"),
-    (CLIENTS, "auto-tls", "auto-tls", "false", "true"),
-    (CLIENTS, "allowed-cn", "client-cert-allowed-cn", "[member]", "[guest]"),
-    (PEERS, "cert-file", "peer-cert-file", "../member.crt", "../former.crt"),
-    (PEERS, "key-file", "peer-key-file", "../member.key", "../former.key"),
-    (PEERS, "trusted-ca-file", "peer-trusted-ca-file", "../ca.crt", "../old.crt"),
-    (PEERS, "client-cert-auth", "peer-client-cert-auth", "true", "false"),
-    (PEERS, "auto-tls", "peer-auto-tls", "false", "true"),
-    (PEERS, "allowed-cn", "peer-cert-allowed-cn", "[member]", "[guest]"),
-    (PEERS, "skip-client-san-verification", "peer-skip-client-san-verification", "false", "true"),
+const KEYS: [ConfigKey; 15] = [
+    (TOP_LEVEL, "data-dir", "data-dir", "data", "other"),
+    (TOP_LEVEL, "force-new-cluster", "force-new-cluster", "false", "true"),
+    (CLIENT_SECTION, "cert-file", "cert-file", "../member.crt", "../former.crt"),
+    (CLIENT_SECTION, "key-file", "key-file", "../member.key", "../former.key"),
+    (CLIENT_SECTION, "trusted-ca-file", "trusted-ca-file", "../ca.crt", "../old.crt"),
+    (CLIENT_SECTION, "client-cert-auth", "client-cert-auth", "true", "false"),
+    (CLIENT_SECTION, "auto-tls", "auto-tls", "false", "true"),
+    (CLIENT_SECTION, "allowed-cn", "client-cert-allowed-cn", "[member]", "[guest]"),
+    (PEER_SECTION, "cert-file", "peer-cert-file", "../member.crt", "../former.crt"),
+    (PEER_SECTION, "key-file", "peer-key-file", "../member.key", "../former.key"),
+    (PEER_SECTION, "trusted-ca-file", "peer-trusted-ca-file", "../ca.crt", "../old.crt"),
+    (PEER_SECTION, "client-cert-auth", "peer-client-cert-auth", "true", "false"),
+    (PEER_SECTION, "auto-tls", "peer-auto-tls", "false", "true"),
+    (PEER_SECTION, "allowed-cn", "peer-cert-allowed-cn", "[member]", "[guest]"),
+    (PEER_SECTION, "skip-client-san-verification", "peer-skip-client-san-verification", "false", "true"),
 ];
 
-/// The callers: without a certificate, right, of the old CA, with another name, and from another address.
-const CALLERS: [&str; 5] = ["", "member", "former", "guest", "far"];
+/// The client identities: no certificate, a valid one, one from the old CA, one with another name, and one for another
+/// address.
+const CLIENT_IDENTITIES: [&str; 5] = ["", "member", "former", "guest", "far"];
 
-/// One key in a wrong place.
+/// One key in the wrong section.
 struct Case {
-    key: Key,
-    place: &'static str,
-    /// Whether the key stays in its place too, and the misplaced one is lax.
+    key: ConfigKey,
+    section: &'static str,
+    /// Whether the key also stays in its own section, in which case the misplaced copy has the permissive value.
     is_copy: bool,
 }
 
 impl Case {
-    /// The file, and the number of the misplaced line. `None` if this is the key's place, or that of another key.
-    fn file(&self, [client, peer]: [u16; 2]) -> Option<(String, usize)> {
-        let (home, _, flag, strict, lax) = self.key;
-        let name = if self.place == PEERS {
+    /// The configuration file and the number of the misplaced line. Returns `None` if the key is valid in this section,
+    /// as itself or as another key.
+    fn config_file(&self, [client, peer]: [u16; 2]) -> Option<(String, usize)> {
+        let (correct_section, _, flag, strict, permissive) = self.key;
+        let name = if self.section == PEER_SECTION {
             flag.strip_prefix("peer-")?
         } else {
             flag
         };
-        let misplaced = format!("{name}: {}", if self.is_copy { lax } else { strict });
+        let misplaced = format!("{name}: {}", if self.is_copy { permissive } else { strict });
         let mut lines = vec![
             format!("name: n1\ninitial-cluster: n1=https://127.0.0.1:{peer}"),
             format!("listen-client-urls: https://127.0.0.1:{client}"),
@@ -88,55 +91,55 @@ impl Case {
             format!("initial-advertise-peer-urls: https://127.0.0.1:{peer}"),
         ];
         let mut line = 0;
-        for place in [TOP, CLIENTS, PEERS] {
-            let indent = if place == TOP { "" } else { "  " };
-            lines.extend((place != TOP).then(|| format!("{place}:")));
+        for section in [TOP_LEVEL, CLIENT_SECTION, PEER_SECTION] {
+            let indent = if section == TOP_LEVEL { "" } else { "  " };
+            lines.extend((section != TOP_LEVEL).then(|| format!("{section}:")));
             let keys = KEYS
                 .iter()
-                .filter(|key| key.0 == place && (self.is_copy || **key != self.key));
+                .filter(|key| key.0 == section && (self.is_copy || **key != self.key));
             lines.extend(keys.map(|(_, key, _, value, _)| format!("{indent}{key}: {value}")));
-            if place == self.place {
+            if section == self.section {
                 lines.push(format!("{indent}{misplaced}"));
                 line = lines.join("\n").lines().count();
             }
         }
-        (self.place != home).then(|| (lines.join("\n"), line))
+        (self.section != correct_section).then(|| (lines.join("\n"), line))
     }
 }
 
-/// Runs the cases whose names contain `part`.
-pub fn compare(ours: &Path, go: &Path, part: &str) -> Result<()> {
-    let folder = crate::tempdir()?;
-    issue(folder.path())?;
-    let places = KEYS
+/// Runs the cases whose names contain `filter`.
+pub fn compare(node_bin: &Path, etcd: &Path, filter: &str) -> Result<()> {
+    let temp_dir = crate::tempdir()?;
+    issue_certificates(temp_dir.path())?;
+    let placements = KEYS
         .into_iter()
-        .flat_map(|key| [TOP, CLIENTS, PEERS].map(|place| (key, place)));
-    let cases = places.flat_map(|(key, place)| {
+        .flat_map(|key| [TOP_LEVEL, CLIENT_SECTION, PEER_SECTION].map(|section| (key, section)));
+    let cases = placements.flat_map(|(key, section)| {
         [false, true].map(|is_copy| Case {
             key,
-            place,
+            section,
             is_copy,
         })
     });
     let mut count = 0;
     for case in cases {
-        let how = if case.is_copy { "copied" } else { "moved" };
-        let name = format!("misplaced {} {how} to `{}`", case.key.2, case.place);
+        let action = if case.is_copy { "copied" } else { "moved" };
+        let name = format!("misplaced {} {action} to `{}`", case.key.2, case.section);
         let ports = free_ports(2)?;
         let ports = [ports[0], ports[1]];
-        let Some((file, line)) = case.file(ports).filter(|_| name.contains(part)) else {
+        let Some((file, line)) = case.config_file(ports).filter(|_| name.contains(filter)) else {
             continue;
         };
-        let start = |program, whose| {
-            admitted(
-                program,
-                &folder.path().join(format!("{count}-{whose}")),
+        let start = |binary, server_name| {
+            admitted_clients(
+                binary,
+                &temp_dir.path().join(format!("{count}-{server_name}")),
                 &file,
                 ports,
             )
         };
-        let (theirs, _) = start(go, "go")?;
-        let (own, log) = start(ours, "ours")?;
+        let (etcd_clients, _) = start(etcd, "go")?;
+        let (node_bin_clients, log) = start(node_bin, "ours")?;
         let check = || {
             ensure!(
                 log.contains(&format!("etcd.yml, line {line}: ")),
@@ -146,17 +149,26 @@ pub fn compare(ours: &Path, go: &Path, part: &str) -> Result<()> {
                 !log.contains(r#""force-new-cluster":true"#),
                 "it forces a new cluster"
             );
-            ensure!(own.is_some() || theirs.is_none(), "only Go's starts");
             ensure!(
-                own.is_none() || log.contains(r#""data-dir":"data""#),
+                node_bin_clients.is_some() || etcd_clients.is_none(),
+                "only Go's starts"
+            );
+            ensure!(
+                node_bin_clients.is_none() || log.contains(r#""data-dir":"data""#),
                 "it has another directory"
             );
-            if let (Some(own), Some(theirs)) = (&own, &theirs) {
-                let is_right = match case.is_copy {
-                    true => own == theirs && own.len() == 2,
-                    false => own.iter().all(|caller| theirs.contains(caller)),
+            if let (Some(node_bin_clients), Some(etcd_clients)) = (&node_bin_clients, &etcd_clients)
+            {
+                let is_correct = match case.is_copy {
+                    true => node_bin_clients == etcd_clients && node_bin_clients.len() == 2,
+                    false => node_bin_clients
+                        .iter()
+                        .all(|identity| etcd_clients.contains(identity)),
                 };
-                ensure!(is_right, "ours lets in {own:?}, Go's {theirs:?}");
+                ensure!(
+                    is_correct,
+                    "ours lets in {node_bin_clients:?}, Go's {etcd_clients:?}"
+                );
             }
             Ok(())
         };
@@ -167,14 +179,14 @@ pub fn compare(ours: &Path, go: &Path, part: &str) -> Result<()> {
     Ok(())
 }
 
-fn issue(dir: &Path) -> Result<()> {
+fn issue_certificates(dir: &Path) -> Result<()> {
     let ca = Authority::new("ca");
-    let old = Authority::new("old");
+    let old_ca = Authority::new("old");
     workspace::write(&dir.join("ca.crt"), ca.pem())?;
-    workspace::write(&dir.join("old.crt"), old.pem())?;
+    workspace::write(&dir.join("old.crt"), old_ca.pem())?;
     for (name, issuer, common_name, names) in [
         ("member", &ca, "member", &["127.0.0.1"]),
-        ("former", &old, "member", &["127.0.0.1"]),
+        ("former", &old_ca, "member", &["127.0.0.1"]),
         ("guest", &ca, "guest", &["127.0.0.1"]),
         ("far", &ca, "member", &["127.0.0.9"]),
     ] {
@@ -189,54 +201,56 @@ fn issue(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Starts a server. Returns the callers that get an answer, each with its port, and the log. There are none if it ends.
-fn admitted(
-    program: &Path,
+/// Starts a server. Returns the clients that get a response, each with its port (`None` if the server exits), and the
+/// log.
+fn admitted_clients(
+    binary: &Path,
     dir: &Path,
     file: &str,
     ports: [u16; 2],
 ) -> Result<(Option<Vec<String>>, String)> {
     workspace::create_dir(dir)?;
     workspace::write(&dir.join("etcd.yml"), file)?;
-    let mut command = Command::new(program);
+    let mut command = Command::new(binary);
     let log = dir.join("start.log");
     command.arg("--config-file=etcd.yml").env_clear();
     workspace::log_to(command.current_dir(dir).stdin(Stdio::null()), &log)?;
     let mut process = Process::start(&mut command)?;
-    let serves = eventually(DEADLINE, || {
-        let serves = workspace::read(&log)?.contains("serving client traffic securely");
+    let is_serving = eventually(TIMEOUT, || {
+        let is_serving = workspace::read(&log)?.contains("serving client traffic securely");
         ensure!(
-            serves || !process.is_running(),
+            is_serving || !process.is_running(),
             "{} neither serves nor ends",
-            program.display()
+            binary.display()
         );
-        Ok(serves)
+        Ok(is_serving)
     })?;
     let mut admitted = Vec::new();
-    for caller in CALLERS.into_iter().filter(|_| serves) {
-        let file = |kind| (!caller.is_empty()).then(|| dir.join(format!("../{caller}.{kind}")));
+    for identity in CLIENT_IDENTITIES.into_iter().filter(|_| is_serving) {
+        let identity_file =
+            |kind| (!identity.is_empty()).then(|| dir.join(format!("../{identity}.{kind}")));
         let settings = TlsSettings {
-            cert_file: file("crt"),
-            key_file: file("key"),
+            cert_file: identity_file("crt"),
+            key_file: identity_file("key"),
             trusted_ca_file: Some(dir.join("../ca.crt")),
             ..TlsSettings::default()
         };
         let tls = Tls::load(settings, &SharedRecorder::default())?;
-        let client = Client::over(Arc::new(TlsConnector::new(tls)), DEADLINE);
+        let client = Client::with_connector(Arc::new(TlsConnector::new(tls)), TIMEOUT);
         // Only the peer port compares the address with the certificate.
         let ports = ["clients", "peers"]
             .into_iter()
             .zip(ports)
-            .skip(usize::from(caller == "far"));
+            .skip(usize::from(identity == "far"));
         for (name, port) in ports {
             let url = format!("https://127.0.0.1:{port}/version");
-            if block_on(client.get(&url, HeaderMap::new(), DEADLINE, 64 << 10)).is_ok() {
-                admitted.push(format!("`{caller}` at the port for {name}"));
+            if block_on(client.get(&url, HeaderMap::new(), TIMEOUT, 64 << 10)).is_ok() {
+                admitted.push(format!("`{identity}` at the port for {name}"));
             }
         }
     }
     drop(process);
     let log = workspace::read(&log)?;
     workspace::remove_dir(dir)?;
-    Ok((serves.then_some(admitted), log))
+    Ok((is_serving.then_some(admitted), log))
 }

@@ -1,4 +1,4 @@
-//! One start of one server, until it serves, waits for other members, or has ended.
+//! Starts one server and runs it until it serves clients, waits for other members, or exits.
 
 use std::{
     fmt, fs,
@@ -17,15 +17,15 @@ use crate::{
     workspace,
 };
 
-/// A member whose ports are open for this long without a leader waits for other members.
-const WAITS_AFTER: Duration = Duration::from_secs(3);
-/// A silent member is asked over HTTP after this time.
-const SILENT_AFTER: Duration = Duration::from_secs(1);
-/// Longest time of a start.
-const DEADLINE: Duration = Duration::from_secs(30);
+/// A member whose ports have been open for this long without a leader is assumed to be waiting for other members.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// A member that logs nothing for this long is probed over HTTP.
+const SILENT_LOG_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for a server to start or exit.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Fields of the log line that describe the program and the machine.
-const PROGRAM: [&str; 6] = [
+/// Fields of the log line that describe the binary and the machine, not the settings.
+const IGNORED_FIELDS: [&str; 6] = [
     "git-sha",
     "go-version",
     "level",
@@ -34,49 +34,49 @@ const PROGRAM: [&str; 6] = [
     "max-cpu-set",
 ];
 
-/// How a start ended.
+/// Whether the server started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartResult {
-    /// It serves clients, or waits for other members.
+    /// The server serves clients, or waits for other members.
     Starts,
-    /// The process ended.
+    /// The process exited.
     Refuses,
 }
 
-/// The outcome of a start.
-pub struct Started {
+/// The outcome of starting a server.
+pub struct StartOutcome {
     pub verdict: StartResult,
     /// The fields of the log line `starting an etcd server`.
     pub settings: Map<String, Value>,
-    /// Why the process ended.
-    why: String,
+    /// Why the process exited.
+    exit_reason: String,
 }
 
-impl fmt::Display for Started {
+impl fmt::Display for StartOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} {}", self.verdict, self.why)
+        write!(f, "{:?} {}", self.verdict, self.exit_reason)
     }
 }
 
-/// Starts a server in its own folder and ends it once the outcome is known.
-pub fn start(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Result<Started> {
-    let failed = || dir.display().to_string();
-    fs::create_dir_all(dir).with_context(failed)?;
+/// Starts a server in its own directory, and stops it once the outcome is known.
+pub fn start(case: &Case, binary: &Path, dir: &Path, ports: &[u16]) -> Result<StartOutcome> {
+    let error_context = || dir.display().to_string();
+    fs::create_dir_all(dir).with_context(error_context)?;
     for (name, bytes) in case.files(ports) {
-        fs::write(dir.join(name), bytes).with_context(failed)?;
+        fs::write(dir.join(name), bytes).with_context(error_context)?;
     }
-    if case.restarts {
-        let first = Case::default();
-        let started = run(&first, program, dir, ports)?;
-        if started.verdict != StartResult::Starts {
-            bail!("{}: {started}", program.display());
+    if case.is_restart {
+        let bootstrap_case = Case::default();
+        let outcome = run(&bootstrap_case, binary, dir, ports)?;
+        if outcome.verdict != StartResult::Starts {
+            bail!("{}: {outcome}", binary.display());
         }
     }
-    run(case, program, dir, ports)
+    run(case, binary, dir, ports)
 }
 
-fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Result<Started> {
-    let mut command = Command::new(program);
+fn run(case: &Case, binary: &Path, dir: &Path, ports: &[u16]) -> Result<StartOutcome> {
+    let mut command = Command::new(binary);
     command
         .args(case.arguments(ports))
         .env_clear()
@@ -85,48 +85,52 @@ fn run(case: &Case, program: &Path, dir: &Path, ports: &[u16]) -> Result<Started
         .stdin(Stdio::null());
     workspace::log_to(&mut command, &dir.join("start.log"))?;
     let mut process = Process::start(&mut command)?;
-    let client = format!("http://127.0.0.1:{}/version", ports[0]);
-    let begun = Instant::now();
-    let mut open = None;
-    let verdict = eventually(DEADLINE, || {
+    let version_url = format!("http://127.0.0.1:{}/version", ports[0]);
+    let started = Instant::now();
+    let mut listening_since = None;
+    let verdict = eventually(START_TIMEOUT, || {
         let is_running = process.is_running();
-        let log = logs(dir);
+        let log = read_logs(dir);
         if log.contains("ready to serve client requests") {
             return Ok(StartResult::Starts);
         }
         if !is_running {
             return Ok(StartResult::Refuses);
         }
-        let waits = log.contains("now serving peer/client/metrics")
-            && open.get_or_insert_with(Instant::now).elapsed() > WAITS_AFTER;
-        let is_silent = !log.contains("Running: ") && begun.elapsed() > SILENT_AFTER;
-        if waits || is_silent && http_client::get(&client).is_ok() {
+        let is_waiting_for_peers = log.contains("now serving peer/client/metrics")
+            && listening_since.get_or_insert_with(Instant::now).elapsed() > NO_LEADER_TIMEOUT;
+        let is_silent = !log.contains("Running: ") && started.elapsed() > SILENT_LOG_TIMEOUT;
+        if is_waiting_for_peers || is_silent && http_client::get(&version_url).is_ok() {
             return Ok(StartResult::Starts);
         }
         bail!(
             "{}: {} neither serves nor ends",
             case.name,
-            program.display()
+            binary.display()
         )
     })?;
     drop(process);
-    let log = logs(dir);
-    Ok(Started {
+    let log = read_logs(dir);
+    Ok(StartOutcome {
         verdict,
-        settings: settings(&log),
-        why: if verdict == StartResult::Refuses {
-            why(&log)
+        settings: logged_settings(&log),
+        exit_reason: if verdict == StartResult::Refuses {
+            exit_reason(&log)
         } else {
             String::new()
         },
     })
 }
 
-/// Everything that the process has printed or logged to files in its folder.
-fn logs(dir: &Path) -> String {
+/// Everything that the process has printed or logged to files in its directory.
+fn read_logs(dir: &Path) -> String {
     let mut text = String::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        if entry.path().extension().is_some_and(|name| name == "log") {
+        if entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "log")
+        {
             let bytes = fs::read(entry.path()).unwrap_or_default();
             text += &String::from_utf8_lossy(&bytes);
         }
@@ -134,8 +138,8 @@ fn logs(dir: &Path) -> String {
     text
 }
 
-/// The fields of the log line `starting an etcd server`, except those that describe the program.
-pub fn settings(log: &str) -> Map<String, Value> {
+/// The fields of the log line `starting an etcd server`, except those that describe the binary.
+pub fn logged_settings(log: &str) -> Map<String, Value> {
     let lines = log
         .lines()
         .rev()
@@ -143,25 +147,25 @@ pub fn settings(log: &str) -> Map<String, Value> {
     let mut lines = lines.filter(|line: &Value| line["msg"] == "starting an etcd server");
     match lines.next() {
         Some(Value::Object(mut fields)) => {
-            fields.retain(|name, _| !PROGRAM.contains(&name.as_str()));
+            fields.retain(|name, _| !IGNORED_FIELDS.contains(&name.as_str()));
             fields
         }
         _ => Map::new(),
     }
 }
 
-/// The error in the log, or the first line of other output.
-pub fn why(log: &str) -> String {
+/// The last error in the log, or else the first line that is not JSON.
+pub fn exit_reason(log: &str) -> String {
     let mut errors = log.lines().rev().filter_map(|line| {
         let line: Value = serde_json::from_str(line).ok()?;
         let is_error = ["fatal", "panic", "error"].contains(&line["level"].as_str()?);
         let message = line["msg"].as_str().filter(|_| is_error);
         line["error"].as_str().or(message).map(str::to_owned)
     });
-    let plain = || {
+    let first_plain_line = || {
         log.lines()
             .find(|line| !line.starts_with('{'))
             .map(str::to_owned)
     };
-    errors.next().or_else(plain).unwrap_or_default()
+    errors.next().or_else(first_plain_line).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! The container image: unpacked and run by a runtime of containers, with a root that cannot be written, without
-//! capabilities, and as a user that the image does not know.
+//! Tests the container image: unpacks it and runs it with a container runtime, with a read-only root, without
+//! capabilities, and as a user that does not exist in the image.
 //!
 //! The container has its own network, so the default ports are free.
 
@@ -15,22 +15,22 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::{
-    dist::archive::place,
+    dist::archive::write_file,
     process::{Process, eventually},
     workspace,
 };
 
-/// Longest time until the health check succeeds, and until the server ends.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// How long to wait for the health check to succeed, and for the server to exit.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The image, unpacked.
 struct Image {
     dir: PathBuf,
-    /// Its settings for containers.
-    settings: Value,
+    /// The image's container configuration.
+    container_config: Value,
 }
 
-/// Tries an image with arguments, with variables and without both.
+/// Tests an image with arguments, with environment variables, and with neither.
 pub fn run(image: &Path) -> Result<()> {
     let dir = crate::tempdir()?;
     let image = Image::unpack(image, dir.path())?;
@@ -39,8 +39,8 @@ pub fn run(image: &Path) -> Result<()> {
         tmp.permissions().mode() & 0o7777 == 0o1777,
         "not every user can write to /tmp"
     );
-    image.serves(&[], &[], "default")?;
-    image.serves(
+    image.check_serves(&[], &[], "default")?;
+    image.check_serves(
         &[],
         &[
             "ETCD_NAME=n1",
@@ -48,10 +48,10 @@ pub fn run(image: &Path) -> Result<()> {
         ],
         "n1",
     )?;
-    // As etcd's own guide runs its image.
-    image.serves(&["/usr/local/bin/etcd", "--name=n2"], &[], "n2")?;
-    image.serves(&["--name=n3"], &[], "n3")?;
-    image.serves(&["--data-dir=/var/lib/etcd", "--name=n4"], &[], "n4")?;
+    // This is how etcd's own guide runs its image.
+    image.check_serves(&["/usr/local/bin/etcd", "--name=n2"], &[], "n2")?;
+    image.check_serves(&["--name=n3"], &[], "n3")?;
+    image.check_serves(&["--data-dir=/var/lib/etcd", "--name=n4"], &[], "n4")?;
     let has_member = dir.path().join("n4/member").is_dir();
     ensure!(has_member, "--data-dir has no effect as the first argument");
     Ok(())
@@ -69,36 +69,49 @@ impl Image {
         // Scanners look for these exact names. tar fails if one is missing.
         let names = ["blobs", "index.json", "manifest.json", "oci-layout"];
         unpack(archive, "layout", &names)?;
-        let blob = |part: &Value| {
-            let digest = part["digest"].as_str().unwrap_or_default();
+        let blob_path = |descriptor: &Value| {
+            let digest = descriptor["digest"].as_str().unwrap_or_default();
             dir.join("layout/blobs").join(digest.replace(':', "/"))
         };
-        let read = |path: &Path| {
+        let read_json = |path: &Path| {
             serde_json::from_str::<Value>(&workspace::read(path)?)
                 .with_context(|| path.display().to_string())
         };
-        let index = read(&dir.join("layout/index.json"))?;
-        let manifest = read(&blob(&index["manifests"][0]))?;
-        let mut config = read(&blob(&manifest["config"]))?;
-        unpack(&blob(&manifest["layers"][0]), "rootfs", &[])?;
+        let index = read_json(&dir.join("layout/index.json"))?;
+        let manifest = read_json(&blob_path(&index["manifests"][0]))?;
+        let mut config = read_json(&blob_path(&manifest["config"]))?;
+        unpack(&blob_path(&manifest["layers"][0]), "rootfs", &[])?;
         Ok(Image {
             dir: dir.into(),
-            settings: config["config"].take(),
+            container_config: config["config"].take(),
         })
     }
 
-    /// Runs a container until its health check succeeds, then calls it as a user does.
-    fn serves(&self, args: &[&str], variables: &[&str], name: &str) -> Result<()> {
+    /// Runs a container until its health check succeeds, then sends it requests as a user would.
+    fn check_serves(&self, args: &[&str], variables: &[&str], name: &str) -> Result<()> {
         let data = self.dir.join(name);
         let log = self.dir.join("log");
-        let cannot = || format!("cannot prepare the container {name}");
-        fs::create_dir_all(&data).with_context(cannot)?;
-        fs::set_permissions(&data, Permissions::from_mode(0o777)).with_context(cannot)?;
-        let words = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let values = |words: &[&str]| words.iter().map(|word| json!(word)).collect::<Vec<_>>();
-        let settings = &self.settings;
-        let args = [words(&settings["Entrypoint"]), values(args)].concat();
-        let variables = [words(&settings["Env"]), values(variables)].concat();
+        let error_context = || format!("cannot prepare the container {name}");
+        fs::create_dir_all(&data).with_context(error_context)?;
+        fs::set_permissions(&data, Permissions::from_mode(0o777)).with_context(error_context)?;
+        let json_array = |value: &Value| value.as_array().cloned().unwrap_or_default();
+        let to_json_values = |strings: &[&str]| {
+            strings
+                .iter()
+                .map(|string| json!(string))
+                .collect::<Vec<_>>()
+        };
+        let container_config = &self.container_config;
+        let args = [
+            json_array(&container_config["Entrypoint"]),
+            to_json_values(args),
+        ]
+        .concat();
+        let variables = [
+            json_array(&container_config["Env"]),
+            to_json_values(variables),
+        ]
+        .concat();
         let namespaces =
             ["pid", "mount", "ipc", "uts", "network"].map(|kind| json!({"type": kind}));
         let config = json!({
@@ -106,7 +119,7 @@ impl Image {
             "process": {
                 "args": args,
                 "env": variables,
-                "cwd": settings["WorkingDir"],
+                "cwd": container_config["WorkingDir"],
                 "user": {"uid": 12345, "gid": 12345},
                 "capabilities": {},
                 "noNewPrivileges": true,
@@ -115,7 +128,7 @@ impl Image {
             "mounts": [
                 {"destination": "/proc", "type": "proc", "source": "proc"},
                 {
-                    "destination": settings["WorkingDir"],
+                    "destination": container_config["WorkingDir"],
                     "type": "bind",
                     "source": data,
                     "options": ["rbind", "rw"],
@@ -123,39 +136,43 @@ impl Image {
             ],
             "linux": {"namespaces": namespaces},
         });
-        place(&self.dir.join("config.json"), config.to_string(), 0o644)?;
-        let mut run = self.runtime("run", name);
+        write_file(&self.dir.join("config.json"), config.to_string(), 0o644)?;
+        let mut run = self.runc_command("run", name);
         workspace::log_to(run.stdin(Stdio::null()), &log)?;
         let mut container = Process::start(&mut run)?;
-        let inside = |command: &[&str]| {
-            workspace::output_of(self.runtime("exec", name).args(command)).map_err(|error| {
+        let exec = |command: &[&str]| {
+            workspace::output_of(self.runc_command("exec", name).args(command)).map_err(|error| {
                 anyhow!("{error:#}\n{}", workspace::read(&log).unwrap_or_default())
             })
         };
-        let check = words(&settings["Healthcheck"]["Test"]);
-        let check: Vec<&str> = check.iter().skip(1).filter_map(Value::as_str).collect();
-        eventually(DEADLINE, || match inside(&check) {
+        let health_check = json_array(&container_config["Healthcheck"]["Test"]);
+        let health_check: Vec<&str> = health_check
+            .iter()
+            .skip(1)
+            .filter_map(Value::as_str)
+            .collect();
+        eventually(TIMEOUT, || match exec(&health_check) {
             Err(error) if container.is_running() => Err(error),
-            done => Ok(done),
+            result => Ok(result),
         })??;
-        inside(&["etcdctl", "put", "greeting", "hello"])?;
-        let members = inside(&["etcdctl", "member", "list"])?;
+        exec(&["etcdctl", "put", "greeting", "hello"])?;
+        let members = exec(&["etcdctl", "member", "list"])?;
         if !members.contains(&format!(" {name},")) {
             bail!("the member is not {name}: {members}");
         }
-        inside(&["etcdutl", "version"])?;
-        workspace::run(&mut self.runtime("kill", name))?;
-        match container.wait(DEADLINE)? {
+        exec(&["etcdutl", "version"])?;
+        workspace::run(&mut self.runc_command("kill", name))?;
+        match container.wait(TIMEOUT)? {
             status if status.success() => Ok(()),
             status => bail!("the container {name} ended with {status}"),
         }
     }
 
-    /// A command of the runtime for a container.
-    fn runtime(&self, verb: &str, name: &str) -> Command {
-        let mut runc = workspace::program("runc");
+    /// A `runc` command for a container.
+    fn runc_command(&self, subcommand: &str, name: &str) -> Command {
+        let mut runc = workspace::new_command("runc");
         runc.arg("--root").arg(self.dir.join("state"));
-        runc.args([verb, name]).current_dir(&self.dir);
+        runc.args([subcommand, name]).current_dir(&self.dir);
         runc
     }
 }

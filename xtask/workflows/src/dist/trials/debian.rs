@@ -1,10 +1,10 @@
-//! The Debian package: installed over Debian's etcd 3.4, upgraded, removed, installed again and replaced by Debian's, on
-//! a Debian with systemd.
+//! Tests the Debian package on a Debian system with systemd: installs it over Debian's etcd 3.4, upgrades, removes and
+//! reinstalls it, and replaces it with Debian's package again.
 //!
-//! `systemd-nspawn` boots it from a folder, with its own network and processes. All its changes are in memory and are
-//! lost at the end, so the folder is made only once.
+//! `systemd-nspawn` boots the system from a directory, with its own network and processes. All changes are held in
+//! memory and discarded at the end, so the directory is created only once.
 
-mod way_back;
+mod rollback;
 
 use std::{
     fs,
@@ -21,17 +21,18 @@ use crate::{
     workspace,
 };
 
-/// The release of Debian. Its etcd is 3.4.
+/// The Debian release, which ships etcd 3.4.
 const RELEASE: &str = "bookworm";
-/// Longest time until the services run, and until the machine ends.
-const DEADLINE: Duration = Duration::from_secs(120);
+/// How long to wait for the services to start, and for the machine to shut down.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Commands in the machine, and what they print. `PACKAGE` is the file, and `ANNOUNCED` is its etcd version.
+/// Commands to run in the machine, and their expected output. `PACKAGE` stands for the package file, and `ANNOUNCED`
+/// for the etcd version that it reports.
 type Steps = &'static [(&'static str, &'static str)];
 
 /// The life cycle of the package.
 const STEPS: Steps = &[
-    // Debian's server, with settings of its own.
+    // Debian's etcd, with custom settings.
     ("systemctl stop etcd && rm -r /var/lib/etcd/default", ""),
     ("echo ETCD_NAME=n1 >/etc/default/etcd", ""),
     (
@@ -40,7 +41,7 @@ const STEPS: Steps = &[
     ),
     ("systemctl start etcd && etcdctl put greeting hello", "OK"),
     ("etcdctl version | head -n 1", "etcdctl version: 3.4.23"),
-    // Ours replaces it, and its client.
+    // node-bin replaces Debian's server and client packages.
     (
         "dpkg --install PACKAGE >/dev/null && systemctl is-active etcd",
         "active",
@@ -112,7 +113,7 @@ const STEPS: Steps = &[
         "rm -r /etc/systemd/system/etcd.service.d && dpkg --purge etcd-server >/dev/null && systemctl reset-failed",
         "",
     ),
-    // A new machine.
+    // A fresh installation.
     (
         "dpkg --install PACKAGE >/dev/null && etcdctl put greeting hello",
         "OK",
@@ -121,7 +122,7 @@ const STEPS: Steps = &[
         "cat /etc/default/etcd | head -n 1 | cut -c 1-30",
         "# Settings of the etcd server,",
     ),
-    // The data has a volume of its own.
+    // The data directory is a separate volume.
     (
         "systemctl stop etcd && mount -t tmpfs data /var/lib/etcd && touch /var/lib/etcd/file",
         "",
@@ -132,47 +133,48 @@ const STEPS: Steps = &[
     ),
 ];
 
-/// Tries a package. Each list of steps starts on a freshly booted machine.
+/// Tests a package. Each list of steps starts on a freshly booted machine.
 pub fn run(package: &Path) -> Result<()> {
-    let root = debian()?;
-    let functions = way_back::functions()?;
-    for steps in [STEPS].iter().chain(way_back::SCENARIOS) {
+    let root = debian_rootfs()?;
+    let functions = rollback::shell_functions()?;
+    for steps in [STEPS].iter().chain(rollback::SCENARIOS) {
         let mut machine = Machine::boot(&root, package)?;
         machine.functions.clone_from(&functions);
-        for (command, printed) in *steps {
-            let found = machine.run(command)?;
-            let printed = printed.replace("ANNOUNCED", &ANNOUNCED.to_string());
-            if found != printed {
-                bail!("`{command}` prints {found:?}, not {printed:?}");
+        for (command, expected) in *steps {
+            let actual = machine.run(command)?;
+            let expected = expected.replace("ANNOUNCED", &ANNOUNCED.to_string());
+            if actual != expected {
+                bail!("`{command}` prints {actual:?}, not {expected:?}");
             }
         }
         machine.nspawn.signal("TERM")?;
-        machine.nspawn.wait(DEADLINE)?;
+        machine.nspawn.wait(TIMEOUT)?;
     }
     Ok(())
 }
 
-/// A folder with Debian, systemd and Debian's etcd.
-fn debian() -> Result<PathBuf> {
-    let root = workspace::folder("dist")?.join(RELEASE);
+/// A root filesystem with Debian, systemd and Debian's etcd.
+fn debian_rootfs() -> Result<PathBuf> {
+    let root = workspace::target_subdir("dist")?.join(RELEASE);
     if !root.is_dir() {
         println!("installing Debian in {}", root.display());
-        let part = root.with_extension("part");
-        // What an earlier run has left.
-        let _ = fs::remove_dir_all(&part);
+        let partial_dir = root.with_extension("part");
+        // Remove leftovers from an earlier run.
+        let _ = fs::remove_dir_all(&partial_dir);
         let install =
             "debootstrap --variant=minbase --include=systemd,dbus,etcd-server,etcd-client";
-        workspace::output_of(workspace::command(install).arg(RELEASE).arg(&part))?;
-        workspace::write(&part.join("etc/hosts"), "127.0.0.1 localhost\n")?;
-        fs::rename(&part, &root).with_context(|| format!("cannot rename {}", part.display()))?;
+        workspace::output_of(workspace::command(install).arg(RELEASE).arg(&partial_dir))?;
+        workspace::write(&partial_dir.join("etc/hosts"), "127.0.0.1 localhost\n")?;
+        fs::rename(&partial_dir, &root)
+            .with_context(|| format!("cannot rename {}", partial_dir.display()))?;
     }
     Ok(root)
 }
 
 /// A running system.
 struct Machine {
-    /// Its first process.
-    init: String,
+    /// The pid of its init process.
+    init_pid: String,
     package: String,
     /// Shell functions that every command can call.
     functions: String,
@@ -180,7 +182,8 @@ struct Machine {
 }
 
 impl Machine {
-    /// Boots a folder and waits until Debian's server runs. The machine sees the folder of the package.
+    /// Boots a root filesystem and waits until Debian's etcd is running. The package's directory is mounted in the
+    /// machine.
     fn boot(root: &Path, package: &Path) -> Result<Machine> {
         let dir = package.parent().unwrap_or(package);
         let name = package.file_name();
@@ -195,15 +198,15 @@ impl Machine {
         workspace::log_to(nspawn.stdin(Stdio::null()), &log)?;
         let nspawn = Process::start(&mut nspawn)?;
         let mut machine = Machine {
-            init: String::new(),
+            init_pid: String::new(),
             package: format!("/packages/{}", name.unwrap_or_default().display()),
             functions: String::new(),
             nspawn,
         };
-        eventually(DEADLINE, || {
+        eventually(TIMEOUT, || {
             let parent = machine.nspawn.child.id();
-            let children = format!("pgrep --parent {parent}");
-            machine.init = workspace::output_of(&mut workspace::command(&children))?
+            let pgrep = format!("pgrep --parent {parent}");
+            machine.init_pid = workspace::output_of(&mut workspace::command(&pgrep))?
                 .trim()
                 .into();
             machine.run("systemctl is-active etcd")
@@ -211,11 +214,11 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Runs a line of shell in the machine and returns what it prints.
+    /// Runs a shell command line in the machine and returns its output.
     fn run(&self, line: &str) -> Result<String> {
-        let mut enter = workspace::command(&format!("nsenter --all --target {}", self.init));
+        let mut nsenter = workspace::command(&format!("nsenter --all --target {}", self.init_pid));
         let line = format!("{}\n{line}", self.functions).replace("PACKAGE", &self.package);
-        let printed = workspace::output_of(enter.args(["sh", "-c", &line]))?;
-        Ok(printed.trim_end().into())
+        let output = workspace::output_of(nsenter.args(["sh", "-c", &line]))?;
+        Ok(output.trim_end().into())
     }
 }

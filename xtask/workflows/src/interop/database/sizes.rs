@@ -1,7 +1,7 @@
-//! The sizes of our files and of bbolt's for the same rows, with drawn mixes of lengths.
+//! Compares our file sizes with bbolt's for the same rows, using random mixes of value lengths.
 //!
-//! It loads them into both engines, deletes some rows, and defragments. It fails if our file is more than 5 % and 1 MiB
-//! larger than bbolt's.
+//! Loads the rows into both engines, deletes some, and defragments. Fails if our file exceeds bbolt's by more than 5 %
+//! plus 1 MiB.
 
 #[path = "../../../../../kvstore/bolt/src/tests/mixes.rs"]
 mod mixes;
@@ -20,75 +20,82 @@ use crate::{
 };
 
 const MIXES: u64 = 40;
-/// Most bytes of values in a file, and most rows.
+/// Maximum total size of the values in a file, and maximum number of rows.
 const BYTES_MAX: usize = 30 << 20;
 const ROWS_MAX: usize = 100_000;
 
-/// Keys, each with the length of its new value. Without one, the key is deleted.
+/// Keys, each with the length of its new value. `None` deletes the key.
 type Batch = Vec<(usize, Option<usize>)>;
 
 pub(in crate::interop) fn compare(_: &Path, _: &GoEtcd) -> Result<()> {
-    let program = go_etcd::build_peer("bolt")?;
+    let bbolt_tool = go_etcd::build_peer("bolt")?;
     println!(
         "{:>6} {:>9} {:>13} {:>12}",
         "mix", "loaded", "defragmented", "bbolt's file"
     );
     for seed in 0..MIXES {
-        let mut random = StdRng::seed_from_u64(seed);
-        let mix = Mix::draw(&mut random);
-        let ratios = one_mix(&program, &mix, &mut random);
-        let [loaded, ours, theirs] = ratios.with_context(|| format!("mix {seed}, {mix:?}"))?;
-        println!("{seed:>6} {loaded:>9.2} {ours:>13.2} {theirs:>12.2}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mix = Mix::draw(&mut rng);
+        let ratios = size_ratios(&bbolt_tool, &mix, &mut rng);
+        let [loaded_ratio, defragmented_ratio, bbolt_file_ratio] =
+            ratios.with_context(|| format!("mix {seed}, {mix:?}"))?;
+        println!(
+            "{seed:>6} {loaded_ratio:>9.2} {defragmented_ratio:>13.2} {bbolt_file_ratio:>12.2}"
+        );
     }
     Ok(())
 }
 
 /// Returns our size divided by bbolt's: after loading, after deletes and a defragmentation, and after our
 /// defragmentation of bbolt's file.
-fn one_mix(program: &Path, mix: &Mix, random: &mut StdRng) -> Result<[f64; 3]> {
+fn size_ratios(bbolt_tool: &Path, mix: &Mix, rng: &mut StdRng) -> Result<[f64; 3]> {
     let mut puts = Batch::new();
     let mut bytes = 0;
     while bytes < BYTES_MAX && puts.len() < ROWS_MAX {
-        let length = mix.length(random);
+        let length = mix.length(rng);
         puts.push((puts.len(), Some(length)));
         bytes += length;
     }
-    let share = random.random_range(0.0..0.6);
-    let deleted = (0..puts.len()).filter(|_| random.random_bool(share));
+    let delete_ratio = rng.random_range(0.0..0.6);
+    let deleted = (0..puts.len()).filter(|_| rng.random_bool(delete_ratio));
     let deletes = Batch::from_iter(deleted.map(|key| (key, None)));
-    let rows = puts
-        .len()
-        .div_ceil([10, 100, 500][random.random_range(0..3)]);
+    let batch_size = puts.len().div_ceil([10, 100, 500][rng.random_range(0..3)]);
 
     let dir = crate::tempdir()?;
-    let [ours, theirs, script] = ["ours", "theirs", "script"].map(|name| dir.path().join(name));
-    let database = Database::open(&ours, CACHE_BYTES)?;
+    let [local_path, bbolt_path, script] =
+        ["ours", "theirs", "script"].map(|name| dir.path().join(name));
+    let database = Database::open(&local_path, CACHE_BYTES)?;
     let mut lines = String::new();
-    for batch in puts.chunks(rows) {
+    for batch in puts.chunks(batch_size) {
         commit(&database, batch, &mut lines)?;
     }
-    let loaded = database.size();
+    let loaded_size = database.size();
     lines += "size\n";
-    for batch in deletes.chunks(rows) {
+    for batch in deletes.chunks(batch_size) {
         commit(&database, batch, &mut lines)?;
     }
     workspace::write(&script, lines)?;
-    let mut bbolt = workspace::program(program);
-    let printed = workspace::output_of(bbolt.arg("sizes").arg(&theirs).arg(script))?;
-    let sizes: Result<Vec<u64>, _> = printed.lines().map(str::parse).collect();
-    let [their_loaded, their_defragmented] = sizes?[..] else {
-        bail!("bbolt has printed {printed}");
+    let mut bbolt = workspace::new_command(bbolt_tool);
+    let output = workspace::output_of(bbolt.arg("sizes").arg(&bbolt_path).arg(script))?;
+    let sizes: Result<Vec<u64>, _> = output.lines().map(str::parse).collect();
+    let [bbolt_loaded_size, bbolt_defragmented_size] = sizes?[..] else {
+        bail!("bbolt has printed {output}");
     };
-    let adopted = Database::open(&theirs, CACHE_BYTES)?;
+    let bbolt_database = Database::open(&bbolt_path, CACHE_BYTES)?;
     let ratios = [
-        ratio(loaded, their_loaded).context("after loading")?,
-        ratio(defragment(&database)?, their_defragmented).context("our file, defragmented")?,
-        ratio(defragment(&adopted)?, their_defragmented).context("bbolt's file, defragmented")?,
+        ratio(loaded_size, bbolt_loaded_size).context("after loading")?,
+        ratio(defragment(&database)?, bbolt_defragmented_size).context("our file, defragmented")?,
+        ratio(defragment(&bbolt_database)?, bbolt_defragmented_size)
+            .context("bbolt's file, defragmented")?,
     ];
-    // bbolt checks the moved pages, and goes on with them.
+    // bbolt checks the relocated pages, and then continues to use the file.
     let sum = checksum(&database)?;
-    drop(adopted);
-    workspace::output_of(workspace::program(program).arg(&theirs).args(["0", &sum]))?;
+    drop(bbolt_database);
+    workspace::output_of(
+        workspace::new_command(bbolt_tool)
+            .arg(&bbolt_path)
+            .args(["0", &sum]),
+    )?;
     Ok(ratios)
 }
 
@@ -120,7 +127,7 @@ fn commit(
 fn defragment(database: &Database) -> Result<u64> {
     let size = database.size();
     let in_use = database.size_in_use();
-    let mut progress = Defragmentation::patient().below(size);
+    let mut progress = Defragmentation::waiting_for_readers().with_limit(size);
     while !database.defragment(&mut progress)? {
         ensure!(
             database.size_in_use() <= in_use,
@@ -135,8 +142,11 @@ fn defragment(database: &Database) -> Result<u64> {
     Ok(after)
 }
 
-fn ratio(ours: u64, theirs: u64) -> Result<f64> {
-    let most = theirs + theirs / 20 + (1 << 20);
-    ensure!(ours <= most, "ours has {ours} bytes, bbolt's {theirs}");
-    Ok(ours as f64 / theirs as f64)
+fn ratio(local_size: u64, bbolt_size: u64) -> Result<f64> {
+    let max_size = bbolt_size + bbolt_size / 20 + (1 << 20);
+    ensure!(
+        local_size <= max_size,
+        "ours has {local_size} bytes, bbolt's {bbolt_size}"
+    );
+    Ok(local_size as f64 / bbolt_size as f64)
 }

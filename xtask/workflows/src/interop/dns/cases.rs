@@ -94,13 +94,17 @@ fn faults() -> Vec<Case> {
         let conclusive = [Denies, NoData, LameWithEdns, CutsData];
         cases.extend(conclusive.map(|first| case(&[first, Public], lines, NOT_FOUND)));
     }
-    let once = "options timeout:1 attempts:1";
+    let single_attempt = "options timeout:1 attempts:1";
     cases.extend([
         case(&[Slow, Public], "", "db.corp.test"),
-        case(&[Silent, Public], once, FOUND),
+        case(&[Silent, Public], single_attempt, FOUND),
         case(&[Silent], "options timeout:0", "!db.corp.test"),
-        case(&[TruncatesThenHangs, Public], once, "db.corp.test"),
-        case(&[DropsAaaa], once, "db.corp.test"),
+        case(
+            &[TruncatesThenHangs, Public],
+            single_attempt,
+            "db.corp.test",
+        ),
+        case(&[DropsAaaa], single_attempt, "db.corp.test"),
         case(&[FailsA], "", "db.corp.test !v4.corp.test"),
         case(&[Oversized, Public], "", "many.corp.test"),
         case(&[CutsData, Public], "search other.test", NOT_FOUND),
@@ -188,7 +192,7 @@ fn search_lists() -> Vec<Case> {
 }
 
 fn names() -> Vec<Case> {
-    let long = |bytes: usize| "abcdefghi.".repeat(24) + &"a".repeat(bytes - 240);
+    let long_name = |bytes: usize| "abcdefghi.".repeat(24) + &"a".repeat(bytes - 240);
     [
         "v4 v6 ula alias !dangling some many DB.Corp.Test localhost",
         "srv:_alias._tcp srv:_none._tcp !srv:_invalid._tcp !srv:db !srv:a/b",
@@ -196,8 +200,8 @@ fn names() -> Vec<Case> {
         "10.1.2.3 ::1 fe80::2%v0 fe80::2%missing !127.1 !0 !010.0.0.1 !1.2.3.4.5 !0x7f.1",
         "! !a..b !.a !-a !a- !a_b !1-2 !a*b !a\\.b !é !a.onion !a.ONION. !a.local !a.localhost !a.invalid",
         &format!("!{} !{}", "a".repeat(63), "a".repeat(64)),
-        &format!("!{} !{}", long(243), long(244)),
-&format!("!{0} !{0}. !{1}", long(253), long(254)),
+        &format!("!{} !{}", long_name(243), long_name(244)),
+&format!("!{0} !{0}. !{1}", long_name(253), long_name(254)),
     ]
     .map(|lookups| case(&[Private, Public], "search corp.test", lookups))
     .into()
@@ -208,12 +212,16 @@ fn sources() -> Vec<Case> {
     let both = "listed ptr:10.0.0.9 v4.corp.test ptr:10.0.0.8";
     let files = "listed ptr:10.0.0.9 !v4.corp.test !ptr:10.0.0.8";
     let dns = "!listed !ptr:10.0.0.9 v4.corp.test ptr:10.0.0.8";
-    let with = |server, nsswitch, lookups: &str| Case {
+    let nsswitch_case = |server, nsswitch, lookups: &str| Case {
         hosts: b"10.0.0.7 db.corp.test\n10.0.0.9 listed\n".into(),
         nsswitch,
         ..case(&[server], "", lookups)
     };
-    let mut cases = vec![with(Fails, "hosts: dns files", "listed !ptr:10.0.0.9")];
+    let mut cases = vec![nsswitch_case(
+        Fails,
+        "hosts: dns files",
+        "listed !ptr:10.0.0.9",
+    )];
     for (nsswitch, lookups) in [
         ("", both),
         ("passwd: files\nhosts:\n", both),
@@ -235,7 +243,11 @@ fn sources() -> Vec<Case> {
         ("hosts: dns [NOTFOUND=return", both),
         ("hosts: dns\ngroup: files [merge]", both),
     ] {
-        cases.push(with(Private, nsswitch, &format!("{FOUND} {lookups}")));
+        cases.push(nsswitch_case(
+            Private,
+            nsswitch,
+            &format!("{FOUND} {lookups}"),
+        ));
     }
     cases
 }

@@ -11,43 +11,45 @@ use super::{
 use crate::workspace;
 
 /// Replaces all of `/etc`, so that a file can be missing.
-const START: &str = r#"hostname "$0"; mount --bind "$1" /etc; shift; exec "$@""#;
+const SETUP_SCRIPT: &str = r#"hostname "$0"; mount --bind "$1" /etc; shift; exec "$@""#;
 
 /// Fails if the two lookup tools differ in any case.
-pub fn compare(builtin: &Path, go: &Path, servers: &NameServers) -> Result<()> {
+pub fn compare(builtin: &Path, go_tool: &Path, servers: &NameServers) -> Result<()> {
     let cases = cases::all();
     let mut lookups = 0;
     let mut queries = 0;
     let mut failed = 0;
     for case in &cases {
-        let (expected, expected_queries) = run(go, case, servers)?;
-        let (found, sent) = run(builtin, case, servers)?;
+        let (expected, expected_queries) = run(go_tool, case, servers)?;
+        let (actual, actual_queries) = run(builtin, case, servers)?;
         let mut problems = Vec::new();
-        for ((lookup, found), expected) in case.lookups.split(' ').zip(&found).zip(&expected) {
-            if found != expected {
+        for ((lookup, actual), expected) in case.lookups.split(' ').zip(&actual).zip(&expected) {
+            if actual != expected {
                 problems.push(format!(
-                    "{lookup}: found [{found}], but Go found [{expected}]"
+                    "{lookup}: found [{actual}], but Go found [{expected}]"
                 ));
             } else if expected.is_empty() != lookup.starts_with('!') {
                 problems.push(format!(
-                    "{lookup}: both found [{found}], which the case does not expect"
+                    "{lookup}: both found [{actual}], which the case does not expect"
                 ));
             }
         }
-        let mut positions = 0..sent.len().max(expected_queries.len());
-        if let Some(at) = positions.find(|&at| sent.get(at) != expected_queries.get(at)) {
+        let mut positions = 0..actual_queries.len().max(expected_queries.len());
+        if let Some(index) =
+            positions.find(|&index| actual_queries.get(index) != expected_queries.get(index))
+        {
             problems.push(format!(
-                "query {at}: sent {:?}, but Go sent {:?}",
-                sent.get(at),
-                expected_queries.get(at)
+                "query {index}: sent {:?}, but Go sent {:?}",
+                actual_queries.get(index),
+                expected_queries.get(index)
             ));
         }
         if !problems.is_empty() {
             println!("{case}\n  {}", problems.join("\n  "));
             failed += 1;
         }
-        lookups += found.len();
-        queries += sent.len();
+        lookups += actual.len();
+        queries += actual_queries.len();
     }
     ensure!(
         failed == 0,
@@ -73,7 +75,7 @@ fn run(tool: &Path, case: &Case, servers: &NameServers) -> Result<(Vec<String>, 
         .map(|lookup| lookup.trim_start_matches('!'));
     let mut command = workspace::command("timeout 60 unshare --mount --uts sh -ec");
     command
-        .args([START, case.host_name])
+        .args([SETUP_SCRIPT, case.host_name])
         .args([etc.path(), tool]);
     command.args(lookups.clone()).env("GODEBUG", case.godebug);
     let results: Vec<_> = workspace::output_of(&mut command)?

@@ -120,9 +120,9 @@ impl NameServers {
             .filter(|server| !matches!(server, Down | Unroutable))
         {
             let address = (server.address(), 53);
-            let failed = || format!("cannot listen on {address:?}");
-            let socket = UdpSocket::bind(&address).with_context(failed)?;
-            let listener = TcpListener::bind(&address).with_context(failed)?;
+            let bind_error = || format!("cannot listen on {address:?}");
+            let socket = UdpSocket::bind(&address).with_context(bind_error)?;
+            let listener = TcpListener::bind(&address).with_context(bind_error)?;
             let udp = Responder {
                 server,
                 log: log.clone(),
@@ -227,9 +227,9 @@ impl Responder {
             CutsHeader => response.truncate(question_end + 3),
             CutsData => response.truncate(question_end.max(response.len() - 1)),
             Noisy => {
-                let corrupted = |at: usize| {
+                let corrupted = |offset: usize| {
                     let mut message = empty.as_slice().to_vec();
-                    message[at] ^= 0x80;
+                    message[offset] ^= 0x80;
                     message
                 };
                 // The ID, the response flag, and the question's name, type and class.
@@ -301,8 +301,8 @@ impl Responder {
         };
         let srv = |host, port| Data::Srv(Srv::new(0, 0, port, host));
         let ptr = |host| Data::Ptr(Ptr::new(host));
-        let own = Name::vec_from_str(&format!("from-{number}.test"))?;
-        let alias = Data::Cname(Cname::new(own.clone()));
+        let server_name = Name::vec_from_str(&format!("from-{number}.test"))?;
+        let alias = Data::Cname(Cname::new(server_name.clone()));
         Ok(Some(match owner {
             "db.corp.test" => vec![v4(1), v6(0x2001)],
             "db.corp.test.other.test" | "db.other.test" => vec![v4(2)],
@@ -313,13 +313,13 @@ impl Responder {
             "dangling.corp.test" | "v4.other.test" => vec![alias],
             "some.corp.test" => (1..25).map(v4).collect(),
             "many.corp.test" => (1..100).map(v4).collect(),
-            "_s._tcp.corp.test" => vec![srv(own, 2), srv(name("db.corp.test")?, 1)],
-            "_alias._tcp.corp.test" => vec![alias, srv(own, 1)],
+            "_s._tcp.corp.test" => vec![srv(server_name, 2), srv(name("db.corp.test")?, 1)],
+            "_alias._tcp.corp.test" => vec![alias, srv(server_name, 1)],
             "_none._tcp.corp.test" => vec![srv(Name::root(), 0)],
-            "_invalid._tcp.corp.test" => vec![srv(own, 1), srv(name("a/b.test")?, 1)],
-            "7.0.0.10.in-addr.arpa" => vec![ptr(own), ptr(name("DB.corp.test")?)],
-            "8.0.0.10.in-addr.arpa" => vec![alias, ptr(name("*.test")?), ptr(own)],
-            _ if owner.ends_with(".ip6.arpa") => vec![ptr(own)],
+            "_invalid._tcp.corp.test" => vec![srv(server_name, 1), srv(name("a/b.test")?, 1)],
+            "7.0.0.10.in-addr.arpa" => vec![ptr(server_name), ptr(name("DB.corp.test")?)],
+            "8.0.0.10.in-addr.arpa" => vec![alias, ptr(name("*.test")?), ptr(server_name)],
+            _ if owner.ends_with(".ip6.arpa") => vec![ptr(server_name)],
             _ if self.server == Public => vec![v4(99)],
             "localhost" => vec![Data::A(A::new(Ipv4Addr::LOCALHOST))],
             "_etcd-server._tcp.cluster.test" => {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use transport_core::raftpb::{ConfState, Entry, Message, Snapshot, SnapshotMetadata};
 
-/// The message in Go's JSON.
+/// Encodes a message as Go's `encoding/json` would.
 pub fn to_json(message: &Message) -> Value {
     let mut value = json!({
         "type": message.msg_type,
@@ -58,7 +58,7 @@ fn snapshot_to_json(snapshot: &Snapshot) -> Value {
     })
 }
 
-/// The message from Go's JSON. Missing fields are zero; a field of the wrong type is an error.
+/// Decodes a message from Go's JSON. Missing fields are zero, and a field of the wrong type is an error.
 pub fn from_json(value: &Value) -> Result<Message> {
     Ok(Message {
         msg_type: number(value, "type")? as i32,
@@ -139,35 +139,35 @@ fn bytes(value: &Value, name: &str) -> Result<Bytes> {
         .with_context(|| name.to_owned())
 }
 
-fn list<T>(value: &Value, name: &str, of: impl Fn(&Value) -> Result<T>) -> Result<Vec<T>> {
+fn list<T>(value: &Value, name: &str, parse_item: impl Fn(&Value) -> Result<T>) -> Result<Vec<T>> {
     match &value[name] {
         Value::Null => Ok(Vec::new()),
         field => field
             .as_array()
             .with_context(|| format!("{name} is {field}, not a list"))?
             .iter()
-            .map(of)
+            .map(parse_item)
             .collect(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::kinds;
+    use super::super::sample_messages;
     use super::*;
 
     #[test]
-    fn every_kind_comes_back_as_it_went() {
-        for message in kinds::all(7, 9) {
+    fn every_message_type_round_trips() {
+        for message in sample_messages::all(7, 9) {
             assert_eq!(from_json(&to_json(&message)).unwrap(), message);
         }
     }
 
     #[test]
-    fn what_go_leaves_out_is_zero_and_another_type_is_told() {
-        let beat = from_json(&json!({"type": 8, "entries": null})).unwrap();
+    fn omitted_fields_are_zero_and_wrong_types_are_rejected() {
+        let heartbeat = from_json(&json!({"type": 8, "entries": null})).unwrap();
         assert_eq!(
-            beat,
+            heartbeat,
             Message {
                 msg_type: 8,
                 ..Message::default()

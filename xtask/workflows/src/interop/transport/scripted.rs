@@ -1,8 +1,8 @@
-//! A cluster of two: a real etcd server, and our transport with a script in the place of raft.
+//! A two-member cluster: a real etcd server, and node-bin's transport with a script in place of Raft.
 //!
 //! The script grants every vote and acknowledges every append, so the server becomes leader and can commit. This tests
-//! the protocol of each release: both streams in both directions, votes, appends, heartbeats, and link heartbeats
-//! that arrive before a timeout.
+//! the protocol of each release: both streams in both directions, votes, appends, heartbeats, and link heartbeats that
+//! arrive before a timeout.
 
 use std::{
     collections::BTreeSet,
@@ -17,8 +17,8 @@ use transport_core::{
 };
 
 use super::{
-    ours::{Ours, Settings},
-    over,
+    connection_type,
+    local::{LocalTransport, Settings},
 };
 use crate::{
     certificates::Certificates,
@@ -27,37 +27,39 @@ use crate::{
     go_etcd::GoEtcd,
 };
 
-/// Longest time from the first message to a leader.
-const PUT_DEADLINE: Duration = Duration::from_secs(20);
+/// Timeout from the first message until there is a leader.
+const PUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which the streams are observed. It exceeds the read timeout of 5 s, after which both sides close a silent
 /// stream.
-const WATCHED: Duration = Duration::from_secs(6);
-/// Longest time between two link heartbeats. They are sent every 1.67 s, and must come within the read timeout.
-const LINK_HEARTBEAT_MAX: Duration = Duration::from_secs(4);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
+/// Maximum time between two link heartbeats. They are sent every 1.67 s, and must arrive within the read timeout.
+const LINK_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 const KEY: &str = "scripted";
-/// The value that is put at the server. An append must carry it to us.
+/// The value that is written to the server. An append must carry it to the scripted member.
 const VALUE: &[u8] = b"acknowledged by a script";
 
 /// Starts the server, acts as the other member, and stops the server.
-pub fn member_of_two(go: &GoEtcd, secure: bool, dir: &Path) -> Result<()> {
-    let mut cluster = Cluster::new(&[go.etcd.as_path(); 2], &[])?;
-    let certificates = secure.then(|| Certificates::new(dir)).transpose()?;
+pub fn two_member_cluster(etcd: &GoEtcd, use_tls: bool, dir: &Path) -> Result<()> {
+    let mut cluster = Cluster::new(&[etcd.etcd.as_path(); 2], &[])?;
+    let certificates = use_tls.then(|| Certificates::new(dir)).transpose()?;
     for member in &mut cluster.members {
-        certificates.iter().for_each(|files| files.give_to(member));
+        certificates
+            .iter()
+            .for_each(|files| files.enable_peer_tls(member));
     }
     cluster.start(0)?;
-    block_on(scenario(&cluster, go, certificates.as_ref(), dir))
+    block_on(scenario(&cluster, etcd, certificates.as_ref(), dir))
         .map_err(|error| anyhow!("{error:#}\n{}", cluster.members[0].log_tail()))?;
     println!(
         "{}: it elected itself, committed and kept its streams with our transport as the other member",
-        over(secure),
+        connection_type(use_tls),
     );
     Ok(())
 }
 
 async fn scenario(
     cluster: &Cluster,
-    go: &GoEtcd,
+    etcd: &GoEtcd,
     certificates: Option<&Certificates>,
     dir: &Path,
 ) -> Result<()> {
@@ -66,69 +68,75 @@ async fn scenario(
         .iter()
         .map(|member| MemberId::derive(&[&member.peer_url], &cluster.token, None))
         .collect();
-    let own_url = &cluster.members[1].peer_url;
-    let mut ours = Ours::start(&Settings {
+    let local_url = &cluster.members[1].peer_url;
+    let mut local = LocalTransport::start(&Settings {
         id: ids[1],
         cluster: ClusterId::derive(&ids),
-        version: &go.version,
-        listen: own_url
+        version: &etcd.version,
+        listen: local_url
             .split_once("//")
-            .map_or(own_url, |(_, address)| address),
+            .map_or(local_url, |(_, address)| address),
         dir,
         tls: certificates.map(Certificates::settings),
     })
     .await?;
     let url = cluster.members[0].peer_url.clone();
-    ours.transport.add_peer(ids[0], &[url])?;
-    ours.until("rafthttp_stream_attached", "", |attached| attached == 2.0)
+    local.transport.add_peer(ids[0], &[url])?;
+    local
+        .wait_for_metric("rafthttp_stream_attached", "", |attached| attached == 2.0)
         .await?;
-    let seen = commits_through_us(&mut ours, &cluster.members[0].client_url).await?;
+    let received_types =
+        respond_until_put_commits(&mut local, &cluster.members[0].client_url).await?;
     let votes = [MessageType::RequestVote, MessageType::RequestPreVote];
-    if !votes.iter().any(|vote| seen.contains(vote)) {
-        bail!("it asked for no vote, but sent {seen:?}");
+    if !votes.iter().any(|vote| received_types.contains(vote)) {
+        bail!("it asked for no vote, but sent {received_types:?}");
     }
-    for needed in [MessageType::Append, MessageType::Heartbeat] {
-        if !seen.contains(&needed) {
-            bail!("it sent no {needed:?}, but {seen:?}");
+    for required in [MessageType::Append, MessageType::Heartbeat] {
+        if !received_types.contains(&required) {
+            bail!("it sent no {required:?}, but {received_types:?}");
         }
     }
-    keeps_streams(&mut ours, cluster).await?;
-    ours.stop().await
+    check_streams_stay_open(&mut local, cluster).await?;
+    local.stop().await
 }
 
-/// Answers the server until a put is acknowledged and read. Returns the kinds of received messages.
-async fn commits_through_us(ours: &mut Ours, client_url: &str) -> Result<BTreeSet<MessageType>> {
-    let mut seen = BTreeSet::new();
-    let mut carried = false;
+/// Responds to the server until a put has been acknowledged and read back. Returns the message types received.
+async fn respond_until_put_commits(
+    local: &mut LocalTransport,
+    client_url: &str,
+) -> Result<BTreeSet<MessageType>> {
+    let mut received_types = BTreeSet::new();
+    let mut value_replicated = false;
     let put = put_and_get(client_url);
     tokio::pin!(put);
-    let until = tokio::time::sleep(PUT_DEADLINE);
-    tokio::pin!(until);
+    let deadline = tokio::time::sleep(PUT_TIMEOUT);
+    tokio::pin!(deadline);
     loop {
         tokio::select! {
-            done = &mut put => {
-                done?;
-                return match carried {
-                    true => Ok(seen),
+            result = &mut put => {
+                result?;
+                return match value_replicated {
+                    true => Ok(received_types),
                     false => bail!("a put was acknowledged without an append"),
                 };
             }
-            message = ours.message() => {
+            message = local.recv_message() => {
                 let message = message?;
-                seen.extend(message.kind());
-                carried |= message.entries.iter().any(|entry| {
+                received_types.extend(message.kind());
+                value_replicated |= message.entries.iter().any(|entry| {
                     entry.data.windows(VALUE.len()).any(|window| window == VALUE)
                 });
-                ours.transport.send(answer(&message).into_iter().collect());
+                local.transport.send(response_to(&message).into_iter().collect());
             }
-            () = &mut until => {
-                bail!("no put within {PUT_DEADLINE:?}; it sent {seen:?}");
+            () = &mut deadline => {
+                bail!("no put within {PUT_TIMEOUT:?}; it sent {received_types:?}");
             }
         }
     }
 }
 
-/// Repeats a put until the server leads, then reads it linearizably. The leader needs our answer for that, too.
+/// Retries a put until the server leads, then reads it linearizably. The read also needs a response from the scripted
+/// member.
 async fn put_and_get(client_url: &str) -> Result<()> {
     let client = Client::lazy(client_url)?;
     while client.put(KEY, VALUE).await.is_err() {
@@ -141,37 +149,37 @@ async fn put_and_get(client_url: &str) -> Result<()> {
 }
 
 /// Checks for longer than the read timeout that link heartbeats arrive in time and no stream is lost.
-async fn keeps_streams(ours: &mut Ours, cluster: &Cluster) -> Result<()> {
-    const RECEIVED: &str = "etcd_network_peer_received_bytes_total";
+async fn check_streams_stay_open(local: &mut LocalTransport, cluster: &Cluster) -> Result<()> {
+    const RECEIVED_BYTES_METRIC: &str = "etcd_network_peer_received_bytes_total";
     // Messages without a sender are link heartbeats.
-    const OF_THE_LINK: &str = "From=\"0\"";
-    let end = Instant::now() + WATCHED;
+    const LINK_HEARTBEAT_LABEL: &str = "From=\"0\"";
+    let end = Instant::now() + OBSERVATION_PERIOD;
     while Instant::now() < end {
-        let before = ours.metric(RECEIVED, OF_THE_LINK);
-        let period = tokio::time::sleep(LINK_HEARTBEAT_MAX);
+        let before = local.metric(RECEIVED_BYTES_METRIC, LINK_HEARTBEAT_LABEL);
+        let period = tokio::time::sleep(LINK_HEARTBEAT_TIMEOUT);
         tokio::pin!(period);
         loop {
             tokio::select! {
-                message = ours.message() => {
-                    ours.transport.send(answer(&message?).into_iter().collect());
+                message = local.recv_message() => {
+                    local.transport.send(response_to(&message?).into_iter().collect());
                 }
                 () = &mut period => break,
             }
         }
-        if ours.metric(RECEIVED, OF_THE_LINK) <= before {
-            bail!("no link heartbeat within {LINK_HEARTBEAT_MAX:?}");
+        if local.metric(RECEIVED_BYTES_METRIC, LINK_HEARTBEAT_LABEL) <= before {
+            bail!("no link heartbeat within {LINK_HEARTBEAT_TIMEOUT:?}");
         }
     }
-    let lost = ours.metric("etcd_network_disconnected_peers_total", "");
-    let lost_by_go = cluster.members[0].metric("etcd_network_disconnected_peers_total");
-    if lost > 0.0 || lost_by_go.unwrap_or_default() > 0.0 {
-        bail!("streams were lost: {lost} by us, {lost_by_go:?} by Go");
+    let local_disconnects = local.metric("etcd_network_disconnected_peers_total", "");
+    let etcd_disconnects = cluster.members[0].metric("etcd_network_disconnected_peers_total");
+    if local_disconnects > 0.0 || etcd_disconnects.unwrap_or_default() > 0.0 {
+        bail!("streams were lost: {local_disconnects} by us, {etcd_disconnects:?} by Go");
     }
     Ok(())
 }
 
-/// The answer of a member that agrees to everything.
-fn answer(message: &Message) -> Option<Message> {
+/// The response of a member that agrees to everything.
+fn response_to(message: &Message) -> Option<Message> {
     let kind = match message.kind()? {
         MessageType::RequestPreVote => MessageType::RequestPreVoteResponse,
         MessageType::RequestVote => MessageType::RequestVoteResponse,

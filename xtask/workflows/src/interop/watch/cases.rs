@@ -1,4 +1,4 @@
-//! The cases of the comparison: behaviour of watches that is not obvious.
+//! The cases of the differential test: non-obvious watch behaviour.
 
 use kvstore::pb::etcdserverpb::{RequestOp, WatchCreateRequest, watch_create_request::FilterType};
 use testkit::request::{self, watch};
@@ -9,12 +9,12 @@ pub enum Step {
     Compact(i64),
     Create(WatchCreateRequest),
     Cancel(i64),
-    AskProgress,
+    RequestProgress,
     /// Wait for this number of events and other responses.
     Await(usize),
 }
 
-/// A case.
+/// A named sequence of steps.
 pub struct Case {
     pub name: &'static str,
     pub steps: fn() -> Vec<Step>,
@@ -28,14 +28,14 @@ fn delete(key: &str, range_end: &str) -> RequestOp {
     request::op(request::delete(key, range_end))
 }
 
-fn with_id(watch_id: i64) -> Step {
+fn create_with_id(watch_id: i64) -> Step {
     Step::Create(WatchCreateRequest {
         watch_id,
         ..watch("ids", "", 0)
     })
 }
 
-/// Puts each key in its own revision.
+/// Runs each operation in its own revision.
 fn write(operations: Vec<RequestOp>) -> impl Iterator<Item = Step> {
     operations
         .into_iter()
@@ -46,9 +46,9 @@ pub const CASES: &[Case] = &[
     Case {
         name: "ids chosen by the client and by the server",
         steps: || {
-            let mut steps: Vec<Step> = [0, 1, 0, 0, 1, -1, -1].map(with_id).into();
+            let mut steps: Vec<Step> = [0, 1, 0, 0, 1, -1, -1].map(create_with_id).into();
             steps.extend([Step::Await(7), Step::Cancel(1), Step::Cancel(1)]);
-            steps.extend([with_id(1), with_id(0), Step::Await(3)]);
+            steps.extend([create_with_id(1), create_with_id(0), Step::Await(3)]);
             steps
         },
     },
@@ -81,8 +81,12 @@ pub const CASES: &[Case] = &[
             let mut steps: Vec<Step> =
                 write(["1", "2", "3", "4"].map(|v| put("a", v)).into()).collect();
             steps.push(Step::Compact(3));
-            for (start, answers) in [(1, 2), (2, 2), (3, 3), (4, 2), (5, 1), (7, 1), (0, 1)] {
-                steps.extend([Step::Create(watch("a", "", start)), Step::Await(answers)]);
+            for (start, response_count) in [(1, 2), (2, 2), (3, 3), (4, 2), (5, 1), (7, 1), (0, 1)]
+            {
+                steps.extend([
+                    Step::Create(watch("a", "", start)),
+                    Step::Await(response_count),
+                ]);
             }
             steps.push(Step::Create(watch("a", "", -1)));
             steps.push(Step::Await(1));
@@ -148,16 +152,17 @@ pub const CASES: &[Case] = &[
     Case {
         name: "the previous value, live, from history and compacted",
         steps: || {
-            let previous = |start| Step::Create(request::with_prev_kv(watch("p", "", start)));
-            let mut steps = vec![previous(0), Step::Await(1)];
+            let watch_with_prev_kv =
+                |start| Step::Create(request::with_prev_kv(watch("p", "", start)));
+            let mut steps = vec![watch_with_prev_kv(0), Step::Await(1)];
             steps.extend(write(vec![
                 put("p", "1"),
                 put("p", "2"),
                 delete("p", ""),
                 put("p", "4"),
             ]));
-            steps.extend([Step::Await(4), previous(1), Step::Await(5)]);
-            steps.extend([Step::Compact(2), previous(2), Step::Await(4)]);
+            steps.extend([Step::Await(4), watch_with_prev_kv(1), Step::Await(5)]);
+            steps.extend([Step::Compact(2), watch_with_prev_kv(2), Step::Await(4)]);
             steps
         },
     },
@@ -165,30 +170,30 @@ pub const CASES: &[Case] = &[
         name: "progress on request",
         steps: || {
             let mut steps = vec![
-                Step::AskProgress,
+                Step::RequestProgress,
                 Step::Create(watch("q", "", 0)),
                 Step::Await(1),
             ];
-            steps.extend([Step::AskProgress, Step::Await(1)]);
+            steps.extend([Step::RequestProgress, Step::Await(1)]);
             steps.extend([
                 Step::Create(watch("q", "", 9)),
                 Step::Await(1),
-                Step::AskProgress,
+                Step::RequestProgress,
             ]);
             steps.extend([
                 Step::Cancel(1),
                 Step::Await(1),
-                Step::AskProgress,
+                Step::RequestProgress,
                 Step::Await(1),
             ]);
             // The next revision counts as a future one.
             steps.extend([
                 Step::Create(watch("q", "", 1)),
                 Step::Await(1),
-                Step::AskProgress,
+                Step::RequestProgress,
             ]);
             steps.extend([Step::Txn(vec![put("q", "1")]), Step::Await(2)]);
-            steps.extend([Step::AskProgress, Step::Await(1)]);
+            steps.extend([Step::RequestProgress, Step::Await(1)]);
             steps
         },
     },

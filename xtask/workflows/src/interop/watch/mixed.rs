@@ -1,7 +1,7 @@
-//! Watches in a cluster of two members of ours and one of Go.
+//! Watches in a cluster of two node-bin members and one etcd member.
 //!
-//! Clients put at every member, and the members lead in turn. The watcher at each member must receive all events in
-//! order.
+//! Clients write through every member, and the members lead in turn. The watcher on each member must receive all events
+//! in order.
 
 use std::path::Path;
 
@@ -11,54 +11,54 @@ use testkit::request;
 use crate::{
     client::{block_on, clients},
     go_etcd::GoEtcd,
-    interop::{FLAGS, GO, mixed_cluster},
-    steps::{move_leader, same_everywhere},
-    watching::Watching,
+    interop::{ETCD_INDEX, FLAGS, mixed_cluster},
+    steps::{check_members_consistent, move_leader},
+    watch_stream::WatchStream,
 };
 
-/// Number of puts, to the members in turn.
+/// Number of puts, sent to the members round-robin.
 const PUTS: usize = 99;
 
-pub fn mixed(server: &Path, go: &GoEtcd) -> Result<()> {
-    mixed_cluster(server, go, FLAGS)?.run(|cluster| {
-        for (leader, name) in [(0, "a member of ours"), (GO, "Go's")] {
+pub fn mixed(server: &Path, etcd: &GoEtcd) -> Result<()> {
+    mixed_cluster(server, etcd, FLAGS)?.run(|cluster| {
+        for (leader, name) in [(0, "a member of ours"), (ETCD_INDEX, "Go's")] {
             move_leader(cluster, leader)?;
-            block_on(every_event_at_each_member(&cluster.endpoints()))?;
+            block_on(check_each_member_delivers_all_events(&cluster.endpoints()))?;
             println!("led by {name}: a watcher at each member receives the events of all members");
         }
-        same_everywhere(cluster)
+        check_members_consistent(cluster)
     })
 }
 
-async fn every_event_at_each_member(endpoints: &[String]) -> Result<()> {
+async fn check_each_member_delivers_all_events(endpoints: &[String]) -> Result<()> {
     let clients = clients(endpoints)?;
-    let first = clients[0].put("watched", "v").await? + 1;
+    let start_revision = clients[0].put("watched", "v").await? + 1;
     let mut watches = Vec::new();
     for client in &clients {
-        let mut watch = Watching::open(client);
-        let request = request::watch("watched/", "watched0", first);
+        let mut watch = WatchStream::open(client);
+        let request = request::watch("watched/", "watched0", start_revision);
         watch.create(request).await?;
         watches.push(watch);
     }
-    let mut put = Vec::new();
+    let mut put_revisions = Vec::new();
     let members = clients.len();
-    for at in 0..PUTS {
-        put.push(
-            clients[at % members]
-                .put(format!("watched/{at}"), "v")
+    for i in 0..PUTS {
+        put_revisions.push(
+            clients[i % members]
+                .put(format!("watched/{i}"), "v")
                 .await?,
         );
     }
     for (watch, endpoint) in watches.iter_mut().zip(endpoints) {
         let mut received = Vec::new();
-        while received.len() < put.len() {
+        while received.len() < put_revisions.len() {
             let events = watch.next().await?.events;
             let kvs = events.into_iter().filter_map(|event| event.kv);
             received.extend(kvs.map(|kv| kv.mod_revision));
         }
         ensure!(
-            received == put,
-            "put at revisions {put:?}, {endpoint} reported {received:?}"
+            received == put_revisions,
+            "put at revisions {put_revisions:?}, {endpoint} reported {received:?}"
         );
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The page with 1, 5 and 7 members that have the names of real hosts.
+//! Tests the console with 1, 5 and 7 members that have realistic host names.
 
 use std::{net::Ipv4Addr, path::Path, time::Duration};
 
@@ -6,37 +6,37 @@ use anyhow::{Context, Result};
 use xtask::traffic::Traffic;
 
 use crate::{
-    bench::{Shape, Wires},
+    bench::{LinkShape, ThrottledRelays},
     certificates::Certificates,
     cluster::{Cluster, free_ports},
     monitoring::browser::Browser,
     workspace,
 };
 
-/// Twice the limit of a slow link.
-const FAR: Shape = Shape {
+/// Twice the threshold for a slow link.
+const SLOW_LINK: LinkShape = LinkShape {
     bytes_per_second: 1e8,
     round_trip: Duration::from_millis(100),
 };
 
 /// A name of 45 characters.
-fn name(at: usize) -> String {
-    format!("etcd-control-plane-{at}.eu-central-1.example.com")
+fn member_name(index: usize) -> String {
+    format!("etcd-control-plane-{index}.eu-central-1.example.com")
 }
 
 fn cluster(server: &Path, size: usize) -> Result<Cluster> {
     let mut cluster = Cluster::new(&vec![server; size], &[])?;
-    for (at, member) in cluster.members.iter_mut().enumerate() {
-        member.name = name(at);
+    for (index, member) in cluster.members.iter_mut().enumerate() {
+        member.name = member_name(index);
     }
     Ok(cluster)
 }
 
-pub fn alone(server: &Path, browser: &Browser) -> Result<()> {
+pub fn single_member(server: &Path, browser: &Browser) -> Result<()> {
     cluster(server, 1)?.run(|cluster| {
         let urls = cluster.endpoints();
         let _traffic = Traffic::start(&urls);
-        let expected = [["#summary", "1 of 1 up"], ["#summary", &name(0)]];
+        let expected = [["#summary", "1 of 1 up"], ["#summary", &member_name(0)]];
         browser.check("alone", &urls[0], "", &expected)
     })
 }
@@ -44,34 +44,35 @@ pub fn alone(server: &Path, browser: &Browser) -> Result<()> {
 /// Five members, of which one is far from the others.
 pub fn slow_links(server: &Path, browser: &Browser) -> Result<()> {
     let mut cluster = cluster(server, 5)?;
-    let mut wires = Wires::default();
+    let mut wires = ThrottledRelays::default();
     let port = free_ports(1)?[0];
-    let far = &mut cluster.members[4];
+    let distant_member = &mut cluster.members[4];
     let relay = wires.add((Ipv4Addr::LOCALHOST, port).into());
     let relay = relay.context("cannot open a relay")?;
-    far.peer_url = format!("http://{relay}");
-    far.extra
+    distant_member.peer_url = format!("http://{relay}");
+    distant_member
+        .extra_flags
         .push(format!("--listen-peer-urls=http://127.0.0.1:{port}"));
-    wires.set(Some(FAR));
+    wires.set_shape(Some(SLOW_LINK));
     cluster.run(|cluster| {
         let urls = cluster.endpoints();
         let _traffic = Traffic::start(&urls[..2]);
-        let link = format!("{} to {}: ▲ slow", name(0), name(4));
+        let link = format!("{} to {}: ▲ slow", member_name(0), member_name(4));
         let expected = [[".matrix", &link], [".tile.warning", "slow"]];
         browser.check("slow-links", &urls[0], "", &expected)
     })
 }
 
-/// Seven members whose clients need a certificate, and of which one is down. The browser is at the plain metrics URL.
+/// Seven members that require client certificates, one of which is down. The browser uses the plaintext metrics URL.
 pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
-    let files = Certificates::new(&workspace::folder("monitoring/kubeadm")?)?;
+    let files = Certificates::new(&workspace::target_subdir("monitoring/kubeadm")?)?;
     let [certificate, key, authority] =
         [&files.certificate, &files.key, &files.authority].map(|path| path.display());
     let mut cluster = cluster(server, 7)?;
     let ports = free_ports(cluster.members.len())?;
     for (member, port) in cluster.members.iter_mut().zip(&ports) {
-        files.give_to(member);
-        member.extra.extend([
+        files.enable_peer_tls(member);
+        member.extra_flags.extend([
             format!("--listen-metrics-urls={}", member.client_url),
             format!("--listen-client-urls=https://127.0.0.1:{port}"),
             format!("--advertise-client-urls=https://127.0.0.1:{port}"),
@@ -83,7 +84,7 @@ pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
     }
     cluster.run(|cluster| {
         cluster.members[5].kill();
-        let mut etcdctl = workspace::program(server);
+        let mut etcdctl = workspace::new_command(server);
         etcdctl.args("etcdctl member list --consistency=s --command-timeout=60s".split(' '));
         let list = workspace::output_of(etcdctl.args([
             format!("--endpoints=https://127.0.0.1:{}", ports[0]),
@@ -91,7 +92,7 @@ pub fn kubeadm(server: &Path, browser: &Browser) -> Result<()> {
             format!("--key={key}"),
             format!("--cacert={authority}"),
         ]))?;
-        let down = format!("{} does not respond", name(5));
+        let down = format!("{} does not respond", member_name(5));
         let expected = [["#findings", &down], ["#summary", "6 of 7 up"]];
         browser.check("kubeadm", &cluster.members[0].client_url, &list, &expected)
     })

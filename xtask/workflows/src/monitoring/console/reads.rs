@@ -1,4 +1,4 @@
-//! Under a load of reads, each panel of the dashboard and each plot of the console shows what its text says.
+//! Checks that under a read load, each dashboard panel and each console plot shows what its description says.
 
 use std::{
     ops::RangeInclusive,
@@ -19,70 +19,72 @@ use crate::{
     cluster::Cluster,
     http_client,
     monitoring::{
-        prometheus::{FILES, Installation, Prometheus},
+        prometheus::{Installation, MONITORING_DIR, Prometheus},
         puts,
     },
     process::eventually,
     steps::move_leader,
-    workspace::{self, parsed},
+    workspace::{self, parse_json},
 };
 
 const DEADLINE: Duration = Duration::from_secs(90);
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
-/// Time between two reads at one member.
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between reads on each member.
+const READ_INTERVAL: Duration = Duration::from_millis(10);
 
-/// All values are in this range, and there is one. `None` if there must be no value.
+/// There must be at least one value, and all values must be in this range. `None` if there must be no value.
 type Expected = Option<RangeInclusive<f64>>;
 const ZERO: Expected = Some(0.0..=0.0);
-const SHORT: Expected = Some(1e-9..=1.0);
-const SOME: Expected = Some(1e-9..=f64::MAX);
+const SUBSECOND: Expected = Some(1e-9..=1.0);
+const POSITIVE: Expected = Some(1e-9..=f64::MAX);
 
-/// By the begin of the title. All other panels count faults or writes, so they show nothing or 0.
+/// Expected values, by title prefix. All other panels count faults or writes, so they show nothing or 0.
 const PANELS: [(&str, Expected); 16] = [
     ("WAL fsync latency", None),
-    ("Round-trip time relative", SOME),
-    ("Round-trip time by sender", SHORT),
-    ("Bytes sent", SOME),
+    ("Round-trip time relative", POSITIVE),
+    ("Round-trip time by sender", SUBSECOND),
+    ("Bytes sent", POSITIVE),
     ("Connected streams", Some(2.0..=2.0)),
-    ("Queue wait time", SHORT),
-    ("Raft tick delay", SHORT),
+    ("Queue wait time", SUBSECOND),
+    ("Raft tick delay", SUBSECOND),
     ("Mean stream write size", Some(1.0..=1000.0)),
     ("Stream writes", Some(0.0..=f64::MAX)),
-    (ENCODED, None),
-    ("Encode time", SHORT),
-    ("Decode time", SHORT),
-    ("Live data by prefix", SOME),
+    (ENCODED_PANEL_TITLE, None),
+    ("Encode time", SUBSECOND),
+    ("Decode time", SUBSECOND),
+    ("Live data by prefix", POSITIVE),
     ("Keys by prefix", Some(1.0..=1.0)),
-    ("Requests by prefix", SOME),
+    ("Requests by prefix", POSITIVE),
     ("Database fragmentation", Some(0.0..=1.0)),
 ];
-const ENCODED: &str = "Entries encoded";
+const ENCODED_PANEL_TITLE: &str = "Entries encoded";
 
-/// All plots but that of the requests, whose rate is measured.
+/// All plots except the request plot, whose expected rate is measured.
 const PLOTS: [(&str, Expected); 14] = [
-    ("request_time", SHORT),
-    ("request_time_p99", SHORT),
+    ("request_time", SUBSECOND),
+    ("request_time_p99", SUBSECOND),
     ("entries", ZERO),
     ("fsync", None),
     ("fsync_p99", None),
     ("commit", None),
     ("commit_p99", None),
-    ("round_trip", SHORT),
-    ("sent", SOME),
+    ("round_trip", SUBSECOND),
+    ("sent", POSITIVE),
     ("watch_events", ZERO),
-    ("size", SOME),
+    ("size", POSITIVE),
     ("keys", Some(1.0..=1.0)),
-    ("cpu", SOME),
-    ("memory", SOME),
+    ("cpu", POSITIVE),
+    ("memory", POSITIVE),
 ];
 
-pub fn prove(server: &Path) -> Result<()> {
+pub fn run(server: &Path) -> Result<()> {
     let Some(installation) = workspace::or_skip(Installation::obtain())? else {
         return Ok(());
     };
-    let dashboard = workspace::root().join(FILES).join("dashboard.json");
-    let dashboard = parsed(&workspace::read(&dashboard)?)?;
+    let dashboard = workspace::root()
+        .join(MONITORING_DIR)
+        .join("dashboard.json");
+    let dashboard = parse_json(&workspace::read(&dashboard)?)?;
     let panels = dashboard["panels"].as_array().into_iter().flatten();
     let panels = panels.filter_map(|panel| {
         panel["title"]
@@ -96,12 +98,12 @@ pub fn prove(server: &Path) -> Result<()> {
         block_on(Client::lazy(&urls[0])?.put("key", "value"))?;
         let mut readers = JoinSet::new();
         let reads = Arc::<AtomicU32>::default();
-        let begun = Instant::now();
+        let started = Instant::now();
         for url in &urls {
             let client = Client::lazy(url)?;
             let reads = reads.clone();
             readers.spawn(async move {
-                let mut timer = interval(PAUSE);
+                let mut timer = interval(READ_INTERVAL);
                 loop {
                     timer.tick().await;
                     reads.fetch_add(client.get("key").await.is_ok().into(), Relaxed);
@@ -109,10 +111,11 @@ pub fn prove(server: &Path) -> Result<()> {
             });
         }
         eventually(DEADLINE, || {
-            sleep(LOOK_PAUSE);
-            let data = parsed(&http_client::get(&format!("{}/console/data", urls[0]))?)?;
-            let rate =
-                f64::from(reads.load(Relaxed)) / begun.elapsed().as_secs_f64() / urls.len() as f64;
+            sleep(POLL_INTERVAL);
+            let data = parse_json(&http_client::get(&format!("{}/console/data", urls[0]))?)?;
+            let rate = f64::from(reads.load(Relaxed))
+                / started.elapsed().as_secs_f64()
+                / urls.len() as f64;
             for (name, expected) in PLOTS
                 .into_iter()
                 .chain([("requests", Some(0.8 * rate..=1.2 * rate))])
@@ -129,26 +132,26 @@ pub fn prove(server: &Path) -> Result<()> {
             Ok(())
         })?;
         let check = |(title, query): (&str, &str)| {
-            let listed = PANELS.iter().find(|(begin, _)| title.starts_with(begin));
-            match (values(&prometheus, query)?, listed) {
+            let entry = PANELS.iter().find(|(prefix, _)| title.starts_with(prefix));
+            match (values(&prometheus, query)?, entry) {
                 (values, Some((_, expected))) => compare(title, &values, expected),
                 (values, None) if values.is_empty() => Ok(()),
                 (values, None) => compare(title, &values, &ZERO),
             }
         };
         eventually(DEADLINE, || {
-            sleep(LOOK_PAUSE);
-            let wrong: Vec<_> = panels
+            sleep(POLL_INTERVAL);
+            let errors: Vec<_> = panels
                 .clone()
                 .filter_map(|panel| check(panel).err())
                 .map(|error| format!("{error:#}"))
                 .collect();
-            ensure!(wrong.is_empty(), wrong.join("\n"));
+            ensure!(errors.is_empty(), errors.join("\n"));
             Ok(())
         })?;
         // Reads, and the proposals that a follower forwards, travel as entries too.
-        let _puts = puts::light(&urls[1])?;
-        let mut encoded = panels.filter(|(title, _)| title.starts_with(ENCODED));
+        let _puts = puts::start_light(&urls[1])?;
+        let mut encoded = panels.filter(|(title, _)| title.starts_with(ENCODED_PANEL_TITLE));
         let (title, query) = encoded.next().context("a panel is missing")?;
         eventually(DEADLINE, || {
             compare(title, &values(&prometheus, query)?, &Some(0.8..=1.2))
@@ -158,7 +161,7 @@ pub fn prove(server: &Path) -> Result<()> {
     })
 }
 
-/// What a panel draws now. Grafana leaves a gap for NaN.
+/// The values that a panel currently shows. Grafana leaves a gap for NaN.
 fn values(prometheus: &Prometheus, query: &str) -> Result<Vec<f64>> {
     let query = query
         .replace("$job", "etcd")
@@ -166,15 +169,18 @@ fn values(prometheus: &Prometheus, query: &str) -> Result<Vec<f64>> {
     let series = prometheus.query(&query)?;
     let values = series
         .iter()
-        .filter_map(|one| one["value"][1].as_str()?.parse().ok());
+        .filter_map(|sample| sample["value"][1].as_str()?.parse().ok());
     Ok(values.filter(|value: &f64| !value.is_nan()).collect())
 }
 
 fn compare(name: &str, values: &[f64], expected: &Expected) -> Result<()> {
-    let fits = match expected {
+    let is_expected = match expected {
         Some(range) => !values.is_empty() && values.iter().all(|value| range.contains(value)),
         None => values.is_empty(),
     };
-    ensure!(fits, "{name} shows {values:?} instead of {expected:?}");
+    ensure!(
+        is_expected,
+        "{name} shows {values:?} instead of {expected:?}"
+    );
     Ok(())
 }

@@ -15,8 +15,8 @@ fn request(path: &str) -> &'static Message {
 }
 
 fn read<M: prost::Message + Default>(path: &str, json: &str) -> Result<M, String> {
-    let read = super::read(request(path), json.as_bytes()).map_err(|error| error.to_string())?;
-    Ok(M::decode(read).unwrap())
+    let encoded = super::read(request(path), json.as_bytes()).map_err(|error| error.to_string())?;
+    Ok(M::decode(encoded).unwrap())
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn equivalent_json_forms_are_accepted() {
 }
 
 #[test]
-fn base64_may_lack_padding_and_use_either_alphabet() {
+fn base64_may_omit_padding_and_use_either_alphabet() {
     for (text, bytes) in [
         ("/+4=", &b"\xff\xee"[..]),
         ("_-4", b"\xff\xee"),
@@ -118,7 +118,7 @@ fn type_errors_name_the_field() {
 }
 
 #[test]
-fn nested_messages_lists_and_zeros_in_a_oneof_are_kept() {
+fn nested_messages_lists_and_zeros_in_a_oneof_are_preserved() {
     let json = r#"{"compare":[{"key":"YQ==","version":"0"}],
         "success":[{"requestTxn":{"failure":[{"requestPut":{"key":"Yg=="}},{"requestPut":{}}]}}]}"#;
     let put = |key: &'static str| RequestOp {
@@ -159,7 +159,7 @@ fn the_depth_of_a_document_is_limited() {
 }
 
 #[test]
-fn json_has_strings_for_64_bits_and_numbers_for_32() {
+fn json_encodes_64_bit_integers_as_strings_and_32_bit_ones_as_numbers() {
     let hash = HashKvResponse {
         hash: u32::MAX,
         compact_revision: -1,
@@ -187,7 +187,7 @@ proptest! {
     }
 
     #[test]
-    fn no_input_panics(bytes: Vec<u8>, text in "[{}\\[\\]:,\"a-z0-9]*") {
+    fn arbitrary_input_does_not_panic(bytes: Vec<u8>, text in "[{}\\[\\]:,\"a-z0-9]*") {
         let mut json = Vec::new();
         let _ = to_json::write(request("kv/txn"), &bytes, &mut json);
         let _ = super::read(request("kv/txn"), &bytes);

@@ -1,20 +1,20 @@
-//! The safety rules in the manual's page on `--members-file`, in the same order. The local member is `a`.
+//! Tests of the safety rules in the manual's page on `--members-file`, in the same order. The local member is `a`.
 
 use super::*;
 use crate::{
     data::{Cause, Finding},
     data_dir::Conflicts,
-    decision::{self, Peers, admission::Applicant},
+    decision::{self, Peers, admission::AdmissionCheck},
     report::Report,
 };
 
-const OWN: ClusterId = ClusterId(7);
+const LOCAL_CLUSTER: ClusterId = ClusterId(7);
 const IDS: Metadata = Metadata {
     node_id: MemberId('a' as u64),
-    cluster_id: OWN,
+    cluster_id: LOCAL_CLUSTER,
 };
 
-fn url_of(name: char) -> String {
+fn peer_url(name: char) -> String {
     format!("http://{name}:1")
 }
 
@@ -22,19 +22,22 @@ fn member(name: char) -> Member {
     Member {
         id: MemberId(name.into()),
         name: name.into(),
-        peer_urls: vec![url_of(name)],
+        peer_urls: vec![peer_url(name)],
         client_urls: vec![format!("http://{name}:2")],
         is_learner: false,
     }
 }
 
-/// Returns the list and the responses of `b`, `c` and so on. Each has one word, whose parts are joined by `+`.
-fn peers(words: &str) -> (MemberList, Survey) {
-    let names = ('a'..).take(1 + words.split_whitespace().count());
-    let entries: String = names.map(|it| format!("{it}={},", url_of(it))).collect();
+/// Returns the list and the responses of `b`, `c` and so on. `specs` has one word per peer, made of flags joined by
+/// `+`.
+fn peers(specs: &str) -> (MemberList, Survey) {
+    let names = ('a'..).take(1 + specs.split_whitespace().count());
+    let entries: String = names
+        .map(|name| format!("{name}={},", peer_url(name)))
+        .collect();
     let list = MemberList::parse(&entries).unwrap();
-    let respond = |(name, word): (char, &str)| {
-        let has = |part| word.split('+').any(|it| it == part);
+    let respond = |(name, spec): (char, &str)| {
+        let has = |part| spec.split('+').any(|token| token == part);
         let mut members = ['a', 'b', 'c'].map(member).to_vec();
         if has("added") {
             members[0].id = MemberId(1000);
@@ -42,12 +45,12 @@ fn peers(words: &str) -> (MemberList, Survey) {
         } else if has("removed") {
             members.remove(0);
         }
-        let state = match word {
-            "silent" => return (url_of(name), Response::Silent("refused".into())),
-            "etcd" => return (url_of(name), Response::Unsupported(ClusterId(8))),
+        let state = match spec {
+            "silent" => return (peer_url(name), Response::NoResponse("refused".into())),
+            "etcd" => return (peer_url(name), Response::Unsupported(ClusterId(8))),
             "waiting" => State::Waiting,
             "joining" => State::Joining(JoinRequest {
-                cluster: OWN.0,
+                cluster: LOCAL_CLUSTER.0,
                 id: 2000,
                 is_healing: false,
             }),
@@ -57,7 +60,7 @@ fn peers(words: &str) -> (MemberList, Survey) {
                 has_root_password: has("password"),
             }),
             _ => State::Running(MemberState {
-                cluster: if has("foreign") { 8 } else { OWN.0 },
+                cluster: if has("foreign") { 8 } else { LOCAL_CLUSTER.0 },
                 is_admitted: !has("starting") && !has("opposed") && !has("yielded"),
                 is_unopposed: has("starting"),
                 is_confirmed_leader: has("leader"),
@@ -65,17 +68,17 @@ fn peers(words: &str) -> (MemberList, Survey) {
                 has_dropped_asker: has("forced"),
                 membership_index: if has("newer") { 9 } else { 6 },
                 conflicts: has("yielded")
-                    .then(|| (url_of(if has("to-d") { 'd' } else { 'c' }), 9))
+                    .then(|| (peer_url(if has("to-d") { 'd' } else { 'c' }), 9))
                     .into_iter()
                     .collect(),
                 members,
                 ..MemberState::default()
             }),
         };
-        let urls = vec![url_of(name)];
+        let urls = vec![peer_url(name)];
         let list = (!has("otherlist")).then(|| list.digest());
         (
-            url_of(name),
+            peer_url(name),
             Response::Report(Report {
                 name: name.into(),
                 urls,
@@ -84,7 +87,7 @@ fn peers(words: &str) -> (MemberList, Survey) {
             }),
         )
     };
-    let survey = Survey(('b'..).zip(words.split_whitespace()).map(respond).collect());
+    let survey = Survey(('b'..).zip(specs.split_whitespace()).map(respond).collect());
     (list, survey)
 }
 
@@ -97,13 +100,13 @@ fn plan(conditions: &str, responses: &str) -> String {
     let mut config = Config::from_flags(&flags).unwrap();
     let settings = config.healing.clone().unwrap().members_file.unwrap();
     let (list, survey) = peers(responses);
-    let mut seen = Observation::new(settings, Ok(list.into()), MemberId(1000));
-    seen.as_owner = survey.clone();
-    seen.survey = survey;
-    seen.has_listened = true;
-    let mut local = Local {
-        owner: Some(IDS),
-        ..Local::default()
+    let mut observation = Observation::new(settings, Ok(list.into()), MemberId(1000));
+    observation.wal_id_survey = survey.clone();
+    observation.survey = survey;
+    observation.has_listened = true;
+    let mut local = LocalState {
+        wal_ids: Some(IDS),
+        ..LocalState::default()
     };
     for condition in conditions.split(' ') {
         match condition {
@@ -111,15 +114,19 @@ fn plan(conditions: &str, responses: &str) -> String {
                 let stored = StoredMember {
                     member_urls: Default::default(),
                     ids: IDS,
-                    peer_urls: Some(vec![url_of(if condition == "cloned" { 'z' } else { 'a' })]),
+                    peer_urls: Some(vec![peer_url(if condition == "cloned" {
+                        'z'
+                    } else {
+                        'a'
+                    })]),
                     is_removed: condition == "removed",
                     membership_index: 6,
                 };
                 local.data = classify(&config, &stored).unwrap_or_default();
             }
-            "empty" => (local.data, local.owner) = (Data::Empty, None),
+            "empty" => (local.data, local.wal_ids) = (DataState::Empty, None),
             "damaged" => {
-                local.data = Data::Damaged(Finding {
+                local.data = DataState::Corrupt(Finding {
                     cause: Cause::Damaged,
                     reason: String::new(),
                 })
@@ -127,16 +134,16 @@ fn plan(conditions: &str, responses: &str) -> String {
             "healed-today" => local.last_healing = Some(Default::default()),
             "existing" => config.initial_cluster_state = ClusterState::Existing,
             "unlisted" => config.name = "z".into(),
-            "snapshot" => seen.settings.snapshot_file = Some("s".into()),
-            "just-started" => seen.has_listened = false,
-            "saw-cluster" => seen.earlier_cluster = Some((url_of('c'), OWN)),
-            "bad-file" => seen.list = Err("bad file".into()),
-            "bad-password" => seen.password_error = Some("bad password".into()),
-            "updated" => seen.member_lists.push(RemoteCluster {
-                id: OWN,
+            "snapshot" => observation.settings.snapshot_file = Some("s".into()),
+            "just-started" => observation.has_listened = false,
+            "saw-cluster" => observation.earlier_cluster = Some((peer_url('c'), LOCAL_CLUSTER)),
+            "bad-file" => observation.list = Err("bad file".into()),
+            "bad-password" => observation.password_error = Some("bad password".into()),
+            "updated" => observation.member_lists.push(RemoteCluster {
+                id: LOCAL_CLUSTER,
                 members: vec![member('a')],
             }),
-            "updated-elsewhere" => seen.member_lists.push(RemoteCluster {
+            "updated-elsewhere" => observation.member_lists.push(RemoteCluster {
                 id: ClusterId(8),
                 members: vec![member('a')],
             }),
@@ -145,7 +152,7 @@ fn plan(conditions: &str, responses: &str) -> String {
     }
     format!(
         "{:?}",
-        decision::decide(&config, &local, &Peers::MembersFile(&seen))
+        decision::decide(&config, &local, &Peers::MembersFile(&observation))
     )
 }
 
@@ -203,21 +210,25 @@ fn plans_follow_the_safety_rules_in_the_manual() {
 
 /// Returns the verdict after a sequence of surveys and restarts.
 fn admission(rounds: &str) -> &'static str {
-    let mut applicant = Applicant::new(OWN, None, Conflicts::new());
+    let mut check = AdmissionCheck::new(LOCAL_CLUSTER, None, Conflicts::new());
     let mut verdict = "";
     for round in rounds.split(", ") {
         if let "restart" | "pin" = round {
-            applicant = Applicant::new(OWN, (round == "pin").then_some(OWN), applicant.conflicts);
+            check = AdmissionCheck::new(
+                LOCAL_CLUSTER,
+                (round == "pin").then_some(LOCAL_CLUSTER),
+                check.conflicts,
+            );
             continue;
         }
         let (list, survey) = peers(round.trim_start_matches("unreadable"));
         if !round.starts_with("unreadable") {
-            applicant.dismiss_unlisted(&list, &['a', 'b', 'c'].map(url_of).into(), &survey);
+            check.dismiss_unlisted(&list, &['a', 'b', 'c'].map(peer_url).into(), &survey);
         }
-        applicant.observe(&list, survey);
+        check.observe(&list, survey);
         verdict = match (
-            applicant.conflict(&list, true),
-            applicant.newer_membership(&list, 6),
+            check.conflict(&list, true),
+            check.newer_membership(&list, 6),
         ) {
             (Some(_), _) => "conflict",
             (None, Some(_)) => "outdated",

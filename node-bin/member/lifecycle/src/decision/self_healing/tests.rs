@@ -1,8 +1,8 @@
-//! Each reason not to heal.
+//! Tests of each condition that prevents self-healing.
 
 use super::*;
 use crate::{
-    data::{Cause, Data, Finding},
+    data::{Cause, DataState, Finding},
     decision::{self, Peers},
 };
 
@@ -20,9 +20,10 @@ fn member(id: u64) -> Member {
     }
 }
 
-/// Voters 1 to `voters`, and the leader that each of those which answer names.
-fn view(voters: u64, answers: &[(u64, u64)]) -> ClusterView {
-    let answer = |(id, leader): &(u64, u64)| MemberStatus {
+/// Builds a view with voters 1 to `voters`. `statuses` holds the ID of each member that responds and the leader that it
+/// reports.
+fn view(voters: u64, statuses: &[(u64, u64)]) -> ClusterView {
+    let status = |(id, leader): &(u64, u64)| MemberStatus {
         id: MemberId(*id),
         leader: MemberId(*leader),
         ..MemberStatus::default()
@@ -30,32 +31,32 @@ fn view(voters: u64, answers: &[(u64, u64)]) -> ClusterView {
     ClusterView {
         members: (1..=voters).map(member).collect(),
         is_current: true,
-        answers: answers.iter().map(answer).collect(),
-        refusal: None,
+        statuses: statuses.iter().map(status).collect(),
+        error: None,
     }
 }
 
 struct Case {
     config: Config,
-    local: Local,
-    seen: Observation,
+    local: LocalState,
+    observation: Observation,
 }
 
 impl Case {
-    /// The first member of the view has lost its data directory.
+    /// Creates a case in which the first member of the view has lost its data directory.
     fn wiped(view: ClusterView) -> Case {
         Case {
             config: Config::from_flags(&["--self-heal"]).unwrap(),
-            local: Local {
-                data: Data::Empty,
-                ..Local::default()
+            local: LocalState {
+                data: DataState::Empty,
+                ..LocalState::default()
             },
-            seen: Observation {
-                derived: CLUSTER,
-                listing: [CLUSTER].into(),
+            observation: Observation {
+                derived_cluster: CLUSTER,
+                listing_clusters: [CLUSTER].into(),
                 has_listened: true,
-                matching: view.members[..1].to_vec(),
-                expected: vec![OLD],
+                matching_members: view.members[..1].to_vec(),
+                expected_ids: vec![OLD],
                 view,
                 ..Observation::default()
             },
@@ -63,25 +64,25 @@ impl Case {
     }
 
     fn no_cluster(&mut self) -> &mut Case {
-        self.seen.listing.clear();
-        self.seen.matching.clear();
+        self.observation.listing_clusters.clear();
+        self.observation.matching_members.clear();
         self
     }
 
     fn unstarted(&mut self) -> &mut Case {
-        self.seen.matching[0].client_urls.clear();
+        self.observation.matching_members[0].client_urls.clear();
         self
     }
 
-    fn damaged(&mut self) {
-        self.local.data = Data::Damaged(Finding {
+    fn corrupt(&mut self) {
+        self.local.data = DataState::Corrupt(Finding {
             cause: Cause::Damaged,
             reason: String::new(),
         });
     }
 
     fn owned_by(&mut self, id: u64) {
-        self.local.owner = Some(Metadata {
+        self.local.wal_ids = Some(Metadata {
             node_id: MemberId(id),
             cluster_id: CLUSTER,
         });
@@ -95,14 +96,18 @@ impl Case {
     fn plan(&self) -> String {
         format!(
             "{:?}",
-            decision::decide(&self.config, &self.local, &Peers::SelfHealing(&self.seen))
+            decision::decide(
+                &self.config,
+                &self.local,
+                &Peers::SelfHealing(&self.observation)
+            )
         )
     }
 }
 
 #[test]
-fn a_healing_needs_a_majority_of_all_voters_with_one_leader() {
-    for (voters, answers, expected) in [
+fn healing_requires_a_quorum_that_agrees_on_the_leader() {
+    for (voters, statuses, expected) in [
         (3, &[(2, 2), (3, 2)][..], "SetAside"),
         (5, &[(2, 2), (3, 2), (4, 2)], "SetAside"),
         (1, &[], "0 healthy, 1 needed"),
@@ -115,8 +120,8 @@ fn a_healing_needs_a_majority_of_all_voters_with_one_leader() {
         (3, &[(2, 2), (9, 2)], "1 healthy"),
         (3, &[(1, 2), (2, 2), (3, 2)], "Alive"),
     ] {
-        let found = Case::wiped(view(voters, answers)).plan();
-        assert!(found.contains(expected), "{voters} {answers:?}: {found}");
+        let actual = Case::wiped(view(voters, statuses)).plan();
+        assert!(actual.contains(expected), "{voters} {statuses:?}: {actual}");
     }
 }
 
@@ -126,32 +131,32 @@ fn plans_follow_the_safety_rules_in_the_manual() {
     #[rustfmt::skip]
     let rows: &[Row] = &[
         // Only local evidence triggers healing.
-        (|c| c.local.data = Data::Unopened, "Restart"),
+        (|c| c.local.data = DataState::Unopened, "Restart"),
         (|c| c.owned_by(1), "SetAside"),
-        (|c| c.unstarted().damaged(), "SetAside"),
+        (|c| c.unstarted().corrupt(), "SetAside"),
         // The member joins only its own cluster.
-        (|c| c.seen.derived = ClusterId(8), "--self-heal-cluster-id=7"),
-        (|c| (c.seen.derived, c.seen.configured) = (ClusterId(8), [CLUSTER].into()), "SetAside"),
-        (|c| c.pinned(7).seen.derived = ClusterId(8), "SetAside"),
+        (|c| c.observation.derived_cluster = ClusterId(8), "--self-heal-cluster-id=7"),
+        (|c| (c.observation.derived_cluster, c.observation.configured_clusters) = (ClusterId(8), [CLUSTER].into()), "SetAside"),
+        (|c| c.pinned(7).observation.derived_cluster = ClusterId(8), "SetAside"),
         (|c| c.pinned(8).owned_by(1), "OtherCluster"),
         (|c| c.owned_by(9), "OtherMember"),
         (|c| c.unstarted().owned_by(9), "Readded"),
-        (|c| c.seen.matching.clear(), "never healed"),
+        (|c| c.observation.matching_members.clear(), "never healed"),
         // Bootstrapping requires all initial members.
         (|c| _ = c.no_cluster(), "Bootstrap"),
-        (|c| c.no_cluster().seen.not_empty = vec!["n2".into()], "waiting for n2"),
-        (|c| c.no_cluster().seen.has_listened = false, "listening"),
-        (|c| c.no_cluster().seen.sightings = vec!["http://n2:2380".into()], "Wait"),
+        (|c| c.no_cluster().observation.non_empty_urls = vec!["n2".into()], "waiting for n2"),
+        (|c| c.no_cluster().observation.has_listened = false, "listening"),
+        (|c| c.no_cluster().observation.observed_urls = vec!["http://n2:2380".into()], "Wait"),
         (|c| c.no_cluster().config.initial_cluster_state = ClusterState::Existing, "Wait"),
         (|c| _ = c.no_cluster().pinned(7), "Wait"),
-        (|c| c.no_cluster().damaged(), "Wait"),
+        (|c| c.no_cluster().corrupt(), "Wait"),
         // An ID is kept only if it has never started.
         (|c| _ = c.unstarted(), "Join"),
-        (|c| c.seen.matching.push(Member::default()), "SetAside"),
+        (|c| c.observation.matching_members.push(Member::default()), "SetAside"),
         // The conditions under "How a member heals".
-        (|c| c.seen.expected.clear(), "reach this process"),
-        (|c| c.seen.view.is_current = false, "Wait"),
-        (|c| c.seen.view.members.push(Member { is_learner: true, ..member(4) }), "a learner"),
+        (|c| c.observation.expected_ids.clear(), "reach this process"),
+        (|c| c.observation.view.is_current = false, "Wait"),
+        (|c| c.observation.view.members.push(Member { is_learner: true, ..member(4) }), "a learner"),
         (|c| c.local.last_healing = Some(Default::default()), "Again"),
     ];
     for (row, (change, expected)) in rows.iter().enumerate() {
@@ -162,7 +167,7 @@ fn plans_follow_the_safety_rules_in_the_manual() {
 }
 
 #[test]
-fn the_members_tell_the_next_step_after_a_crash() {
+fn the_member_list_determines_the_next_step_after_a_crash() {
     let unstarted = Member {
         id: MemberId(8),
         client_urls: Vec::new(),
@@ -190,20 +195,20 @@ fn the_members_tell_the_next_step_after_a_crash() {
         };
         let mut view = view(3, &[(2, 2), (3, 2)]);
         view.members.splice(..1, holder);
-        let found = format!("{:?}", resume(&record, &view));
-        assert!(found.contains(expected), "{found}");
-        view.answers.pop();
+        let actual = format!("{:?}", resume(&record, &view));
+        assert!(actual.contains(expected), "{actual}");
+        view.statuses.pop();
         assert!(matches!(resume(&record, &view), Ok(NextStep::Wait(..))));
     }
 }
 
 #[test]
-fn a_damaged_member_runs_on_until_well_others_are_a_majority() {
-    let spares = |view| is_replaceable(MemberId(1), view, 1);
-    assert!(spares(view(3, &[(2, 2), (3, 2)])));
-    assert!(!spares(view(3, &[(2, 2)])) && !spares(view(2, &[(2, 2)])));
-    assert!(!spares(view(3, &[(2, 1), (3, 1)])), "it still leads");
-    let mut both = view(3, &[(2, 2), (3, 2)]);
-    both.answers[1].has_fault = true;
-    assert!(!spares(both));
+fn a_corrupt_member_is_replaceable_only_if_healthy_peers_form_a_quorum() {
+    let replaceable = |view| is_replaceable(MemberId(1), view, 1);
+    assert!(replaceable(view(3, &[(2, 2), (3, 2)])));
+    assert!(!replaceable(view(3, &[(2, 2)])) && !replaceable(view(2, &[(2, 2)])));
+    assert!(!replaceable(view(3, &[(2, 1), (3, 1)])), "it still leads");
+    let mut two_faulty = view(3, &[(2, 2), (3, 2)]);
+    two_faulty.statuses[1].has_fault = true;
+    assert!(!replaceable(two_faulty));
 }

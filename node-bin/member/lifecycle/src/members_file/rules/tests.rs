@@ -1,4 +1,4 @@
-//! The leader's decisions, for a table of situations and for all small clusters.
+//! Tests of the leader's decisions, for a table of scenarios and exhaustively for all small clusters.
 
 use super::*;
 use crate::report::Report;
@@ -7,14 +7,14 @@ fn url(name: char) -> String {
     format!("http://{name}:1")
 }
 
-fn list_of(names: &str) -> MemberList {
+fn member_list(names: &str) -> MemberList {
     let entries = names.chars().map(|name| format!("{name}={},", url(name)));
     MemberList::parse(&entries.collect::<String>()).unwrap()
 }
 
-/// Returns the decision of the leader `a`, whose ID is its letter. Capitals in `members` are learners. `states` has a
-/// letter for each machine from `b` on: running, verified, unhealthy, old list, etcd, foreign, joining, healing, or `-`
-/// for a silent one.
+/// Returns the decision of the leader `a`, whose ID is its letter. Uppercase letters in `members` are learners.
+/// `states` has one letter for each machine starting at `b`: running, verified, unhealthy, old list, etcd, foreign,
+/// joining, healing, or `-` for one that does not respond.
 fn decide(list: &MemberList, members: &str, states: &str) -> String {
     let member = |letter: char| {
         let name = letter.to_ascii_lowercase();
@@ -28,7 +28,7 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
     };
     let respond = |(name, kind): (char, char)| {
         let state = match kind {
-            '-' => return (url(name), Response::Silent("refused".into())),
+            '-' => return (url(name), Response::NoResponse("refused".into())),
             'e' => return (url(name), Response::Unsupported(ClusterId(7))),
             'f' => return (url(name), Response::Unsupported(ClusterId(8))),
             'j' | 'h' => State::Joining(JoinRequest {
@@ -63,7 +63,9 @@ fn decide(list: &MemberList, members: &str, states: &str) -> String {
         survey: &Survey(('b'..).zip(states.chars()).map(respond).collect()),
         max_learners: 1,
     };
-    let stalled = view.learners().filter(|learner| !view.supports(learner));
+    let stalled = view
+        .learners()
+        .filter(|learner| !view.is_live_with_same_list(learner));
     let name = |id: MemberId| id.0 as u8 as char;
     match view.next_change(&stalled.map(|learner| learner.id).collect::<Vec<_>>()) {
         Ok(None) => "nothing".into(),
@@ -103,8 +105,8 @@ fn the_leader_takes_one_safe_step_or_names_what_blocks_it() {
         ("abd", "abc", "r-j", "remove c"),
         ("de", "abc", "rrjj", "no_current_member "),
     ] {
-        let decided = decide(&list_of(list), members, states);
-        assert_eq!(decided, expected, "{list} {members} {states}");
+        let decision = decide(&member_list(list), members, states);
+        assert_eq!(decision, expected, "{list} {members} {states}");
     }
 }
 
@@ -124,24 +126,27 @@ fn every_removal_has_a_reason_and_leaves_a_live_majority_that_holds_the_list() {
     const KINDS: [char; 5] = ['r', 'u', 'o', 'h', '-'];
     let mut removals = 0;
     for (subset, voters) in (1..32).flat_map(|set| (1..=5).map(move |n| (set, &"abcde"[..n]))) {
-        let names = ('a'..='e').zip(0..).filter(|(_, at)| subset >> at & 1 == 1);
+        let names = ('a'..='e')
+            .zip(0..)
+            .filter(|(_, index)| subset >> index & 1 == 1);
         let names: String = names.map(|(name, _)| name).collect();
-        let list = list_of(&names);
+        let list = member_list(&names);
         for number in 0..5usize.pow(voters.len() as u32 - 1) {
             let states: String = (0..4)
-                .map(|at| KINDS[number / 5usize.pow(at) % 5])
+                .map(|index| KINDS[number / 5usize.pow(index) % 5])
                 .collect();
-            let decided = decide(&list, voters, &states);
-            let Some(removed) = decided.strip_prefix("remove ") else {
+            let decision = decide(&list, voters, &states);
+            let Some(removed) = decision.strip_prefix("remove ") else {
                 continue;
             };
             let all = voters.chars().zip("r".chars().chain(states.chars()));
-            let (gone, rest): (Vec<_>, Vec<_>) = all.partition(|(name, _)| removed.contains(*name));
+            let (removed_voters, rest): (Vec<_>, Vec<_>) =
+                all.partition(|(name, _)| removed.contains(*name));
             let live = rest.iter().filter(|(_, kind)| *kind == 'r').count();
-            let has_reason = !names.contains(removed) || gone[0].1 == 'h';
+            let has_reason = !names.contains(removed) || removed_voters[0].1 == 'h';
             assert!(
                 removed != "a" && has_reason && live > rest.len() / 2,
-                "{names} {voters} {states}: {decided}"
+                "{names} {voters} {states}: {decision}"
             );
             removals += 1;
         }

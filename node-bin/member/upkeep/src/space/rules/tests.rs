@@ -1,10 +1,10 @@
-//! The rules over hours of pretended time.
+//! Tests of the space rules over hours of simulated time.
 
 use super::*;
 
 const MB: u64 = 1 << 20;
 
-/// A member with a quota of 1000 MB that keeps 5 minutes.
+/// A member with a quota of 1000 MB that retains 5 minutes of history.
 struct Member {
     rules: Rules,
     usage: SpaceUsage,
@@ -17,9 +17,9 @@ impl Member {
             rules: Rules::new(Limits {
                 quota: Some(1000 * MB),
                 auto_defrag: true,
-                kept: 5 * MINUTE,
-                kept_revisions: 0,
-                tidy_wait: 2 * MINUTE,
+                retention: 5 * MINUTE,
+                retained_revisions: 0,
+                routine_defrag_delay: 2 * MINUTE,
             }),
             usage: SpaceUsage {
                 size: size * MB,
@@ -32,7 +32,7 @@ impl Member {
         }
     }
 
-    /// Runs so many seconds, each after `change`. Returns the steps with their times, but no explanations.
+    /// Runs for `seconds`, calling `change` before each second. Returns the steps with their times, except `LogUsage`.
     fn run(
         &mut self,
         seconds: u64,
@@ -46,14 +46,14 @@ impl Member {
             usage.size = usage.size.max(usage.in_use);
             let step = self.rules.next(now, *usage);
             match step {
-                Some(Step::Shrink(_)) => {
+                Some(Step::Defrag(_)) => {
                     let free = usage.size - usage.in_use;
-                    self.rules.shrunk(now, free, free);
+                    self.rules.record_defrag(now, free, free);
                     usage.size = usage.in_use;
                 }
-                Some(Step::Compact(at)) => usage.compacted = at,
+                Some(Step::Compact(revision)) => usage.compacted = revision,
                 Some(Step::Disarm(_)) => usage.has_alarm = false,
-                Some(Step::Explain) | None => continue,
+                Some(Step::LogUsage) | None => continue,
             }
             steps.extend(step.map(|step| (second, step)));
         }
@@ -64,25 +64,25 @@ impl Member {
 
 #[test]
 fn a_day_of_kubernetes_saw_tooth_needs_at_most_one_defragmentation() {
-    let saw = |second, usage: &mut SpaceUsage| usage.in_use = (50 + second % 300) * MB;
-    assert_eq!(Member::new(350, 50).run(24 * 3600, saw), []);
-    let tidied = Member::new(750, 50).run(24 * 3600, saw);
-    assert_eq!(tidied, [(32 * 60, Step::Shrink("tidy"))]);
+    let sawtooth = |second, usage: &mut SpaceUsage| usage.in_use = (50 + second % 300) * MB;
+    assert_eq!(Member::new(350, 50).run(24 * 3600, sawtooth), []);
+    let steps = Member::new(750, 50).run(24 * 3600, sawtooth);
+    assert_eq!(steps, [(32 * 60, Step::Defrag("tidy"))]);
 }
 
 #[test]
-fn a_file_near_the_quota_shrinks_at_once_and_then_every_five_minutes() {
+fn a_file_near_the_quota_is_defragmented_immediately_then_every_five_minutes() {
     let steps = Member::new(0, 700).run(601, |_, usage| usage.size = 800 * MB);
     assert_eq!(
         steps,
-        [0, 300, 600].map(|at| (at, Step::Shrink("near-quota")))
+        [0, 300, 600].map(|time| (time, Step::Defrag("near-quota")))
     );
     assert_eq!(Member::new(799, 700).run(600, |_, _| {}), []);
     assert_eq!(Member::new(850, 801).run(600, |_, _| {}), []);
 }
 
 #[test]
-fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
+fn ineffective_defragmentations_back_off_exponentially() {
     let Member {
         mut rules,
         mut usage,
@@ -91,9 +91,9 @@ fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
     usage.has_alarm = true;
     let mut times = (0..100_000).filter(|second| {
         let now = Duration::from_secs(*second);
-        let shrinks = matches!(rules.next(now, usage), Some(Step::Shrink(_)));
+        let shrinks = matches!(rules.next(now, usage), Some(Step::Defrag(_)));
         if shrinks {
-            rules.shrunk(now, 900 * MB, 0);
+            rules.record_defrag(now, 900 * MB, 0);
         }
         shrinks
     });
@@ -102,11 +102,11 @@ fn shrinks_that_bring_little_back_wait_twice_as_long_each_time() {
     assert_eq!(late[1] - late[0], 3600);
     usage.in_use = 10 * MB;
     let step = rules.next(Duration::from_secs(late[1] + 1), usage);
-    assert_eq!(step, Some(Step::Shrink("near-quota")));
+    assert_eq!(step, Some(Step::Defrag("near-quota")));
 }
 
 #[test]
-fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
+fn only_history_older_than_the_retention_is_compacted_and_only_if_permitted() {
     let write = |second, usage: &mut SpaceUsage| usage.revision = 1001 + second as i64;
     let mut member = Member::new(900, 900);
     assert_eq!(member.run(1000, write), []);
@@ -119,7 +119,7 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
         (332, 1031),
         (362, 1061),
     ];
-    let expected = expected.map(|(at, revision)| (at, Step::Compact(revision)));
+    let expected = expected.map(|(time, revision)| (time, Step::Compact(revision)));
     assert_eq!(member.run(370, write), expected);
     member.usage.in_use = 799 * MB;
     member.usage.size = 799 * MB;
@@ -132,9 +132,9 @@ fn only_history_older_than_the_kept_time_goes_and_only_if_permitted() {
 }
 
 #[test]
-fn the_kept_number_of_revisions_stays_however_old_they_are() {
+fn retained_revisions_are_never_compacted_regardless_of_age() {
     let mut member = Member::new(900, 900);
-    member.rules.limits.kept_revisions = 1000;
+    member.rules.limits.retained_revisions = 1000;
     member.usage.may_compact = true;
     member.usage.revision = 1001;
     assert_eq!(member.run(1000, |_, _| {}), []);
@@ -144,37 +144,37 @@ fn the_kept_number_of_revisions_stays_however_old_they_are() {
 }
 
 #[test]
-fn the_kept_time_goes_on_after_a_start() {
+fn revision_ages_carry_over_a_restart() {
     let mut member = Member::new(900, 900);
-    member.rules.ages = Ages::resumed(&[(4 * MINUTE, 101), (MINUTE, 900)]);
+    member.rules.ages = Ages::restored(&[(4 * MINUTE, 101), (MINUTE, 900)]);
     member.usage.may_compact = true;
     member.usage.revision = 1000;
     let expected =
-        [(60, 51), (61, 76), (62, 101)].map(|(at, revision)| (at, Step::Compact(revision)));
+        [(60, 51), (61, 76), (62, 101)].map(|(time, revision)| (time, Step::Compact(revision)));
     assert_eq!(member.run(200, |_, _| {}), expected);
 }
 
 #[test]
-fn the_alarm_ends_below_90_percent_and_later_each_time_within_an_hour() {
+fn the_alarm_is_cleared_below_90_percent_with_backoff_if_it_recurs_within_an_hour() {
     let mut member = Member::new(1000, 950);
     member.usage.has_alarm = true;
     assert_eq!(
         member.run(100, |_, _| {}),
-        [(0, Step::Shrink("near-quota"))]
+        [(0, Step::Defrag("near-quota"))]
     );
-    let mut wait = |pause| {
-        member.run(pause, |_, _| {});
+    let mut wait = |idle_seconds| {
+        member.run(idle_seconds, |_, _| {});
         member.usage.size = MB;
         member.usage.in_use = MB;
         member.usage.has_alarm = true;
-        let begun = member.now;
-        member.run(100, |_, _| {})[0].0 - begun
+        let started = member.now;
+        member.run(100, |_, _| {})[0].0 - started
     };
     assert_eq!([0, 0, 0, 0, 3600].map(&mut wait), [10, 20, 40, 60, 10]);
 }
 
 #[test]
-fn without_the_flags_a_member_only_explains() {
+fn without_auto_defrag_or_compaction_a_member_only_logs_its_usage() {
     let Member {
         rules, mut usage, ..
     } = Member::new(1000, 850);
@@ -185,5 +185,5 @@ fn without_the_flags_a_member_only_explains() {
     usage.has_alarm = true;
     let step = |second| Some((second, rules.next(Duration::from_secs(second), usage)?));
     let steps: Vec<_> = (0..1300).filter_map(step).collect();
-    assert_eq!(steps, [10, 610, 1210].map(|at| (at, Step::Explain)));
+    assert_eq!(steps, [10, 610, 1210].map(|time| (time, Step::LogUsage)));
 }

@@ -2,10 +2,10 @@
 
 use super::{Case, Encoding, Source};
 
-/// Added to the usual file.
-const ADDED: &[&str] = &[
+/// Lines appended to the base configuration file.
+const EXTRA_LINES: &[&str] = &[
     "",
-    // Forms of YAML.
+    // YAML syntax.
     "snapshot-count: 5000\n",
     "snapshot-count:\t5000\n",
     "snapshot-count: 5000\t# a comment\n",
@@ -132,7 +132,7 @@ const ADDED: &[&str] = &[
     "socket-options:\n  reuse-port: true\n  reuse-address: true\n",
     "discovery-config:\n  token: t\n",
     "discovery-config:\n  client:\n    dial-timeout: 1000000000\n",
-    // Keys without effect, and old names.
+    // Ignored keys and legacy names.
     "discovery-fallback: proxy\nproxy: off\nenable-v2: true\nca-file: x\n",
     "discovery-token: t\ndiscovery-endpoints: x\n",
     "discovery:\ndiscovery-proxy:\ndiscovery-srv:\n",
@@ -161,8 +161,8 @@ const ADDED: &[&str] = &[
     "name: 5\n",
 ];
 
-/// Whole files.
-const ALONE: &[(&str, &str)] = &[
+/// Complete files.
+const STANDALONE_FILES: &[(&str, &str)] = &[
     ("a list", "- name: n1\n"),
     ("a word", "name\n"),
     ("flags", "--name=n1\n"),
@@ -187,7 +187,7 @@ const ALONE: &[(&str, &str)] = &[
     ),
 ];
 
-/// The keys and values of the sample file in etcd's repository, with other addresses and folders.
+/// The keys and values of the sample file in etcd's repository, with different addresses and directories.
 const SAMPLE: &str = "name: 'default'
 data-dir: data
 wal-dir:
@@ -243,7 +243,7 @@ tls-max-version: 'TLS1.3'
 
 pub(super) fn cases() -> Vec<Case> {
     let file = |lines: &str, encoding| Source::File(lines.into(), encoding);
-    let added = ADDED
+    let extended = EXTRA_LINES
         .iter()
         .map(|lines| Case::new(format!("file {lines}"), file(lines, Encoding::Utf8)));
     let encodings = [
@@ -260,8 +260,8 @@ pub(super) fn cases() -> Vec<Case> {
             file("initial-cluster-token: Zürich\n", encoding),
         )
     });
-    let alone = ALONE
+    let standalone = STANDALONE_FILES
         .iter()
         .map(|(name, text)| Case::new(format!("file: {name}"), Source::OnlyFile(text.to_string())));
-    added.chain(encoded).chain(alone).collect()
+    extended.chain(encoded).chain(standalone).collect()
 }

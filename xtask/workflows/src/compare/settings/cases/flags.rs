@@ -1,9 +1,9 @@
 //! Command lines.
 
-use super::{Case, Source, words};
+use super::{Case, Source, split_words};
 
-/// Added to the usual flags.
-const ADDED: &[&str] = &[
+/// Flags appended to the base flags.
+const EXTRA_FLAGS: &[&str] = &[
     // Numbers.
     "--snapshot-count=10000",
     "--snapshot-count 5000",
@@ -56,7 +56,7 @@ const ADDED: &[&str] = &[
     "--compaction-batch-limit=0",
     "--compaction-batch-limit=-5",
     "--bootstrap-defrag-threshold-megabytes=1000",
-    // Times.
+    // Durations.
     "--heartbeat-interval=250 --election-timeout=1250",
     "--heartbeat-interval=300",
     "--heartbeat-interval=0",
@@ -93,7 +93,7 @@ const ADDED: &[&str] = &[
     "--raft-read-timeout=1s --raft-write-timeout=1s",
     "--raft-read-timeout=-1s",
     "--raft-read-timeout=30s",
-    // Switches.
+    // Boolean flags.
     "--pre-vote",
     "--pre-vote=false",
     "--pre-vote=FALSE",
@@ -216,7 +216,7 @@ const ADDED: &[&str] = &[
     "--data-dir=start.log/x",
     "--wal-dir=wal",
     "--wal-dir=data/member/wal",
-    // The log.
+    // Logging.
     "--log-level=debug",
     "--log-level=Debug",
     "--log-level=WARN",
@@ -289,7 +289,7 @@ const ADDED: &[&str] = &[
     "--listen-client-urls=https://127.0.0.1:{c} --auto-tls --client-cert-auth",
     "--listen-peer-urls=https://127.0.0.1:{p} --initial-advertise-peer-urls=https://127.0.0.1:{p} --peer-auto-tls",
     "--listen-client-urls=https://127.0.0.1:{c} --auto-tls --self-signed-cert-validity=0",
-    // Users and browsers.
+    // Authentication, CORS, the host whitelist and metrics.
     "--auth-token=simple",
     "--auth-token=simple,x=y",
     "--auth-token=",
@@ -307,7 +307,7 @@ const ADDED: &[&str] = &[
     "--metrics=extensive",
     "--metrics=Extensive",
     "--metrics=none",
-    // Feature gates and old names.
+    // Feature gates and legacy names.
     "--feature-gates=InitialCorruptCheck=true",
     "--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true",
     "--feature-gates=InitialCorruptCheck=true --feature-gates=CompactHashCheck=true",
@@ -380,7 +380,7 @@ const ADDED: &[&str] = &[
     "--discovery-cert=c --discovery-key=k --discovery-cacert=a",
     "--discovery-srv-name=x",
     "--discovery-srv=example.invalid --initial-cluster=n1={peer}",
-    // Flags that have no meaning any more, and mistakes.
+    // Obsolete flags and typos.
     "--cluster-active-size=5 --force --snapshot",
     "-v",
     "-vv",
@@ -408,8 +408,8 @@ const ADDED: &[&str] = &[
     "–name=n1",
 ];
 
-/// Whole command lines.
-const ALONE: &[&str] = &[
+/// Complete command lines.
+const STANDALONE_FLAGS: &[&str] = &[
     "--help",
     "-h",
     "--version",
@@ -426,8 +426,8 @@ const ALONE: &[&str] = &[
     "--data-dir=data --listen-client-urls={client} --advertise-client-urls={client} --listen-peer-urls={peer} --initial-advertise-peer-urls={peer} --initial-cluster=default={peer}",
 ];
 
-/// Added to the usual flags when the data directory has a member.
-const AGAIN: &[&str] = &[
+/// Flags appended to the base flags when restarting an existing member.
+const RESTART_FLAGS: &[&str] = &[
     "--name=n1",
     "--name=n2",
     "--initial-cluster-state=existing",
@@ -448,15 +448,15 @@ const AGAIN: &[&str] = &[
 ];
 
 pub(super) fn cases() -> Vec<Case> {
-    let added = ADDED
+    let extended = EXTRA_FLAGS
         .iter()
-        .map(|line| Case::new(*line, Source::Flags(words(line))));
-    let alone = ALONE
+        .map(|line| Case::new(*line, Source::Flags(split_words(line))));
+    let standalone = STANDALONE_FLAGS
         .iter()
-        .map(|line| Case::new(format!("only {line}"), Source::OnlyFlags(words(line))));
-    let again = AGAIN.iter().map(|line| Case {
-        restarts: true,
-        ..Case::new(format!("again {line}"), Source::Flags(words(line)))
+        .map(|line| Case::new(format!("only {line}"), Source::OnlyFlags(split_words(line))));
+    let restarts = RESTART_FLAGS.iter().map(|line| Case {
+        is_restart: true,
+        ..Case::new(format!("again {line}"), Source::Flags(split_words(line)))
     });
-    added.chain(alone).chain(again).collect()
+    extended.chain(standalone).chain(restarts).collect()
 }

@@ -1,9 +1,9 @@
-//! Environments.
+//! Environment variables.
 
 use super::{Case, Source};
 
-/// Added to the usual variables; one variable a line.
-const ADDED: &[&str] = &[
+/// Variables added to the base environment, one per line.
+const EXTRA_VARIABLES: &[&str] = &[
     "ETCD_HEARTBEAT_INTERVAL=200\nETCD_ELECTION_TIMEOUT=2000",
     "ETCD_HEARTBEAT_INTERVAL=\"200\"",
     "ETCD_HEARTBEAT_INTERVAL=200 ",
@@ -50,16 +50,16 @@ const ADDED: &[&str] = &[
     "ETCD_FEATURE_GATES=InitialCorruptCheck=true",
     "ETCD_V=1\nETCD_SNAPSHOT=1",
     "etcd_heartbeat_interval=abc",
-    // Of Red Hat's package.
+    // From Red Hat's package.
     "ETCD_MAX_SNAPSHOTS=5\nETCD_MAX_WALS=5\nETCD_CORS=\nETCD_ENABLE_V2=true\nETCD_STRICT_RECONFIG_CHECK=true\n\
      ETCD_PROXY=off\nETCD_PROXY_FAILURE_WAIT=5000\nETCD_AUTO_TLS=false\nETCD_PEER_AUTO_TLS=false\nETCD_DEBUG=false\n\
      ETCD_LOG_PACKAGE_LEVELS=\nETCD_LOG_OUTPUT=default\nETCD_AUTH_TOKEN=simple",
-    // Of Kubespray.
+    // From Kubespray.
     "ETCD_METRICS=basic\nETCD_LISTEN_METRICS_URLS={metrics}\nETCD_ELECTION_TIMEOUT=5000\nETCD_HEARTBEAT_INTERVAL=250\n\
      ETCD_INITIAL_CLUSTER_TOKEN=k8s_etcd\nETCD_AUTO_COMPACTION_RETENTION=8\nETCD_SNAPSHOT_COUNT=100000\n\
      ETCD_QUOTA_BACKEND_BYTES=2147483648\nETCD_MAX_REQUEST_BYTES=1572864\nETCD_LOG_LEVEL=info\n\
      ETCD_CLIENT_CERT_AUTH=false\nETCD_PEER_CLIENT_CERT_AUTH=false\nETCD_CLI_CACERT=/x",
-    // Of container images and Kubernetes' service links.
+    // From container images and Kubernetes service links.
     "ETCD_ROOT_PASSWORD=x\nALLOW_NONE_AUTHENTICATION=yes\nETCD_START_FROM_SNAPSHOT=no\nETCD_ON_K8S=no\n\
      ETCD_PORT=tcp://10.0.0.1:2379\nETCD_SERVICE_HOST=10.0.0.1\nETCD_PORT_2379_TCP=tcp://10.0.0.1:2379\n\
      ETCDCTL_API=3",
@@ -67,7 +67,7 @@ const ADDED: &[&str] = &[
 ];
 
 pub(super) fn cases() -> Vec<Case> {
-    let cases = ADDED.iter().map(|lines| {
+    let cases = EXTRA_VARIABLES.iter().map(|lines| {
         let pairs = lines.lines().filter_map(|line| line.split_once('='));
         let pairs = pairs.map(|(name, value)| (name.to_owned(), value.to_owned()));
         Case::new(*lines, Source::Variables(pairs.collect()))

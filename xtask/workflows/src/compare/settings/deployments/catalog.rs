@@ -19,7 +19,7 @@ const KARMADA_CIPHER_SUITES: &str = "TLS_RSA_WITH_AES_128_CBC_SHA,TLS_RSA_WITH_A
     TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305";
 
 pub fn all() -> Vec<Invocation> {
-    let groups = [distributions(), charts(), containers(), units()];
+    let groups = [distributions(), charts(), containers(), systemd_units()];
     groups.into_iter().flatten().collect()
 }
 
@@ -121,24 +121,24 @@ fn kubeadm(name: &'static str, address: &str, loopback: &str) -> Invocation {
 }
 
 /// RKE2 and k3s keep the configuration file inside the data directory, and have separate CAs for clients and peers.
-fn rancher(name: &'static str, product: &str, more: &str) -> Invocation {
+fn rancher(name: &'static str, product: &str, extra_config: &str) -> Invocation {
     let server = format!("/var/lib/rancher/{product}/server");
-    let security = |section, certificate, ca| {
+    let security_section = |section, certificate, ca| {
         format!(
             "{section}-transport-security:\n  cert-file: {server}/tls/etcd/{certificate}.crt\n  \
              client-cert-auth: true\n  key-file: {server}/tls/etcd/{certificate}.key\n  \
              trusted-ca-file: {server}/tls/etcd/{ca}.crt\n"
         )
     };
-    let clients = security("client", "server-client", "server-ca");
-    let peers = security("peer", "peer-server-client", "peer-ca");
+    let client_security = security_section("client", "server-client", "server-ca");
+    let peer_security = security_section("peer", "peer-server-client", "peer-ca");
     Invocation {
         name,
         source: "k3s-io/k3s, pkg/etcd/etcd.go and pkg/daemons/executor",
         command: format!("etcd --config-file={server}/db/etcd/config"),
         config_file: format!(
             "advertise-client-urls: https://10.0.0.1:2379\n\
-             {clients}\
+             {client_security}\
              data-dir: {server}/db/etcd\n\
              election-timeout: 5000\n\
              experimental-initial-corrupt-check: true\n\
@@ -154,9 +154,9 @@ fn rancher(name: &'static str, product: &str, more: &str) -> Invocation {
              log-outputs:\n- stderr\n\
              logger: zap\n\
              name: node1-5f0c2a17\n\
-             {peers}\
+             {peer_security}\
              snapshot-count: 10000\n\
-             {more}"
+             {extra_config}"
         ),
         ..Invocation::default()
     }
@@ -329,7 +329,7 @@ fn containers() -> Vec<Invocation> {
     ]
 }
 
-fn units() -> Vec<Invocation> {
+fn systemd_units() -> Vec<Invocation> {
     let unit = || Invocation {
         launcher: Launcher::Systemd,
         directories: &["/var/lib/etcd"],

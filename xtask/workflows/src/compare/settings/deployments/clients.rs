@@ -21,7 +21,7 @@ use super::host::{ADDRESS, Identities};
 use crate::client::block_on;
 
 /// Timeout of a request. A timeout fails the trial, so that a slow server is not mistaken for a strict one.
-const DEADLINE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A gRPC message starts with a compression flag and a 32-bit length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
@@ -74,8 +74,9 @@ pub fn probe(listeners: &[Listener], identities: &Identities) -> Result<BTreeMap
                 let health = client.get(&url, "/health").await;
                 (version, health, client.members(&url).await)
             };
-            let (version, health, members) = block_on(async { timeout(DEADLINE, requests).await })
-                .with_context(|| format!("{subject}: no response"))?;
+            let (version, health, members) =
+                block_on(async { timeout(REQUEST_TIMEOUT, requests).await })
+                    .with_context(|| format!("{subject}: no response"))?;
             let outcomes = [
                 ("GET /version", version.is_ok()),
                 ("GET /health", health.is_ok()),
@@ -92,8 +93,8 @@ pub fn probe(listeners: &[Listener], identities: &Identities) -> Result<BTreeMap
             }
         }
     }
-    let serves = effects.contains_key("membership");
-    ensure!(serves, "no gRPC client is admitted: {effects:#?}");
+    let serves_grpc = effects.contains_key("membership");
+    ensure!(serves_grpc, "no gRPC client is admitted: {effects:#?}");
     Ok(effects)
 }
 
@@ -148,7 +149,9 @@ impl Client {
             .body(Full::new(body))?;
         let exchange = async move { Ok(sender.send_request(request).await?.collect().await?) };
         let response = drive(connection, exchange).await?;
-        let status = response.trailers().and_then(|it| it.get("grpc-status"));
+        let status = response
+            .trailers()
+            .and_then(|trailers| trailers.get("grpc-status"));
         ensure!(status.is_some_and(|code| code == "0"), "the RPC failed");
         let body = response.to_bytes();
         let list = MemberListResponse::decode(body.get(GRPC_PREFIX_BYTES..).unwrap_or_default())?;
@@ -166,5 +169,5 @@ async fn drive<T>(connection: impl Future, exchange: impl Future<Output = Result
 }
 
 async fn connect(connector: &TlsConnector, url: &PeerUrl) -> Result<TokioIo<BoxIo>> {
-    Ok(TokioIo::new(connector.connect(url, DEADLINE).await?))
+    Ok(TokioIo::new(connector.connect(url, REQUEST_TIMEOUT).await?))
 }

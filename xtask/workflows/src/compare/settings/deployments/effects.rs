@@ -24,10 +24,10 @@ use crate::{
     workspace,
 };
 
-/// Timeout of a start.
-const DEADLINE: Duration = Duration::from_secs(90);
+/// How long to wait for a member to start.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// Directories that belong to the system or to the test.
-const NOT_OBSERVED: [&str; 5] = ["/dev", "/proc", "/sys", "/usr", SCRATCH];
+const IGNORED_DIRS: [&str; 5] = ["/dev", "/proc", "/sys", "/usr", SCRATCH];
 
 /// Observations by their subject, such as `file /var/lib/etcd/member` or `socket 127.0.0.1:2379`.
 pub type Effects = BTreeMap<String, String>;
@@ -42,17 +42,22 @@ pub fn may_differ(subject: &str) -> bool {
         || subject.ends_with("/member/wal.inside")
 }
 
-/// Runs node-bin with the argument `front` first, or without `front` etcd with the original command line.
-pub fn observe(invocation: &Invocation, front: Option<usize>) -> Result<Effects> {
+/// Runs node-bin with the argument at index `first_arg` moved to the front. If it is `None`, runs etcd with the
+/// original command line.
+pub fn observe(invocation: &Invocation, first_arg: Option<usize>) -> Result<Effects> {
     let identities = host::install(invocation)?;
-    let mut command = host::command(if front.is_some() { SERVER } else { UPSTREAM });
-    if front.is_some() && invocation.launcher == Launcher::Docker {
+    let mut command = host::command(if first_arg.is_some() {
+        SERVER
+    } else {
+        UPSTREAM
+    });
+    if first_arg.is_some() && invocation.launcher == Launcher::Docker {
         command.arg0("etcd").arg(invocation.program());
     } else {
         command.arg0(invocation.program());
     }
     command
-        .args(invocation.words(front.unwrap_or(0)))
+        .args(invocation.reordered_args(first_arg.unwrap_or(0)))
         .envs(invocation.variables())
         .current_dir(invocation.working_directory.unwrap_or("/"));
     let notify_path = format!("{SCRATCH}/notify");
@@ -60,7 +65,7 @@ pub fn observe(invocation: &Invocation, front: Option<usize>) -> Result<Effects>
     if invocation.launcher == Launcher::Systemd {
         command.env("NOTIFY_SOCKET", notify_path);
     }
-    let installed = files()?;
+    let installed_files = file_modes()?;
     let mut others = start_other_members(invocation)?;
     let mut member = Member::start(&mut command, "member")?;
     let log = member.wait_until_ready()?;
@@ -72,13 +77,13 @@ pub fn observe(invocation: &Invocation, front: Option<usize>) -> Result<Effects>
     if invocation.launcher == Launcher::Systemd {
         wait_for_notification(&systemd)?;
     }
-    for (name, value) in start::settings(&log) {
+    for (name, value) in start::logged_settings(&log) {
         effects.insert(format!("setting {name}"), value.to_string());
     }
     let listeners = listeners(member.process.child.id(), invocation)?;
     effects.extend(clients::probe(&listeners, &identities)?);
-    for (path, mode) in files()? {
-        if installed.get(&path) != Some(&mode) {
+    for (path, mode) in file_modes()? {
+        if installed_files.get(&path) != Some(&mode) {
             effects.insert(format!("file {}", path.display()), format!("mode {mode:o}"));
         }
     }
@@ -87,7 +92,7 @@ pub fn observe(invocation: &Invocation, front: Option<usize>) -> Result<Effects>
 
 /// Waits for `READY=1`. Status messages may come first.
 fn wait_for_notification(systemd: &UnixDatagram) -> Result<()> {
-    systemd.set_read_timeout(Some(DEADLINE))?;
+    systemd.set_read_timeout(Some(START_TIMEOUT))?;
     let mut buffer = [0; 4096];
     loop {
         let length = systemd
@@ -113,18 +118,21 @@ impl Member {
         Ok(Member { process, log })
     }
 
-    /// Returns the log.
+    /// Waits until the member is ready, and returns its log.
     fn wait_until_ready(&mut self) -> Result<String> {
-        let (is_running, log) = eventually(DEADLINE, || {
+        let (is_running, log) = eventually(START_TIMEOUT, || {
             let is_running = self.process.is_running();
             let log = workspace::read(&self.log)?;
             let is_ready = log.contains("ready to serve client requests")
                 && log.contains("now serving peer/client/metrics");
-            let last = log.lines().last().unwrap_or_default();
-            ensure!(is_ready || !is_running, "the member is not ready: {last}");
+            let last_line = log.lines().last().unwrap_or_default();
+            ensure!(
+                is_ready || !is_running,
+                "the member is not ready: {last_line}"
+            );
             Ok((is_running, log))
         })?;
-        ensure!(is_running, "the member exits: {}", start::why(&log));
+        ensure!(is_running, "the member exits: {}", start::exit_reason(&log));
         Ok(log)
     }
 }
@@ -133,15 +141,19 @@ impl Member {
 fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
     let settings = invocation.settings();
     let cluster = settings.get("initial-cluster").map_or("", String::as_str);
-    let members = cluster.split(',').filter_map(|it| it.split_once('='));
-    let shared = settings
+    let members = cluster.split(',').filter_map(|entry| entry.split_once('='));
+    let shared_flags = settings
         .iter()
         .filter(|(flag, _)| flag.starts_with("peer-") || flag.starts_with("initial-cluster"));
-    let shared: Vec<_> = shared
+    let shared_flags: Vec<_> = shared_flags
         .map(|(flag, value)| format!("--{flag}={value}"))
         .collect();
     members
-        .filter(|(name, _)| settings.get("name").is_some_and(|own| own != name))
+        .filter(|(name, _)| {
+            settings
+                .get("name")
+                .is_some_and(|local_name| local_name != name)
+        })
         .map(|(name, url)| {
             let client_url = format!("http://{}:2379", PeerUrl::parse(url)?.host());
             let mut command = host::command(UPSTREAM);
@@ -151,7 +163,7 @@ fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
                 .args(["--initial-advertise-peer-urls", url])
                 .args(["--listen-client-urls", &client_url])
                 .args(["--advertise-client-urls", &client_url])
-                .args(&shared)
+                .args(&shared_flags)
                 .current_dir(SCRATCH);
             Member::start(&mut command, name)
         })
@@ -159,7 +171,7 @@ fn start_other_members(invocation: &Invocation) -> Result<Vec<Member>> {
 }
 
 /// The type and permissions of every file on this machine.
-fn files() -> Result<BTreeMap<PathBuf, u32>> {
+fn file_modes() -> Result<BTreeMap<PathBuf, u32>> {
     let mut files = BTreeMap::new();
     let mut directories = vec![PathBuf::from("/")];
     while let Some(directory) = directories.pop() {
@@ -168,7 +180,11 @@ fn files() -> Result<BTreeMap<PathBuf, u32>> {
             let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else {
                 continue;
             };
-            if metadata.is_dir() && !NOT_OBSERVED.iter().any(|it| path == Path::new(it)) {
+            if metadata.is_dir()
+                && !IGNORED_DIRS
+                    .iter()
+                    .any(|ignored| path == Path::new(ignored))
+            {
                 directories.push(path.clone());
             }
             files.insert(path, metadata.mode());
@@ -180,21 +196,22 @@ fn files() -> Result<BTreeMap<PathBuf, u32>> {
 /// The sockets on which a process listens, according to the kernel. See proc_net(5) for the tables.
 fn listeners(pid: u32, invocation: &Invocation) -> Result<Vec<Listener>> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.flatten();
-    let open: BTreeSet<_> = descriptors
+    let open_files: BTreeSet<_> = descriptors
         .filter_map(|entry| fs::read_link(entry.path()).ok())
         .collect();
-    let is_own = |inode: &str| open.contains(Path::new(&format!("socket:[{inode}]")));
+    let is_process_socket =
+        |inode: &str| open_files.contains(Path::new(&format!("socket:[{inode}]")));
     let mut listeners = Vec::new();
     for table in ["tcp", "tcp6", "unix"] {
         for row in workspace::read(&Path::new("/proc/net").join(table))?.lines() {
             match row.split_whitespace().collect::<Vec<_>>()[..] {
                 // The state 0A is TCP_LISTEN.
-                [_, local, _, "0A", _, _, _, _, _, inode, ..] if is_own(inode) => {
-                    let address = socket_address(local).with_context(|| row.to_owned())?;
+                [_, local, _, "0A", _, _, _, _, _, inode, ..] if is_process_socket(inode) => {
+                    let address = parse_socket_address(local).with_context(|| row.to_owned())?;
                     listeners.push(Listener::Tcp(address));
                 }
                 // This flag is __SO_ACCEPTCON.
-                [_, _, _, "00010000", _, _, inode, path] if is_own(inode) => {
+                [_, _, _, "00010000", _, _, inode, path] if is_process_socket(inode) => {
                     let directory = Path::new(invocation.working_directory.unwrap_or("/"));
                     listeners.push(Listener::Unix(directory.join(path)));
                 }
@@ -206,7 +223,7 @@ fn listeners(pid: u32, invocation: &Invocation) -> Result<Vec<Listener>> {
 }
 
 /// Parses `ADDRESS:PORT` in hexadecimal. The address is printed as 32-bit words in native byte order.
-fn socket_address(text: &str) -> Option<SocketAddr> {
+fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (words, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
     for start in (0..words.len()).step_by(8) {

@@ -1,4 +1,4 @@
-//! The machine that a trial sees: its programs, its network, and the files that an installer would have written.
+//! The machine that a trial sees: its binaries, its network, and the files that an installer would have written.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ pub const SCRATCH: &str = "/trial";
 /// The address of the member, to which all host names resolve.
 pub const ADDRESS: &str = "10.0.0.1";
 /// The other addresses of this machine. They stand for other machines in the manual.
-const MORE_ADDRESSES: [&str; 6] = [
+const EXTRA_ADDRESSES: [&str; 6] = [
     "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.9", "fd00::1",
 ];
 const HOSTNAME: &str = "node1";
@@ -33,8 +33,8 @@ const HOSTNAME: &str = "node1";
 /// A client's certificate and key are `PATH.crt` and `PATH.key`. These paths are keyed by a description of the issuer.
 pub type Identities = BTreeMap<String, String>;
 
-/// Says what is missing if this system cannot run trials.
-pub fn check() -> Result<()> {
+/// Returns an error that names what is missing if this system cannot run trials.
+pub fn check_supported() -> Result<()> {
     sandbox::check()?;
     let mut network = workspace::command("unshare --net --map-root-user sh -ec");
     workspace::output_of(network.arg(network_script()))
@@ -61,7 +61,7 @@ pub fn enter(server: &Path, upstream: &Path) -> Result<()> {
 /// Both ends of the link are in the sandbox. The default route is there because etcd derives its default host from it.
 fn network_script() -> String {
     let mut script = "ip -batch - <<END\nlink add eth0 type veth peer name gateway\n".to_owned();
-    for address in [ADDRESS].into_iter().chain(MORE_ADDRESSES) {
+    for address in [ADDRESS].into_iter().chain(EXTRA_ADDRESSES) {
         let suffix = if address.contains(':') {
             "64 nodad"
         } else {
@@ -85,16 +85,16 @@ pub fn install(invocation: &Invocation) -> Result<Identities> {
     }
     let urls = settings.values().flat_map(|value| value.split(','));
     let names = urls.filter_map(|url| Some(url.split_once("://")?.1.rsplit_once(':')?.0));
-    let is_name = |host: &&str| {
+    let is_dns_name = |host: &&str| {
         *host != "localhost" && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()
     };
-    let names: BTreeSet<_> = names.filter(is_name).collect();
+    let names: BTreeSet<_> = names.filter(is_dns_name).collect();
     let names: Vec<_> = names.into_iter().collect();
     write_hosts(&names)?;
 
     let mut authorities = BTreeMap::from([("a foreign CA", Authority::new("foreign"))]);
-    for side in ["", "peer-"] {
-        let setting = |name| settings.get(&format!("{side}{name}"));
+    for flag_prefix in ["", "peer-"] {
+        let setting = |name| settings.get(&format!("{flag_prefix}{name}"));
         let (Some(certificate), Some(key)) = (setting("cert-file"), setting("key-file")) else {
             continue;
         };
@@ -106,12 +106,12 @@ pub fn install(invocation: &Invocation) -> Result<Identities> {
         if let Some(path) = ca_file {
             write(path, &authority.pem())?;
         }
-        issue(authority, &names, certificate, key)?;
+        issue_certificate(authority, &names, certificate, key)?;
     }
     let mut identities = Identities::new();
     for (index, (name, authority)) in authorities.iter().enumerate() {
         let path = format!("{SCRATCH}/client-{index}");
-        issue(
+        issue_certificate(
             authority,
             &[],
             &format!("{path}.crt"),
@@ -123,11 +123,16 @@ pub fn install(invocation: &Invocation) -> Result<Identities> {
 }
 
 /// Writes a certificate for servers and clients, valid for `names` and all addresses of this machine.
-pub fn issue(authority: &Authority, names: &[&str], certificate: &str, key: &str) -> Result<()> {
+pub fn issue_certificate(
+    authority: &Authority,
+    names: &[&str],
+    certificate: &str,
+    key: &str,
+) -> Result<()> {
     let local = ["localhost", "127.0.0.1", "::1", ADDRESS];
-    let names = [names, &local, &MORE_ADDRESSES].concat();
+    let names = [names, &local, &EXTRA_ADDRESSES].concat();
     let params = CertificateParams::new(names.into_iter().map(String::from).collect::<Vec<_>>())?;
-    let (certificate_pem, key_pem) = authority.sign(params, LEAF.keys);
+    let (certificate_pem, key_pem) = authority.sign(params, LEAF.key_algorithm);
     write(certificate, &certificate_pem)?;
     write(key, &key_pem)
 }

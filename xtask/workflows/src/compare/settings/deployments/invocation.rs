@@ -10,18 +10,18 @@ pub enum Launcher {
     Exec,
     /// A systemd unit with `Type=notify`, which waits for `READY=1`.
     Systemd,
-    /// Docker, which appends the command to the image's entry point. Our image has one; etcd's has none.
+    /// Docker, which appends the command to the image's entry point. node-bin's image has one; etcd's has none.
     Docker,
 }
 
-/// The settings of one member. No word contains whitespace.
+/// The settings of one member. No argument or variable contains whitespace.
 #[derive(Default)]
 pub struct Invocation {
     pub name: &'static str,
     /// Where the flags, variables and paths come from.
     pub source: &'static str,
     pub launcher: Launcher,
-    /// Words of the form `NAME=value`.
+    /// Whitespace-separated `NAME=value` pairs.
     pub variables: String,
     /// The program and its arguments.
     pub command: String,
@@ -46,10 +46,10 @@ impl Invocation {
         flags.map(<[_]>::to_vec).collect()
     }
 
-    /// The words after the program, with the argument at index `front` moved to the front.
-    pub fn words(&self, front: usize) -> Vec<&str> {
+    /// The command-line arguments, with the one at index `first_arg` moved to the front.
+    pub fn reordered_args(&self, first_arg: usize) -> Vec<&str> {
         let mut arguments = self.arguments();
-        if let Some(moved) = arguments.get_mut(..=front) {
+        if let Some(moved) = arguments.get_mut(..=first_arg) {
             moved.rotate_right(1);
         }
         arguments.concat()
@@ -57,8 +57,8 @@ impl Invocation {
 
     /// The environment, in order: a later value overrides an earlier one.
     pub fn variables(&self) -> impl Iterator<Item = (&str, &str)> {
-        let words = self.variables.split_whitespace();
-        words.filter_map(|word| word.split_once('='))
+        let assignments = self.variables.split_whitespace();
+        assignments.filter_map(|assignment| assignment.split_once('='))
     }
 
     /// All settings by their flag names, wherever they are given. The host is prepared from these.
@@ -89,11 +89,11 @@ impl Invocation {
     }
 
     /// Identifies one start in a report.
-    pub fn describe(&self, front: usize) -> String {
-        let start = format!("{} (from {})", self.name, self.source);
-        match self.arguments().get(front) {
-            Some(argument) => format!("{start}, with `{}` first", argument.join(" ")),
-            None => start,
+    pub fn describe(&self, first_arg: usize) -> String {
+        let label = format!("{} (from {})", self.name, self.source);
+        match self.arguments().get(first_arg) {
+            Some(argument) => format!("{label}, with `{}` first", argument.join(" ")),
+            None => label,
         }
     }
 }
@@ -108,7 +108,13 @@ mod tests {
             command: "etcd --a=1 --b -c 3 --d".into(),
             ..Invocation::default()
         };
-        assert_eq!(invocation.words(0), ["--a=1", "--b", "-c", "3", "--d"]);
-        assert_eq!(invocation.words(2), ["-c", "3", "--a=1", "--b", "--d"]);
+        assert_eq!(
+            invocation.reordered_args(0),
+            ["--a=1", "--b", "-c", "3", "--d"]
+        );
+        assert_eq!(
+            invocation.reordered_args(2),
+            ["-c", "3", "--a=1", "--b", "--d"]
+        );
     }
 }

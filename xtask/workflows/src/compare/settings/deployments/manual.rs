@@ -7,8 +7,8 @@ use anyhow::{Context, Result, bail};
 use super::invocation::{Invocation, Launcher};
 use crate::workspace;
 
-/// Commands that are compared with etcd: a name, the start of the command, and the text that replaces its `…`.
-const COMPARED: [(&str, &str, &str); 3] = [
+/// Commands that are compared with etcd: a name, a prefix of the command, and the text that replaces its `…`.
+const COMPARED_COMMANDS: [(&str, &str, &str); 3] = [
     ("manual: in place of etcd", "node-bin --name n1", ""),
     (
         "manual: Unix socket",
@@ -71,39 +71,43 @@ impl Manual {
                     ("sh", _) => line,
                     _ => continue,
                 };
-                let command = command.split_once(" # ").map_or(command, |it| it.0);
+                let command = command.split_once(" # ").map_or(command, |parts| parts.0);
                 self.commands.insert(one_line(command));
             }
             self.blocks.push((name.into(), block.into()));
         }
     }
 
-    /// The command that equals `start`, or else the only one that starts with it. Code blocks take precedence over spans.
-    pub fn command(&self, start: &str) -> Result<&str> {
-        if let Some(exact) = self.commands.get(start).or(self.spans.get(start)) {
+    /// The command that equals `prefix`, or else the only one that starts with it. Code blocks take precedence over
+    /// spans.
+    pub fn command(&self, prefix: &str) -> Result<&str> {
+        if let Some(exact) = self.commands.get(prefix).or(self.spans.get(prefix)) {
             return Ok(exact);
         }
         for commands in [&self.commands, &self.spans] {
-            let found: Vec<_> = commands.iter().filter(|it| it.starts_with(start)).collect();
-            match found[..] {
+            let candidates: Vec<_> = commands
+                .iter()
+                .filter(|command| command.starts_with(prefix))
+                .collect();
+            match candidates[..] {
                 [] => {}
                 [only] => return Ok(only),
-                _ => bail!("several commands in the manual start with `{start}`: {found:?}"),
+                _ => bail!("several commands in the manual start with `{prefix}`: {candidates:?}"),
             }
         }
-        bail!("no command in the manual starts with `{start}`")
+        bail!("no command in the manual starts with `{prefix}`")
     }
 
-    /// The starts of a member that etcd can run too.
+    /// The member invocations in the manual that etcd can run too.
     pub fn invocations(&self) -> Result<Vec<Invocation>> {
-        let mut all = vec![
+        let mut invocations = vec![
             Invocation {
                 name: "manual: systemd unit",
-                ..service(&self.unit, self.block("operations.md", "ETCD_NAME=")?)?
+                ..systemd_invocation(&self.unit, self.block("operations.md", "ETCD_NAME=")?)?
             },
             Invocation {
                 name: "manual: Debian package for Patroni",
-                ..service(
+                ..systemd_invocation(
                     &format!("{}\n{}", self.unit, self.debian_drop_in),
                     self.block("installation.md", "ETCD_NAME=")?,
                 )?
@@ -115,26 +119,26 @@ impl Manual {
                 ..Invocation::default()
             },
         ];
-        for (name, start, rest) in COMPARED {
-            all.push(Invocation {
+        for (name, prefix, rest) in COMPARED_COMMANDS {
+            invocations.push(Invocation {
                 name,
-                command: self.command(start)?.replace('…', rest),
+                command: self.command(prefix)?.replace('…', rest),
                 directories: &["/run/etcd"],
                 ..Invocation::default()
             });
         }
-        for invocation in &mut all {
+        for invocation in &mut invocations {
             invocation.source = "node-bin/docs";
         }
-        Ok(all)
+        Ok(invocations)
     }
 
     /// The `command` of the static pod.
     pub fn kubeadm_command(&self) -> Result<String> {
         let lines = self.block("installation.md", "kind: Pod")?.lines();
         let items = lines.skip_while(|line| line.trim() != "command:").skip(1);
-        let words = items.map_while(|line| line.trim().strip_prefix("- "));
-        Ok(words.collect::<Vec<_>>().join(" "))
+        let args = items.map_while(|line| line.trim().strip_prefix("- "));
+        Ok(args.collect::<Vec<_>>().join(" "))
     }
 
     /// The first code block of a page that contains `text`.
@@ -148,7 +152,7 @@ impl Manual {
 }
 
 /// What systemd would execute for a unit and its environment file. `cargo xtask dist` tests the unit's other directives.
-fn service(unit: &str, environment_file: &str) -> Result<Invocation> {
+fn systemd_invocation(unit: &str, environment_file: &str) -> Result<Invocation> {
     let values = |key| unit.lines().filter_map(move |line| line.strip_prefix(key));
     let variables: Vec<_> = values("Environment=").chain([environment_file]).collect();
     let command = values("ExecStart=").next_back().context("no ExecStart")?;
@@ -180,16 +184,18 @@ mod tests {
     }
 
     #[test]
-    fn every_command_of_the_manual_that_runs_node_bin_has_a_trial() {
+    fn every_node_bin_command_in_the_manual_is_tested() {
         let manual = Manual::read().unwrap();
         let recipes = Recipe::all().unwrap();
         manual.invocations().unwrap();
-        let starts = recipes.iter().flat_map(Recipe::commands);
-        let starts = starts.chain(COMPARED.map(|(_, start, _)| start));
-        let tested: Vec<_> = starts.map(|start| manual.command(start).unwrap()).collect();
+        let prefixes = recipes.iter().flat_map(Recipe::commands);
+        let prefixes = prefixes.chain(COMPARED_COMMANDS.map(|(_, prefix, _)| prefix));
+        let tested: Vec<_> = prefixes
+            .map(|prefix| manual.command(prefix).unwrap())
+            .collect();
         let runs_node_bin = |command: &str| {
-            let starts = ["etcd ", "node-bin ", "podman run "];
-            starts.iter().any(|start| command.starts_with(start))
+            let prefixes = ["etcd ", "node-bin ", "podman run "];
+            prefixes.iter().any(|prefix| command.starts_with(prefix))
                 || command.contains("etcdctl ")
                 || command.contains("etcdutl ")
         };

@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{process::Process, workspace};
 
-const DIRECTORY: &str = "xtask/workflows/src/compare/settings/deployments/recipes";
+const RECIPES_DIR: &str = "xtask/workflows/src/compare/settings/deployments/recipes";
 /// Timeout of a script.
-const DEADLINE: Duration = Duration::from_secs(240);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// One script.
 pub struct Recipe {
@@ -28,7 +28,7 @@ pub struct Recipe {
 
 impl Recipe {
     pub fn all() -> Result<Vec<Recipe>> {
-        let directory = workspace::root().join(DIRECTORY);
+        let directory = workspace::root().join(RECIPES_DIR);
         let prelude = workspace::read(&directory.join("prelude.bash"))?;
         let mut recipes = Vec::new();
         for entry in fs::read_dir(directory)? {
@@ -44,7 +44,7 @@ impl Recipe {
         Ok(recipes)
     }
 
-    /// The starts of the commands that the script takes from the manual.
+    /// The prefixes of the commands that the script takes from the manual.
     pub fn commands(&self) -> impl Iterator<Item = &str> {
         let calls = self.script.split("manual '").skip(1);
         calls.filter_map(|call| Some(call.split_once('\'')?.0))
@@ -55,7 +55,7 @@ impl Recipe {
         let scratch = |name: &str| format!("{SCRATCH}/{name}");
         let authority = Authority::new("recipes");
         host::write(&scratch("ca.crt"), &authority.pem())?;
-        host::issue(&authority, &[], &scratch("tls.crt"), &scratch("tls.key"))?;
+        host::issue_certificate(&authority, &[], &scratch("tls.crt"), &scratch("tls.key"))?;
         for name in ["age-1", "age-2"] {
             #[allow(deprecated, reason = "most versions of age-keygen make such keys")]
             let key = Identity::generate();
@@ -72,8 +72,8 @@ impl Recipe {
 
         let mut bash = host::command("bash");
         bash.args(["-c", &format!("{}\n{}", self.prelude, self.script), "bash"]);
-        for start in self.commands() {
-            bash.args([start, manual.command(start)?]);
+        for prefix in self.commands() {
+            bash.args([prefix, manual.command(prefix)?]);
         }
         bash.envs([("SCRATCH", SCRATCH), ("UPSTREAM", UPSTREAM)])
             .env("KUBEADM_COMMAND", manual.kubeadm_command()?)
@@ -81,7 +81,7 @@ impl Recipe {
             .stdin(Stdio::null());
         let transcript = Path::new(SCRATCH).join("transcript");
         workspace::log_to(&mut bash, &transcript)?;
-        let status = Process::start(&mut bash)?.wait(DEADLINE);
+        let status = Process::start(&mut bash)?.wait(SCRIPT_TIMEOUT);
         let transcript = workspace::read(&transcript)?;
         ensure!(
             status.as_ref().is_ok_and(|status| status.success()),

@@ -1,0 +1,212 @@
+//! Clients that put or read as fast as the server responds.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kvstore::pb::etcdserverpb::{PutRequest, RangeRequest};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::{
+    BenchResult, MeasurementWindow,
+    connection::{Connection, framed},
+    error_text, percentiles,
+};
+
+pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
+/// The key that all ranges read.
+const READ_KEY: &str = "bench/read";
+
+/// The servers and the number of clients.
+#[derive(Deserialize)]
+pub(crate) struct Load {
+    operation: Operation,
+    /// URLs of the members. The connections are distributed over them.
+    urls: Vec<String>,
+    /// PEM certificate of the servers' authority. Without it there is no TLS.
+    authority: Option<String>,
+    pub connections: usize,
+    clients_per_connection: usize,
+    value_bytes: usize,
+    #[serde(flatten)]
+    span: MeasurementWindow,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Operation {
+    /// Each client puts keys of its own.
+    Put,
+    /// All clients read one key.
+    LinearizableRange,
+    SerializableRange,
+}
+
+/// Runs the load. Returns the number and the latencies of the RPCs that completed during the measurement.
+pub(crate) async fn run(load: Load) -> BenchResult<Value> {
+    let value = Bytes::from(vec![b'v'; load.value_bytes]);
+    let range = framed(&RangeRequest {
+        key: READ_KEY.into(),
+        serializable: matches!(load.operation, Operation::SerializableRange),
+        ..Default::default()
+    });
+    let mut clients = Clients::default();
+    for (connection, url) in (0..load.connections).zip(load.urls.iter().cycle()) {
+        let shared = Connection::open(url, load.authority.as_deref()).await?;
+        if connection == 0 {
+            let first = put(READ_KEY.into(), value.clone());
+            shared.unary(PUT, first).await?;
+        }
+        for client in 0..load.clients_per_connection {
+            let shared = shared.clone();
+            let value = value.clone();
+            let range = range.clone();
+            if let Operation::Put = load.operation {
+                let key =
+                    move |sequence| format!("bench/{connection}/{client}/{}", sequence % 1000);
+                clients.put(shared, value, key);
+            } else {
+                clients.start(shared, RANGE, move |_| range.clone());
+            }
+        }
+    }
+    load.span.warm_up().await;
+    let started = Instant::now();
+    load.span.wait_until_end().await;
+    let finished = Instant::now();
+    let mut rpcs = clients.stop().await?;
+    rpcs.retain(|rpc| (started..finished).contains(&rpc.finished_at));
+    Ok(json!({
+        "calls": rpcs.len(),
+        "seconds": (finished - started).as_secs_f64(),
+        "latency_us": percentiles(rpcs.iter().map(|rpc| rpc.latency).collect()),
+    }))
+}
+
+/// Clients that put a fixed number of times, so that a faster server does not store more.
+#[derive(Deserialize)]
+pub(crate) struct Burst {
+    /// URLs of the members. The connections are distributed over them.
+    urls: Vec<String>,
+    connections: usize,
+    clients_per_connection: usize,
+    puts_per_client: usize,
+    keys_per_client: usize,
+    value_bytes: usize,
+}
+
+/// Runs the burst. Returns how long it took.
+pub(crate) async fn burst(load: Burst) -> BenchResult<Value> {
+    let mut connections = Vec::new();
+    for url in load.urls.iter().cycle().take(load.connections) {
+        connections.push(Connection::open(url, None).await?);
+    }
+    println!("measuring");
+    let started = Instant::now();
+    let value = Bytes::from(vec![b'v'; load.value_bytes]);
+    let mut clients = JoinSet::<BenchResult>::new();
+    for (connection, shared) in connections.iter().enumerate() {
+        for client in 0..load.clients_per_connection {
+            let shared = shared.clone();
+            let value = value.clone();
+            clients.spawn(async move {
+                for sequence in 0..load.puts_per_client {
+                    let key = format!(
+                        "burst/{connection}/{client}/{}",
+                        sequence % load.keys_per_client
+                    );
+                    shared.unary(PUT, put(key.into(), value.clone())).await?;
+                }
+                Ok(())
+            });
+        }
+    }
+    clients
+        .join_all()
+        .await
+        .into_iter()
+        .collect::<BenchResult>()?;
+    Ok(json!({ "seconds": started.elapsed().as_secs_f64() }))
+}
+
+/// The request of a put.
+pub(crate) fn put(key: Bytes, value: Bytes) -> Bytes {
+    framed(&PutRequest {
+        key,
+        value,
+        ..Default::default()
+    })
+}
+
+/// The completion time and latency of an RPC.
+pub(crate) struct CompletedRpc {
+    pub finished_at: Instant,
+    latency: Duration,
+}
+
+/// Clients that send requests until they are stopped.
+#[derive(Default)]
+pub(crate) struct Clients {
+    stop: Arc<AtomicBool>,
+    tasks: JoinSet<BenchResult<Vec<CompletedRpc>>>,
+}
+
+impl Clients {
+    /// Starts a client that puts. `key` maps the number of a put to its key.
+    pub(crate) fn put(
+        &mut self,
+        connection: Connection,
+        value: Bytes,
+        key: impl Fn(u64) -> String + Send + 'static,
+    ) {
+        self.start(connection, PUT, move |sequence| {
+            put(key(sequence).into(), value.clone())
+        });
+    }
+
+    /// Starts a client that waits for each response before sending the next request. `request` maps the sequence number
+    /// of a request to its message.
+    fn start(
+        &mut self,
+        connection: Connection,
+        path: &'static str,
+        request: impl Fn(u64) -> Bytes + Send + 'static,
+    ) {
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move {
+            let mut rpcs = Vec::new();
+            for sequence in 0.. {
+                if stop.load(Ordering::Relaxed) {
+                    break;
+                }
+                let started = Instant::now();
+                connection.unary(path, request(sequence)).await?;
+                let finished_at = Instant::now();
+                let latency = finished_at - started;
+                rpcs.push(CompletedRpc {
+                    finished_at,
+                    latency,
+                });
+            }
+            Ok(rpcs)
+        });
+    }
+
+    /// Stops the clients after their last response. Returns all completed RPCs.
+    pub(crate) async fn stop(mut self) -> BenchResult<Vec<CompletedRpc>> {
+        self.stop.store(true, Ordering::Relaxed);
+        let mut rpcs = Vec::new();
+        while let Some(joined) = self.tasks.join_next().await {
+            rpcs.append(&mut joined.map_err(error_text)??);
+        }
+        Ok(rpcs)
+    }
+}

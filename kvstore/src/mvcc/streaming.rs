@@ -1,0 +1,275 @@
+//! Streamed responses. A response is encoded in chunks, but its total length is known before the first chunk.
+//!
+//! Each row is already an encoded `KeyValue` record, and the index stores its length. The `plan` module can therefore
+//! compute the length of a response without reading its rows, and rows are copied directly from database pages into
+//! each chunk. The `cursor` module finds records in key order, and `sorted` handles the other sort orders.
+//!
+//! Invariant: the concatenated chunks are identical to prost's encoding of the complete response.
+
+mod cursor;
+mod plan;
+mod rows;
+mod sorted;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::VecDeque, net::SocketAddr, sync::Arc};
+
+use bytes::{Buf, Bytes};
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+pub use self::rows::LocatedRows;
+use self::{
+    cursor::{Cursor, RowRef},
+    plan::Planner,
+    rows::write_rows,
+};
+use super::{
+    deferred::{Deferred, ReadPin},
+    view::ReadView,
+};
+use crate::{cancellation::Cancellation, error::ApplyError, fields::field_len};
+
+/// An encoded response that is read in chunks. Its memory usage is independent of the response size, except that sorted
+/// ranges keep a list of their rows. Like the [`Deferred`] that it was created from, it delays compaction.
+///
+/// ```
+/// # use std::sync::Arc;
+/// # use kvstore::{Store, StoreConfig, backend::memory::MemoryBackend, pb::etcdserverpb::RangeRequest};
+/// # let store = Store::open_on(StoreConfig::new("unused"), Arc::new(MemoryBackend::default()))?;
+/// let reader = store.reader();
+/// let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+/// let mut answer = reader.answer(&reader.defer_range(&all)?)?;
+/// let (length, mut sent) = (answer.bytes_left(), 0);
+/// while answer.bytes_left() > 0 {
+///     let mut piece = Vec::new();
+///     answer.read(512 << 10, &mut piece)?;
+///     sent += piece.len() as u64;
+/// }
+/// assert_eq!(sent, length);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct StreamedResponse {
+    parts: VecDeque<Part>,
+    bytes_left: u64,
+    record_bytes_max: usize,
+    counts: (usize, i64),
+    pin: Arc<ReadPin>,
+}
+
+/// A contiguous section of a response. The `u8` is the protobuf tag of the field that holds the records.
+enum Part {
+    Encoded(Bytes),
+    /// Records in key order.
+    Scanned(u8, Box<Cursor>),
+    /// Records in an explicit order. The flag says whether there are few enough of them to use the row cache.
+    Listed(u8, VecDeque<RowRef>, bool),
+}
+
+impl StreamedResponse {
+    pub(crate) fn bytes_to_sort(
+        deferred: &Deferred,
+        cancellation: &Cancellation,
+    ) -> Result<usize, ApplyError> {
+        deferred.pin.with_view(cancellation, |view| {
+            // Ranges are sorted one at a time, so the peak memory for sorting is that of the largest sort.
+            let mut peak_sort_bytes = 0;
+            let mut result_bytes = 0;
+            for read in &deferred.reads {
+                let estimate = sorted::estimate_memory(view, read)?;
+                peak_sort_bytes = estimate.sorting.max(peak_sort_bytes);
+                result_bytes = result_bytes + estimate.result;
+            }
+            Ok(peak_sort_bytes + result_bytes)
+        })
+    }
+
+    pub(crate) fn plan(
+        deferred: &Deferred,
+        cancellation: &Cancellation,
+    ) -> Result<StreamedResponse, ApplyError> {
+        let (message, record_bytes_max) = deferred.pin.with_view(cancellation, |view| {
+            let mut planner = Planner::new(view, deferred);
+            Ok((
+                planner.plan_message(&deferred.response)?,
+                planner.record_bytes_max,
+            ))
+        })?;
+        Ok(StreamedResponse {
+            parts: message.parts,
+            bytes_left: message.bytes,
+            record_bytes_max,
+            counts: message.counts,
+            pin: deferred.pin.clone(),
+        })
+    }
+
+    /// Sets the client address, which is logged if a compaction stops waiting for this response.
+    #[doc(hidden)]
+    pub fn set_client(&self, client: SocketAddr) {
+        self.pin.set_client(client);
+    }
+
+    /// Returns the number of unread bytes. Before the first read, this is the length of the response.
+    pub fn bytes_left(&self) -> u64 {
+        self.bytes_left
+    }
+
+    /// Returns the maximum number of bytes that [`read`](Self::read) can append when asked for `bytes`.
+    pub fn max_chunk_bytes(&self, bytes: usize) -> usize {
+        (self.bytes_left as usize).min(bytes.saturating_add(self.record_bytes_max))
+    }
+
+    /// Returns the memory in bytes that the response retains between chunks.
+    pub fn bytes_held(&self) -> usize {
+        let held = self.parts.iter().map(|part| match part {
+            Part::Encoded(bytes) => bytes.len(),
+            Part::Scanned(..) => size_of::<Cursor>(),
+            Part::Listed(_, rows, _) => rows.capacity() * size_of::<RowRef>(),
+        });
+        held.sum::<usize>() + self.parts.capacity() * size_of::<Part>()
+    }
+
+    /// Returns two counts for logging. The first is the number of records in the response, or the number of results for
+    /// a transaction. The second is the number of keys found or deleted, or 0 for a transaction.
+    pub fn counts(&self) -> (usize, i64) {
+        self.counts
+    }
+
+    /// Reads the next chunk from the backend and appends it to `out`. Appends at least one byte if any are left, and at
+    /// most `bytes` plus one record. `bytes` also limits the amount read from the store, so a chunk is shorter if the
+    /// request omits values or filters out records.
+    ///
+    /// # Errors
+    /// Returns `Compacted` if the response has taken too long to read, or `Backend` if the store is corrupt. The
+    /// response cannot be resumed after an error.
+    pub fn read(&mut self, bytes: usize, out: &mut Vec<u8>) -> Result<(), ApplyError> {
+        self.advance(bytes, out, false).map(drop)
+    }
+
+    /// Like [`read`](Self::read), but returns the rows of a long range instead of copying them. The caller must append
+    /// them to `out` to complete the chunk.
+    #[doc(hidden)]
+    pub fn locate(
+        &mut self,
+        bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<LocatedRows>, ApplyError> {
+        self.advance(bytes, out, true)
+    }
+
+    fn advance(
+        &mut self,
+        bytes: usize,
+        out: &mut Vec<u8>,
+        defer_copy: bool,
+    ) -> Result<Option<LocatedRows>, ApplyError> {
+        let start_len = out.len();
+        let bytes = bytes.max(1);
+        if self.bytes_left <= bytes as u64 {
+            out.reserve_exact(self.bytes_left as usize);
+        }
+        let located = self.pin.with_view(&Cancellation::default(), |view| {
+            let mut budget = bytes;
+            while budget > 0
+                && let Some(part) = self.parts.front_mut()
+            {
+                let (work, located) = part.read(view, budget, out)?;
+                budget = budget.saturating_sub(work);
+                if part.is_done() {
+                    self.parts.pop_front();
+                }
+                match located {
+                    Some(rows) if defer_copy => return Ok(Some(rows)),
+                    Some(rows) => rows.copy_to(out)?,
+                    None => {}
+                }
+                if out.len() == start_len {
+                    budget = bytes;
+                }
+            }
+            Ok(None)
+        })?;
+        let rows = located.iter().flat_map(|located| &located.rows);
+        let end = out.len() + rows.map(|row| field_len(row.len())).sum::<usize>();
+        let remaining = self.bytes_left.checked_sub((end - start_len) as u64);
+        let remaining = remaining.filter(|remaining| (*remaining == 0) == self.parts.is_empty());
+        let length_mismatch = || ApplyError::Backend("an answer differs from its length".into());
+        self.bytes_left = remaining.ok_or_else(length_mismatch)?;
+        Ok(located)
+    }
+}
+
+impl Part {
+    /// Advances by about `budget` bytes, and returns the amount of work done, measured in bytes. The rows of a long range are
+    /// returned; everything else is appended to `out`.
+    fn read(
+        &mut self,
+        view: &ReadView<'_>,
+        budget: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(usize, Option<LocatedRows>), ApplyError> {
+        let (field, rows, use_row_cache, work) = match self {
+            Part::Encoded(bytes) => {
+                let len = budget.min(bytes.len());
+                out.extend_from_slice(&bytes[..len]);
+                bytes.advance(len);
+                return Ok((len, None));
+            }
+            Part::Scanned(field, cursor) => {
+                let batch = cursor.next_batch(view, budget)?;
+                if cursor.is_keys_only() {
+                    out.reserve(
+                        batch
+                            .records
+                            .iter()
+                            .map(|found| batch.encoded_len(found))
+                            .sum(),
+                    );
+                    for found in &batch.records {
+                        batch.write_head(*field, found, out);
+                    }
+                    return Ok((batch.work, None));
+                }
+                let rows: Vec<RowRef> = batch.records.iter().map(|found| found.row).collect();
+                (*field, rows, batch.use_row_cache, batch.work)
+            }
+            Part::Listed(field, rows, use_row_cache) => {
+                let mut batch = Vec::new();
+                let mut work = 0;
+                while work < budget
+                    && let Some(row) = rows.pop_front()
+                {
+                    work += field_len(row.len());
+                    batch.push(row);
+                }
+                (*field, batch, *use_row_cache, work)
+            }
+        };
+        if use_row_cache || rows.is_empty() {
+            let revisions = rows.iter().map(RowRef::revision);
+            write_rows(field, &rows, out, |visit| {
+                view.for_each_put(revisions, true, visit)
+            })?;
+            return Ok((work, None));
+        }
+        let state = view.shared_read_state();
+        Ok((work, Some(LocatedRows { state, field, rows })))
+    }
+
+    fn is_done(&self) -> bool {
+        match self {
+            Part::Encoded(bytes) => bytes.is_empty(),
+            Part::Scanned(_, cursor) => cursor.is_done(),
+            Part::Listed(_, rows, _) => rows.is_empty(),
+        }
+    }
+}
+
+/// Encodes the tag and length prefix of a field that holds `len` bytes.
+fn field_prefix(field: u8, len: u64) -> Vec<u8> {
+    let mut prefix = Vec::with_capacity(1 + encoded_len_varint(len));
+    prefix.push(field);
+    encode_varint(len, &mut prefix);
+    prefix
+}

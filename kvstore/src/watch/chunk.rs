@@ -1,0 +1,391 @@
+//! Reads history in bounded chunks. A [`Chunk`] is one such chunk, filtered to a set of watched intervals.
+//!
+//! The `follow` and `catch_up` modules both read history this way.
+//!
+//! Invariants: a chunk always ends on a revision boundary, and a revision with more than [`LARGE_REVISION_ROWS`] events
+//! is always the first of its chunk.
+
+use std::{
+    collections::BTreeMap,
+    mem,
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
+
+use super::{interval_index::IntervalIndex, options::Options};
+use crate::{
+    error::ApplyError,
+    mvcc::{Event, EventKind, Revision, row::RowHead, view::ReadView},
+};
+
+/// Limits on the size of a chunk. Reading stops at the first revision boundary after `rows` or `bytes` is reached.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ChunkLimits {
+    /// Number of rows read.
+    pub rows: usize,
+    /// Total size in bytes of the matching events, including their previous records.
+    pub bytes: usize,
+    /// The same size for a single revision, plus its [delivery](Chunk::delivery_bytes). A chunk ends before a
+    /// revision that exceeds it, and reading fails if that would leave no events.
+    pub revision_bytes: usize,
+}
+
+/// Why a chunk could not be read.
+pub(super) enum ReadError {
+    Store(ApplyError),
+    Oversized(Oversized),
+}
+
+/// A revision whose watched events exceed [`ChunkLimits::revision_bytes`], and what had been read by then.
+pub(super) struct Oversized {
+    pub revision: i64,
+    /// Whether the events fit without their previous records.
+    pub is_due_to_previous: bool,
+    pub events: Vec<Event>,
+    pub hits: Vec<Hit>,
+}
+
+impl From<ApplyError> for ReadError {
+    fn from(error: ApplyError) -> Self {
+        ReadError::Store(error)
+    }
+}
+
+/// Where a read may get its rows from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RowSource {
+    /// Read only from memory. This takes well under a millisecond and never blocks, so it can run with the registry
+    /// locked or on a thread that serves sockets.
+    Memory,
+    Disk,
+}
+
+/// A [`RowSource::Memory`] read gives up on a revision with more rows than this.
+const MAX_IN_MEMORY_REVISION_ROWS: usize = 1024;
+/// A revision with more rows than this is only read for known intervals, and its events are not copied for delivery.
+pub(super) const LARGE_REVISION_ROWS: usize = 16 << 10;
+/// A lookup that takes this long has probably missed the operating system's page cache.
+const COLD_LOOKUP: Duration = Duration::from_micros(50);
+/// Number of previous records to prefetch after such a lookup. They are scattered over the file, and reading them one at a
+/// time would limit watchers to one event per disk round trip.
+const PREFETCH_EVENTS: usize = 256;
+
+/// A match between an event and an interval that contains its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Hit {
+    /// The interval's ID in the index.
+    pub interval: u32,
+    /// The index into [`Chunk::events`].
+    pub event: u32,
+}
+
+/// The changes to watched keys within a range of revisions.
+pub(super) struct Chunk {
+    /// The events, in revision order.
+    pub events: Vec<Event>,
+    /// The matches between events and watched intervals, in event order.
+    pub hits: Vec<Hit>,
+    /// The last revision that was read completely.
+    pub last_revision: i64,
+}
+
+impl Chunk {
+    /// Reads from revision `first` up to at most `last`. Looks up an event's previous record if `wants_previous` is
+    /// true for any of its intervals. Skips the kinds of events that `filters` excludes. Returns `None` if the rows cannot
+    /// be read from `source`.
+    pub(super) fn read(
+        view: &ReadView<'_>,
+        (index, wants_previous): (&IntervalIndex, impl Fn(u32) -> bool),
+        filters: Options,
+        span: (i64, i64),
+        limits: ChunkLimits,
+        source: RowSource,
+    ) -> Result<Option<Chunk>, ReadError> {
+        let Some(mut chunk) = Chunk::read_rows(view, Some(index), filters, span, limits, source)?
+        else {
+            return Ok(None);
+        };
+        let missing = chunk.events_missing_previous(wants_previous);
+        let is_complete = chunk.add_previous(view, &missing, limits, source)?;
+        Ok(is_complete.then_some(chunk))
+    }
+
+    /// Reads the events whose keys are in one of the intervals in `index`, without their previous records. If `index`
+    /// is `None`, reads all events and leaves `hits` empty, but returns `None` for a large revision.
+    pub(super) fn read_rows(
+        view: &ReadView<'_>,
+        index: Option<&IntervalIndex>,
+        filters: Options,
+        (first, last): (i64, i64),
+        limits: ChunkLimits,
+        source: RowSource,
+    ) -> Result<Option<Chunk>, ReadError> {
+        let is_memory_only = source == RowSource::Memory;
+        if is_memory_only && first <= view.read_state().flushed.min(last) {
+            return Ok(None);
+        }
+        let revision_rows_max = match (source, index) {
+            (RowSource::Memory, _) => MAX_IN_MEMORY_REVISION_ROWS,
+            (RowSource::Disk, None) => LARGE_REVISION_ROWS,
+            (RowSource::Disk, Some(_)) => usize::MAX,
+        };
+        let mut events = Vec::<Event>::new();
+        let mut hits = Vec::new();
+        let mut budget = limits;
+        let mut revision = first;
+        let mut last_revision = Some(last);
+        let mut revision_bytes = 0;
+        let mut is_oversized = false;
+        let mut is_too_long = false;
+        view.read_state()
+            .for_each_row(first, last, &mut |row_key, row| {
+                let main = row_key.revision.main;
+                if main != revision {
+                    if budget.rows == 0 || budget.bytes == 0 {
+                        last_revision = Some(main - 1);
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    revision = main;
+                    revision_bytes = 0;
+                }
+                if row_key.revision.sub as usize >= revision_rows_max {
+                    last_revision = None;
+                    return Ok(ControlFlow::Break(()));
+                }
+                budget.rows = budget.rows.saturating_sub(1);
+                let malformed = || view.read_state().corrupt_row_error(row_key.revision);
+                let head = RowHead::parse(row.as_slice()).ok_or_else(malformed)?;
+                let event = events.len() as u32;
+                let previous_hit_count = hits.len();
+                let kind = event_kind(row_key.tombstone);
+                if let Some(index) = index
+                    && filters.wants(kind)
+                {
+                    index.for_each_containing(head.key, |interval| {
+                        hits.push(Hit { interval, event })
+                    });
+                }
+                if hits.len() > previous_hit_count || index.is_none() {
+                    if events.len() == LARGE_REVISION_ROWS
+                        && let Some(index) = index
+                    {
+                        // Otherwise, watchers that start at different earlier revisions could each need a copy of this one.
+                        is_too_long = events[0].revision().main != main;
+                        if is_too_long {
+                            return Ok(ControlFlow::Break(()));
+                        }
+                        // Growing the list step by step would take up to three times its final size.
+                        let remaining = count_events(view, index, filters, row_key.revision)?
+                            .min(limits.revision_bytes / size_of::<Event>());
+                        events.reserve_exact(remaining);
+                        hits.reserve_exact(remaining);
+                    }
+                    let event = Event::new(kind, row_key.revision, row.to_bytes());
+                    budget.bytes = budget.bytes.saturating_sub(event.weight());
+                    revision_bytes += event.weight();
+                    events.push(event);
+                    let is_large = events.len() > LARGE_REVISION_ROWS;
+                    let hit_bytes = if is_large { size_of_val(&*hits) } else { 0 };
+                    is_oversized = revision_bytes + hit_bytes > limits.revision_bytes;
+                    if is_oversized {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        let Some(last_revision) = last_revision else {
+            return Ok(None);
+        };
+        let mut chunk = Chunk {
+            events,
+            hits,
+            last_revision,
+        };
+        if is_oversized || revision_bytes + chunk.delivery_bytes() > limits.revision_bytes {
+            chunk.truncate_before_oversized(revision, false)?;
+        } else if is_too_long {
+            chunk.truncate_before(revision);
+        }
+        Ok(Some(chunk))
+    }
+
+    /// Recomputes `hits` by matching the events against the intervals in `index`.
+    pub(super) fn find_hits(&mut self, index: &IntervalIndex) {
+        self.hits.clear();
+        for (event, candidate) in (0..).zip(&self.events) {
+            index.for_each_containing(candidate.key(), |interval| {
+                self.hits.push(Hit { interval, event })
+            });
+        }
+    }
+
+    /// Returns the indexes of the events whose previous record is wanted but has not been looked up, in ascending
+    /// order.
+    pub(super) fn events_missing_previous(&self, wants_previous: impl Fn(u32) -> bool) -> Vec<u32> {
+        let by_event = self.hits.chunk_by(|a, b| a.event == b.event);
+        by_event
+            .filter(|hits| hits.iter().any(|hit| wants_previous(hit.interval)))
+            .map(|hits| hits[0].event)
+            .filter(|event| self.events[*event as usize].needs_previous())
+            .collect()
+    }
+
+    /// Looks up the previous records of the events in `missing`. If those records take the chunk over its size limit,
+    /// the chunk is truncated. This can happen because a delete event is small, whereas the deleted record may be
+    /// large. Returns `false` if the rows cannot be read from `source`.
+    pub(super) fn add_previous(
+        &mut self,
+        view: &ReadView<'_>,
+        missing: &[u32],
+        limits: ChunkLimits,
+        source: RowSource,
+    ) -> Result<bool, ReadError> {
+        let mut bytes = 0;
+        let mut revision = None;
+        let mut prefetched = 0;
+        let mut revision_bytes = 0;
+        for (next, &index) in (1..).zip(missing) {
+            let main = self.events[index as usize].revision().main;
+            if revision != Some(main) {
+                if bytes >= limits.bytes && revision.is_some() {
+                    self.truncate_before(main);
+                    break;
+                }
+                revision_bytes = self.revision_weight(index as usize) + self.delivery_bytes();
+            }
+            revision = Some(main);
+            let started = (source == RowSource::Disk && next > prefetched).then(Instant::now);
+            let event = &mut self.events[index as usize];
+            revision_bytes -= event.weight();
+            if !event.find_previous(view, source == RowSource::Disk)? {
+                return Ok(false);
+            }
+            bytes += event.weight();
+            revision_bytes += event.weight();
+            if revision_bytes > limits.revision_bytes {
+                self.truncate_before_oversized(main, true)?;
+                break;
+            }
+            if bytes < limits.bytes
+                && started.is_some_and(|started| started.elapsed() >= COLD_LOOKUP)
+            {
+                prefetched = missing.len().min(next + PREFETCH_EVENTS);
+                let events = missing[next..prefetched]
+                    .iter()
+                    .map(|index| &self.events[*index as usize]);
+                Event::prefetch_previous(view, events);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the total weight of the events that share a revision with the one at this index.
+    fn revision_weight(&self, index: usize) -> usize {
+        let (before, after) = self.events.split_at(index);
+        let is_same = |event: &&Event| event.revision().main == after[0].revision().main;
+        let events = before.iter().rev().take_while(is_same);
+        let events = events.chain(after.iter().take_while(is_same));
+        events.map(Event::weight).sum()
+    }
+
+    /// Returns the additional memory that it takes to deliver a large revision. An interval needs its own list of events,
+    /// although not of their keys and values, unless it can [share](super::notification::Events::share) the revision's
+    /// list. For a smaller revision, such a copy is about the size of a stream's queue, and is not counted.
+    fn delivery_bytes(&self) -> usize {
+        let revision = |index: usize| self.events.get(index).map(|event| event.revision().main);
+        if revision(LARGE_REVISION_ROWS) != revision(0) {
+            return 0;
+        }
+        let mut spans = BTreeMap::new();
+        for hit in &self.hits {
+            let event = hit.event as usize;
+            let (_, last, count) = spans.entry(hit.interval).or_insert((event, event, 0));
+            *last = event;
+            *count = *count + 1;
+        }
+        let copied = spans.into_values().filter_map(|(first, last, count)| {
+            let is_shared = first + count == last + 1 && count > self.events.len() / 2;
+            (!is_shared).then_some(count)
+        });
+        copied.sum::<usize>() * size_of::<Event>() + size_of_val(&*self.hits)
+    }
+
+    /// Keeps the events that precede an oversized revision, so that they are still delivered. Fails if there are none.
+    fn truncate_before_oversized(
+        &mut self,
+        revision: i64,
+        is_due_to_previous: bool,
+    ) -> Result<(), ReadError> {
+        if self.events[0].revision().main == revision {
+            return Err(ReadError::Oversized(Oversized {
+                revision,
+                is_due_to_previous,
+                events: mem::take(&mut self.events),
+                hits: mem::take(&mut self.hits),
+            }));
+        }
+        self.truncate_before(revision);
+        self.events.shrink_to_fit();
+        Ok(())
+    }
+
+    fn truncate_before(&mut self, main: i64) {
+        let retained_len = self
+            .events
+            .partition_point(|event| event.revision().main < main);
+        self.events.truncate(retained_len);
+        self.hits.retain(|hit| (hit.event as usize) < retained_len);
+        self.last_revision = main - 1;
+    }
+}
+
+fn event_kind(is_tombstone: bool) -> EventKind {
+    if is_tombstone {
+        EventKind::Delete
+    } else {
+        EventKind::Put
+    }
+}
+
+/// Calls `visit` with the interval and kind of each change to a watched key in revisions `first..=last`. Unlike reading
+/// a chunk, this keeps nothing in memory.
+pub(super) fn for_each_change(
+    view: &ReadView<'_>,
+    index: &IntervalIndex,
+    (first, last): (i64, i64),
+    mut visit: impl FnMut(u32, EventKind),
+) -> Result<(), ApplyError> {
+    let state = view.read_state();
+    state.for_each_row(first, last, &mut |row_key, row| {
+        let head = RowHead::parse(row.as_slice())
+            .ok_or_else(|| state.corrupt_row_error(row_key.revision))?;
+        index.for_each_containing(head.key, |interval| {
+            visit(interval, event_kind(row_key.tombstone))
+        });
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(())
+}
+
+/// Counts the changes to watched keys from `first` to the end of its transaction.
+fn count_events(
+    view: &ReadView<'_>,
+    index: &IntervalIndex,
+    filters: Options,
+    first: Revision,
+) -> Result<usize, ApplyError> {
+    let state = view.read_state();
+    let mut count = 0;
+    state.for_each_row(first.main, first.main, &mut |row_key, row| {
+        let mut is_watched = false;
+        if row_key.revision >= first
+            && filters.wants(event_kind(row_key.tombstone))
+            && let Some(head) = RowHead::parse(row.as_slice())
+        {
+            index.for_each_containing(head.key, |_| is_watched = true);
+        }
+        count += usize::from(is_watched);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(count)
+}

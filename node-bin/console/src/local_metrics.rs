@@ -1,0 +1,96 @@
+//! The local member's readings. They are parsed from its `/metrics` output by the same code that parses etcd's.
+//!
+//! Invariant: only one reading is taken at a time, on a dedicated thread, even if the request for it is cancelled.
+
+use std::{
+    sync::Arc,
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use kvstore::Reader;
+use node_checks::{ExtraMetrics, Reading};
+use node_telemetry::metrics::Metrics;
+use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
+
+use crate::history::{History, Report, STEP};
+
+pub(crate) struct LocalMetrics {
+    reader: Reader,
+    metrics: Metrics,
+    history: Arc<Mutex<History>>,
+}
+
+pub(crate) fn unix_time() -> f64 {
+    SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_secs_f64()
+}
+
+impl LocalMetrics {
+    pub(crate) fn new(reader: Reader, metrics: Metrics) -> LocalMetrics {
+        LocalMetrics {
+            reader,
+            metrics,
+            history: Arc::default(),
+        }
+    }
+
+    /// Adds a reading to the history every `STEP` seconds. Never returns.
+    pub(crate) async fn record(&self) {
+        loop {
+            sleep(Duration::from_secs_f64(STEP)).await;
+            // A failure leaves a gap in the plots, and the page shows the cause.
+            let _ = self
+                .read(|history, now, extras| history.add(&now, &extras))
+                .await;
+        }
+    }
+
+    /// Returns the history together with a fresh reading.
+    pub(crate) async fn report(&self) -> Result<Report, String> {
+        self.read(|history, now, extras| {
+            // Right after startup, this gives the next report an earlier reading to compare with.
+            if history.is_empty() {
+                history.add(&now, &extras);
+            }
+            history.report(now, extras)
+        })
+        .await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        on_reading: fn(&mut History, Reading, ExtraMetrics) -> T,
+    ) -> Result<T, String> {
+        let mut history = self.history.clone().lock_owned().await;
+        let metrics = self.metrics.clone();
+        let leases = self.reader.leases();
+        let is_downgrading = self.reader.membership().downgrade().is_some();
+        let read = move || {
+            let at = unix_time();
+            let text = metrics.render_brief();
+            let mut now =
+                Reading::from_metrics(&text, at).ok_or("the member has no Raft metrics")?;
+            now.leases = Some(leases.read().len() as f64);
+            now.is_downgrading = is_downgrading;
+            Ok(on_reading(
+                &mut history,
+                now,
+                ExtraMetrics::from_metrics(&text),
+            ))
+        };
+        // Use a short-lived thread, because the allocator caches freed memory per thread. Tokio's blocking pool would
+        // run this on each of its threads in turn, and the periodic disk checks keep those threads alive. Every one of
+        // them would then retain the memory used for a reading.
+        let on_new_thread = spawn_blocking(|| {
+            let thread = thread::Builder::new().name("console".into()).spawn(read);
+            let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+            thread
+                .join()
+                .map_err(|_| "the thread that collects the member's metrics panicked")?
+        });
+        on_new_thread.await.map_err(|error| error.to_string())?
+    }
+}

@@ -1,0 +1,322 @@
+//! The server process lifecycle: starts a member and stops it on a signal. With `--self-heal`, the process restarts as
+//! a new member whenever one of its files is missing or corrupt. With `--members-file`, it also does so after its
+//! member has been removed.
+//!
+//! Both the server and the simulator use this module.
+//!
+//! Invariant: the process runs at most one member at a time.
+
+mod classify;
+
+use std::{fmt::Display, future::pending, pin::pin, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use node_api::healing_probes::serve_status;
+use node_config::{Audience, Config};
+use node_host::{
+    listen::{Listeners, PeerNetwork},
+    tls,
+};
+use node_lifecycle::{
+    Cause, DataState, Finding, HealError, Interruption, MembershipMode, RestoreSnapshot,
+};
+use node_member_core::bootstrap::{boot::BootError, lost_data, plan::BootPlan};
+use node_telemetry::metrics::Metrics;
+use node_upkeep::tasks::ShutdownReason;
+use raft_node::{Corruption, DurableLogError, Fault};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::start::{
+    self, EarlyProbes, EmbedError, LaunchError, LaunchOptions, PortZero, Running, SHUTDOWN_TIMEOUT,
+    StartError, failure_log,
+};
+
+/// The reason for a clean exit.
+#[derive(Clone, Copy, Debug)]
+pub enum ExitReason {
+    /// The process received a signal.
+    Stopped,
+    /// The member was removed from the cluster.
+    Removed,
+}
+
+/// The reason why the process failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// The member failed to start.
+    #[error(transparent)]
+    Start(#[from] EmbedError),
+    /// Self-healing could not continue, or was unsafe to continue, before a member was started.
+    #[error(transparent)]
+    Healing(#[from] HealError),
+    /// The member failed while running.
+    #[error("{reason}")]
+    Running {
+        /// The cause.
+        reason: String,
+        /// Whether the member's data is corrupt or lost, and `reason` does not already say what to do.
+        is_damage: bool,
+    },
+    /// The member failed during shutdown. Its WAL may be missing committed entries.
+    #[error("{0}")]
+    Stopping(String),
+    /// The member did not stop within [`SHUTDOWN_TIMEOUT`].
+    #[error("stopping took too long")]
+    StopTimedOut,
+}
+
+impl From<StartError> for Failure {
+    fn from(error: StartError) -> Failure {
+        Failure::Start(error.into())
+    }
+}
+
+impl Failure {
+    /// Returns recovery advice for the operator if the member's data is corrupt or lost.
+    pub fn recovery_advice(&self) -> Option<&'static str> {
+        let is_data_corrupt = match self {
+            // These errors name their own next step.
+            Failure::Start(EmbedError::Start(StartError::Log(DurableLogError::Rescued(_)))) => {
+                false
+            }
+            Failure::Start(EmbedError::Start(StartError::Boot(BootError::Log(
+                DurableLogError::Lost(_),
+            )))) => false,
+            Failure::Start(EmbedError::Start(error)) => classify::startup_failure(error).is_some(),
+            Failure::Running { is_damage, .. } => *is_damage,
+            _ => false,
+        };
+        is_data_corrupt.then_some(
+            "run `etcdutl repair --data-dir DIR`, which changes no files, and prints what is damaged and the next step",
+        )
+    }
+}
+
+/// Runs the member, restarting it as needed, until `signal` resolves with a signal name or the member terminates
+/// permanently.
+///
+/// `network` is called each time the peer port is opened. `companion` is a companion task that runs concurrently with the
+/// member, and is started again after each restart. `restore` creates the data directory from a snapshot if a members file
+/// asks for that.
+pub async fn run_process(
+    config: Config,
+    network: impl Fn() -> PeerNetwork,
+    signal: impl Future<Output = &'static str>,
+    companion: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
+    restore: RestoreSnapshot,
+) -> Result<ExitReason, Failure> {
+    let mode = MembershipMode::new(&config, || network().connector)?;
+    let process = Process {
+        config,
+        network,
+        mode,
+        restore,
+    };
+    tokio::select! {
+        never = process.mode.run_in_background() => match never {},
+        exit_reason = Box::pin(run_members(&process, signal, companion)) => exit_reason,
+    }
+}
+
+async fn run_members(
+    process: &Process<impl Fn() -> PeerNetwork>,
+    signal: impl Future<Output = &'static str>,
+    companion: impl for<'r> Fn(&'r Running) -> BoxFuture<'r, ()>,
+) -> Result<ExitReason, Failure> {
+    let mut signal = pin!(signal);
+    let mut data = DataState::Unopened;
+    let mut early_probes = EarlyProbes::Wait;
+    loop {
+        let running = tokio::select! {
+            started = process.start(data, early_probes) => started.inspect_err(|failure| process.log_failure(failure))?,
+            name = &mut signal => {
+                tracing::info!(signal = name, "received signal during the start");
+                return Ok(ExitReason::Stopped);
+            }
+        };
+        early_probes = EarlyProbes::Respond;
+        let companion_task = async {
+            companion(&running).await;
+            pending().await
+        };
+        let outcome = tokio::select! {
+            never = companion_task => never,
+            outcome = process.wait_for_outcome(&running) => outcome?,
+            name = &mut signal => {
+                tracing::info!(signal = name, "received signal; shutting down");
+                Outcome::Exit(ExitReason::Stopped)
+            }
+        };
+        let stopped = timeout(SHUTDOWN_TIMEOUT, running.stop()).await;
+        data = match (outcome, stopped.map_err(|_| Failure::StopTimedOut)?) {
+            // Ignore a shutdown error here, because it only repeats the failure that self-healing is about to repair.
+            (Outcome::Restart(data), _) => data,
+            (Outcome::Exit(exit_reason), Ok(())) => return Ok(exit_reason),
+            (_, Err(EmbedError::Failed(reason))) => return Err(Failure::Stopping(reason)),
+            (_, Err(error)) => return Err(Failure::Stopping(error.to_string())),
+        };
+    }
+}
+
+/// What to do after a member has stopped.
+enum Outcome {
+    Exit(ExitReason),
+    /// Start a member again, with data in this condition.
+    Restart(DataState),
+}
+
+struct Process<N> {
+    config: Config,
+    network: N,
+    mode: MembershipMode,
+    restore: RestoreSnapshot,
+}
+
+impl<N: Fn() -> PeerNetwork> Process<N> {
+    /// Starts a member, retrying as often as necessary.
+    async fn start(
+        &self,
+        mut data: DataState,
+        mut early_probes: EarlyProbes,
+    ) -> Result<Running, Failure> {
+        let mode = &self.mode;
+        loop {
+            let config = self.config.clone();
+            let metrics = Metrics::new().map_err(EmbedError::from)?;
+            if let MembershipMode::Static = mode {
+                node_lifecycle::check_no_unfinished_healing(&config)?;
+                self.check_forced_start().await?;
+                return Ok(start::start_on(config, metrics, (self.network)()).await?);
+            }
+            mode.register_metrics(&metrics.recorder());
+            let (plan, is_first_attempt) = match mode.recover(data).await? {
+                DataState::Unopened => (BootPlan::Restart, true),
+                data => (self.plan(data, &metrics).await?, false),
+            };
+            if !is_first_attempt {
+                early_probes = EarlyProbes::Respond;
+            }
+            let options = LaunchOptions {
+                mode: mode.clone(),
+                plan,
+                gate: mode.prepare().await?.into(),
+                early_probes,
+                port_zero: PortZero::Keep,
+            };
+            // After a failure, ignore writes to existing files. Otherwise, a startup that writes to its files and then
+            // fails would be retried forever.
+            mode.record_files(is_first_attempt).await?;
+            data = match start::launch(config, metrics, (self.network)(), options).await {
+                Ok(running) => return Ok(running),
+                Err(LaunchError::Start(StartError::Boot(
+                    BootError::Unlisted(_) | BootError::Bootstrapped(_),
+                ))) => DataState::Empty,
+                Err(LaunchError::Start(error)) => DataState::Corrupt(
+                    finding_for(classify::startup_failure(&error), &error).ok_or(error)?,
+                ),
+                Err(LaunchError::Unconfirmed(data)) => data,
+                Err(LaunchError::Lifecycle(error)) => return Err(error.into()),
+                #[cfg(feature = "backup")]
+                Err(error @ LaunchError::Backup(_)) => return Err(error.into_public().into()),
+            };
+        }
+    }
+
+    async fn check_forced_start(&self) -> Result<(), Failure> {
+        if self.config.force_new_cluster && self.config.has_members_file() {
+            let network = (self.network)();
+            let listeners = Listeners::bind(&self.config, network.accepted);
+            let peers = listeners.map_err(StartError::from)?.peers;
+            node_lifecycle::check_forced_start(&self.config, peers, network.connector).await?;
+        }
+        Ok(())
+    }
+
+    /// Logs etcd's messages for a failed startup. Some of them have level `fatal`, so they are only logged for a
+    /// failure that will not be retried.
+    fn log_failure(&self, failure: &Failure) {
+        if let Failure::Start(EmbedError::Start(error)) = failure {
+            failure_log::startup_failed(&self.config, error);
+        }
+    }
+
+    /// Waits for a plan, and serves the probes and the peer port meanwhile.
+    async fn plan(&self, data: DataState, metrics: &Metrics) -> Result<BootPlan, Failure> {
+        let listeners = Listeners::bind(&self.config, (self.network)().accepted);
+        let listeners = listeners.map_err(StartError::from)?;
+        drop(listeners.clients);
+        let probe_listeners = listeners.metrics.into_iter().chain(listeners.client_http);
+        let tls = tls::load(&self.config, Audience::Clients, &Default::default());
+        let port = (&self.config, tls.map_err(StartError::from)?);
+        let mode = self.mode.clone();
+        let stop = CancellationToken::new();
+        let status = Arc::new(move || mode.status());
+        let probes = serve_status(
+            probe_listeners.collect(),
+            port,
+            status,
+            metrics.clone(),
+            stop.clone(),
+        );
+        let planning = async {
+            let _stop = stop.drop_guard();
+            self.mode.plan(data, listeners.peers, self.restore).await
+        };
+        Ok(tokio::join!(planning, probes).0?)
+    }
+
+    async fn restart_with(&self, data: DataState) -> Result<Outcome, Failure> {
+        self.mode.record_files(false).await?;
+        Ok(Outcome::Restart(data))
+    }
+
+    /// Waits until the member terminates on its own, or its mode stops it.
+    async fn wait_for_outcome(&self, running: &Running) -> Result<Outcome, Failure> {
+        let member = &*running.member;
+        let mode = &self.mode;
+        let supervising = mode.supervise(member, &running.gate, running.metrics().recorder());
+        let failure = tokio::select! {
+            shutdown_reason = running.wait_for_shutdown() => match shutdown_reason {
+                ShutdownReason::Removed => None,
+                ShutdownReason::Fatal(reason) => Some((reason, classify::runtime_failure(member))),
+            },
+            () = mode.wait_until_replaceable(member) => Some((Fault::Damaged.to_string(), Some(Corruption::Corrupt))),
+            result = supervising => match result {
+                Ok(Interruption::Removed) => None,
+                Ok(Interruption::NotAdmitted) => return Ok(Outcome::Restart(DataState::Unopened)),
+                Err(error) => Some((error.to_string(), None)),
+            },
+        };
+        let Some((reason, damage)) = failure else {
+            return match mode.handle_removal(member, running.was_ready()).await? {
+                Some(data) => self.restart_with(data).await,
+                None => Ok(Outcome::Exit(ExitReason::Removed)),
+            };
+        };
+        let members = running.member.reader.members();
+        let is_sole_member = matches!(&members[..], [sole] if sole.id == running.member.id());
+        match finding_for(damage, &reason)
+            .filter(|_| !is_sole_member && !matches!(mode, MembershipMode::Static))
+        {
+            // The missing files may have been replaced by intact ones in the meantime.
+            Some(_) if damage == Some(Corruption::Missing) => {
+                tracing::error!(reason, "the member failed; starting it again");
+                Ok(Outcome::Restart(DataState::Unopened))
+            }
+            Some(finding) => self.restart_with(DataState::Corrupt(finding)).await,
+            None => Err(Failure::Running {
+                reason,
+                is_damage: damage.is_some() && !lost_data::has_marker(&member.config, member.id()),
+            }),
+        }
+    }
+}
+
+/// Returns a finding only if the member's own files prove the damage, because a finding causes those files to be moved
+/// aside.
+fn finding_for(damage: Option<Corruption>, reason: &dyn Display) -> Option<Finding> {
+    let cause = Cause::Damaged;
+    let reason = reason.to_string();
+    (damage?.is_proved_locally()).then_some(Finding { cause, reason })
+}

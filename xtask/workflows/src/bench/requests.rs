@@ -1,0 +1,144 @@
+//! `cargo xtask bench [tls]`: sends single-key puts and ranges as fast as node-bin and etcd respond.
+//!
+//! A single client sends its puts to the leader, because a put through a follower takes an extra hop. Multiple clients
+//! are spread over all members.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::Result;
+use serde_json::json;
+
+use super::{
+    clients::LoadResult,
+    figure::{
+        Figure,
+        Kind::{Cost, NoisyCost, Plain, Rate},
+    },
+    rounds::{Case, Server, multi_round},
+    usage::thread_cpu_seconds,
+};
+
+/// Length of one round.
+const ROUND_DURATION: Duration = Duration::from_secs(3);
+/// Time at the start of a round that is not measured.
+const WARM_UP: Duration = Duration::from_millis(500);
+/// Size of a value.
+pub const VALUE_BYTES: usize = 256;
+/// The number of connections, and of clients per connection, in the high-concurrency cases.
+pub const MANY_CLIENTS: (usize, usize) = (100, 10);
+/// The names of node-bin's threads that every put passes through, each with its figure. The busiest of them bounds the
+/// throughput on a machine with more cores.
+const THREADS: [(&str, &str); 4] = [
+    ("raft", "leader's Raft thread CPU per put (µs)"),
+    ("raft-wal", "leader's WAL thread CPU per put (µs)"),
+    ("raft-apply", "leader's apply thread CPU per put (µs)"),
+    ("kv-flush", "leader's database thread CPU per put (µs)"),
+];
+
+pub const CASES: &[Case] = &[
+    multi_round("put, 1 client", |server| {
+        run_requests(server, "put", (1, 1))
+    }),
+    multi_round("put, 8 clients", |server| {
+        run_requests(server, "put", (8, 1))
+    }),
+    multi_round("put, 1000 clients", |server| {
+        run_requests(server, "put", MANY_CLIENTS)
+    }),
+    multi_round("linearizable range, 1000 clients", |server| {
+        run_requests(server, "linearizable_range", MANY_CLIENTS)
+    }),
+    multi_round("serializable range, 1000 clients", |server| {
+        run_requests(server, "serializable_range", MANY_CLIENTS)
+    }),
+    Case {
+        members: 1,
+        ..multi_round("put, 1 client, one member", |server| {
+            run_requests(server, "put", (1, 1))
+        })
+    },
+];
+
+/// Sends requests from all clients for [`ROUND_DURATION`], and measures the CPU time of the servers.
+pub fn run_requests(
+    server: &Server,
+    operation: &str,
+    (connections, clients): (usize, usize),
+) -> Result<Vec<Figure>> {
+    let load = json!({
+        "load": "calls",
+        "operation": operation,
+        "urls": server.endpoints[..connections.min(server.endpoints.len())],
+        "authority": server.ca_cert,
+        "connections": connections,
+        "clients_per_connection": clients,
+        "value_bytes": VALUE_BYTES,
+        "warm_up_ms": WARM_UP.as_millis(),
+        "length_ms": ROUND_DURATION.as_millis(),
+    });
+    let mut running = server.clients.start(&load)?;
+    let cpu_before = server.cluster_cpu_seconds()?;
+    let threads_before = thread_cpu_seconds(server.members[0])?;
+    let measured = LoadResult {
+        figures: running.wait_for_figures()?,
+        cpu_seconds: server.cluster_cpu_seconds()? - cpu_before,
+    };
+    let threads_after = thread_cpu_seconds(server.members[0])?;
+    let request_count = measured.figure("/calls")?;
+    let values = [
+        request_count / measured.figure("/seconds")?,
+        measured.cpu_seconds * 1e6 / request_count.max(1.0),
+        measured.figure("/latency_us/p50")?,
+        measured.figure("/latency_us/p99")?,
+    ];
+    let mut figures = standard_figures(values);
+    // Client TLS runs on other threads, so its table would only repeat these figures.
+    if operation == "put" && server.ca_cert.is_none() {
+        figures.extend(thread_figures(
+            &threads_before,
+            &threads_after,
+            request_count,
+        ));
+    }
+    Ok(figures)
+}
+
+/// The CPU time per put of each of the [`THREADS`]. Empty for etcd, which has no such threads.
+fn thread_figures(
+    before: &BTreeMap<String, f64>,
+    after: &BTreeMap<String, f64>,
+    puts: f64,
+) -> Vec<Figure> {
+    THREADS
+        .into_iter()
+        .filter_map(|(thread, name)| {
+            let seconds = after.get(thread)? - before.get(thread)?;
+            Some(Plain.figure(name, seconds * 1e6 / puts.max(1.0)))
+        })
+        .collect()
+}
+
+/// Builds the figures that every case reports.
+pub fn standard_figures([rate, cpu_us, median_us, p99_us]: [f64; 4]) -> Vec<Figure> {
+    vec![
+        Rate.figure("operations per second", rate),
+        Cost.figure("server CPU per operation (µs)", cpu_us),
+        Cost.figure("median latency (µs)", median_us),
+        NoisyCost.figure("p99 latency (µs)", p99_us),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_listed_threads_are_reported_per_put() {
+        let sample = |seconds: f64| {
+            BTreeMap::from(["raft-wal", "raft-snap"].map(|name| (name.to_owned(), seconds)))
+        };
+        let figures = thread_figures(&sample(1.0), &sample(1.5), 10_000.0);
+        assert_eq!(figures.len(), 1);
+        assert_eq!((figures[0].name, figures[0].value), (THREADS[1].1, 50.0));
+    }
+}
