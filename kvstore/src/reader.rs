@@ -202,7 +202,7 @@ impl Reader {
         let view = published.state.keyspace.view(request.revision);
         let interval = KeyInterval::new(&request.key, &request.range_end);
         let limit = limit(request).unwrap_or(usize::MAX);
-        let keys = view.keys_within(interval, view.resolve(request.revision)?, (limit, bytes))?;
+        let keys = view.keys_within(interval, view.resolve(request.revision)?, limit, bytes)?;
         let request = RangeRequest {
             limit: i64::try_from(keys).unwrap_or(i64::MAX),
             ..request.clone()

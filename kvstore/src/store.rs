@@ -360,10 +360,11 @@ impl Store {
         for job in jobs.iter_mut() {
             job.hash &= self.machine.state.keyspace.sizes.in_use() <= self.hashed_bytes_max;
         }
-        let position = (self.position.clone(), self.machine.writer.current);
+        let position = self.position.clone();
+        let revision = self.machine.writer.current;
         let backlog = &self.threads.backlog;
         let tombstones = &mut self.machine.writer.tombstones;
-        backlog.enqueue(batch, tombstones, position, jobs);
+        backlog.enqueue(batch, tombstones, position, revision, jobs);
         self.submitted_index = self.position.index;
         self.pending_bytes = 0;
     }

@@ -70,7 +70,8 @@ pub fn report_store_by(
     };
     for_each_key(
         &keyspace.index,
-        (prefix, pinned.current),
+        prefix,
+        pinned.current,
         &reader.cancellation,
         |key, sizes| {
             report.add_key(key, sizes);

@@ -310,9 +310,11 @@ impl WatchStream {
                     registry.streams[self.key as usize].cancel_compacted(id, compacted, wakers);
                 } else {
                     registry.add(
-                        (self.key, id),
+                        self.key,
+                        id,
                         interval,
-                        (start, revision),
+                        start,
+                        revision,
                         Options::new(&request),
                     );
                     is_created = true;

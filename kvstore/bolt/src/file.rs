@@ -118,7 +118,7 @@ impl PageFile {
         high_water: u64,
     ) -> Result<Vec<Bytes>, BoltError> {
         let load = || self.load(outline.index.number, high_water);
-        outline.values(indexes, (&*self.disk, self.page_size), load)
+        outline.values(indexes, &*self.disk, self.page_size, load)
     }
 
     /// Reads a page from the disk.

@@ -70,7 +70,8 @@ impl Outline {
     pub(crate) fn values(
         &self,
         positions: &[usize],
-        (disk, page_size): (&dyn Disk, usize),
+        disk: &dyn Disk,
+        page_size: usize,
         load: impl FnOnce() -> Result<Page, BoltError>,
     ) -> Result<Vec<Bytes>, BoltError> {
         let number = self.index.number;

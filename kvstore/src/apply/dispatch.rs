@@ -120,11 +120,11 @@ impl StateMachine {
 
     fn change_auth(&mut self, entry: &mut Applied, request: &Request) -> Outcome {
         let was_enabled = self.state.auth.enabled();
-        let ids = (entry.index, entry.request_id.unwrap_or_default());
+        let id = entry.request_id.unwrap_or_default();
         let revision = self.writer.current;
         self.metadata_changed = true;
-        let response =
-            Arc::make_mut(&mut self.state.auth).apply(ids, request, revision, &mut self.batch)?;
+        let auth = Arc::make_mut(&mut self.state.auth);
+        let response = auth.apply(entry.index, id, request, revision, &mut self.batch)?;
         entry.duty = token_update(request, &response, was_enabled);
         Ok(response)
     }

@@ -25,7 +25,8 @@ impl AuthStore {
     /// `revision` is the store revision for the response header.
     pub(crate) fn apply(
         &mut self,
-        (index, id): (u64, u64),
+        index: u64,
+        id: u64,
         request: &Request,
         revision: i64,
         batch: &mut Batch,
@@ -198,7 +199,7 @@ impl AuthStore {
         let password = if options.no_password {
             Bytes::new()
         } else {
-            password::select_hash(&add.password, &add.hashed_password, (id, &add.name))?
+            password::select_hash(&add.password, &add.hashed_password, id, &add.name)?
         };
         let user = User {
             name: add.name.clone(),
@@ -230,11 +231,7 @@ impl AuthStore {
         let password = if has_no_password(user) {
             Bytes::new()
         } else {
-            password::select_hash(
-                &change.password,
-                &change.hashed_password,
-                (id, &change.name),
-            )?
+            password::select_hash(&change.password, &change.hashed_password, id, &change.name)?
         };
         let user = User {
             password,

@@ -47,15 +47,16 @@ pub fn matches(stored: &[u8], password: &[u8]) -> bool {
 }
 
 /// Returns the hash to store for the password in an entry. If the entry has only a plaintext password, it is hashed
-/// with a salt derived from `salt_seed`, which must be unique per request. All members that run this version derive the
-/// same salt.
+/// with a salt derived from `request_id` and `user`, which together must be unique per request. All members that run
+/// this version derive the same salt.
 pub(super) fn select_hash(
     password: &[u8],
     hashed_base64: &[u8],
-    salt_seed: (u64, &[u8]),
+    request_id: u64,
+    user: &[u8],
 ) -> Result<Bytes, ApplyError> {
     if !password.is_empty() && hashed_base64.is_empty() {
-        return Ok(hash_unchecked(password, derive_salt(salt_seed), COST_DEFAULT).into());
+        return Ok(hash_unchecked(password, derive_salt(request_id, user), COST_DEFAULT).into());
     }
     let hashed = STANDARD.decode(hashed_base64);
     hashed
@@ -69,7 +70,7 @@ pub fn to_entry(hash: &str) -> Bytes {
 }
 
 /// Derives a salt deterministically. A salt must be unique, but need not be random or secret.
-fn derive_salt((request_id, user): (u64, &[u8])) -> [u8; 16] {
+fn derive_salt(request_id: u64, user: &[u8]) -> [u8; 16] {
     let digest = Sha256::new()
         .chain_update(request_id.to_be_bytes())
         .chain_update(user)
@@ -149,7 +150,7 @@ mod tests {
     #[test]
     fn a_pre_hashed_password_is_stored_unchanged() {
         let stored = |password: &str, hashed: &str| {
-            select_hash(password.as_bytes(), hashed.as_bytes(), (1, b"u"))
+            select_hash(password.as_bytes(), hashed.as_bytes(), 1, b"u")
         };
         assert_eq!(stored("", "JDJhJA==").unwrap(), "$2a$");
         assert_eq!(stored("plain", "JDJhJA==").unwrap(), "$2a$");
@@ -159,11 +160,11 @@ mod tests {
 
     #[test]
     fn plaintext_password_hashes_are_deterministic_and_salted_per_request() {
-        let hash_for = |request| select_hash(b"pw", b"", (request, b"u")).unwrap();
+        let hash_for = |request| select_hash(b"pw", b"", request, b"u").unwrap();
         assert_eq!(hash_for(1), hash_for(1));
         assert_ne!(hash_for(1), hash_for(2));
         assert!(hash_for(1).starts_with(b"$2a$10$") && hash_for(1).len() == 60);
         // Longer than bcrypt supports.
-        select_hash(&[b'x'; 100], b"", (1, b"u")).unwrap();
+        select_hash(&[b'x'; 100], b"", 1, b"u").unwrap();
     }
 }

@@ -54,7 +54,7 @@ impl Fixture {
         let mut batch = Batch::default();
         let id = request.header.as_ref().map_or(0, |header| header.id);
         let request = Request::new(request).unwrap();
-        let outcome = self.auth.apply((9, id), &request, 42, &mut batch);
+        let outcome = self.auth.apply(9, id, &request, 42, &mut batch);
         if outcome.is_err() {
             assert!(
                 batch.is_empty(),

@@ -133,7 +133,8 @@ impl Backlog {
         &self,
         batch: &mut Batch,
         tombstones: &mut Vec<Arc<Tombstones>>,
-        (position, revision): (Position, i64),
+        position: Position,
+        revision: i64,
         jobs: &mut Vec<CompactionJob>,
     ) {
         let mut rows = batch.len();

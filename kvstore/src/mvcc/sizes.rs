@@ -19,7 +19,8 @@ const STEP_NAME_BYTES: usize = 64 << 10;
 /// have pinned `at_rev`.
 pub(crate) fn for_each_key(
     index: &Index,
-    (prefix, at_rev): (&[u8], i64),
+    prefix: &[u8],
+    at_rev: i64,
     cancellation: &Cancellation,
     mut visit: impl FnMut(&[u8], Sizes),
 ) -> Result<(), ApplyError> {

@@ -40,7 +40,8 @@ use crate::{cancellation::Cancellation, error::ApplyError, fields::field_len};
 /// let reader = store.reader();
 /// let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
 /// let mut answer = reader.answer(&reader.defer_range(&all)?)?;
-/// let (length, mut sent) = (answer.bytes_left(), 0);
+/// let length = answer.bytes_left();
+/// let mut sent = 0;
 /// while answer.bytes_left() > 0 {
 ///     let mut piece = Vec::new();
 ///     answer.read(512 << 10, &mut piece)?;

@@ -249,7 +249,8 @@ impl<'k> ReadView<'k> {
         &self,
         interval: KeyInterval<'_>,
         at_rev: i64,
-        (limit, bytes): (usize, usize),
+        limit: usize,
+        bytes: usize,
     ) -> Result<usize, ApplyError> {
         let mut keys = 0;
         let mut total_bytes = 0;

@@ -57,9 +57,17 @@ pub(super) fn catch_up(
         // Load the compaction revision after taking the view, so that it covers every compaction that has removed rows
         // from the view.
         let compacted = keyspace.compacted();
-        let watched = (&round.index, |group| round.groups[group as usize].prev_kv);
+        let wants_previous = |group| round.groups[group as usize].prev_kv;
         let span = (round.first_revision.max(compacted), last);
-        let chunk = Chunk::read(&view, watched, round.filters, span, limits.round, source)?;
+        let chunk = Chunk::read(
+            &view,
+            &round.index,
+            wants_previous,
+            round.filters,
+            span,
+            limits.round,
+            source,
+        )?;
         Ok(chunk.map(|chunk| (chunk, compacted)))
     };
     let mut read_result = Ok(None);

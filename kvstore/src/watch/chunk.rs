@@ -95,7 +95,8 @@ impl Chunk {
     /// be read from `source`.
     pub(super) fn read(
         view: &ReadView<'_>,
-        (index, wants_previous): (&IntervalIndex, impl Fn(u32) -> bool),
+        index: &IntervalIndex,
+        wants_previous: impl Fn(u32) -> bool,
         filters: Options,
         span: (i64, i64),
         limits: ChunkLimits,

@@ -69,8 +69,8 @@ impl Delivery<'_> {
                     }
                 };
                 let (_, queue) = locked.insert((watcher.stream, queue));
-                let recipient = (watcher.id, watcher.options);
-                if !queue.push_events(recipient, batch, self.limits.queue_bytes, self.wakers) {
+                let bytes_max = self.limits.queue_bytes;
+                if !queue.push_events(watcher.id, watcher.options, batch, bytes_max, self.wakers) {
                     watcher.next = batch.first_revision();
                     watcher.sync_state = SyncState::Blocked;
                     self.blocked += 1;

@@ -45,11 +45,11 @@ pub(super) fn follow(
     let span = (delivered + 1, head.partly_delivered.unwrap_or(published));
     let view = keyspace.unpinned_view();
     let limits = registry.current_limits();
-    let watched = (&registry.index, |group| registry.wants_previous(group));
     let unfiltered = Options::default();
     let read_result = match Chunk::read(
         &view,
-        watched,
+        &registry.index,
+        |group| registry.wants_previous(group),
         unfiltered,
         span,
         limits.step,

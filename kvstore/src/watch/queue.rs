@@ -142,7 +142,8 @@ impl State {
     /// `wakers`.
     pub(super) fn push_events(
         &mut self,
-        (watch_id, options): (i64, Options),
+        watch_id: i64,
+        options: Options,
         batch: &Arc<EventBatch>,
         bytes_max: usize,
         wakers: &mut Vec<Waker>,

@@ -232,9 +232,11 @@ impl Registry {
     /// first.
     pub(super) fn add(
         &mut self,
-        (stream, id): (u32, i64),
+        stream: u32,
+        id: i64,
         interval: Interval,
-        (start, current): (i64, i64),
+        start: i64,
+        current: i64,
         options: Options,
     ) {
         let next = if start == 0 { current + 1 } else { start };

@@ -312,7 +312,7 @@ impl<B: ServerBackend> ClientPort<B> {
             })
             .await
         } else {
-            self.serve_http1(io, (client, account), slot).await
+            self.serve_http1(io, client, account, slot).await
         }
     }
 

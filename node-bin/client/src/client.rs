@@ -329,7 +329,7 @@ impl Client {
         let mut has_new_token = false;
         loop {
             let (error, failed_policy) = match self.token().await {
-                Ok(token) => match self.attempt((path, &request), policy, kind, token).await {
+                Ok(token) => match self.attempt(path, &request, policy, kind, token).await {
                     Ok(done) => return Some(Ok(done)),
                     Err(error) => (error, policy),
                 },
@@ -371,7 +371,8 @@ impl Client {
 
     async fn attempt(
         &self,
-        (path, request): (&str, &Bytes),
+        path: &str,
+        request: &Bytes,
         policy: RetryPolicy,
         kind: RpcKind,
         token: Option<HeaderValue>,
@@ -396,8 +397,8 @@ impl Client {
         let round_trip = async {
             // etcd's gRPC proxy cancels a keep-alive stream as soon as the client half-closes it.
             let is_renewal = path == LeaseKeepAliveRequest::PATH;
-            let first = (&request[..], kind != RpcKind::Duplex && !is_renewal);
-            let mut rpc = Rpc::start(slot, config, (path, headers), first).await?;
+            let is_last = kind != RpcKind::Duplex && !is_renewal;
+            let mut rpc = Rpc::start(slot, config, path, headers, request, is_last).await?;
             rpc.set_namespace(&self.namespace, path);
             if matches!(kind, RpcKind::Stream | RpcKind::Duplex) {
                 let may_stay_silent = may_stay_silent(path, request);
@@ -452,11 +453,13 @@ impl Client {
             name: user.name.clone().into(),
             password: user.password.clone().into(),
         };
-        let login = (AuthenticateRequest::PATH, &request.encode_to_vec().into());
+        let path = AuthenticateRequest::PATH;
+        let login = Bytes::from(request.encode_to_vec());
         let token = match self
             .attempt(
-                login,
-                RetryPolicy::for_request(login.0, login.1),
+                path,
+                &login,
+                RetryPolicy::for_request(path, &login),
                 RpcKind::Unary,
                 None,
             )

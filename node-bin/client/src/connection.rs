@@ -147,12 +147,13 @@ impl Connection {
         }
         let state = Arc::new(State::default());
         let driver_state = Arc::clone(&state);
-        let keepalive = (config.keepalive_time, config.keepalive_timeout);
+        let interval = config.keepalive_time;
+        let pong_timeout = config.keepalive_timeout;
         let driver = tokio::spawn(async move {
             let reason = tokio::select! {
                 (reason, _) = &mut closed => reason,
-                () = run_keepalive(pings, &driver_state, keepalive) => {
-                    format!("no answer to a ping within {:?}", keepalive.1)
+                () = run_keepalive(pings, &driver_state, interval, pong_timeout) => {
+                    format!("no answer to a ping within {pong_timeout:?}")
                 }
             };
             driver_state.close_reason.get_or_init(|| reason);
@@ -271,7 +272,8 @@ fn certificate_hint(config: &Config) -> &'static str {
 async fn run_keepalive(
     mut pings: PingPong,
     state: &State,
-    (interval, pong_timeout): (Duration, Duration),
+    interval: Duration,
+    pong_timeout: Duration,
 ) {
     let mut receive_count = 0;
     let mut has_received = || {

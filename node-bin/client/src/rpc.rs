@@ -30,8 +30,10 @@ impl Rpc {
     pub(crate) async fn start(
         slot: StreamSlot,
         config: &Config,
-        (path, headers): (&str, HeaderMap),
-        (request, is_last): (&[u8], bool),
+        path: &str,
+        headers: HeaderMap,
+        request: &[u8],
+        is_last: bool,
     ) -> Result<Rpc> {
         let frame = frame(request, config.request_bytes_max)?;
         let connection = &slot.connection;

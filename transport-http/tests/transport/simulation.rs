@@ -63,7 +63,8 @@ fn simulate(seed: u64, duration: Duration, use_tls: bool) -> Simulation {
 fn simulate_all(
     duration: Duration,
     use_tls: bool,
-    (recoveries_min, snapshots_min): (usize, u64),
+    recoveries_min: usize,
+    snapshots_min: u64,
     expected: &[(Channel, Class)],
 ) {
     let first = env_or("SIMULATION_FIRST_SEED", 1);
@@ -99,12 +100,12 @@ fn simulate_all(
 /// No message is invented, duplicated, reordered or misdirected. etcd has no test of this kind.
 #[test]
 fn ten_thousand_seconds_of_faults_violate_no_guarantee() {
-    simulate_all(Duration::from_secs(10_000), false, (4000, 100), &EXPECTED);
+    simulate_all(Duration::from_secs(10_000), false, 4000, 100, &EXPECTED);
 }
 
 #[test]
 fn a_thousand_seconds_of_faults_violate_no_guarantee_with_tls() {
-    simulate_all(Duration::from_secs(1_000), true, (400, 5), &EXPECTED[1..]);
+    simulate_all(Duration::from_secs(1_000), true, 400, 5, &EXPECTED[1..]);
 }
 
 #[test]

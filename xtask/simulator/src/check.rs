@@ -5,22 +5,22 @@
 //!
 //! | check | rule |
 //! |---|---|
-//! | raft | A member campaigns only with a recent configuration. A leader has all committed entries, and a majority's votes. Votes and acknowledgements are durable. A proposal is not committed after it has failed with its leader. Where a cluster may lose its data and start again, only the rules about a single member apply. |
-//! | agreement | A term has one leader, and does not begin again once a member has followed in it. All members apply the same entry at an index, across restarts. |
-//! | KV | Each answer equals the model's. A write without an answer is applied once or never, a refused one never. |
-//! | real time | Linearizability: a request sees each revision that any client had received before it was sent, unless it is serializable. |
-//! | watch | Each event arrives once and in order, with the right previous value. No report of progress runs ahead. |
-//! | lease | A lease lives until its last acknowledged renewal plus its TTL, and ends soon after. |
+//! | raft | A member campaigns only with a recent configuration. A leader has all committed entries and the votes of a majority. Votes and acknowledgements are durable. A proposal is not committed after it has failed because its leader was lost. If a cluster may lose its data and start over, only the rules about a single member apply. |
+//! | agreement | A term has one leader, and does not start again once a member has been a follower in it. All members apply the same entry at each index, across restarts. |
+//! | KV | Each response matches the model's. A write that gets no response is applied at most once, and a rejected write is never applied. |
+//! | real time | Linearizability: unless a request is serializable, it observes every revision that any client had received before it was sent. |
+//! | watch | Each event arrives exactly once and in order, with the correct previous value. No progress notification runs ahead of the events. |
+//! | lease | A lease stays alive until its last acknowledged renewal plus its TTL, and expires soon after. |
 //! | lock | A lock or an election has one holder at a time. |
-//! | hash | Members have the same `HashKV` as each other, and as a store without faults. |
-//! | auth, alarm | A read of a role or of the alarms is linearizable. Writes are refused as the model refuses them. |
-//! | backup | A snapshot can be restored, and survives a power loss then. It has the keys of one revision, and all that its member had answered. |
-//! | liveness | No member panics, or ends without a reason. Each serves a put and a read 10 s after the last fault, and says that it is ready. A member that has ended for lost entries stays down. |
-//! | links | The queue of an append stream never overflows. Without a loss or a snapshot, a link carries the log once. Under one leader, a follower behind a narrow link needs at most one snapshot, and 1.2 times the bytes of the log: also beside writes and elections, and on the pipeline alone. |
-//! | health | A leader is not ready 9 s after a put if nothing is applied. While all disks are equally slow, all members stay ready, and the leader stays. |
-//! | refusal | Refused connections cause no election while a majority still hears the leader. A killed leader is replaced before the election timeout. |
+//! | hash | Members have the same `HashKV` as each other, and as a fault-free store. |
+//! | auth, alarm | Reads of roles and alarms are linearizable. Writes are rejected whenever the model rejects them. |
+//! | backup | A snapshot can be restored, and the result survives a power loss. It contains the keys of a single revision, and everything that its member had acknowledged. |
+//! | liveness | No member panics or exits without a reason. Each member serves a put and a read 10 s after the last fault, and reports that it is ready. A member that has exited because of lost entries stays down. |
+//! | links | The queue of an append stream never overflows. Without a loss or a snapshot, the log is sent over a link only once. Under a single leader, a follower behind a low-bandwidth link needs at most one snapshot and 1.2 times the size of the log. This also holds during writes and elections, and when only the pipeline is used. |
+//! | health | A leader is not ready 9 s after a put if nothing has been applied. While all disks are equally slow, all members stay ready and the leader does not change. |
+//! | refusal | Refused connections cause no election while a majority still receives the leader's messages. A killed leader is replaced before the election timeout. |
 //! | restart | With `--restarts`, no request fails and no lease expires. |
-//! | memory | At the end, a member uses at most a constant, its caches, and three times its data. |
+//! | memory | At the end of a run, a member uses at most a constant amount of memory, plus its caches, plus three times the size of its data. |
 
 mod admin;
 mod availability;

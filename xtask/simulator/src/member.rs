@@ -71,7 +71,8 @@ impl Member {
     pub fn start(
         number: usize,
         flags: Vec<String>,
-        (clock, drive): (Clock, Arc<Drive>),
+        clock: Clock,
+        drive: Arc<Drive>,
         network: Network,
     ) -> (Member, Receiver<Exit>) {
         Member::spawn(clock, drive, move |is_ready, jobs| {
@@ -88,7 +89,8 @@ impl Member {
     /// Like [`start`](Member::start), but for a replica with a ledger.
     pub fn start_replica(
         setup: Setup,
-        (clock, drive): (Clock, Arc<Drive>),
+        clock: Clock,
+        drive: Arc<Drive>,
     ) -> (Member, Receiver<Exit>) {
         Member::spawn(clock, drive, |is_ready, jobs| {
             replica::run(setup, is_ready, jobs)

@@ -5,53 +5,53 @@
 //!
 //! Recovery bugs must be found without a seed, by raft-node's enumeration of crash points.
 //!
-//! | bug | mistake | found by |
+//! | bug | description | found by |
 //! |---|---|---|
 //! | `log-not-synced` | the WAL is never synced | agreement, liveness |
-//! | `answer-before-disk` | followers answer before their disks have it | agreement |
-//! | `vote-forgotten` | term and vote are written late | agreement |
+//! | `answer-before-disk` | followers acknowledge entries before they are durable | agreement |
+//! | `vote-forgotten` | the term and vote are persisted late | agreement |
 //! | `meta-before-pages` | the database does not sync its pages before the meta page | liveness |
-//! | `read-without-leader` | a linearizable read does not ask the leader | real time |
-//! | `read-before-apply` | it does not wait until its index is applied | real time |
-//! | `watch-skips-revision` | a watcher that catches up skips a revision | watch |
-//! | `old-leader-revokes` | a former leader forwards its revocations of leases | lease |
-//! | `refusal-forces-election` | a refused follower starts a transfer campaign instead of a pre-vote | refusal |
-//! | `refusal-shortens-lease` | a leader that was elected early treats leases as after an ordinary election | lease |
-//! | `refusal-denies-lease` | a deposed leader responds "not found" without asking a quorum | lease |
+//! | `read-without-leader` | a linearizable read does not query the leader | real time |
+//! | `read-before-apply` | a linearizable read does not wait until its index is applied | real time |
+//! | `watch-skips-revision` | a watcher skips a revision when it catches up | watch |
+//! | `old-leader-revokes` | a former leader forwards its lease revocations | lease |
+//! | `refusal-forces-election` | a follower whose connection is refused starts a transfer campaign instead of a pre-vote | refusal |
+//! | `refusal-shortens-lease` | a leader that was elected early treats leases as it would after an ordinary election | lease |
+//! | `refusal-denies-lease` | a deposed leader responds "not found" without consulting a quorum | lease |
 //! | `lease-keys-unordered` | members delete the keys of a lease in different orders | hash, watch |
-//! | `watch-queue-unbounded` | the queue of a watcher has no bound | memory |
-//! | `probe-repeats-entries` | each read sends entries again to a disk that hangs | links |
-//! | `window-counts-messages` | 512 appends of any size are in flight | links |
-//! | `entries-kept-briefly` | the entries after a snapshot are kept for a fixed time | links |
+//! | `watch-queue-unbounded` | a watcher's queue is unbounded | memory |
+//! | `probe-repeats-entries` | each read resends entries to a member whose disk hangs | links |
+//! | `window-counts-messages` | up to 512 appends are in flight, regardless of their size | links |
+//! | `entries-kept-briefly` | the entries after a snapshot are retained only for a fixed time | links |
 //! | `wal-sends-overwritten` | a leader sends an overwritten entry from its WAL | agreement |
-//! | `election-ends-snapshot` | a leader that is elected again begins its snapshot anew | links |
-//! | `posted-appends-overtake` | the pipeline posts four appends at once | links |
-//! | `blocked-leader-is-ready` | a leader that commits nothing stays ready | health |
+//! | `election-ends-snapshot` | a re-elected leader restarts its snapshot transfer | links |
+//! | `posted-appends-overtake` | the pipeline posts four appends concurrently | links |
+//! | `blocked-leader-is-ready` | a leader that cannot commit stays ready | health |
 //! | `healing-keeps-old-id` | with `--heal`, a wiped member starts under its old id | agreement |
-//! | `mistake-puts-whole-aside` | with `--mistakes`, as the next five: whole files that do not fit begin a healing | last copy |
-//! | `mistake-deletes-old-files` | a healing deletes what the last one has put aside | last copy |
-//! | `mistake-founds-without-all` | two empty founders are enough | last copy |
-//! | `mistake-trusts-caller` | any caller names the cluster | identity |
-//! | `mistake-ready-as-learner` | the learner of a healing is ready | rollout |
-//! | `mistake-yields-to-forgotten` | a forgotten machine stops a sole member that has data | liveness |
-//! | `list-bootstraps-without-all` | with `--members-file`, as the next six: a silent member does not prevent a bootstrap | members file 1 |
-//! | `list-ignores-other-copies` | the leader follows its own copy of the file alone | members file 2 |
-//! | `list-removes-silent-voter` | a silent voter counts as having lost its data | members file 4 |
-//! | `list-starts-clone` | a member starts Raft on data that has other peer URLs | volumes 1 |
-//! | `list-forgets-conflict` | silence clears a conflict with another cluster | volumes 2 |
+//! | `mistake-puts-whole-aside` | with `--mistakes` (as are the next five): intact files that do not match the cluster trigger self-healing | last copy |
+//! | `mistake-deletes-old-files` | self-healing deletes the files that the previous healing moved aside | last copy |
+//! | `mistake-founds-without-all` | two empty initial members are enough to bootstrap a cluster | last copy |
+//! | `mistake-trusts-caller` | a member accepts the cluster id of any peer that contacts it | identity |
+//! | `mistake-ready-as-learner` | a self-healing member reports ready while it is still a learner | rollout |
+//! | `mistake-yields-to-forgotten` | a forgotten machine causes a sole member that has data to stop | liveness |
+//! | `list-bootstraps-without-all` | with `--members-file` (as are the next six): an unresponsive member does not prevent a bootstrap | members file 1 |
+//! | `list-ignores-other-copies` | the leader follows only its own copy of the file | members file 2 |
+//! | `list-removes-silent-voter` | an unresponsive voter is assumed to have lost its data | members file 4 |
+//! | `list-starts-clone` | a member starts Raft on data that has different peer URLs | volumes 1 |
+//! | `list-forgets-conflict` | a conflict with another cluster is cleared when that cluster stops responding | volumes 2 |
 //! | `list-serves-outdated` | a starting member ignores a peer's newer membership | volumes 3 |
-//! | `list-keeps-unlisted-conflict` | a stray server keeps the cluster down after it has been unlisted | liveness |
+//! | `list-keeps-unlisted-conflict` | a stray server keeps the cluster down after it has been removed from the list | liveness |
 //! | `restart-duplicates-proposal` | with `--restarts`, a transferring leader appends a forwarded proposal twice | KV |
 //! | `restart-ignores-announcement` | with `--restarts`, followers ignore the announcement of a transfer | restart |
-//! | `leads-before-durable` | an only voter sends before its term is durable | agreement |
-//! | `removal-not-synced` | the commit of a removal is not synced | liveness |
-//! | `recovery-ignores-changes` | a member starts with the commit index that a torn write has left | crash points |
-//! | `recovery-trusts-bootstrap` | it takes a bootstrap entry for proof that the one before it is committed | crash points |
-//! | `forwarding-ignores-fence` | a former leader passes on a proposal that its origin has already failed | raft |
-//! | `wiped-member-serves` | a member goes on although its cluster shows that it has lost data | real time, KV |
-//! | `quiet-leader-stays` | a leader whose disk hangs hands over only after further writes | service: client |
-//! | `behind-keeps-watchers` | a member that cannot follow keeps its streams open | service: watch |
-//! | `snap-failure-ignored` | a member goes on when it has no space for a `.snap` file | service: full disk |
+//! | `leads-before-durable` | a sole voter sends entries before its term is durable | agreement |
+//! | `removal-not-synced` | the commit of a member removal is not synced | liveness |
+//! | `recovery-ignores-changes` | a member starts with the commit index left by a torn write | crash points |
+//! | `recovery-trusts-bootstrap` | a member treats a bootstrap entry as proof that the previous entry is committed | crash points |
+//! | `forwarding-ignores-fence` | a former leader forwards a proposal that its origin has already reported as failed | raft |
+//! | `wiped-member-serves` | a member keeps running although its cluster shows that it has lost data | real time, KV |
+//! | `quiet-leader-stays` | a leader whose disk hangs transfers leadership only after further writes | service: client |
+//! | `behind-keeps-watchers` | a member that cannot keep up with the cluster leaves its streams open | service: watch |
+//! | `snap-failure-ignored` | a member keeps running when it has no space for a `.snap` file | service: full disk |
 
 use std::{
     fs,

@@ -38,7 +38,7 @@ pub async fn read_restored(file: &[u8], request: RangeRequest) -> Result<RangeRe
     ]
     .concat();
     let (member, mut exit_rx) =
-        Member::start(0, flags, (Clock::default(), drive), Network::default());
+        Member::start(0, flags, Clock::default(), drive, Network::default());
     let reading = async {
         tokio::select! {
             Some(exit) = exit_rx.receive() => Err(format!("the restored member {exit}")),

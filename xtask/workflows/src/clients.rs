@@ -4,12 +4,12 @@
 //!
 //! | client | also with `--short` |
 //! |---|---|
-//! | our `etcdctl`, with its output compared to that of Go's | yes |
-//! | Go's `clientv3` and the packages above it | yes |
+//! | node-bin's `etcdctl`, with its output compared to that of etcd's | yes |
+//! | etcd's Go `clientv3` and the packages built on it | yes |
 //! | `curl` | yes |
-//! | Go's `etcdctl` 3.4 to 3.7 | |
+//! | etcd's `etcdctl` 3.4 to 3.7 | |
 //! | Python's `etcd3` and `etcd3gw`, npm's `etcd3`, the crate `etcd-client` | |
-//! | Go's `etcdctl` and ours while the first member hangs, is a learner, is cut off, restarts, or stands behind nginx; `clients faults` has all layouts | |
+//! | the `etcdctl` of etcd and of node-bin while the first member hangs, is a learner, is partitioned, restarts, or is behind nginx; `clients faults` covers all layouts | |
 
 mod etcdctl;
 mod faults;

@@ -197,7 +197,8 @@ impl BothServers {
             &rpc.description,
             identity.name,
             &etcd_result,
-            (route, &node_bin_result),
+            route,
+            &node_bin_result,
         )
     }
 
@@ -217,7 +218,8 @@ impl BothServers {
             &format!("log in with {password}"),
             name,
             &etcd_result,
-            (route, &node_bin_result),
+            route,
+            &node_bin_result,
         )?;
         if etcd_result.is_ok() {
             self.identities.add(Identity {
@@ -282,13 +284,15 @@ impl BothServers {
             &description,
             identity.name,
             &etcd_result,
-            (first_route, &first_result),
+            first_route,
+            &first_result,
         )?;
         ensure_same_response(
             &description,
             identity.name,
             &etcd_result,
-            (second_route, &second_result),
+            second_route,
+            &second_result,
         )
     }
 }
@@ -326,7 +330,8 @@ fn ensure_same_response(
     description: &str,
     user: &str,
     etcd_result: &RpcOutcome,
-    (route, node_bin_result): (&str, &RpcOutcome),
+    route: &str,
+    node_bin_result: &RpcOutcome,
 ) -> Result<()> {
     if etcd_result == node_bin_result {
         return Ok(());

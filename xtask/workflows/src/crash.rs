@@ -101,7 +101,8 @@ fn run_scenario(
     let clients = block_on(Activity::start(
         cluster,
         &endpoints,
-        (WORKERS, OPERATION_DELAY),
+        WORKERS,
+        OPERATION_DELAY,
         seed,
     ))?;
     let deadline = started + LOAD_DURATION_MAX;

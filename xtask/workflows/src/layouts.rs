@@ -87,7 +87,8 @@ impl Setup {
     pub fn run<T>(
         self,
         [node_bin, etcd]: [&Path; 2],
-        (flags, forwarded_index): (&[&str], usize),
+        flags: &[&str],
+        forwarded_index: usize,
         scenario: impl FnOnce(&mut Deployment<'_>) -> Result<T>,
     ) -> Result<T> {
         let Setup { layout, servers } = self;

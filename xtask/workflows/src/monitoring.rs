@@ -1,12 +1,12 @@
 //! `cargo xtask monitoring`: tests the alerts and the dashboard with a real Prometheus, `doctor` with real faults, and
 //! the console with a real browser.
 //!
-//! | part | what |
+//! | part | what it does |
 //! |---|---|
-//! | `alerts` | provokes each of our alerts and of etcd's, with shorter times, until it fires and ends; queries each panel; runs `promtool` |
-//! | `doctor` | also shows `doctor` a healthy cluster 20 times; all cases run at ours and at Go's |
-//! | `layouts` | checks that the advice helps and loses no write |
-//! | `console` | compares plots and panels with a load of reads; opens 1, 5 and 7 members with long names, slow links and kubeadm's layout, and a mixed cluster with a cut link, a hostile name and a stopped member; tests the keyboard, the pointer, both colour schemes and four widths; pictures are in `target/monitoring/pictures/` |
+//! | `alerts` | triggers each node-bin and etcd alert, with shortened durations, and waits until it fires and resolves; queries each panel; runs `promtool` |
+//! | `doctor` | also runs `doctor` on a healthy cluster 20 times; all cases run against both node-bin and etcd |
+//! | `layouts` | checks that following the advice fixes the fault and loses no writes |
+//! | `console` | compares plots and panels against a read load; opens clusters of 1, 5 and 7 members with long names, slow links and kubeadm's layout, and a mixed cluster with a broken link, a malicious name and a stopped member; tests the keyboard, the pointer, both colour schemes and four widths; saves screenshots in `target/monitoring/pictures/` |
 //!
 //! The layouts are `plain`, `kubeadm`, `k3s`, `users` (authentication is on), `names` (five long ones) and `forwarded`
 //! (one port). Each runs as `ours`, `go` and `mixed`. A seed picks one of the 18, as CI does. The logs are in
@@ -49,7 +49,8 @@ pub fn monitoring(options: cli::Monitoring) -> Result<()> {
 /// Runs the cases whose names contain `filter`, `concurrency` at a time, and prints the result of each.
 fn run_cases<C: Sync>(
     cases: &[(String, C)],
-    (filter, concurrency): (&str, usize),
+    filter: &str,
+    concurrency: usize,
     run: impl Fn(&C) -> Result<String> + Sync,
 ) -> Result<()> {
     let cases: Vec<_> = cases

@@ -4,11 +4,11 @@
 //! workflow only restarts that member, as systemd would. It runs twice: with three node-bin members, and with one of
 //! them replaced by etcd.
 //!
-//! | verb | what |
+//! | command | what it checks |
 //! |---|---|
-//! | `soak healing` | an old copy or a changed value must end the member or raise the alarm; it heals once its directory is emptied |
-//! | `soak space` | a quota of 256 MiB: history of 20 times that size, live data that fills it, and files that shrink beside puts; also beside two of Go, with kills; no `--unsafe-*` flag |
-//! | `soak kubernetes` | `etcdctl undelete` restores a deleted, a stuck and a compacted namespace under real controllers and `du` finds a runaway custom resource, also in a snapshot of etcd (`--short` runs only these); a real API server fills the quota of Go's members, and ours free it; a cluster grows from one member as kubeadm's does, and each member is wiped in turn |
+//! | `soak healing` | a stale copy or a modified value must make the member exit or raise the alarm; the member heals once its data directory is emptied |
+//! | `soak space` | with a quota of 256 MiB: a history of 20 times that size, live data that fills the quota, and files that shrink during puts; also alongside two etcd members, and with kills; uses no `--unsafe-*` flag |
+//! | `soak kubernetes` | `etcdctl undelete` restores a deleted, a stuck and a compacted namespace while real controllers run, and `du` finds a runaway custom resource, also in an etcd snapshot (`--short` runs only these); a real API server fills the quota of etcd members, and node-bin members free the space; a cluster grows from one member as it does with kubeadm, and each member is wiped in turn |
 //!
 //! `soak` and `soak healing` fail if an acknowledged put, an event or a renewed lease is lost, if a put is rejected for
 //! 30 s, or if a member has not recovered within 30 s. The long run also fails if the memory, open files or disk usage

@@ -72,7 +72,7 @@ pub fn suites(options: cli::Suites) -> Result<()> {
                 server_override.is_none(),
                 "the suite `robustness` does not take --server, because it builds the server with failpoints"
             );
-            return robustness::robustness((release, previous_release), filter, rounds, use_etcd);
+            return robustness::robustness(release, previous_release, filter, rounds, use_etcd);
         }
     };
     let etcd = GoEtcd::obtain(release)?;

@@ -140,7 +140,8 @@ fn get(view: &FileView, row: (u32, usize)) -> Result<(), BoltError> {
 /// Asserts upper bounds on the bytes read by point reads, short scans, lists and a full scan. `all_rows` holds every
 /// key and value length.
 pub(super) fn assert_reads_are_proportional(
-    (disk, database): (&CountingDisk, &Database),
+    disk: &CountingDisk,
+    database: &Database,
     all_rows: &[(u32, usize)],
     case: &str,
 ) {
@@ -225,14 +226,14 @@ fn small_rows_are_read_without_their_large_neighbours() {
             ];
             for (name, (disk, database)) in &files {
                 let case = format!("{lengths:?}, {name}");
-                assert_reads_are_proportional((disk, database), &all_rows, &case);
+                assert_reads_are_proportional(disk, database, &all_rows, &case);
 
                 let (deleted, remaining) = all_rows.split_at(all_rows.len() / 4 * 2);
                 delete(database, deleted.iter().map(|row| row.0));
                 let mut progress = Defragmentation::default();
                 while !database.defragment(&mut progress).unwrap() {}
                 let case = format!("{case}, defragmented");
-                assert_reads_are_proportional((disk, database), remaining, &case);
+                assert_reads_are_proportional(disk, database, remaining, &case);
             }
         }
     }

@@ -92,7 +92,7 @@ fn any_size_mix_is_stored_and_defragmented_as_compactly_as_in_bbolt() {
             Vec::from_iter(all_rows.iter().map(|row| row.1)).into_iter()
         };
         assert_near_bbolt(database.size_in_use(), lengths(&all_rows), &case);
-        assert_reads_are_proportional((&disk, &database), &all_rows, &case);
+        assert_reads_are_proportional(&disk, &database, &all_rows, &case);
 
         // Later rounds encounter the free runs that earlier ones left.
         for _ in 0..2 {
@@ -112,7 +112,7 @@ fn any_size_mix_is_stored_and_defragmented_as_compactly_as_in_bbolt() {
             assert_near_bbolt(database.size(), lengths(&all_rows), &case);
             defragment(&database, Defragmentation::default(), &case);
         }
-        assert_reads_are_proportional((&disk, &database), &all_rows, &case);
+        assert_reads_are_proportional(&disk, &database, &all_rows, &case);
     }
 }
 

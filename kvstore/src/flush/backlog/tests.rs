@@ -19,7 +19,8 @@ fn enqueue(backlog: &Backlog, position: Position, mut jobs: Vec<CompactionJob>) 
     backlog.enqueue(
         &mut Batch::default(),
         &mut Vec::new(),
-        (position, 1),
+        position,
+        1,
         &mut jobs,
     );
 }

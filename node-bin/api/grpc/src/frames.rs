@@ -152,7 +152,8 @@ impl<B: Body<Data = Bytes> + Unpin> FrameReader<B> {
 
     /// Like [`new`](Self::new), but waits for a memory permit before reading a large message.
     pub(super) fn with_account(
-        (headers, body): (&HeaderMap, IncomingBody),
+        headers: &HeaderMap,
+        body: IncomingBody,
         max_message_bytes: usize,
         account: &Account,
     ) -> FrameReader<B> {

@@ -177,7 +177,7 @@ impl<B: ServerBackend> Services<B> {
     ) -> GrpcRequest {
         let (head, body) = request.into_parts();
         let frames =
-            FrameReader::with_account((&head.headers, body), self.options.receive_max, account);
+            FrameReader::with_account(&head.headers, body, self.options.receive_max, account);
         let mut caller = ClientContext::new(client, head.headers);
         if let Ok(caller) = &mut caller {
             caller.charge_to(account);

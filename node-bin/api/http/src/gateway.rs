@@ -179,8 +179,8 @@ async fn handle<B: ServerBackend>(
                 .unwrap_or_else(|error| errors.unary_response(&error))
         }
         Ok((MaybeChunked::Complete(Reply::Stream(reply)), account)) => {
-            let resources = (services.backend.offload(), account);
-            response::stream(method.response, reply, errors, resources).await
+            let offload = services.backend.offload();
+            response::stream(method.response, reply, errors, offload, account).await
         }
         Err(error) if is_stream_open => errors.stream_response(&error),
         Err(error) => errors.unary_response(&error),

@@ -37,7 +37,8 @@ impl<B: ServerBackend> ClientPort<B> {
     pub(super) async fn serve_http1(
         self: Arc<Self>,
         io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        (client, account): (ClientInfo, Account),
+        client: ClientInfo,
+        account: Account,
         slot: ConnectionSlot,
     ) -> Result<(), CloseReason> {
         let respond = |request: Request<Body>| {

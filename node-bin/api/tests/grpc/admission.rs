@@ -49,7 +49,8 @@ impl Network {
         let server = Server::with_listener(
             PeerListener::Given(accepted),
             |recorder| TestMember::with_offload(Offload::on_current_runtime(), recorder, "simple"),
-            (service_options(), server_options()),
+            service_options(),
+            server_options(),
             budget,
         );
         server.fill(120, "v");

@@ -137,7 +137,8 @@ fn server(listener: PeerListener, connections: ConnectionLimit) -> Server {
     Server::with_listener(
         listener,
         |recorder| TestMember::with_offload(Offload::on_current_runtime(), recorder, "simple"),
-        (service_options(), options),
+        service_options(),
+        options,
         InFlightOptions::default(),
     )
 }

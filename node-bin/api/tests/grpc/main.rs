@@ -125,14 +125,15 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let member = |recorder| TestMember::with_recorder(recorder, auth_token);
         let listener = PeerListener::Socket(listener.into());
-        let server = Server::with_listener(listener, member, (services, options), budget);
+        let server = Server::with_listener(listener, member, services, options, budget);
         Server { address, ..server }
     }
 
     fn with_listener(
         listener: PeerListener,
         member: impl FnOnce(SharedRecorder) -> Arc<TestMember>,
-        (services, options): (ServiceOptions, ServerOptions),
+        services: ServiceOptions,
+        options: ServerOptions,
         budget: InFlightOptions,
     ) -> Server {
         let metrics = Metrics::new().unwrap();

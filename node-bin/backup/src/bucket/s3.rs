@@ -159,7 +159,8 @@ impl S3 {
     /// Lists objects, and returns whether any of them belongs to a backup.
     fn list_in(
         &self,
-        (store, root): (&AmazonS3, &Path),
+        store: &AmazonS3,
+        root: &Path,
         history: Option<HistoryId>,
         visit: Visitor<'_>,
     ) -> io::Result<bool> {
@@ -217,14 +218,14 @@ impl Sink for S3 {
 
 impl Bucket for S3 {
     fn list(&self, history: Option<HistoryId>, visit: Visitor<'_>) -> io::Result<()> {
-        let listed = self.list_in((&self.stores.plain, &self.root), history, visit);
+        let listed = self.list_in(&self.stores.plain, &self.root, history, visit);
         // A virtual-hosted endpoint interprets a path-style listing as an object read, so retry a rejected listing in
         // virtual-hosted style. Other requests need no fallback, because they reach the same objects in either
         // addressing style.
         if let Some((store, root)) = &self.listing_fallback
             && listed.as_ref().is_err_and(is_rejection)
         {
-            match self.list_in((store, root), history, visit) {
+            match self.list_in(store, root, history, visit) {
                 Ok(found_any) if found_any || history.is_some() => return Ok(()),
                 Err(error) if !is_rejection(&error) => return Err(error),
                 _ => {}

@@ -23,7 +23,8 @@ const DISARM_STEP: &str = "Clear the alarm: `etcdctl alarm disarm`.";
 fn report_alarms(
     cluster: &Cluster,
     notes: &mut Collector,
-    (kind, summary): (&str, &str),
+    kind: &str,
+    summary: &str,
     explain: impl Fn(&mut Finding),
 ) {
     if cluster.members.iter().all(|member| member.now.is_none()) {
@@ -63,7 +64,8 @@ pub(super) fn space_alarm(cluster: &Cluster, notes: &mut Collector) {
     report_alarms(
         cluster,
         notes,
-        ("NOSPACE", "has reached its quota"),
+        "NOSPACE",
+        "has reached its quota",
         |finding| {
             finding.explain("The NOSPACE alarm is active, so the cluster rejects puts.");
             match add_shrink_steps(finding, cluster, context) {
@@ -85,7 +87,8 @@ pub(super) fn corrupt(cluster: &Cluster, notes: &mut Collector) {
     report_alarms(
         cluster,
         notes,
-        ("CORRUPT", "has a CORRUPT alarm"),
+        "CORRUPT",
+        "has a CORRUPT alarm",
         |finding| {
             finding.explain("The cluster rejects requests while this alarm is active. The alarm may name the wrong \
              member, because an etcd leader blames the members that differ from itself.");

@@ -81,7 +81,8 @@ impl PeerSecurity {
     pub(crate) fn serve_on(
         &self,
         runtime: &Handle,
-        (member, extra_endpoints): (&Arc<RunningMember>, Option<MoreEndpoints>),
+        member: &Arc<RunningMember>,
+        extra_endpoints: Option<MoreEndpoints>,
         listeners: Vec<PeerListener>,
         tasks: &TaskTracker,
         stop: &CancellationToken,

@@ -121,7 +121,8 @@ impl RaftThread {
         let port_tasks = TaskTracker::new();
         security.serve_on(
             self.runtime.handle(),
-            (member, extra_endpoints),
+            member,
+            extra_endpoints,
             listeners,
             &port_tasks,
             stop,

@@ -58,7 +58,8 @@ pub(super) struct HealingRecord {
 impl HealingRecord {
     /// Creates a record, starting now, to replace the member `id`.
     pub(super) fn new(
-        (cluster, id): (ClusterId, MemberId),
+        cluster: ClusterId,
+        id: MemberId,
         members: &[Member],
         finding: Option<&Finding>,
     ) -> HealingRecord {

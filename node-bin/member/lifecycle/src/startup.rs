@@ -256,7 +256,7 @@ impl Startup<'_> {
         if let Observer::MembersFile(_) = self.observer {
             if local.wal_ids != Some(ids) {
                 let old = local.wal_ids.map(|ids| ids.node_id).unwrap_or_default();
-                let mut record = HealingRecord::new((cluster_id, old), &members, local.finding());
+                let mut record = HealingRecord::new(cluster_id, old, &members, local.finding());
                 record.peer_urls = url::strings(&self.cx.config.advertise_peer_urls);
                 record.new_id = Some(id.0);
                 if !is_healing {
@@ -311,7 +311,7 @@ impl Startup<'_> {
                     let bytes = sizes.max().unwrap_or(0);
                     let old_files = mem::take(&mut self.examined_files.0);
                     let record =
-                        HealingRecord::new((cluster, old), &view.members, self.local.finding());
+                        HealingRecord::new(cluster, old, &view.members, self.local.finding());
                     dir.run_blocking(move |dir| dir.start_healing(record, bytes, &old_files))
                         .await?;
                     self.examined_files.1 = dir.run_blocking(DataDir::identity).await?.1;

@@ -195,8 +195,7 @@ async fn compare_now(member: &RunningMember) -> Result<()> {
     // After this read, the store is at least as recent as the other members' hashes.
     member.try_linearizable().await?;
     let (after, current) = hash_now(member).await?;
-    if let Some(corrupt) = find_inconsistent_member(member.id(), &before, (&after, current), &peers)
-    {
+    if let Some(corrupt) = find_inconsistent_member(member.id(), &before, &after, current, &peers) {
         raise_corrupt(member, corrupt).await;
     }
     Ok(())

@@ -151,8 +151,10 @@ impl Hub {
     pub(super) fn subscribe(
         self: &Arc<Self>,
         source: Source,
-        (watch, revision): (Watch, i64),
-        (id, outbox): (i64, Arc<Outbox>),
+        watch: Watch,
+        revision: i64,
+        id: i64,
+        outbox: Arc<Outbox>,
     ) -> Subscription {
         let next_revision = watch.next_revision();
         let state = &mut *self.state.lock();

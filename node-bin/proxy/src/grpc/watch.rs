@@ -140,7 +140,7 @@ impl WatchStream {
             request,
         };
         let subscription =
-            (self.hub).subscribe(source, (watch, revision), (id, Arc::clone(&self.outbox)));
+            (self.hub).subscribe(source, watch, revision, id, Arc::clone(&self.outbox));
         self.watchers.insert(id, subscription);
         Ok(())
     }

@@ -52,7 +52,8 @@ impl EndpointRow {
     /// row starts with the response header.
     fn new<R: Method>(
         cx: &Context,
-        (endpoint, name): (&str, &str),
+        endpoint: &str,
+        name: &str,
         mut response: R::Response,
         lines: &[(&str, &dyn Display)],
         cells: &[&dyn Display],
@@ -208,7 +209,8 @@ pub(crate) async fn status(cx: Context) -> Outcome {
         let in_use = (status.db_size_in_use * 100).checked_div(status.db_size);
         EndpointRow::new::<StatusRequest>(
             &cx,
-            (&endpoint, "Status"),
+            &endpoint,
+            "Status",
             status.clone(),
             &[
                 ("Version", &text(&status.version)),
@@ -257,7 +259,8 @@ pub(crate) async fn hash(cx: Context) -> Outcome {
         let revision = response.hash_revision;
         EndpointRow::new::<HashKvRequest>(
             &cx,
-            (&endpoint, "HashKV"),
+            &endpoint,
+            "HashKV",
             response,
             &[
                 ("Endpoint", &quoted(endpoint.as_bytes())),

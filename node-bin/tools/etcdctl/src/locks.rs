@@ -33,7 +33,7 @@ pub(crate) async fn lock(cx: Context) -> Outcome {
     let ttl = cx.args.number(Number::Ttl);
     let command = &cx.args.positionals[1..];
     let ttl = if ttl > 0 { ttl } else { SESSION_TTL };
-    hold(&cx, Bytes::new(), (ttl, limit), command).await
+    hold(&cx, Bytes::new(), ttl, limit, command).await
 }
 
 pub(crate) async fn elect(cx: Context) -> Outcome {
@@ -43,7 +43,7 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
     ) {
         (Some(_), true) => Err(Failure::arguments("proposal given but -l is set")),
         (None, false) => Err(Failure::arguments("no proposal argument but -l not set")),
-        (Some(value), false) => hold(&cx, value, (SESSION_TTL, Duration::ZERO), &[]).await,
+        (Some(value), false) => hold(&cx, value, SESSION_TTL, Duration::ZERO, &[]).await,
         (None, true) => {
             let signal = shutdown_signal(&[])?;
             tokio::select! {
@@ -56,12 +56,7 @@ pub(crate) async fn elect(cx: Context) -> Outcome {
 
 /// Waits to acquire the lock or win the election, for at most `limit` (0 means no limit). Then runs the child command.
 /// If there is none, prints the key and waits for a signal.
-async fn hold(
-    cx: &Context,
-    value: Bytes,
-    (ttl, limit): (i64, Duration),
-    command: &[Bytes],
-) -> Outcome {
+async fn hold(cx: &Context, value: Bytes, ttl: i64, limit: Duration, command: &[Bytes]) -> Outcome {
     let early_signal = shutdown_signal(&[])?;
     let late_signal = shutdown_signal(&[])?;
     let mut canceled = pin!(async {

@@ -212,7 +212,8 @@ fn a_new_leader_is_expected_for_one_election_timeout() {
 /// whether the follower then campaigns for the transfer.
 fn campaigns_after(
     mut harness: Harness,
-    (kind, member): (ConfChangeType, u64),
+    kind: ConfChangeType,
+    member: u64,
     before_apply: fn(&mut Harness),
 ) -> bool {
     let change = conf_change(kind as i32, member);
@@ -236,17 +237,17 @@ fn campaigns_after(
 #[test]
 fn a_successor_campaigns_once_it_has_applied_a_membership_change() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-    for change in [(AddLearnerNode, 4), (AddNode, 4), (RemoveNode, 3)] {
-        assert!(campaigns_after(Harness::new(3), change, |_| {}));
+    for (kind, member) in [(AddLearnerNode, 4), (AddNode, 4), (RemoveNode, 3)] {
+        assert!(campaigns_after(Harness::new(3), kind, member, |_| {}));
     }
-    assert!(!campaigns_after(Harness::new(3), (RemoveNode, 1), |_| {}));
+    assert!(!campaigns_after(Harness::new(3), RemoveNode, 1, |_| {}));
     let state = ConfState {
         voters: vec![2, 3],
         learners: vec![1],
         ..ConfState::default()
     };
     let learner = Harness::with_conf_state(state, |_| {});
-    assert!(campaigns_after(learner, (AddNode, 1), |_| {}));
+    assert!(campaigns_after(learner, AddNode, 1, |_| {}));
 }
 
 #[test]
@@ -257,7 +258,7 @@ fn a_successor_does_not_campaign_for_a_transfer_that_has_ended() {
         |harness| harness.receive(message_from(3, T::Heartbeat, TERM + 1)),
     ];
     for abort in aborts {
-        let change = (ConfChangeType::AddLearnerNode, 4);
-        assert!(!campaigns_after(Harness::new(3), change, abort));
+        let kind = ConfChangeType::AddLearnerNode;
+        assert!(!campaigns_after(Harness::new(3), kind, 4, abort));
     }
 }

@@ -81,7 +81,8 @@ const NOSNIFF: (&str, &str) = ("x-content-type-options", "nosniff");
 pub(crate) fn case(
     rule: Rule,
     name: &'static str,
-    (method, path): (&'static str, impl ToString),
+    method: &'static str,
+    path: impl ToString,
     status: u16,
     text: impl ToString,
 ) -> Case {

@@ -30,7 +30,7 @@ pub(crate) fn compatibility() -> Vec<Case> {
         ),
     ] {
         let rejected = |rule, name, text: &str| {
-            case(rule, name, (method, &path), 412, text)
+            case(rule, name, method, &path, 412, text)
                 .expect_headers(&[CLUSTER_HEADER, version_header])
         };
         let older = |name| rejected(Rule::Compatibility(1), name, "incompatible version\n");
@@ -62,7 +62,7 @@ pub(crate) fn compatibility() -> Vec<Case> {
 
 pub(crate) fn probing() -> Vec<Case> {
     let probe = |name, method| {
-        case(Rule::Probing(1), name, (method, "/raft/probing"), 200, "")
+        case(Rule::Probing(1), name, method, "/raft/probing", 200, "")
             .expect_prefix_and_suffix("{\"OK\":true,\"Now\":\"20", "Z\"}\n")
             .expect_only_headers(&[PLAIN])
     };
@@ -81,14 +81,15 @@ pub(crate) fn other_paths() -> Vec<Case> {
         case(
             Rule::OtherPath(1),
             name,
-            (method, path),
+            method,
+            path,
             404,
             "404 page not found\n",
         )
     };
     let fallback_case = |name, path: &str| {
         let fallback = format!("fallback {path}\n");
-        case(Rule::OtherPath(2), name, ("GET", path), 418, fallback).expect_only_headers(&[])
+        case(Rule::OtherPath(2), name, "GET", path, 418, fallback).expect_only_headers(&[])
     };
     vec![
         unknown("unknown under our prefix", "GET", "/raft/foo")

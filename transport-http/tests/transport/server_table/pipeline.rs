@@ -30,12 +30,12 @@ fn encoded(message: &Message) -> Vec<u8> {
 fn rejected() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["GET", "PUT", "DELETE"] {
-        let request_line = (method, "/raft");
         cases.push(
             case(
                 Rule::Pipeline(1),
                 "only POST",
-                request_line,
+                method,
+                "/raft",
                 405,
                 "Method Not Allowed\n",
             )
@@ -44,8 +44,7 @@ fn rejected() -> Vec<Case> {
         );
     }
     let rejected = |check, name, text| {
-        let request_line = ("POST", "/raft");
-        case(Rule::Pipeline(check), name, request_line, 400, text)
+        case(Rule::Pipeline(check), name, "POST", "/raft", 400, text)
             .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
     };
     let unreadable = |name| rejected(3, name, "error reading raft message\n");
@@ -71,7 +70,7 @@ fn rejected_by_raft() -> Vec<Case> {
     let received = append(PEER, LOCAL, 3, 10);
     let rejected = |check, name, error| {
         let text = "error processing raft message\n";
-        case(Rule::Pipeline(check), name, ("POST", "/raft"), 500, text)
+        case(Rule::Pipeline(check), name, "POST", "/raft", 500, text)
             .body(encoded(&received))
             .raft_error(error)
             .delivers(received.clone())
@@ -91,7 +90,7 @@ fn rejected_by_raft() -> Vec<Case> {
 
 fn delivered(urls: &str) -> Vec<Case> {
     let delivered = |name| {
-        case(Rule::Pipeline(7), name, ("POST", "/raft"), 204, "").expect_only_headers(&[
+        case(Rule::Pipeline(7), name, "POST", "/raft", 204, "").expect_only_headers(&[
             CLUSTER_HEADER,
             NO_VERSION_HEADER,
             ("content-length", ""),

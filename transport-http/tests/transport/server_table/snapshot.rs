@@ -23,7 +23,7 @@ pub(crate) fn cases(urls: &str) -> Vec<Case> {
 }
 
 fn rejected(check: u8, name: &'static str, status: u16, text: impl ToString) -> Case {
-    case(Rule::Snapshot(check), name, ("POST", PATH), status, text)
+    case(Rule::Snapshot(check), name, "POST", PATH, status, text)
         .expect_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER])
 }
 
@@ -49,7 +49,8 @@ fn malformed() -> Vec<Case> {
         case(
             Rule::Snapshot(1),
             "only POST",
-            ("GET", PATH),
+            "GET",
+            PATH,
             405,
             "Method Not Allowed\n",
         )
@@ -130,7 +131,7 @@ fn rejected_by_raft() -> Vec<Case> {
 fn delivered(urls: &str) -> Vec<Case> {
     let delivered = |name, index| {
         let message = snapshot(PEER, LOCAL, index);
-        case(Rule::Snapshot(8), name, ("POST", PATH), 204, "")
+        case(Rule::Snapshot(8), name, "POST", PATH, 204, "")
             .body(with_database(&message))
             .delivers(message)
             .expect_only_headers(&[CLUSTER_HEADER, NO_VERSION_HEADER, ("content-length", "")])

@@ -21,19 +21,19 @@ fn rejected(
     status: u16,
     text: &'static str,
 ) -> Case {
-    case(Rule::Stream(check), name, ("GET", path), status, text)
+    case(Rule::Stream(check), name, "GET", path, status, text)
         .expect_headers(&[CLUSTER_HEADER, VERSION_HEADER])
 }
 
 fn rejected_before_sender_check() -> Vec<Case> {
     let mut cases = Vec::new();
     for method in ["PUT", "POST", "DELETE"] {
-        let request_line = (method, stream_path("message", PEER));
         cases.push(
             case(
                 Rule::Stream(1),
                 "only GET",
-                request_line,
+                method,
+                stream_path("message", PEER),
                 405,
                 "Method Not Allowed\n",
             )
@@ -49,14 +49,14 @@ fn rejected_before_sender_check() -> Vec<Case> {
         let path = format!("/raft/stream/message/{from}");
         cases.push(rejected(4, "sender is no id", path, 404, "invalid from\n"));
     }
-    let request_line = ("GET", "/raft/stream");
     let moved = "<a href=\"/raft/stream/\">Moved Permanently</a>.\n\n";
     cases.extend([
         rejected(3, "no kind", "/raft/stream/", 404, "invalid path\n"),
         case(
             Rule::Stream(3),
             "the mux adds the slash",
-            request_line,
+            "GET",
+            "/raft/stream",
             301,
             moved,
         )
@@ -68,7 +68,8 @@ fn rejected_before_sender_check() -> Vec<Case> {
         case(
             Rule::Stream(3),
             "for every method",
-            ("POST", "/raft/stream?a=b"),
+            "POST",
+            "/raft/stream?a=b",
             301,
             "",
         )
@@ -111,7 +112,7 @@ fn accepted() -> Vec<Case> {
     // Upper case and leading zeros in the path are accepted, as in etcd.
     let accepted = |name, kind: &str| {
         let path = format!("/raft/stream/{kind}/0{PEER:X}");
-        case(Rule::Stream(8), name, ("GET", path), 200, "")
+        case(Rule::Stream(8), name, "GET", path, 200, "")
             .header("X-Raft-To", format!("{LOCAL:x}"))
             .expect_only_headers(&[
                 CLUSTER_HEADER,

@@ -2,11 +2,11 @@
 //!
 //! | check | rule |
 //! |---|---|
-//! | identity | No stranger joins the cluster, and no member joins a stranger's. |
-//! | last copy | No whole directory is put aside, and nothing that is aside is deleted. A ready member has each acknowledged write. |
-//! | rollout | A member that the rollout has wiped is not ready before it votes. |
-//! | exit status | No member ends with success, because no person removes one. No member panics. |
-//! | liveness | A member whose data is intact and current never exits. If such members are a majority, they all serve once the mistakes have ended. Otherwise, the manual leaves the quorum loss to the operator. |
+//! | identity | No foreign member joins the cluster, and no member joins a foreign cluster. |
+//! | last copy | No intact data directory is moved aside, and nothing that was moved aside is deleted. A ready member has every acknowledged write. |
+//! | rollout | A member that the rollout has wiped is not ready until it is a voter. |
+//! | exit status | No member exits successfully, because no operator removes one. No member panics. |
+//! | liveness | A member whose data is intact and current never exits. If such members form a majority, they all serve requests once the mistakes have stopped. Otherwise, the manual leaves the quorum loss to the operator. |
 //!
 //! A missing write is tolerated after the cases that, according to the *Self-healing* page, the rules cannot prevent:
 //! all initial members were empty, a member lost its log before it had ever served, or intact files were missing

@@ -4,14 +4,14 @@
 //!
 //! The bound is three election timeouts by the slowest clock, 3.3 s.
 //!
-//! | who | rule |
+//! | subject | rule |
 //! |---|---|
-//! | client | It waits 0.5 s for a put, a read or a renewal, and then asks the next member. Once it has tried for the bound, the next well member serves it. |
-//! | renewed lease | A lease of 8 s stays while such a client renews it each second. |
-//! | abandoned lease | It is revoked within its TTL, 3 s and the bound. A new leader begins this time again. |
-//! | watch | It gets an event within the bound after the first member has applied it, or it ends. |
-//! | ready member | A member does not answer `SERVING` to gRPC health checks for longer than the bound while it serves no linearizable read. |
-//! | full disk | A member refuses puts at most 6 s and the bound after a snapshot was due that it cannot save. This rule needs no majority. |
+//! | client | It waits 0.5 s for a put, a read or a renewal, and then tries the next member. Once it has been trying for as long as the bound, the next healthy member serves it. |
+//! | renewed lease | A lease with a TTL of 8 s does not expire while such a client renews it every second. |
+//! | abandoned lease | It is revoked within its TTL plus 3 s plus the bound. A new leader restarts this period. |
+//! | watch | It receives an event within the bound after the first member has applied it, or it is closed. |
+//! | ready member | A member that serves no linearizable reads does not respond `SERVING` to gRPC health checks for longer than the bound. |
+//! | full disk | If a member cannot save a snapshot, it rejects puts at most 6 s plus the bound after that snapshot was due. This rule does not require a majority. |
 //!
 //! The rules for watches and ready members apply to healthy members, and to those whose disk is full or hung. A watch
 //! may wait for a hung disk until the request timeout. A member that is partitioned or has a slow disk may keep its

@@ -53,9 +53,10 @@ impl Cluster {
             write_file(&disks, flags::MEMBERS_FILE, &list);
             let mut flags = flags::with_members_file(&self.settings, &name, machine_id);
             flags.push("--initial-cluster-state=existing".into());
-            let host = (Clock::default(), Arc::new(Drive::new(disks)));
+            let clock = Clock::default();
+            let drive = Arc::new(Drive::new(disks));
             // A clone may exit, and is not restarted.
-            let (clone, _) = Member::start(machine_id, flags, host, self.network.clone());
+            let (clone, _) = Member::start(machine_id, flags, clock, drive, self.network.clone());
             let mut journal = self.journal.lock();
             journal.members.insert(clone.process, machine_id);
             journal.outsiders.insert(clone.process);

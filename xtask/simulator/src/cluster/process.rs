@@ -55,11 +55,12 @@ impl Cluster {
                     settings,
                     network,
                 },
-                (clock, drive),
+                clock,
+                drive,
             )
         } else {
             let flags = flags::server_flags(&self.settings, machine_id, machine);
-            Member::start(machine_id, flags, (clock, drive), network)
+            Member::start(machine_id, flags, clock, drive, network)
         }
     }
 

@@ -316,7 +316,7 @@ impl PlanBuilder {
     }
 
     /// Adds two faults. The second waits for a log line that the first one causes.
-    fn add_fault_pair(&mut self, (cause, first): (Fault, usize), cue: &str, second: Strike) {
+    fn add_fault_pair(&mut self, cause: Fault, first: usize, cue: &str, second: Strike) {
         let at_ms = self.random_start_ms();
         let cause_ms = self.random_duration_ms();
         let second_ms = self.random_duration_ms();

@@ -9,7 +9,7 @@ use super::{
     clients::Clients,
     figure::Kind,
     report::Report,
-    requests::{MANY_CLIENTS, run_requests},
+    requests::{MANY_CLIENTS, ONE_CLIENT, run_requests},
     rounds::{Binaries, Case, multi_round, run_round},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 
 const CASES: [Case; 2] = [
     multi_round("put, 1 client", |server| {
-        run_requests(server, "put", (1, 1))
+        run_requests(server, "put", ONE_CLIENT)
     }),
     multi_round("put, 1000 clients", |server| {
         run_requests(server, "put", MANY_CLIENTS)

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 use super::{
     figure::Figure,
-    requests::{MANY_CLIENTS, VALUE_BYTES, standard_figures},
+    requests::{Concurrency, MANY_CLIENTS, ONE_CLIENT, VALUE_BYTES, standard_figures},
     rounds::{Case, Server, multi_round},
 };
 use crate::{
@@ -21,7 +21,7 @@ const REQUESTS_PER_ROUND: (usize, usize) = (2000, 30_000);
 const KEY: &str = "read";
 
 pub const CASES: &[Case] = &[
-    multi_round("generator, put, 1 client", |server| put(server, (1, 1))),
+    multi_round("generator, put, 1 client", |server| put(server, ONE_CLIENT)),
     multi_round("generator, put, 1000 clients", |server| {
         put(server, MANY_CLIENTS)
     }),
@@ -34,14 +34,14 @@ pub const CASES: &[Case] = &[
     Case {
         members: 1,
         ..multi_round("generator, put, 1 client, one member", |server| {
-            put(server, (1, 1))
+            put(server, ONE_CLIENT)
         })
     },
 ];
 
-fn put(server: &Server, clients: (usize, usize)) -> Result<Vec<Figure>> {
+fn put(server: &Server, concurrency: Concurrency) -> Result<Vec<Figure>> {
     let load = format!("put --val-size {VALUE_BYTES} --key-space-size 100000");
-    run(server, &load, clients)
+    run(server, &load, concurrency)
 }
 
 fn range(server: &Server, consistency: &str) -> Result<Vec<Figure>> {
@@ -52,11 +52,11 @@ fn range(server: &Server, consistency: &str) -> Result<Vec<Figure>> {
 }
 
 /// Runs the generator, and measures the CPU time of the servers.
-fn run(
-    server: &Server,
-    load: &str,
-    (connections, clients_per_connection): (usize, usize),
-) -> Result<Vec<Figure>> {
+fn run(server: &Server, load: &str, concurrency: Concurrency) -> Result<Vec<Figure>> {
+    let Concurrency {
+        connections,
+        clients_per_connection,
+    } = concurrency;
     let clients = connections * clients_per_connection;
     let request_count = if clients == 1 {
         REQUESTS_PER_ROUND.0

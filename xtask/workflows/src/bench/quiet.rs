@@ -156,8 +156,8 @@ fn measure_burst(binaries: [&Path; 2]) -> Result<FigurePair> {
         let load = json!({
             "load": "burst",
             "urls": cluster.endpoints(),
-            "connections": MANY_CLIENTS.0,
-            "clients_per_connection": MANY_CLIENTS.1,
+            "connections": MANY_CLIENTS.connections,
+            "clients_per_connection": MANY_CLIENTS.clients_per_connection,
             "puts_per_client": BURST_PUTS,
             "keys_per_client": BURST_KEYS,
             "value_bytes": VALUE_BYTES,

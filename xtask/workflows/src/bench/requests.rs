@@ -24,8 +24,21 @@ const ROUND_DURATION: Duration = Duration::from_secs(3);
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Size of a value.
 pub const VALUE_BYTES: usize = 256;
-/// The number of connections, and of clients per connection, in the high-concurrency cases.
-pub const MANY_CLIENTS: (usize, usize) = (100, 10);
+/// The load of the single-client cases.
+pub const ONE_CLIENT: Concurrency = Concurrency {
+    connections: 1,
+    clients_per_connection: 1,
+};
+/// The load of the cases with eight clients, each on its own connection.
+const EIGHT_CLIENTS: Concurrency = Concurrency {
+    connections: 8,
+    clients_per_connection: 1,
+};
+/// The load of the high-concurrency cases.
+pub const MANY_CLIENTS: Concurrency = Concurrency {
+    connections: 100,
+    clients_per_connection: 10,
+};
 /// The names of node-bin's threads that every put passes through, each with its figure. The busiest of them bounds the
 /// throughput on a machine with more cores.
 const THREADS: [(&str, &str); 4] = [
@@ -37,10 +50,10 @@ const THREADS: [(&str, &str); 4] = [
 
 pub const CASES: &[Case] = &[
     multi_round("put, 1 client", |server| {
-        run_requests(server, "put", (1, 1))
+        run_requests(server, "put", ONE_CLIENT)
     }),
     multi_round("put, 8 clients", |server| {
-        run_requests(server, "put", (8, 1))
+        run_requests(server, "put", EIGHT_CLIENTS)
     }),
     multi_round("put, 1000 clients", |server| {
         run_requests(server, "put", MANY_CLIENTS)
@@ -54,24 +67,35 @@ pub const CASES: &[Case] = &[
     Case {
         members: 1,
         ..multi_round("put, 1 client, one member", |server| {
-            run_requests(server, "put", (1, 1))
+            run_requests(server, "put", ONE_CLIENT)
         })
     },
 ];
+
+/// How many clients send requests, and over how many connections.
+#[derive(Clone, Copy)]
+pub struct Concurrency {
+    pub connections: usize,
+    pub clients_per_connection: usize,
+}
 
 /// Sends requests from all clients for [`ROUND_DURATION`], and measures the CPU time of the servers.
 pub fn run_requests(
     server: &Server,
     operation: &str,
-    (connections, clients): (usize, usize),
+    concurrency: Concurrency,
 ) -> Result<Vec<Figure>> {
+    let Concurrency {
+        connections,
+        clients_per_connection,
+    } = concurrency;
     let load = json!({
         "load": "calls",
         "operation": operation,
         "urls": server.endpoints[..connections.min(server.endpoints.len())],
         "authority": server.ca_cert,
         "connections": connections,
-        "clients_per_connection": clients,
+        "clients_per_connection": clients_per_connection,
         "value_bytes": VALUE_BYTES,
         "warm_up_ms": WARM_UP.as_millis(),
         "length_ms": ROUND_DURATION.as_millis(),

@@ -4,14 +4,14 @@
 //! clients, a quiet client renews a lease, puts and reads, and probes poll `/livez` and the peer port of every member.
 //! The benchmark fails if node-bin exceeds one of the limits in [`report`].
 //!
-//! | storm | the busy clients |
+//! | workload | what the busy clients do |
 //! |---|---|
-//! | `lists` | 40 read all keys |
-//! | `slow lists` | 100 do so, at 1 MB/s each |
-//! | `transaction` | one reads all keys 100 times in one transaction, at 1 MB/s |
-//! | `large puts` | 1000 put 1 MiB |
-//! | `small puts` | 10 000 put 1 kB; 2000 at the gateway, where each has a connection |
-//! | `watchers` | 200 watch all keys from the first revision on, at 1 MB/s each |
+//! | `lists` | 40 clients read all keys |
+//! | `slow lists` | 100 clients read all keys, at 1 MB/s each |
+//! | `transaction` | one client reads all keys 100 times in a single transaction, at 1 MB/s |
+//! | `large puts` | 1000 clients put 1 MiB values |
+//! | `small puts` | 10 000 clients put 1 kB values; 2000 on the gateway, where each has its own connection |
+//! | `watchers` | 200 clients watch all keys from the first revision, at 1 MB/s each |
 //!
 //! The targets are `leader`, `follower`, the leader's JSON `gateway`, and the leader with a million `small keys`
 //! instead of 10 000 large ones.

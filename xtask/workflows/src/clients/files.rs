@@ -82,6 +82,6 @@ fn record(data_dir: &Path, etcdutl: &Path) -> Result<Vec<CommandOutput>> {
     lines.push((Bytes, format!("hashkv {DATABASE}")));
     let lines = lines.into_iter();
     lines
-        .map(|line| run(etcdutl, (dir.path(), ""), line, ""))
+        .map(|(mode, line)| run(etcdutl, dir.path(), "", mode, line, ""))
         .collect()
 }

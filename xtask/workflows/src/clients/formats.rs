@@ -289,7 +289,7 @@ fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<CommandOutput>> {
             };
             for hex in hex {
                 let line = format!("-w {format} {hex}{line}");
-                outputs.push(run(etcdctl, (&dir, &endpoint), (*mode, line), input)?);
+                outputs.push(run(etcdctl, &dir, &endpoint, *mode, line, input)?);
             }
         }
     }
@@ -299,8 +299,10 @@ fn record(cluster: &mut Cluster, etcdctl: &Path) -> Result<Vec<CommandOutput>> {
 /// Runs a command line in a directory.
 pub fn run(
     tool: &Path,
-    (dir, endpoint): (&Path, &str),
-    (mode, line): (CompareMode, String),
+    dir: &Path,
+    endpoint: &str,
+    mode: CompareMode,
+    line: String,
     input: &str,
 ) -> Result<CommandOutput> {
     let mut command = workspace::new_command("sh");

@@ -214,15 +214,21 @@ impl Fixture {
         let (by_client, by_server) = tokio::join!(
             connect(
                 &self.etcdctl,
-                (&under_test.certs, &mut under_test.peer),
-                (&ordinary.etcd, &ordinary.node_bin),
-                (form.accepted_from_client, form.accepted_from_member),
+                &under_test.certs,
+                &mut under_test.peer,
+                &ordinary.etcd,
+                &ordinary.node_bin,
+                form.accepted_from_client,
+                form.accepted_from_member,
             ),
             connect(
                 &self.etcdctl,
-                (&ordinary.certs, &mut ordinary.peer),
-                (&under_test.etcd, &under_test.node_bin),
-                (form.accepted_from_server, form.accepted_from_server),
+                &ordinary.certs,
+                &mut ordinary.peer,
+                &under_test.etcd,
+                &under_test.node_bin,
+                form.accepted_from_server,
+                form.accepted_from_server,
             ),
         );
         let label_with = |presenter| {
@@ -241,9 +247,12 @@ impl Fixture {
 /// peer ports. Returns the mismatches.
 async fn connect(
     binary: &Path,
-    (certs, peer): (&Certificates, &mut EtcdPeer),
-    (etcd, node_bin): (&Cluster, &Cluster),
-    (expected_at_client_port, expected_at_peer_port): (bool, bool),
+    certs: &Certificates,
+    peer: &mut EtcdPeer,
+    etcd: &Cluster,
+    node_bin: &Cluster,
+    expected_at_client_port: bool,
+    expected_at_peer_port: bool,
 ) -> Vec<String> {
     let client_url = |cluster: &Cluster| cluster.members[0].secure_url.clone().unwrap_or_default();
     let peer_url = |cluster: &Cluster| format!("{}/version", cluster.members[0].peer_url);

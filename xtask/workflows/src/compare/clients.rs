@@ -13,13 +13,13 @@
 //!
 //! | load | what its clients do |
 //! |---|---|
-//! | frozen watchers, lists or uploads | stop moving before an event, after sending their lists, or in the middle of a put |
-//! | unread watches | leave watches unread, and make other calls on that connection |
-//! | handlers | call the server for each event before they read the next one |
-//! | many lists | read up to 100 lists on one connection, beside small calls |
-//! | slow uploads, slow watchers | move large values over links that need two seconds for them |
-//! | far client | puts and reads large values with round trips of up to 120 ms; five calls in a row count as one wait |
-//! | burst | send up to 1000 puts at once |
+//! | frozen watchers, lists or uploads | stall before an event, after sending their list requests, or in the middle of a put |
+//! | unread watches | leave watches unread, and send other requests on the same connection |
+//! | handlers | send a request for each event before reading the next one |
+//! | many lists | read up to 100 lists on one connection, alongside small requests |
+//! | slow uploads, slow watchers | transfer large values over links on which each takes two seconds |
+//! | far client | puts and reads large values with round-trip times of up to 120 ms; five consecutive requests count as one wait |
+//! | burst | send up to 1000 puts concurrently |
 //!
 //! In half of the mixes, node-bin's member and proxy each have a cgroup of 256 MiB. If cgroups are unavailable, the
 //! member gets a quarter of that as `--max-in-flight-bytes`, and the output says so. etcd does not adapt to a memory
@@ -173,10 +173,11 @@ impl Comparison {
                 }
                 // Another process can take a port before the server binds it.
                 Err(error) => eprintln!("mix {seed} runs again: {error:#}"),
-                Ok(result) => return Ok(report(&mix, result, &retry_notes)),
+                Ok((verdict, table)) => return Ok(report(&mix, verdict, table, &retry_notes)),
             }
         }
-        Ok(report(&mix, self.run_once(&mix)?, &retry_notes))
+        let (verdict, table) = self.run_once(&mix)?;
+        Ok(report(&mix, verdict, table, &retry_notes))
     }
 
     /// Returns the verdict, and the figures of both servers as a table.
@@ -201,7 +202,8 @@ impl Comparison {
 
 fn report(
     mix: &Mix,
-    (verdict, table): (MixVerdict, String),
+    verdict: MixVerdict,
+    table: String,
     retry_notes: &str,
 ) -> (MixOutcome, String) {
     let title = mix.title();

@@ -12,11 +12,11 @@
 //! |---|---|
 //! | `full` | another file fills its disk; then 80 MB of puts use up the space that its WAL has reserved |
 //! | `slow` | each sync takes 250 ms |
-//! | `hang` | no sync returns |
-//! | `stall` | no sync of a follower returns for 1.5, 3 and 5 s. Its clients know only this member, and repeat no call |
-//! | `pause` | its process is stopped |
-//! | `cut` | it exchanges no byte with its peers; clients still reach it |
-//! | `wipe` | it starts with an empty directory, and its flags name only itself, as those of kubeadm's first member do |
+//! | `hang` | every sync blocks indefinitely |
+//! | `stall` | a follower's syncs block for 1.5, 3 and 5 s. Its clients know only this member, and do not retry requests |
+//! | `pause` | its process is suspended |
+//! | `cut` | it is partitioned from its peers; clients can still reach it |
+//! | `wipe` | it starts with an empty data directory, and with flags that list only itself, like kubeadm's first member |
 //!
 //! Writers, a reader, a watcher and a lease holder start on the faulty member and fail over after an error. A request
 //! times out after 1.5 s. A member that exits is restarted. A row fails if:

@@ -43,12 +43,13 @@ pub struct ActivityResults {
 }
 
 impl Activity {
-    /// Starts the clients on the current runtime. The tuple holds the number of writers and the delay between their
+    /// Starts the clients on the current runtime. Each of the `writers` waits for `delay` between its
     /// operations. The endpoints may include tokens.
     pub async fn start(
         cluster: &Cluster,
         endpoints: &[String],
-        (writers, delay): (usize, Duration),
+        writers: usize,
+        delay: Duration,
         seed: u64,
     ) -> Result<Activity> {
         let initial_revisions = Maintenance::prepare(&endpoints[0]).await?;

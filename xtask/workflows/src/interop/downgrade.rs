@@ -39,7 +39,7 @@ pub(super) fn downgrade(server: &Path, etcd: &GoEtcd) -> Result<()> {
         mixed_cluster(server, etcd, FLAGS)?.run(scenario)
     };
     let run_with_leader = |leader| {
-        on_cluster(&|cluster| downgrade_and_upgrade(cluster, server, (etcd, &older), leader))
+        on_cluster(&|cluster| downgrade_and_upgrade(cluster, server, etcd, &older, leader))
     };
     // The scenarios mostly wait, so they run concurrently.
     thread::scope(|scope| {
@@ -58,7 +58,8 @@ pub(super) fn downgrade(server: &Path, etcd: &GoEtcd) -> Result<()> {
 fn downgrade_and_upgrade(
     cluster: &mut Cluster,
     server: &Path,
-    (etcd, older): (&GoEtcd, &GoEtcd),
+    etcd: &GoEtcd,
+    older: &GoEtcd,
     leader: usize,
 ) -> Result<()> {
     wait_for_version(cluster, "3.6.0")?;

@@ -42,7 +42,8 @@ pub(super) fn under_load(
     let clients = block_on(Activity::start(
         cluster,
         &endpoints,
-        (WORKERS, CLIENT_DELAY),
+        WORKERS,
+        CLIENT_DELAY,
         1,
     ))?;
     let change_result = change(cluster);

@@ -81,7 +81,7 @@ pub fn run(server: &Path, filter: &str) -> Result<()> {
         bail!("no case provokes {alert}");
     }
     let cases = CASES.map(|(name, case)| (name.to_string(), case));
-    run_cases(&cases, (filter, 4), |&(flags, trigger, alerts)| {
+    run_cases(&cases, filter, 4, |&(flags, trigger, alerts)| {
         let flags: Vec<_> = flags.split_whitespace().collect();
         Cluster::new(&[server; 3], &flags)?.run(|cluster| {
             move_leader(cluster, 0)?;

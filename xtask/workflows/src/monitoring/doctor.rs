@@ -54,7 +54,7 @@ pub fn run(server: &Path, filter: &str) -> Result<()> {
             }
         }
     }
-    run_cases(&cases, (filter, 4), |&(binary, fault)| match fault {
+    run_cases(&cases, filter, 4, |&(binary, fault)| match fault {
         Some((fault, role)) => check_faulty_cluster(server, binary, fault, role),
         None => check_healthy_cluster(server, binary),
     })

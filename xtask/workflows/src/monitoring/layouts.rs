@@ -68,9 +68,9 @@ pub fn run(server: &Path, filter: &str, seed: Option<u64>) -> Result<()> {
         .into_iter()
         .map(|setup| (setup.to_string(), setup))
         .collect();
-    run_cases(&cases, ("", 6), |setup| {
+    run_cases(&cases, "", 6, |setup| {
         let flags = ["--quota-backend-bytes=16000000"];
-        setup.run([server, &etcd.etcd], (&flags, LEADER), |deployment| {
+        setup.run([server, &etcd.etcd], &flags, LEADER, |deployment| {
             deployment.add_users()?;
             let mut operator = Operator {
                 deployment,

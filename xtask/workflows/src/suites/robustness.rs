@@ -78,7 +78,8 @@ struct Scenario {
 
 /// Runs the scenarios whose names contain `filter`, in several rounds.
 pub fn robustness(
-    (release, previous_release): (&'static str, &'static str),
+    release: &'static str,
+    previous_release: &'static str,
     filter: Option<String>,
     rounds: Option<usize>,
     use_etcd: bool,

@@ -137,7 +137,8 @@ pub(crate) async fn stream(
     message: &'static Message,
     mut reply: Box<ReplyStream>,
     errors: ErrorFormat,
-    (offload, account): (&Offload, Account),
+    offload: &Offload,
+    account: Account,
 ) -> Response<Body> {
     let frames = match poll_fn(|cx| reply.poll_next(cx)).await {
         Next::Messages(frames) => frames,
@@ -269,13 +270,14 @@ mod tests {
     /// Responds to a keep-alive RPC.
     async fn respond(ids: &'static [i64], outcome: Result<(), ServerError>) -> Response<Body> {
         let message = method("lease/keepalive").unwrap().response;
-        let resources = (&Offload::on_current_runtime(), account());
+        let offload = Offload::on_current_runtime();
+        let account = account();
         let keep_alive_response = |&id| LeaseKeepAliveResponse {
             id,
             ..Default::default()
         };
         let reply = reply_stream(ids.iter().map(keep_alive_response).collect(), outcome);
-        stream(message, reply, ErrorFormat::default(), resources).await
+        stream(message, reply, ErrorFormat::default(), &offload, account).await
     }
 
     fn account() -> Account {
@@ -317,8 +319,8 @@ mod tests {
         let account = account();
         let message = method("watch").unwrap().response;
         let reply = reply_stream(responses.into(), Ok(()));
-        let resources = (&offload, account.clone());
-        let response = stream(message, reply, ErrorFormat::default(), resources).await;
+        let errors = ErrorFormat::default();
+        let response = stream(message, reply, errors, &offload, account.clone()).await;
 
         let mut body = response.into_body();
         let first = body.frame().await.unwrap().unwrap();

@@ -108,7 +108,8 @@ pub(super) fn verify(
 pub(super) fn find_inconsistent_member(
     leader: MemberId,
     before: &KeyValueHash,
-    (after, current): (&KeyValueHash, i64),
+    after: &KeyValueHash,
+    current: i64,
     peers: &[PeerHash],
 ) -> Option<MemberId> {
     let mut corrupt = None;
@@ -285,7 +286,7 @@ mod tests {
             revision: 12,
         };
         let find_corrupt = |response| {
-            find_inconsistent_member(LEADER, &LOCAL_HASH, (&later, 12), &[peer(2, response)])
+            find_inconsistent_member(LEADER, &LOCAL_HASH, &later, 12, &[peer(2, response)])
         };
         assert_eq!(find_corrupt(remote(11, 7, 5)), None);
         // The member has compacted meanwhile.
@@ -304,7 +305,7 @@ mod tests {
         };
         let peers = [peer(2, remote(10, 8, 5))];
         assert_eq!(
-            find_inconsistent_member(LEADER, &LOCAL_HASH, (&changed, 10), &peers),
+            find_inconsistent_member(LEADER, &LOCAL_HASH, &changed, 10, &peers),
             Some(LEADER)
         );
     }

@@ -84,7 +84,8 @@ fn with_extensions(params: CertificateParams, extensions: &[CustomExtension]) ->
 fn add_chain(
     forms: &mut Forms,
     root: &CertAndKey,
-    (name, expected): (&str, Verdicts),
+    name: &str,
+    expected: Verdicts,
     extensions: &[Vec<CustomExtension>],
 ) {
     let mut holders: Vec<CertAndKey> = Vec::new();
@@ -169,7 +170,7 @@ fn policies(forms: &mut Forms, root: &CertAndKey) {
         ("a mapping to any policy", NEITHER, vec![vec![asserts(POLICY_ONE), maps(POLICY_ONE, ANY_POLICY)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
-        add_chain(forms, root, (name, expected), &extensions);
+        add_chain(forms, root, name, expected, &extensions);
     }
 }
 
@@ -195,7 +196,7 @@ fn constraints(forms: &mut Forms, root: &CertAndKey) {
     ];
     for (name, expected, issuer_extension, leaf_extension) in chains {
         let extensions = [vec![issuer_extension], leaf_extension.into_iter().collect()];
-        add_chain(forms, root, (name, expected), &extensions);
+        add_chain(forms, root, name, expected, &extensions);
     }
     let name = "a trusted authority with a critical constraint of an unknown kind";
     let unknown = [critical(excludes(REGISTERED_ID, POLICY_ONE))];
@@ -203,7 +204,7 @@ fn constraints(forms: &mut Forms, root: &CertAndKey) {
         with_extensions(authority("unknown kind"), &unknown),
         DEFAULT_OPTIONS,
     );
-    add_chain(forms, &constrained_root, (name, NEITHER), &[vec![]]);
+    add_chain(forms, &constrained_root, name, NEITHER, &[vec![]]);
 }
 
 fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
@@ -246,7 +247,7 @@ fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
             vec![issuer_extension],
             vec![alt_names_with(kind, leaf_name)],
         ];
-        add_chain(forms, root, (name, expected), &extensions);
+        add_chain(forms, root, name, expected, &extensions);
     }
 
     let uri_constraint = || vec![constraint(PERMITS, URI, b"b.example")];
@@ -262,14 +263,14 @@ fn constrained_names(forms: &mut Forms, root: &CertAndKey) {
         ("a critical constraint on directory names", NEITHER, vec![vec![critical(company)], vec![]]),
     ];
     for (name, expected, extensions) in chains {
-        add_chain(forms, root, (name, expected), &extensions);
+        add_chain(forms, root, name, expected, &extensions);
     }
     let constrained_root = CertAndKey::self_signed(
         with_extensions(authority("for URIs"), &uri_constraint()),
         DEFAULT_OPTIONS,
     );
     let name = "a URI that the trusted authority does not permit";
-    add_chain(forms, &constrained_root, (name, NEITHER), &[uri_name()]);
+    add_chain(forms, &constrained_root, name, NEITHER, &[uri_name()]);
 }
 
 fn malformed(forms: &mut Forms, root: &CertAndKey) {
@@ -291,11 +292,11 @@ fn malformed(forms: &mut Forms, root: &CertAndKey) {
         ("malformed distribution points", NEITHER, vec![extension(CRL_POINTS, sequence(&[element(5, &[])]))]),
     ];
     for (name, expected, extensions) in leaves {
-        add_chain(forms, root, (name, expected), &[extensions]);
+        add_chain(forms, root, name, expected, &[extensions]);
     }
     let extensions = [vec![alt_names_with(IP, &[1, 2, 3])], vec![]];
     let name = "an intermediate with an address of three bytes";
-    add_chain(forms, root, (name, NEITHER), &extensions);
+    add_chain(forms, root, name, NEITHER, &extensions);
     let unused_intermediate = root.issue(
         with_extensions(authority("needless"), &[null(POLICIES)]),
         DEFAULT_OPTIONS,

@@ -180,7 +180,7 @@ impl CertAndKey {
     /// Creates a self-signed certificate.
     pub(crate) fn self_signed(params: CertificateParams, options: SigningOptions) -> CertAndKey {
         let key = Key::new(options.kind);
-        let certificate = certificate(&params, &key, (&params, &key), options);
+        let certificate = certificate(&params, &key, &params, &key, options);
         CertAndKey {
             params,
             key,
@@ -191,7 +191,7 @@ impl CertAndKey {
     /// Issues a certificate for a new key. `options.hash` is the hash used for its signature.
     pub(crate) fn issue(&self, params: CertificateParams, options: SigningOptions) -> CertAndKey {
         let key = Key::new(options.kind);
-        let certificate = certificate(&params, &key, (&self.params, &self.key), options);
+        let certificate = certificate(&params, &key, &self.params, &self.key, options);
         CertAndKey {
             params,
             key,
@@ -201,12 +201,7 @@ impl CertAndKey {
 
     /// Signs another certificate for its own key.
     pub(crate) fn renew(&self, params: CertificateParams) -> Vec<u8> {
-        certificate(
-            &params,
-            &self.key,
-            (&self.params, &self.key),
-            DEFAULT_OPTIONS,
-        )
+        certificate(&params, &self.key, &self.params, &self.key, DEFAULT_OPTIONS)
     }
 
     /// Issues a certificate whose fields, starting with the version, `change` modifies before signing.
@@ -251,7 +246,8 @@ impl CertAndKey {
 fn certificate(
     params: &CertificateParams,
     key: &Key,
-    (issuer, issuer_key): (&CertificateParams, &Key),
+    issuer: &CertificateParams,
+    issuer_key: &Key,
     options: SigningOptions,
 ) -> Vec<u8> {
     let placeholder = KeyPair::generate().unwrap();

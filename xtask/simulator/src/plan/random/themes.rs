@@ -146,7 +146,7 @@ impl PlanBuilder {
                 members: 3,
                 ..on_leader(Fault::PowerLoss)
             };
-            self.add_fault_pair((Fault::Kill, 0), "became leader", power_loss);
+            self.add_fault_pair(Fault::Kill, 0, "became leader", power_loss);
         }
         3
     }
@@ -200,7 +200,7 @@ impl PlanBuilder {
                 first,
                 ..on_leader(Fault::PowerLoss)
             };
-            self.add_fault_pair((Fault::Replace, removed), "removed member", power_loss);
+            self.add_fault_pair(Fault::Replace, removed, "removed member", power_loss);
         }
         let kinds = [Fault::PowerLoss, self.random_fault()];
         self.add_faults(6, &kinds, &MEMBERSHIP_CUES);

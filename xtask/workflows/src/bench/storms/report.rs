@@ -2,14 +2,14 @@
 //!
 //! | limit | also with `--short` | also with `--container` |
 //! |---|---|---|
-//! | no member ends, and no election happens | yes | yes |
-//! | the busy clients get data, or the error for an answer that is too large | if they get any answer | yes |
-//! | `etcdctl top` names the busy clients first | if they are served | yes |
-//! | every peer port answers within 200 ms | within 1 s | |
-//! | `/livez` answers within 1 s | | |
-//! | the quiet client has no error, and 99 % of its calls take at most 500 ms | | |
+//! | no member exits, and no election happens | yes | yes |
+//! | the busy clients receive data, or the error for a response that is too large | if they get any response | yes |
+//! | `etcdctl top` lists the busy clients first | if they are served | yes |
+//! | every peer port responds within 200 ms | within 1 s | |
+//! | `/livez` responds within 1 s | | |
+//! | the quiet client gets no errors, and 99 % of its requests take at most 500 ms | | |
 //! | no member uses more than 1 GB | | |
-//! | with `--against`: the busy clients get 0.8 of the other server's bytes, if that survives | | |
+//! | with `--against`: the busy clients receive at least 80 % as many bytes as from the other server, if that server survives | | |
 
 use std::fmt;
 

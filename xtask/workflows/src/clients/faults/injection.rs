@@ -50,7 +50,7 @@ impl Fault {
         servers: [&Path; 2],
         scenario: impl FnOnce(&mut FaultFixture<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        setup.run(servers, (&[], 0), |deployment| {
+        setup.run(servers, &[], 0, |deployment| {
             let cluster = &mut *deployment.cluster;
             move_leader(cluster, 1)?;
             if self == Fault::Learner {

@@ -58,9 +58,21 @@ const RENEWED_TTL: Duration = Duration::from_secs(5);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The key range that the writers use.
 const PUT_RANGE: (&str, &str) = ("put/", "put0");
-/// The id and the key of each lease.
-const RENEWED_LEASE: (i64, &str) = (1, "renewed");
-const ABANDONED_LEASE: (i64, &str) = (2, "abandoned");
+/// The leases that the observers grant.
+const RENEWED_LEASE: TestLease = TestLease {
+    id: 1,
+    key: "renewed",
+};
+const ABANDONED_LEASE: TestLease = TestLease {
+    id: 2,
+    key: "abandoned",
+};
+
+/// A lease, and the key that is attached to it.
+struct TestLease {
+    id: i64,
+    key: &'static str,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
@@ -178,7 +190,7 @@ impl Observers {
                 lost.extend(shared.missing_keys(client)?);
             }
         }
-        let lease_key_exists = block_on(shared.clients[HEALTHY].get(RENEWED_LEASE.1))?.is_some();
+        let lease_key_exists = block_on(shared.clients[HEALTHY].get(RENEWED_LEASE.key))?.is_some();
         block_on(self.other_tasks.shutdown());
 
         let observations = shared.observations();
@@ -222,7 +234,8 @@ impl Shared {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn grant(&self, (id, key): (i64, &str), ttl: Duration) -> Result<()> {
+    async fn grant(&self, lease: TestLease, ttl: Duration) -> Result<()> {
+        let TestLease { id, key } = lease;
         let client = &self.clients[HEALTHY];
         let ttl = ttl.as_secs() as i64;
         client.call(LeaseGrantRequest { id, ttl }).await?;
@@ -323,7 +336,7 @@ async fn read(shared: Arc<Shared>) {
     loop {
         let acknowledged_revision = shared.observations().revision;
         shared.is_fresh(
-            client.call(request::get(RENEWED_LEASE.1)).await,
+            client.call(request::get(RENEWED_LEASE.key)).await,
             acknowledged_revision,
         );
         sleep(READ_INTERVAL).await;
@@ -366,7 +379,7 @@ async fn renew(shared: Arc<Shared>) {
     let mut client = FailoverClient::new(&shared, |record| &mut record.max_renewal_latency);
     while client
         .call(LeaseKeepAliveRequest {
-            id: RENEWED_LEASE.0,
+            id: RENEWED_LEASE.id,
         })
         .await
         .ttl
@@ -380,7 +393,7 @@ async fn renew(shared: Arc<Shared>) {
 /// Records how long the abandoned lease's key remains on a healthy member.
 async fn await_expiry(shared: Arc<Shared>) {
     let granted_at = Instant::now();
-    let request = request::serializable(request::get(ABANDONED_LEASE.1));
+    let request = request::serializable(request::get(ABANDONED_LEASE.key));
     loop {
         let response = shared.clients[HEALTHY].call(request.clone()).await;
         shared.observations().record.abandoned_lease_lifetime = granted_at.elapsed();
@@ -399,7 +412,7 @@ async fn probe(shared: Arc<Shared>) {
         let acknowledged_revision = shared.observations().revision;
         let (probe_results, response, ()) = tokio::join!(
             probes::check_all(&client.endpoint, TIMEOUT),
-            timeout(TIMEOUT, client.call(request::get(RENEWED_LEASE.1))),
+            timeout(TIMEOUT, client.call(request::get(RENEWED_LEASE.key))),
             sleep(READ_INTERVAL)
         );
         let response = response.ok().and_then(Result::ok);
