@@ -113,23 +113,26 @@ async fn peer_port_0_is_rejected_in_a_larger_cluster() {
 async fn a_flag_whose_feature_is_missing_names_the_feature() {
     let backup = tempfile::tempdir().unwrap();
     let backup_flag = format!("--backup-url=file://{}", backup.path().display());
-    for (flag, missing) in [
+    for (flags, missing) in [
         (
-            &*backup_flag,
+            vec![&*backup_flag, "--backup-recipient=none"],
             (!cfg!(feature = "backup")).then_some("`backup` feature"),
         ),
         (
-            "--enable-pprof",
+            vec!["--enable-pprof"],
             (!cfg!(feature = "profiler")).then_some("`profiler` feature"),
         ),
         // The debug level enables the profiler only if there is one.
-        ("--log-level=debug", None),
+        (vec!["--log-level=debug"], None),
     ] {
         let dir = tempfile::tempdir().unwrap();
-        match (builder(dir.path()).flag(flag).start().await, missing) {
+        let with_flags = flags
+            .iter()
+            .fold(builder(dir.path()), |builder, flag| builder.flag(*flag));
+        match (with_flags.start().await, missing) {
             (Ok(member), None) => member.stop().await.unwrap(),
             (Err(error), Some(feature)) => assert!(error.to_string().contains(feature), "{error}"),
-            (started, _) => panic!("{flag}: {started:?}"),
+            (started, _) => panic!("{flags:?}: {started:?}"),
         }
     }
 }

@@ -160,11 +160,17 @@ async fn a_member_moves_to_another_url_and_all_layers_have_metrics() {
         assert!(text.contains(series), "{series}\n{text}");
     }
     // The three commands were proposed through member 2.
-    for series in ["replica_apply_duration_seconds_count 3", "replica_proposal_duration_seconds_count 0"] {
+    for series in [
+        "replica_apply_duration_seconds_count 3",
+        "replica_proposal_duration_seconds_count 0",
+    ] {
         assert!(text.lines().any(|line| line == series), "{series}\n{text}");
     }
     fill(&one, 3..4).await;
-    assert!(one.metrics().contains("\nreplica_proposal_duration_seconds_count 1\n"));
+    assert!(
+        one.metrics()
+            .contains("\nreplica_proposal_duration_seconds_count 1\n")
+    );
     let declared = declared_metrics();
     for line in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = line.split_once(' ').unwrap();
