@@ -35,7 +35,10 @@ fn of_package() -> Option<String> {
 
 fn of_clone() -> Option<String> {
     // Otherwise git would report the commit of an unrelated repository that contains a copy of the sources.
-    if !Path::new("../../.git").exists() {
+    // `cargo vendor` also puts the crate two levels below a repository's root, but under another name.
+    let is_in_own_clone =
+        Path::new("../../.git").exists() && Path::new("../embed/build.rs").exists();
+    if !is_in_own_clone {
         return None;
     }
     let commit = rev_parse(&["HEAD"])?.get(..DIGITS)?.into();

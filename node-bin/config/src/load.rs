@@ -116,7 +116,9 @@ pub fn embedded(flags: &[String], notes: &mut Vec<Note>) -> Result<Config, LoadE
         notes.retain(|note| *note != Note::SharedPort);
     }
     // etcd derives the initial cluster from the advertised URLs only for a member that does not have the default name.
-    if !config.given.is_given("initial-cluster") && config.discovery.is_none() {
+    // The default cluster can never match an assigned port.
+    let has_port_zero = config.advertise_peer_urls.iter().any(Url::has_port_zero);
+    if has_port_zero && !config.given.is_given("initial-cluster") && config.discovery.is_none() {
         config.initial_cluster = validate::sole_member(&config);
     }
     check_peer_port_zero(&config)?;

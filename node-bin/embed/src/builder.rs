@@ -89,7 +89,8 @@ impl MemberBuilder {
 
     /// Adds any etcd flag with its value, such as `--snapshot-count=1000`. Log output flags have no effect, because the
     /// member logs through `tracing`. All of the member's threads emit log events, so a subscriber that blocks can
-    /// trigger a leader election. [`log::init_queued`] in `node-telemetry` installs a non-blocking subscriber.
+    /// trigger a leader election. [`log::init_queued`] in `node-telemetry` installs a non-blocking subscriber. Depend
+    /// on that crate with `default-features = false`, or it builds the profiler.
     pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.flags.push(flag.into());
         self

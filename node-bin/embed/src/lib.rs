@@ -25,7 +25,8 @@ pub use self::{
     start::{EmbedError, StartError},
 };
 
-/// What the `node-bin` server needs in addition to the documented API. It may change in any release.
+/// What the `node-bin` server needs in addition to the documented API. It may change in any release, except for the
+/// items that `node_bin::start` re-exports.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{

@@ -26,12 +26,13 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns the URLs that this member advertises to clients. Port 0 has been replaced by the port that it got.
+    /// Returns the URLs that this member advertises to clients. If it listens on port 0, they have the port that it got.
     pub fn client_urls(&self) -> Vec<String> {
         url::strings(&self.running.member.config.advertise_client_urls)
     }
 
-    /// Returns the URLs that this member advertises to other members. Port 0 has been replaced by the port that it got.
+    /// Returns the URLs that this member advertises to other members. If it listens on port 0, they have the port that it
+    /// got.
     ///
     /// Like etcd, a member always advertises a peer URL. The default is `http://localhost:2380`, even if the member does
     /// not listen for peers.

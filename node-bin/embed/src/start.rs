@@ -108,6 +108,9 @@ async fn launch_on(
     let recorder = metrics.recorder();
     let mut extensions = Extensions::load(&config, &recorder)?;
     let storage = Storage::recover(config, &recorder, &ports, &options).await?;
+    if ports.has_assigned_peer_port {
+        storage.warn_of_changed_peer_urls();
+    }
     let raft = Raft::start(storage, &metrics, &ports, &mut extensions, &options.gate)?;
     Ok(serve::start(raft, metrics, ports, extensions, options))
 }

@@ -25,6 +25,8 @@ pub(super) struct Ports {
     /// Whether members that ran before this start can know where to connect. They cannot if there is no peer listener,
     /// or if its port has only just been assigned.
     pub is_known_to_peers: bool,
+    /// Whether port 0 in an advertised peer URL was replaced.
+    pub has_assigned_peer_port: bool,
 }
 
 impl Ports {
@@ -44,6 +46,7 @@ impl Ports {
         let is_known_to_peers = has_fixed_url || network.accepted.is_some();
         let raft_thread = RaftThread::start(&network).map_err(StartError::Threads)?;
         let listeners = raft_thread.bind(config, network.accepted)?;
+        let requested_peer_urls = config.advertise_peer_urls.clone();
         if port_zero == PortZero::Replace {
             listeners.record_ports(config);
         }
@@ -58,6 +61,38 @@ impl Ports {
             security,
             client_tls,
             is_known_to_peers,
+            has_assigned_peer_port: config.advertise_peer_urls != requested_peer_urls,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use node_telemetry::metrics::Metrics;
+
+    use super::*;
+
+    fn bind(peer_url: Option<&str>) -> Ports {
+        let flags = ["listen-peer-urls", "initial-advertise-peer-urls"];
+        let flags = peer_url.map(|url| flags.map(|flag| format!("--{flag}={url}")));
+        let flags: Vec<String> = flags.into_iter().flatten().collect();
+        let mut config = node_config::embedded(&flags, &mut Vec::new()).unwrap();
+        let recorder = Metrics::new().unwrap().recorder();
+        Ports::bind(
+            &mut config,
+            &recorder,
+            PeerNetwork::default(),
+            PortZero::Replace,
+        )
+        .unwrap()
+    }
+
+    #[tokio::test]
+    async fn peers_are_not_awaited_without_a_fixed_peer_port() {
+        assert!(!bind(None).is_known_to_peers);
+
+        let assigned = bind(Some("http://127.0.0.1:0"));
+        assert!(!assigned.is_known_to_peers);
+        assert!(assigned.has_assigned_peer_port);
     }
 }

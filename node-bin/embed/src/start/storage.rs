@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Instant};
 
 use kvstore::{Store, Stored};
-use node_config::{Config, discovery::Discovery, features};
+use node_config::{Config, discovery::Discovery, features, url};
 use node_member_core::{
     bootstrap::{
         boot::{self, Boot, BootError},
@@ -104,6 +104,22 @@ impl Storage {
                 ended,
             },
         })
+    }
+
+    /// Warns if the cluster has recorded other peer URLs for this member than those that it advertises now.
+    pub(super) fn warn_of_changed_peer_urls(&self) {
+        let advertised = url::strings(&self.recovered.config.advertise_peer_urls);
+        let membership = self.store.reader().membership();
+        if let Some(recorded) = membership.member(self.recovered.ids.node_id)
+            && recorded.peer_urls != advertised
+        {
+            tracing::warn!(
+                "recorded-peer-urls" = recorded.peer_urls.join(","),
+                "advertised-peer-urls" = advertised.join(","),
+                "this member got a new peer port, at which other members cannot reach it; listen on the recorded URLs \
+                 instead of port 0"
+            );
+        }
     }
 }
 
