@@ -111,7 +111,9 @@ fn is_auth_change_missing(reader: &Reader, entry: &DecodedEntry) -> bool {
     let mut batch = Batch::default();
     let mut reapplied = (*auth).clone();
     let is_accepted = auth.check_admin(&entry.user).is_ok()
-        && (reapplied.apply((entry.index, 0), &entry.request, 0, &mut batch)).is_ok();
+        && reapplied
+            .apply(entry.index, 0, &entry.request, 0, &mut batch)
+            .is_ok();
     is_accepted
         && match &entry.request {
             // These two requests always write their row, so compare the contents instead.
